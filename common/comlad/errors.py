@@ -18,7 +18,7 @@ ErrorCode = Literal[
     "missing",  # a required key, option or column is absent
     "unknown-name",
     "renamed",  # another library's name, or a different spelling
-    "removed",  # a name of a feature that comlad no longer has
+    "removed",  # a request for built-in differential privacy
     "conflict",  # two valid settings cannot be combined
     "unreadable",  # a file does not exist or cannot be parsed
     "unwritable",

@@ -267,7 +267,7 @@ class FinishedRun:
 
     Attributes:
         verdict: Whether the run has trained its model: a `kind`, such as "trained" or "worse", and
-            the `reason`. It is None only for a resumed result from an earlier version of comlad.
+            the `reason`.
         metrics: The final metrics by name, such as "loss" and "site_accuracy"; NaN if not finite.
         site_metrics: The latest metrics that each device reported, by device id.
         best_model: The best model by `evaluation.minimize` or `evaluation.maximize`, or None if
@@ -293,7 +293,7 @@ class FinishedRun:
         saved = directory / "buffers.npy"
         self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
         self._summary = reader.final_summary()
-        self.verdict: Verdict | None = self._summary.verdict
+        self.verdict: Verdict = self._summary.verdict
         self.summary: dict[str, Any] = self._summary.to_json()
         notices = (*read_start_facts(directory).notices, *self._summary.all_notices)
         self.notices: list[Notice] = list(dict.fromkeys(notices))  # the summary repeats some

@@ -17,7 +17,13 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from comlad.arrays.tensor_files import TensorFiles
-from comlad.config import error_context, load_references, read_saved_tables, require_packages
+from comlad.config import (
+    error_context,
+    load_references,
+    read_saved_tables,
+    refuse_outdated_run,
+    require_packages,
+)
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
 from comlad.problems import (
     PROBLEMS,
@@ -325,6 +331,7 @@ class ModelDescription:
     @classmethod
     def read(cls, directory: Path) -> Self:
         """Read a run's files; raises ConfigError unless its model predicts labels."""
+        refuse_outdated_run(directory)
         file = directory / "model.json"
         if not file.is_file():
             hint = "it is written when a classification or regression run finishes"

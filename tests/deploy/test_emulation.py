@@ -76,7 +76,8 @@ def summary_of(
 ) -> dict[str, Any]:
     seconds = [{"download": each, "stalls": 0.0} for each in (1, download)]
     measured = Measurements([Counters()] * 2, [Counters()] * 2, seconds, late_s, overruns)
-    summary = summary_with(bytes={"up": {"message": message}}, accepted=2, warnings=["earlier"])
+    notices = [{"code": "any", "text": "earlier"}]
+    summary = summary_with(bytes={"up": {"message": message}}, accepted=2, notices=notices)
     record: Any = SimpleNamespace(seconds=10.0, phases={"close": 1.0})
     return summarize(measured, [[0], [1]], summary, [record]).to_json()
 

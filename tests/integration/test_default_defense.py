@@ -149,13 +149,12 @@ def test_comlad_check_says_what_the_server_will_do(
 
 
 def test_a_run_that_used_the_mean_is_resumed_only_if_the_mean_is_named() -> None:
-    """Version 0.2.0 wrote the same checkpoint for an experiment without an aggregator."""
     comlad.run(TINY, MEAN, out="out")
 
     with raises("mismatch", "aggregator.kind") as caught:
         comlad.run(TINY, {"rounds": 3}, out="out", resume=True)
 
-    assert 'set aggregator.kind = "mean"' in str(caught.value)
+    assert "was written with [aggregator] kind = 'mean'" in str(caught.value)
     assert comlad.run(TINY, MEAN | {"rounds": 3}, out="out", resume=True).summary["rounds"] == 3
 
 

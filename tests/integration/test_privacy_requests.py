@@ -1,6 +1,6 @@
-"""Every request for the built-in privacy of version 0.3.0 is refused before any training.
+"""Every request for built-in differential privacy is refused before any training.
 
-test_removed.py covers the keys and options, and the tests of `comlad.wire` cover older peers.
+test_privacy_names.py covers the keys and options.
 """
 
 from pathlib import Path
@@ -72,11 +72,3 @@ def test_in_the_experiment_of_a_compose_cluster(tmp_path: Path) -> None:
 
     with raises("removed", "privacy"):
         read_plan(volumes, {"EXPERIMENT": "private.toml"})
-
-
-def test_in_a_run_that_crashed_before_its_first_checkpoint(tmp_path: Path) -> None:
-    (tmp_path / "rounds.jsonl").touch()
-    (tmp_path / "experiment.toml").write_text(tomli_w.dumps(TABLES | {"privacy": {"epsilon": 2}}))
-
-    with raises("removed", "privacy"):
-        comlad.run(TABLES, out=tmp_path, resume=True)

@@ -1,6 +1,5 @@
 """Changing a key of a saved experiment equals changing it in the original."""
 
-import shutil
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path
@@ -251,31 +250,14 @@ def test_warns_if_an_attack_simulates_the_aggregator_without_its_state(
 
 class TestFileWithDerivedSettings:
     def test_warns_about_the_attack_on_the_old_aggregator(self) -> None:
-        complete = comlad.run(BASE).summary["experiment"]  # as version 0.3.0 saved it
+        complete = comlad.run(BASE).summary["experiment"]
 
         assert "attack-targets-different-aggregator" not in codes(comlad.run(complete))
         assert "attack-targets-different-aggregator" in codes(comlad.run(complete, MEDIAN))
 
     def test_warns_that_they_do_not_follow_changes(self) -> None:
-        shutil.copytree(Path(__file__).parents[1] / "recorded/version-0.3.0/plain", "old")
+        complete = comlad.run(BASE).summary["experiment"]
 
-        run = comlad.run("old/experiment.toml", {"devices.count": 6})
+        run = comlad.run(complete, {"rounds": 2})
 
         assert "derived-settings-fixed" in codes(run)
-
-
-def test_the_old_name_of_a_preset_gets_an_error_with_the_new_one() -> None:
-    with pytest.raises(ConfigError, match="use 'robust-fine-tuning'"):
-        read_experiment(BASE | LOCAL | {"preset": "robust-low-bandwidth"})
-
-
-@pytest.mark.parametrize("file", ["experiment.toml", "resolved.toml"])
-def test_resumes_a_run_that_saved_the_old_name_of_its_preset(file: str, tmp_path: Path) -> None:
-    tables = BASE | LOCAL | {"preset": "robust-fine-tuning"}
-    first = comlad.run(tables, out=tmp_path, progress=False)
-    for path in tmp_path.glob("*.toml"):
-        path.write_text(path.read_text().replace("robust-fine-tuning", "robust-low-bandwidth"))
-
-    resumed = comlad.run(tmp_path / file, out=tmp_path, resume=True, progress=False)
-
-    assert resumed.summary["model_sha256"] == first.summary["model_sha256"]

@@ -74,18 +74,6 @@ def test_every_output_begins_with_the_verdict(
     assert capsys.readouterr().out.startswith(f"verdict: {result.verdict}\n")
 
 
-def test_a_summary_without_a_verdict_can_still_be_reported(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    summary = comlad.run(SMALL, out=tmp_path, progress=False).summary
-    del summary["verdict"]
-    (tmp_path / "summary.json").write_text(json.dumps(summary))
-
-    main(["report", str(tmp_path)])
-
-    assert capsys.readouterr().out.startswith(f"{SMALL['name']}: ")
-
-
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
 @pytest.mark.parametrize(("tables", "kind"), [(FROZEN, "untrained"), (DIVERGING, "diverged")])
 def test_a_bad_verdict_fails_the_run_and_its_resume_but_keeps_the_results(

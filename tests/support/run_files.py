@@ -35,9 +35,11 @@ class RunFiles:
         self._file.touch()
 
     def configure(self, **tables: Any) -> None:
-        """Replace top-level keys of experiment.toml."""
+        """Replace top-level keys of the resolved settings."""
         self._tables |= tables
-        (self.directory / "experiment.toml").write_text(tomli_w.dumps(self._tables), "utf-8")
+        record = {"resolved": self._tables, "chosen": {}}
+        (self.directory / "resolved.toml").write_text(tomli_w.dumps(record), "utf-8")
+        (self.directory / "experiment.toml").touch()
 
     def add(self, *rounds: Mapping[str, Any], evaluated: bool = True) -> None:
         """Add rounds that differ from an ordinary one in these keys of rounds.jsonl."""
@@ -68,5 +70,6 @@ class RunFiles:
             "traffic": to_json_values(ledger.summary()),
             **to_json_values(ledger.recorded()),
         }
-        text = json.dumps(summary_with().to_json() | defaults | summary)
+        placeholders = summary_with(stopped=summary.get("stopped")).to_json()
+        text = json.dumps(placeholders | defaults | summary)
         (self.directory / "summary.json").write_text(text, "utf-8")

@@ -12,6 +12,7 @@ __all__ = ["VERSIONS", "purpose_bytes", "session_summary", "summary_with", "tota
 VERSIONS = Versions(comlad="0", python="3", grpcio="1", protobuf="6", build="any", numpy="2")
 _NO_BYTES = {"payload": 0, "message": 0}
 _REQUIRED_KEYS: dict[str, Any] = {
+    "verdict": {"kind": "trained", "reason": "", "exit_status": 0},
     "experiment": {},
     "rounds": 0,
     "initial": {},
@@ -38,6 +39,8 @@ def summary_with(**keys: Any) -> Summary:
     By default, `traffic` has only the bytes of the rounds.
     """
     table = _REQUIRED_KEYS | keys
+    if keys.get("stopped") and "verdict" not in keys:
+        table["verdict"] = {"kind": "stopped", "reason": keys["stopped"], "exit_status": 1}
     rounds = {key: table[key] for key in ("bytes", "devices", "streams")}
     table.setdefault("traffic", {"total": rounds, "purposes": {"rounds": rounds}})
     return Summary.from_json(table)

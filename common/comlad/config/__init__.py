@@ -66,14 +66,13 @@ from comlad.config._plugin_files import (
 from comlad.config._registry import Registry
 from comlad.config._saved import (
     CHOSEN_HEADER,
+    OUTDATED,
     RESOLVED_FILE,
-    check_resumable,
     is_record,
     is_saved_by_run,
     read_saved_tables,
-    was_asynchronous,
+    refuse_outdated_run,
     was_edited,
-    with_current_names,
 )
 from comlad.config._toml import inline_toml, read_toml
 
@@ -81,6 +80,7 @@ __all__ = [
     "CHOSEN_HEADER",
     "DEVICE_ID",
     "NOT_A_KEY",
+    "OUTDATED",
     "RESOLVED_FILE",
     "Capabilities",
     "ComponentCopies",
@@ -101,7 +101,6 @@ __all__ = [
     "Validated",
     "add_change_options",
     "check_address",
-    "check_resumable",
     "combined_error",
     "error_context",
     "format_ids",
@@ -132,6 +131,7 @@ __all__ = [
     "read_saved_tables",
     "read_toml",
     "referenced_files",
+    "refuse_outdated_run",
     "register_function",
     "require",
     "require_packages",
@@ -140,9 +140,7 @@ __all__ = [
     "split_address",
     "unknown_name_error",
     "unreadable_file_error",
-    "was_asynchronous",
     "was_edited",
-    "with_current_names",
     "with_overrides",
     "without_directories",
     "write_fields",

@@ -2,7 +2,6 @@
 
 An *alias* is another library's name for a setting or component. Aliases are never accepted, but
 _aliases.toml lists them so that an error can give the equivalent settings, or name the difference.
-_removed.toml lists the names of removed features, so that an error can name the alternative.
 """
 
 import re
@@ -26,6 +25,14 @@ _Alias = Mapping[str, Any]
 # A name counts as a misspelled alias if their similarity, on a scale from 0 to 1, reaches this.
 _ALIAS_CUTOFF = 0.8
 
+# An error must not suggest a similar key for these names, because it would provide no privacy.
+_PRIVACY_KEYS = ("privacy", "dp", "differential_privacy", "target_epsilon", "noise_multiplier")
+_PRIVACY_BUDGET_KEYS = ("epsilon", "delta", "eps")  # inside a table, they have other meanings
+_PRIVACY_ADVICE = (
+    "comlad has no built-in differential privacy. Train with a script that uses Opacus, and pass "
+    "its privacy accountant to comlad.join in never_undo (see docs/guides/federation.md)"
+)
+
 
 def unknown_name_error(
     category: str,
@@ -37,7 +44,7 @@ def unknown_name_error(
     """Build the error for an unknown name, with a suggestion.
 
     The code of the error is "renamed" if the name is an alias, or differs from a known name only in
-    case, separators or British spelling. It is "removed" if the name belongs to a removed feature.
+    case, separators or British spelling. It is "removed" if the name asks for differential privacy.
     Otherwise the code is "unknown-name".
 
     Args:
@@ -62,10 +69,10 @@ def unknown_name_error(
     if normalized in advice:
         return ConfigError(f"{problem}; {advice[normalized]}", key=key, code="renamed")
 
-    removals = _explanations_by_removed_name(category, table)
-    if normalized in removals:
-        return ConfigError(f"{problem}; {removals[normalized]}", key=key, code="removed")
-    advice = removals | advice
+    privacy_names = _privacy_names(category, table)
+    if normalized in privacy_names:
+        return ConfigError(f"{problem}; {_PRIVACY_ADVICE}", key=key, code="removed")
+    advice = dict.fromkeys(privacy_names, _PRIVACY_ADVICE) | advice
 
     # Treat the name as a misspelled alias only if no known name is a closer match.
     closest_known = get_close_matches(normalized, spellings, n=1)
@@ -121,20 +128,12 @@ def _normalized(name: str) -> str:
     return name.replace("tred", "tered")  # centred
 
 
-def _explanations_by_removed_name(category: str, table: str) -> dict[str, str]:
-    """Map each normalized name of a removed feature to the explanation that ends its error."""
-    lists = {category}
-    if category in ("key", "option"):
-        lists.add("key")
-        if not table:
-            lists.add("top_level")
-
-    explanations = {}
-    for feature in _read_removed_features().values():
-        for list_name in lists:
-            for name in feature.get(list_name, ()):
-                explanations[_normalized(name)] = feature["explanation"]
-    return explanations
+def _privacy_names(category: str, table: str) -> list[str]:
+    """The normalized names that ask for differential privacy at the place of the error."""
+    if category not in ("key", "option"):
+        return []
+    names = _PRIVACY_KEYS if table else (*_PRIVACY_KEYS, *_PRIVACY_BUDGET_KEYS)
+    return [_normalized(name) for name in names]
 
 
 def _advice_by_alias(
@@ -225,11 +224,6 @@ def _how_to_set(dotted_key: str, category: str, known: Collection[str]) -> str:
 @cache
 def _read_aliases() -> dict[str, list[_Alias]]:
     return read_toml(Path(__file__).with_name("_aliases.toml"))
-
-
-@cache
-def _read_removed_features() -> dict[str, Mapping[str, Any]]:
-    return read_toml(Path(__file__).with_name("_removed.toml"))
 
 
 def _keys_for(table: str, dotted: Sequence[str]) -> list[str]:

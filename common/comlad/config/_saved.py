@@ -1,16 +1,12 @@
-"""Read the settings that a run has saved, even if an earlier version of comlad wrote them.
+"""Read the settings that a run has saved, and refuse the runs of unsupported versions.
 
 A run saves the user's settings in experiment.toml, and records all its settings in resolved.toml;
-see comlad/experiment/_files.py. Up to version 0.3.0, experiment.toml had all settings.
-
-Version 0.3.0 saved `max_staleness = 0` for synchronous rounds, and `kind = "external"` for training
-scripts. The preset "robust-fine-tuning" was called "robust-low-bandwidth". All three have an exact
-translation. The settings of a removed feature are kept as they are, so that reports can show them,
-and `read_experiment` refuses to run them.
+see comlad/experiment/_files.py. A directory with only a model, such as best/, has no resolved.toml.
+Its experiment.toml contains the complete [problem] table.
 """
 
+import os
 from collections.abc import Mapping
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -21,18 +17,38 @@ from comlad.errors import ConfigError
 RESOLVED_FILE = "resolved.toml"
 # The first line of a saved experiment.toml. It tells the file apart from one with all settings.
 CHOSEN_HEADER = f"# The settings that you chose. {RESOLVED_FILE} also records the derived ones.\n"
+# The end of the error about a run or a checkpoint that is too old. It follows the path.
+OUTDATED = (
+    "was written by a version of comlad before 0.4.0, and can no longer be read; train again from "
+    "the start, with a different --out"
+)
 
 
 def read_saved_tables(directory: Path) -> dict[str, Any]:
-    """Read all settings that a run has used; raises ConfigError if they are unreadable."""
+    """Read all settings of a run or a saved model; raises ConfigError if they are unreadable."""
     if (directory / RESOLVED_FILE).exists():
-        return with_current_names(_read_record(directory)["resolved"])
+        return dict(_read_record(directory)["resolved"])
 
+    refuse_outdated_run(directory)
     file = directory / "experiment.toml"
-    if read_file(file).startswith(CHOSEN_HEADER.encode()):
+    if _has_chosen_header(file):
         message = f"{directory / RESOLVED_FILE} is missing; copy it with the run's other files"
         raise ConfigError(message, code="unreadable")
-    return with_current_names(read_toml(file))
+    return read_toml(file)
+
+
+def refuse_outdated_run(directory: Path) -> None:
+    """Raise ConfigError if a directory contains the results of a version before 0.4.0.
+
+    An unfinished run has no record of its version, so the layout decides: those versions wrote
+    neither resolved.toml nor the header of experiment.toml.
+    """
+    file = directory / "experiment.toml"
+    # Unlike `Path.exists`, these checks leave a permission error to the code that reads the run.
+    if os.path.exists(directory / RESOLVED_FILE) or not os.path.exists(file):
+        return
+    if _has_results(directory) and not _has_chosen_header(file):
+        raise ConfigError(f"{directory} {OUTDATED}", code="unreadable")
 
 
 def was_edited(directory: Path) -> bool:
@@ -41,8 +57,6 @@ def was_edited(directory: Path) -> bool:
     Raises:
         ConfigError: A file is unreadable.
     """
-    if not (directory / RESOLVED_FILE).exists():  # experiment.toml is then the only record
-        return False
     return bool(read_toml(directory / "experiment.toml") != _read_record(directory)["chosen"])
 
 
@@ -64,41 +78,13 @@ def is_saved_by_run(path: Path) -> bool:
     return path.name == "experiment.toml" and path.with_name("rounds.jsonl").exists()
 
 
-def with_current_names(saved: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of saved tables, as this version would have written them."""
-    tables = deepcopy(dict(saved))
-    match tables.get("devices"):
-        case {"max_staleness": 0}:
-            del tables["devices"]["max_staleness"]
-    match tables.get("problem"):
-        case {"kind": "external"}:
-            tables["problem"]["kind"] = "script"
-    match tables.get("preset"):
-        case "robust-low-bandwidth":
-            tables["preset"] = "robust-fine-tuning"
-        case {"kind": "robust-low-bandwidth"}:
-            tables["preset"]["kind"] = "robust-fine-tuning"
-    return tables
+def _has_chosen_header(file: Path) -> bool:
+    return read_file(file).startswith(CHOSEN_HEADER.encode())
 
 
-def was_asynchronous(saved: Mapping[str, Any]) -> bool:
-    """Return True if the saved tables are those of a run with asynchronous rounds."""
-    return bool(saved.get("devices", {}).get("max_staleness"))
-
-
-def check_resumable(saved: Mapping[str, Any]) -> None:
-    """Raise ConfigError if the saved tables are those of an asynchronous or a private run."""
-    if "privacy" in saved:
-        message = (
-            "cannot be resumed, because the run used built-in differential privacy, which was "
-            "removed after version 0.3.0. Built-in problems now train without noise; for privacy, "
-            "use a script with Opacus (see docs/guides/federation.md)"
-        )
-        raise ConfigError(message, key="privacy", code="removed")
-    if was_asynchronous(saved):
-        message = (
-            "cannot be resumed, because the run used max_staleness, which was removed after "
-            "version 0.3.0. To continue with synchronous rounds, pass the run's directory to "
-            "--start-from, and choose a different --out"
-        )
-        raise ConfigError(message, key="devices.max_staleness", code="removed")
+def _has_results(directory: Path) -> bool:
+    """Return True if the run in a directory has closed a round, or has ended."""
+    rounds = directory / "rounds.jsonl"
+    if not rounds.exists():
+        return False
+    return rounds.stat().st_size > 0 or (directory / "summary.json").exists()

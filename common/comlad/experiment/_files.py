@@ -25,8 +25,8 @@ from comlad.config import (
     is_saved_by_run,
     read_saved_tables,
     read_toml,
+    refuse_outdated_run,
     was_edited,
-    with_current_names,
 )
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
@@ -50,12 +50,12 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
     tables = read_toml(path)
     if is_record(tables) and not overrides:
         with error_context(f"{path}:"):
-            experiment = read_experiment(with_current_names(tables["resolved"]), directory)
-        return replace(experiment, chosen=with_current_names(tables["chosen"]))
+            experiment = read_experiment(tables["resolved"], directory)
+        return replace(experiment, chosen=tables["chosen"])
 
     is_saved = is_saved_by_run(path)
     if is_saved:
-        tables = with_current_names(tables)
+        refuse_outdated_run(path.parent)
     changed = changed_tables(tables, overrides, directory)
     with error_context(f"{path}:"):
         experiment = read_experiment(changed, directory)
@@ -109,10 +109,9 @@ def derived_settings_warnings(experiment: Experiment) -> Iterator[Notice]:
     if _lists_derived_settings(experiment.chosen):
         yield Notice(
             "derived-settings-fixed",
-            "the experiment lists all settings of an earlier run, like an experiment.toml saved by "
-            "comlad 0.3.0, so derived settings (such as a preset's values, the default defense, "
-            "and an attack's aggregator and f) do not follow your changes; to change a setting, "
-            "start from the original experiment file",
+            "the experiment lists all settings of an earlier run, so derived settings (such as a "
+            "preset's values, the default defense, and an attack's aggregator and f) do not follow "
+            "your changes; to change a setting, start from the original experiment file",
         )
 
 

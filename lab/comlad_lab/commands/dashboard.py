@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 
+from comlad.config import refuse_outdated_run
 from comlad.errors import ConfigError
 from comlad_server.dashboard import Dashboard
 
@@ -15,6 +16,8 @@ def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
     """Serve the dashboard for all runs under a directory until Ctrl-C; `listen` is HOST:PORT."""
     if not directory.is_dir():
         raise ConfigError(f"{directory} is not a directory", code="unreadable")
+    refuse_outdated_run(directory)
+
     dashboard = local_dashboard() if listen is None else Dashboard(listen, option="--listen")
     with suppress(KeyboardInterrupt), dashboard.served(None, directory):
         print(f"dashboard: {dashboard.url} (press Ctrl-C to stop)", flush=True)

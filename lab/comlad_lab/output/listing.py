@@ -100,7 +100,7 @@ def _select_kind(families: dict[str, list[_Component]], kind: str) -> dict[str, 
     for family, components in families.items():
         kinds = [component["kind"] for component in components]
         error = unknown_name_error(family.removesuffix("s"), kind, kinds)
-        if len(families) == 1 or error.code in ("renamed", "removed"):
+        if len(families) == 1 or error.code == "renamed":
             raise error
     # Listing all kinds would bury the families, so the error offers only those with a similar name.
     similar = get_close_matches(kind, known)

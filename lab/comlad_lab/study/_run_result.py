@@ -545,7 +545,7 @@ class Evaluations:
             model_sha256=summary.model_sha256,
             skipped=summary.skipped.rounds if summary.skipped else 0,
             failure=summary.stopped or _divergence_of(summary) or self._interruption_of(curve),
-            verdict=summary.verdict.kind if summary.verdict else "",
+            verdict=summary.verdict.kind,
             script_versions=sorted(script_versions - {""}),
             partial_coverage=_partial_coverage(sites) if sites else "",
             notices=_notices_of(summary),
@@ -631,7 +631,7 @@ def _attack_start(experiment: Mapping[str, Any]) -> int:
 def _divergence_of(summary: Summary) -> str | None:
     """The verdict of a diverged run, whose last finite metrics must not pass as its result."""
     verdict = summary.verdict
-    return str(verdict) if verdict is not None and verdict.kind == "diverged" else None
+    return str(verdict) if verdict.kind == "diverged" else None
 
 
 def _notices_of(summary: Summary) -> list[Notice]:
@@ -643,7 +643,7 @@ def _notices_of(summary: Summary) -> list[Notice]:
             Fix: Correct the cause in the quoted verdict.
     """
     notices = list(summary.all_notices)
-    if summary.verdict is not None and summary.verdict.kind == "untrained":
+    if summary.verdict.kind == "untrained":
         notices.insert(0, Notice("run-is-untrained", str(summary.verdict)))
     return notices
 

@@ -138,7 +138,7 @@ class Runner:
                     self._plan_job(variant, seed) for seed in study.seeds
                 ]
             except ConfigError as error:
-                # A new report would replace earlier results that this version cannot recompute.
+                # A study that asks for privacy must not train any variant without it.
                 if error.code == "removed":
                     raise _variant_error(variant, error) from error
                 self._errors_by_variant[labels] = error

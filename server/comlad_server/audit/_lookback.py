@@ -61,7 +61,7 @@ class Lookback(RoundHook):
         rounds_alike = has_same_arithmetic(
             auditor.method, Arithmetic(build=earlier["build"]), build
         )
-        self._is_enabled = rounds_alike and earlier.get("version") == __version__
+        self._is_enabled = rounds_alike and earlier["version"] == __version__
         self._build = build if self._is_enabled else _MIXED_BUILDS
         self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
 

@@ -148,7 +148,7 @@ class JoinReview:
 
 
 def _describe_mismatches(mismatches: Collection[VersionMismatch]) -> str:
-    """Describe the versions of one group, as in "0.3.0 while the server had 0.3.1"."""
+    """Describe the versions of one group, as in "0.4.0 while the server had 0.4.1"."""
     by_server: dict[str, list[str]] = defaultdict(list)
     for mismatch in mismatches:
         by_server[mismatch.server].append(mismatch.device)

@@ -24,8 +24,7 @@ _COMPONENTS = {"nnm": "NNM", "mean": "averaging", "trimmed-mean": "trimmed mean"
 
 def method_name(directory: Path, resolved: _Tables) -> str:
     """A noun phrase for the method of the run in a directory, such as "Com-LAD"."""
-    record = directory / RESOLVED_FILE
-    chosen = read_toml(record)["chosen"] if record.exists() else {}
+    chosen = read_toml(directory / RESOLVED_FILE)["chosen"]
     preset = _unchanged_preset(chosen)
     if preset is None:
         name = _aggregation(resolved)

@@ -82,8 +82,7 @@ class FinishedRunResponder:
     def announce(self) -> None:
         """Report the outcome of the run again."""
         self._observe(RunAlreadyFinished(directory=str(self._out)))
-        if self._summary.verdict is not None:
-            self._observe(VerdictReached.of(self._summary))
+        self._observe(VerdictReached.of(self._summary))
         self._observe(RunFinished(directory=str(self._out)))
 
     def stop(self, reason: str) -> None:

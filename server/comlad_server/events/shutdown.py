@@ -79,7 +79,6 @@ class VerdictReached(Event, frozen=True, tag="verdict"):
     def of(cls, summary: Summary) -> Self:
         """The event for a summary, which must have a verdict."""
         verdict = summary.verdict
-        assert verdict is not None
         text = printable(str(verdict), MAX_WARNING_LENGTH)
         return cls(kind=verdict.kind, text=text, exit_status=verdict.exit_status)
 

@@ -9,8 +9,8 @@ from typing import Self
 
 from comlad_server.ledger import TrafficSummary, float32_round_bytes, two_way_saving
 from comlad_server.records._device_record import DeviceRecord, DeviceRow
-from comlad_server.records._earlier import saved_devices
 from comlad_server.records._findings import RollbackRecord
+from comlad_server.records._reader import saved_devices
 from comlad_server.records._summary import Summary
 
 

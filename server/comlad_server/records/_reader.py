@@ -1,24 +1,21 @@
 """Read the directory of a finished or running experiment; see docs/reference/result-files.md."""
 
+import dataclasses
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from msgspec.structs import replace
 
-from comlad.config import read_saved_tables, unreadable_file_error, was_asynchronous
+from comlad.config import read_fields, read_saved_tables, refuse_outdated_run, unreadable_file_error
 from comlad.errors import ConfigError
+from comlad.rounds import Devices
 from comlad.system.locks import is_locked
 from comlad_server.ledger import ConfiguredAttackers
 from comlad_server.records._device_review import DeviceReview
-from comlad_server.records._earlier import (
-    asynchronous_record,
-    current_summary,
-    first_record,
-    saved_devices,
-)
+from comlad_server.records._earlier import current_summary, first_record
 from comlad_server.records._metrics import site_metrics
 from comlad_server.records._round_record import RoundRecord
 from comlad_server.records._status import RunState, RunStatus
@@ -64,7 +61,6 @@ class RunReader:
             previous_summary = self.summary
             self.summary = read_summary(self.directory)
             self.experiment = read_saved_tables(self.directory)
-            is_asynchronous = was_asynchronous(self.experiment)
 
             summary_changed = previous_summary is not None and previous_summary != self.summary
             can_continue = self._seek_to_new_lines(lines)
@@ -84,8 +80,6 @@ class RunReader:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
                 record = RoundRecord.from_text(line, with_device_bytes=with_device_bytes)
-                if is_asynchronous:
-                    record = asynchronous_record(record, line)
                 if record.round == 0:
                     record = first_record(record, self.experiment)
                 self.totals.add(record, attackers.in_round(record.round), devices.per_round)
@@ -156,9 +150,7 @@ class RunReader:
         if self.summary is not None:
             verdict = self.summary.verdict
             reason = self.summary.stopped or ""
-            state = RunState.STOPPED if reason else RunState.FINISHED
-            if verdict is not None:
-                state = RunState.after(verdict)
+            state = RunState.after(verdict)
         elif self._has_writer is None:
             state = RunState.UNKNOWN
             reason = "this system cannot tell whether the run is still training"
@@ -191,7 +183,7 @@ def read_summary(directory: Path) -> Summary | None:
     about to replace that summary, so it is returned only if the server is known to be killed.
 
     Raises:
-        ConfigError: The file is invalid.
+        ConfigError: The file is invalid, or the run is outdated.
     """
     summary = parse_summary(directory)
     if summary is None or not summary.provisional:
@@ -207,12 +199,19 @@ def read_summary(directory: Path) -> Summary | None:
 
 def parse_summary(directory: Path) -> Summary | None:
     """Like `read_summary`, but also return the provisional summary of a running server."""
+    refuse_outdated_run(directory)
     file = directory / "summary.json"
     with translate_read_errors(file):
         try:
             return current_summary(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
             return None
+
+
+def saved_devices(saved: Mapping[str, Any]) -> Devices:
+    """Parse only [devices] of saved tables, for a report. Other tables may require PyTorch."""
+    trusted = saved.get("aggregator", {}).get("trusted")
+    return dataclasses.replace(read_fields(Devices, saved["devices"]), trusted=trusted)
 
 
 @contextmanager

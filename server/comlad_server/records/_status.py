@@ -18,7 +18,6 @@ from comlad_server.records._json import from_json_values, to_json_values
 from comlad_server.records._metrics import Metrics
 from comlad_server.records._totals import Totals
 from comlad_server.records._verdict import Verdict
-from comlad_server.records.notices import notice_without_code
 
 
 class RunState(StrEnum):
@@ -46,7 +45,9 @@ class _WarningKeys(Struct):
 
     def with_codes(self, texts: list[str]) -> list[Notice]:
         by_text = {notice.text: notice for notice in self.notices}
-        return [by_text.get(text) or notice_without_code(text) for text in texts]
+        if not by_text.keys() >= set(texts):
+            raise ValueError("a warning is missing from `notices`")
+        return [by_text[text] for text in texts]
 
 
 class RunStatus(Struct, frozen=True):

@@ -53,14 +53,6 @@ class _WithWarnings(Protocol):
 
 
 def align_warnings(record: _WithWarnings) -> None:
-    """Complete the fields `warnings` (the texts) and `notices` (with codes) of a new Struct."""
-    struct = cast("Struct", record)
-    if record.notices:
-        force_setattr(struct, "warnings", tuple(notice.text for notice in record.notices))
-    elif record.warnings:
-        force_setattr(struct, "notices", tuple(map(notice_without_code, record.warnings)))
-
-
-def notice_without_code(text: str) -> Notice:
-    """Wrap a warning from an earlier version of comlad, which wrote only the text."""
-    return Notice("from-earlier-version", text)
+    """Set the field `warnings` of a new Struct to the texts of its `notices`."""
+    texts = tuple(notice.text for notice in record.notices)
+    force_setattr(cast("Struct", record), "warnings", texts)

@@ -15,8 +15,7 @@ _MAX_NAMES = 64
 class MetricEnds(NamedTuple):
     """A device's first, latest and extreme values of one metric.
 
-    None stands for NaN or infinity. The fields are stored by position, and a checkpoint of version
-    0.3.0 has no `extremes`.
+    None stands for NaN or infinity. Checkpoints store the fields by position.
     """
 
     first_round: int

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.config import read_saved_tables
+from comlad.config import read_saved_tables, refuse_outdated_run
 from comlad.errors import ConfigError
 from comlad.problems.datasets import SCALE_KEYS
 
@@ -24,6 +24,7 @@ def read_start(
     start_from: str, dimension: int | None = None, dtype: DTypeLike = np.float64
 ) -> NDArray[Any]:
     """Read the model, shape (Q,); raises ConfigError unless it has `dimension` finite values."""
+    refuse_outdated_run(model_file(start_from).parent)
     try:
         with model_file(start_from).open("rb") as file, np.errstate(over="ignore"):
             model = np.lib.format.read_array(file)

@@ -25,11 +25,13 @@ from numpy.typing import NDArray
 
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import is_large, pooled, recycled
+from comlad.config import OUTDATED
 from comlad.errors import ConfigError
 from comlad.rounds import LastAccepted
 from comlad.system.files import replacing
 
 _FORMAT_VERSION = 8
+_OUTDATED_FORMATS = range(8)
 _HEADER_KEY = "header"
 _MODEL_KEY = "model"
 _DIGEST_BYTES = 32
@@ -108,6 +110,8 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
         problem = f"is corrupt or is not a checkpoint ({error})"
         raise ConfigError(problem, code="unreadable") from error
 
+    if version in _OUTDATED_FORMATS:
+        raise ConfigError(OUTDATED, code="unreadable")
     if version != _FORMAT_VERSION:
         message = (
             f"has format {version!r}, but this version of comlad reads format {_FORMAT_VERSION}"

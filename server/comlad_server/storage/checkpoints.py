@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 
 from comlad.algorithms.optimizers import ENDED_DECAY, ENDED_SCHEDULE
-from comlad.config import check_resumable, read_saved_tables, with_current_names
+from comlad.config import OUTDATED, refuse_outdated_run
 from comlad.errors import ConfigError, Notice
-from comlad.experiment import Experiment, describe_default_defense, fixed_settings, python_files
+from comlad.experiment import Experiment, fixed_settings, python_files
 from comlad.problems.datasets import columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
@@ -207,8 +207,10 @@ def find_checkpoint(
     """Read the checkpoint at `path`, or by default the run's newest; None if there is none.
 
     Raises:
-        ConfigError: The checkpoint is corrupt, or belongs to a different experiment or data set.
+        ConfigError: The checkpoint is corrupt or outdated, or belongs to a different experiment or
+            data set.
     """
+    refuse_outdated_run(directory)  # even without a checkpoint, a restart would replace its rounds
     if path is None:
         paths = list_checkpoints(directory / "checkpoints")
         if not paths:
@@ -281,16 +283,18 @@ def _training_data_crc32(prepared: PreparedRun) -> int:
 def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     """Read and validate a checkpoint; also return the checksum of its training data."""
     header, arrays = read_checkpoint(path)
+    if "attack" not in header["values"]:  # version 0.4.0 added it without changing the format
+        raise ConfigError(OUTDATED, code="unreadable")
+
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
-    earlier = with_current_names(header["experiment"])
-    _refuse_removed_features(earlier, directory=path.parent.parent)
+    earlier = header["experiment"]
 
     snapshot = Snapshot(header["round"], arrays, header["values"])
     devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())
     _check_settings({**earlier, "devices": devices}, settings, experiment)
     for file, digest in file_digests(experiment).items():
-        if header.get("files", {}).get(file) != digest:
+        if header["files"].get(file) != digest:
             raise ConfigError(f"was written with a different version of {file}", code="mismatch")
 
     try:
@@ -316,16 +320,6 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
         run=RunInfo.from_table(header),
     )
     return checkpoint, header["data_crc32"]
-
-
-def _refuse_removed_features(fixed: Mapping[str, Any], directory: Path) -> None:
-    """Raise ConfigError if a checkpoint with these fixed settings needs a removed feature."""
-    # Asynchronous rounds were not a fixed setting, so only experiment.toml records them.
-    saved = {}
-    with suppress(ConfigError):  # the checkpoint may have been copied out of its directory
-        saved = read_saved_tables(directory)
-    check_resumable(fixed)
-    check_resumable(saved)
 
 
 def _check_settings(
@@ -361,11 +355,6 @@ def _check_settings(
 
 
 def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
-    if key == "aggregator.kind" and old == "mean" and describe_default_defense(experiment):
-        return (
-            'the mean is no longer the default for f > 0, so set aggregator.kind = "mean" to '
-            "continue without a defense, or choose a different --out"
-        )
     if key == "attack.strike_round":
         return f"its default is the last round, so set attack.strike_round = {old} to continue"
     if key == "step.cosine" and old:

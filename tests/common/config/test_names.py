@@ -52,13 +52,11 @@ def test_suggests_only_keys_that_exist() -> None:
 
 
 def test_notes_mention_only_keys_that_exist() -> None:
-    removed = read_toml(Path(comlad.config.__file__).with_name("_removed.toml"))
-    texts = [feature["explanation"] for feature in removed.values()]
-    texts += [row.get("note", "") for rows in ALIASES.values() for row in rows]
+    texts = [row.get("note", "") for rows in ALIASES.values() for row in rows]
 
     dotted_names = set(re.findall(r"(?<![\w/-])[a-z]+(?:\.[a-z_]+)+", " ".join(texts)))
 
-    assert dotted_names - set(all_keys()) == {"comlad.join"}
+    assert dotted_names - set(all_keys()) == set()
 
 
 @pytest.mark.parametrize(
@@ -136,7 +134,6 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
         ("aggregator.kind=centred_clipping", '"centered-clipping"', "rounds=2"),
         ("compressor.kind=topk", "'top-k'", 'compressor={kind="top-k",keep=3}'),
         ("compressor.kind=RandK", "'random-sparsification'", "rounds=2"),
-        ("problem.kind=external", "'script'", "rounds=2"),
         ('step={kind="adam",learning_rate=1,eps=1}', "'epsilon'", "rounds=2"),
         ('local.optimizer={kind="adamw",learning_rate=1,eps=1}', "'epsilon'", "rounds=2"),
         ("preset=SparseLoCo", "'sparseloco'", "preset=sparseloco"),

@@ -305,13 +305,3 @@ class TestScales:
             self.parse(mean=value, deviation=1)
         with raises("not-finite", "Ready.scales", MessageError):
             self.parse(mean=0, deviation=value)
-
-
-def test_refuses_a_device_that_asks_for_builtin_privacy() -> None:
-    ready = pb.Ready.FromString(b"\x38\x01")  # field 7: adds_noise = true in version 0.3.0
-    data = pb.TrainRequest(ready=ready).SerializeToString()
-
-    with raises("removed", "Ready.adds_noise", MessageError) as caught:
-        parse_ready(data, devices=1, needs_samples=False)
-
-    caught.match("differential privacy.*Opacus")

@@ -444,23 +444,3 @@ def test_refuses_a_run_id_that_is_unsafe_as_a_file_name(run_id: str) -> None:
 
     with raises("invalid-value", "Welcome.run_id", MessageError):
         decode_welcome(welcome)
-
-
-@pytest.mark.parametrize("protocol", [5, 6])
-@pytest.mark.parametrize(
-    "privacy",
-    [
-        # Field 30 as version 0.3.0 encodes it, with epsilon = 8.0, and without any value.
-        b"\xf2\x01\x09\x09\x00\x00\x00\x00\x00\x00\x20\x40",
-        b"\xf2\x01\x00",
-    ],
-)
-def test_refuses_a_server_that_asks_for_builtin_privacy(protocol: int, privacy: bytes) -> None:
-    welcome = message(small(), (4, 1))
-    welcome.protocol = protocol
-    welcome.MergeFromString(privacy)
-
-    with raises("removed", "Welcome.privacy", MessageError) as caught:
-        decode_welcome(welcome)
-
-    caught.match("differential privacy.*Opacus")

@@ -50,7 +50,6 @@ def test_shows_the_parameters_of_a_named_component(
     assert "factor = -2.0" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("kind", "advice"), [("external", "script"), ("oldest", "mimic")])
-def test_explains_a_renamed_or_removed_kind_without_its_family(kind: str, advice: str) -> None:
-    with pytest.raises(ConfigError, match=advice):
-        list_components(kind, as_json=False)
+def test_explains_an_alias_without_its_family() -> None:
+    with pytest.raises(ConfigError, match="language-model"):
+        list_components("llm", as_json=False)

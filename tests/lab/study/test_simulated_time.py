@@ -38,14 +38,6 @@ def test_a_study_reports_simulated_seconds_and_warns(
     assert "tcp-not-simulated" in codes(caplog)
 
 
-def test_a_variant_with_a_custom_simulator_is_told_the_alternative(tmp_path: Path) -> None:
-    experiment = {"problem": {"kind": "linear-regression"}, "rounds": 1, "devices": {"count": 2}}
-    methods = {"FedBuff": {"simulator": {"kind": "fedbuff.py:FedBuff"}}}
-
-    with pytest.raises(ConfigError, match=r"were removed .* vary devices\.grace"):
-        comlad.study({"experiment": experiment, "axis": {"method": methods}}, out=tmp_path, jobs=1)
-
-
 def test_refuses_to_compare_simulated_with_measured_time() -> None:
     study = read_study({"axis": {"link": {"none": {}, "lte": {"network": {"profile": "lte"}}}}})
 

@@ -470,7 +470,8 @@ def test_shows_the_verdict_first_and_as_text(run: RunFiles, browser: Browser) ->
 def test_a_trained_model_is_green_only_without_warnings(
     run: RunFiles, browser: Browser, warnings: list[str]
 ) -> None:
-    run.finish(verdict={"kind": "trained", "reason": "", "exit_status": 0}, warnings=warnings)
+    notices = [{"code": "any", "text": text} for text in warnings]
+    run.finish(verdict={"kind": "trained", "reason": "", "exit_status": 0}, notices=notices)
 
     browser.open(write_dashboard(run.directory).as_uri())
 
@@ -478,14 +479,14 @@ def test_a_trained_model_is_green_only_without_warnings(
 
 
 def test_shows_the_saving_and_the_warnings_as_text(run: RunFiles, browser: Browser) -> None:
-    facts = {"parameters": 1375, "warnings": [HOSTILE]}
+    facts = {"parameters": 1375, "notices": [{"code": "any", "text": HOSTILE}]}
     (run.directory / "run.json").write_text(json.dumps(facts))
     joins = ByteCount(3)
     for device in range(3):
         joins.add_measured(Layer.TCP, (device,), up=100, down=9800, purpose=Purpose.SETUP)
     unrecorded = to_json_values(joins.accounts())
     (run.directory / "traffic.json").write_text(json.dumps({"unrecorded": unrecorded}))
-    run.finish(warnings=["the loss rose"])
+    run.finish(notices=[{"code": "loss", "text": "the loss rose"}])
 
     browser.open(write_dashboard(run.directory).as_uri())
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from support.summaries import summary_with
 
-from comlad.errors import ConfigError, Notice
+from comlad.errors import ConfigError
 from comlad_server.records import Summary, read_summary
 
 
@@ -26,10 +26,6 @@ def test_has_integer_ids_where_the_file_has_strings() -> None:
     assert summary.lost_states == {3: 1}
     assert summary.to_json()["lost_states"] == {"3": 1}
     assert Summary.from_json(summary.to_json()) == summary
-
-
-def test_keeps_the_sentences_of_a_file_without_codes() -> None:
-    assert summary_with(warnings=["old"]).notices == (Notice("from-earlier-version", "old"),)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from tools.verdict_curves import CURVES
 
 from comlad.rounds import Devices, Evaluation, MetricReport
-from comlad_server.records import Totals, current_totals, from_json_values, to_json_values
+from comlad_server.records import from_json_values, to_json_values
 from comlad_server.session._judgment import judge_run
 from comlad_server.session._run_facts import Judgment, RunFacts
 from comlad_server.session._training_evidence import TrainingEvidence
@@ -299,15 +299,3 @@ def test_a_peak_survives_a_checkpoint_but_not_a_rollback() -> None:
 
     assert judge(3, evidence=resumed).verdict.kind == "worse"
     assert judge(3, evidence=rolled_back).verdict.kind == "trained"
-
-
-def test_the_last_values_of_an_older_checkpoint_can_be_the_peak() -> None:
-    saved = to_json_values(MOVED) | {"metrics": {"0": {"accuracy": [0, 0.1, 2, 0.95]}}}
-    evidence = from_json_values(saved, TrainingEvidence)
-    evidence = evidence.after_reports({0: MetricReport(3, {"accuracy": 0.4})}, trained=[0])
-    old_totals = {"devices": 1, "metrics": {"loss": 2, "accuracy": 0.95}, "loss_range": [1, 3]}
-
-    totals = Totals.from_json(current_totals(json.dumps(old_totals)))
-
-    assert judge(3, evidence=evidence).verdict.kind == "worse"
-    assert totals.metric_ranges == {"loss": (1, 3), "accuracy": (0.95, 0.95)}

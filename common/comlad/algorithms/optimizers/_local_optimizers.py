@@ -100,7 +100,7 @@ class Optimizer(Validated, ABC):
     def to_table(self) -> dict[str, Any]:
         """The table that `from_table` reads."""
         table = OPTIMIZERS.write(self)
-        # A run of version 0.3.0 lacks these keys, and can only resume with identical settings.
+        # Checkpoints omit these defaults, and a run can only resume with an identical table.
         for key in ("linear_decay", "stateless"):
             if table[key] is False:
                 del table[key]

@@ -49,7 +49,7 @@ def find_array_names(source: str, names: Sequence[str], *, needs_labels: bool) -
 
     def select(part: str, role: str) -> str | None:
         matches = candidates[part][role]
-        # Earlier versions read only these names, so a file with `features` keeps its meaning.
+        # In a file with `features`, comlad's own names take precedence over their synonyms.
         own_matches = [name for name in matches if name in _OWN_NAMES]
         if own_matches and "features" in names:
             return own_matches[0]

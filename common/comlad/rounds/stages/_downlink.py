@@ -97,7 +97,7 @@ class ModelUpdate(NamedTuple):
     values: bytes
     indices: bytes  # Rice-coded; empty if all coordinates are sent, or a mask determines them
     mask_key: bytes  # the key of that shared mask, or empty
-    round: int | None = None  # of the step; None if an old snapshot does not say
+    round: int  # of the step
     # True if no other round has broadcast the base model, and devices cannot compute that model. A
     # device that has the base model has then also received `mask_key`.
     base_implies_key: bool = False
@@ -139,7 +139,7 @@ class SentModel:
         """The arrays for a snapshot, including this many of the newest updates.
 
         The array "numbers" has the model's id, followed by each update's `base` and `value_count`.
-        Each row of "rounds" has an update's `round`, or -1, and its `base_implies_key`.
+        Each row of "rounds" has an update's `round` and its `base_implies_key`.
         """
         arrays = {"model": self.model}
         numbers = [self.id]
@@ -147,7 +147,7 @@ class SentModel:
         newest_first = self.updates[::-1]
         for age, update in enumerate(newest_first[:updates]):
             numbers += [update.base, update.value_count]
-            rounds.append((-1 if update.round is None else update.round, update.base_implies_key))
+            rounds.append((update.round, update.base_implies_key))
             for field in _BYTE_FIELDS:
                 arrays[_array_name(field, age)] = np.frombuffer(getattr(update, field), np.uint8)
         arrays["numbers"] = np.array(numbers, np.uint64)
@@ -168,7 +168,7 @@ class SentModel:
             update = ModelUpdate(
                 base=base,
                 value_count=value_count,
-                round=None if round < 0 else round,
+                round=round,
                 base_implies_key=bool(base_implies_key),
                 **data,
             )

@@ -125,7 +125,7 @@ class SimulatedClock(ArrivalSource):
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.now = state["now"]
-        self._server_busy_until = state.get("server_busy_until", 0.0)
+        self._server_busy_until = state["server_busy_until"]
         self._absent = {tuple(process) for process in state["absent"]}
         self._rounds_ahead = {tuple(ids): round for ids, round in state["rounds_ahead"]}
         self._timeline.restore(state)

@@ -213,7 +213,7 @@ class Timeline:
         """Continue from a result of `state`, in which JSON may have turned tuples into lists."""
         self.exchanges = {tuple(ids): Delivery(*values) for ids, values in state["exchanges"]}
         self.replied_at = {tuple(ids): time for ids, time in state["replied_at"]}
-        self._state_sent_at = {tuple(ids): time for ids, time in state.get("state_sent_at", ())}
+        self._state_sent_at = {tuple(ids): time for ids, time in state["state_sent_at"]}
         self._events = [
             _StageStart(time, tuple(ids), stage) for time, ids, stage in state["events"]
         ]
