@@ -12,6 +12,7 @@ These packages have no socket and no clock, so the in-process engine runs them t
     ledger       counts every byte; only its meters for real connections use sockets
     records      the typed results of a run
     events       the typed facts that a run reports to its log and to other observers
+    advice       reads a run, warns about its settings and devices, and grades its model
 
 The other packages connect that logic to the outside:
 

@@ -227,12 +227,7 @@ class Runner:
                 self._experiment_warnings.append(Occurrence(warning, str(variant)))
 
     def _plan_job(self, variant: Variant, seed: int) -> RunJob:
-        """Check the experiment of one run, note its warnings, and return its job.
-
-        Warns:
-            default-defense: A variant names no aggregator, so it uses the default defense.
-                Fix: None is needed. To choose a defense, set `aggregator.kind`.
-        """
+        """Check the experiment of one run, note its warnings, and return its job."""
         study = self._study
         tables, data = study.run_of(variant, seed)
         experiment = read_experiment(tables, study.directory)

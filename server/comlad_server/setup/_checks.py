@@ -1,8 +1,6 @@
 """The checks of a loaded run that depend on the devices' data, which may be added later."""
 
-from comlad.experiment import (
-    naming_default_defense,
-)
+from comlad.experiment import naming_default_defense
 from comlad_server.setup._features import features_of
 from comlad_server.setup._features.weights import sample_counts
 from comlad_server.setup._loaded import LoadedRun

@@ -2,9 +2,7 @@
 
 from comlad.algorithms.coding import task_mode
 from comlad.config import format_ids
-from comlad.experiment import (
-    describe_filled_in,
-)
+from comlad.experiment import describe_filled_in
 from comlad_server.setup._features import features_of
 from comlad_server.setup._loaded import LoadedRun
 

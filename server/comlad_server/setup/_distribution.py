@@ -1,4 +1,4 @@
-"""Select the training data that the server sends to a device process, or checks on it."""
+"""Select the data subsets that a device process needs, with their samples or their digests."""
 
 from collections.abc import Mapping, Sequence
 from typing import cast
@@ -6,10 +6,7 @@ from typing import cast
 import numpy as np
 
 from comlad.algorithms.coding import possible_subsets
-from comlad.problems import (
-    Arrays,
-    ScaledObjective,
-)
+from comlad.problems import Arrays, ScaledObjective
 from comlad.problems.datasets import select_subsets
 from comlad_server.setup._features.audits import reassigns_subsets
 from comlad_server.setup._loaded import LoadedRun

@@ -13,7 +13,6 @@ from comlad_server.events.devices import StateLost
 from comlad_server.events.training import WarningIssued
 from comlad_server.records import from_json_values, to_json_values
 from comlad_server.records.notices import RunNotices
-from comlad_server.setup import _prepared
 from comlad_server.storage.run_file import StartFacts
 
 SLOW = Notice("slow", "device 3 is slow: 100% of {rounds}", devices=(3,))
@@ -79,11 +78,11 @@ def test_the_log_the_files_and_the_result_have_the_same_codes(
 def test_computes_the_start_warnings_once(monkeypatch: pytest.MonkeyPatch) -> None:
     calls = []
 
-    def run_warnings(*arguments: object) -> list[Notice]:
+    def before_run(*arguments: object) -> list[Notice]:
         calls.append(arguments)
         return []
 
-    monkeypatch.setattr(_prepared, "run_warnings", run_warnings)
+    monkeypatch.setattr("comlad_lab.engines.run.before_run", before_run)
 
     comlad.run(ATTACKED, progress=False)
 

@@ -8,10 +8,7 @@ from comlad.algorithms.aggregation import Aggregation
 from comlad.algorithms.attacks import ATTACKS, AttackCapabilities, ReportsNoEffect, Schedule
 from comlad.algorithms.optimizers import ScheduledStep, Step
 from comlad.errors import Notice
-from comlad.experiment import (
-    Experiment,
-    ExternalAttack,
-)
+from comlad.experiment import Experiment, ExternalAttack
 from comlad.problems import PROBLEMS
 from comlad.problems.datasets import weights_by_samples
 from comlad_server.setup import PreparedRun

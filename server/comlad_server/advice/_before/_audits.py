@@ -7,9 +7,7 @@ from comlad.algorithms.coding import DecodableCoding
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rounds import Audit
-from comlad_server.audit import (
-    has_negligible_tolerance,
-)
+from comlad_server.audit import has_negligible_tolerance
 from comlad_server.setup import PreparedRun, reassigns_subsets
 from comlad_server.stages import Method
 

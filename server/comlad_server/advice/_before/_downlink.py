@@ -3,9 +3,7 @@
 from collections.abc import Iterator
 
 from comlad.algorithms.coding import task_mode
-from comlad.algorithms.compression import (
-    TopK,
-)
+from comlad.algorithms.compression import TopK
 from comlad.errors import Notice
 from comlad_server.setup import PreparedRun
 

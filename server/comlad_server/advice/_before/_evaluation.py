@@ -3,10 +3,7 @@
 from collections.abc import Iterator
 
 from comlad.errors import Notice
-from comlad.experiment import (
-    Experiment,
-    can_evaluate,
-)
+from comlad.experiment import Experiment, can_evaluate
 
 
 def evaluation_warnings(experiment: Experiment) -> Iterator[Notice]:

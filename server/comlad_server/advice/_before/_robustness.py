@@ -6,10 +6,7 @@ Throughout, f is the number of Byzantine devices that the aggregator tolerates i
 from collections.abc import Iterator
 
 from comlad.errors import Notice
-from comlad.experiment import (
-    ROBUST_LINE,
-    Experiment,
-)
+from comlad.experiment import ROBUST_LINE, Experiment
 from comlad.problems.datasets import weights_by_samples
 
 # A run gets a warning if the expected number of rounds that sample more than f attackers reaches

@@ -3,9 +3,7 @@
 from collections.abc import Iterator
 
 from comlad.errors import Notice
-from comlad.experiment import (
-    Experiment,
-)
+from comlad.experiment import Experiment
 from comlad.experiment.network import Network
 
 
