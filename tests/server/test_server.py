@@ -22,7 +22,7 @@ def test_checks_certificates_and_page_before_reading_a_checkpoint(
     options = ServerOptions("127.0.0.1:0", out, resume=True, resume_from=checkpoint, **wrong)
 
     async def run() -> None:
-        await _server.serve(small(), options, lambda _: None, asyncio.Future())
+        await _server.serve(small(), options, lambda _: None, asyncio.Future(), start_notices=())
 
     with pytest.raises(ConfigError) as caught:
         asyncio.run(run())

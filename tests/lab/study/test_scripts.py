@@ -82,7 +82,9 @@ def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) 
     # examples/test_every_command.py also starts the server and the devices.
     def simulate(*arguments: Any, has_states: bool) -> Summary:
         prepared, directory, settings, watch = arguments
-        return run._run_simulated(prepared, directory, settings, watch, resumed=None)
+        return run._run_simulated(
+            prepared, directory, settings, watch, resumed=None, start_notices=()
+        )
 
     monkeypatch.setattr(run, "_run_networked", simulate)
 
