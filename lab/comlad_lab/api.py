@@ -407,8 +407,6 @@ class FinishedStudy:
         return self._report.figure(name)
 
     def _repr_markdown_(self) -> str:
-        paragraphs = self._report.page(level=4).split("\n\n")
-        without_images = [text for text in paragraphs if not text.startswith("![")]
-        return "\n\n".join(without_images)
+        return self._report.page(level=4, with_images=False)
 
     __repr__ = _repr_markdown_

@@ -54,10 +54,11 @@ def option(name: str, metavar: str | None, help: str, **settings: Any) -> Option
     return lambda parser: parser.add_argument(name, metavar=metavar, help=help, **settings)
 
 
-def repeated(name: str, metavar: str, help: str, **settings: Any) -> Option:
+def repeated(name: str, metavar: str, help: str, default_help: str = "", **settings: Any) -> Option:
     """An option that may be repeated; its values are collected in a list."""
-    meaning, marker, default = help.partition(" (default: ")
-    help = f"{meaning}; may be repeated{marker}{default}"
+    help += "; may be repeated"
+    if default_help:
+        help += f" (default: {default_help})"
     settings.update(action="append", default=[], help=help)
     return lambda parser: parser.add_argument(name, metavar=metavar, **settings)
 
@@ -319,8 +320,8 @@ COMMANDS = (
             "--link",
             "LINK",
             "a profile such as dsl, keys of [network] such as lte,loss=0.01 or uplink=1mbit, or a "
-            "TOML file with a [network] table (default: the experiments' [network], or dsl, lte "
-            "and satellite)",
+            "TOML file with a [network] table",
+            default_help="the experiments' [network], or dsl, lte and satellite",
             dest="links",
         ),
         _HOSTS,
@@ -411,7 +412,8 @@ COMMANDS = (
             "--limit",
             "NAME=SIZE",
             "memory of the server, device or byzantine pods, or size of the results volume, such "
-            "as device=2Gi (default: derived from the model)",
+            "as device=2Gi",
+            default_help="derived from the model",
             dest="limits",
         ),
         option("--out", "DIR", "output directory", type=Path, default=Path("kubernetes")),

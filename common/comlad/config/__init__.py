@@ -13,6 +13,8 @@ _overrides.py applies changes such as those of --set.
 from comlad.config._arguments import (
     check_address,
     format_ids,
+    format_ranges,
+    id_ranges,
     is_loopback,
     parse_ids,
     parse_ranges,
@@ -104,7 +106,9 @@ __all__ = [
     "combined_error",
     "error_context",
     "format_ids",
+    "format_ranges",
     "fresh_copy",
+    "id_ranges",
     "import_root",
     "inline_toml",
     "install_advice",

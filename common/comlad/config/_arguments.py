@@ -60,15 +60,23 @@ def parse_ranges(option: str, text: str) -> tuple[range, ...]:
 
 def format_ids(ids: Iterable[int]) -> str:
     """Return distinct IDs as sorted text that `parse_ids` accepts, such as "0,4-6"."""
-    ranges: list[tuple[int, int]] = []
+    return format_ranges(id_ranges(ids))
+
+
+def format_ranges(ranges: Iterable[range]) -> str:
+    """Return ranges of IDs as text that `parse_ranges` accepts."""
+    return ",".join(f"{ids[0]}-{ids[-1]}" if len(ids) > 1 else str(ids[0]) for ids in ranges)
+
+
+def id_ranges(ids: Iterable[int]) -> tuple[range, ...]:
+    """Group distinct IDs into ascending ranges of consecutive IDs."""
+    ranges: list[range] = []
     for device in sorted(ids):
-        if ranges:
-            first, last = ranges[-1]
-            if device == last + 1:
-                ranges[-1] = (first, device)
-                continue
-        ranges.append((device, device))
-    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
+        if ranges and device == ranges[-1].stop:
+            ranges[-1] = range(ranges[-1].start, device + 1)
+        else:
+            ranges.append(range(device, device + 1))
+    return tuple(ranges)
 
 
 def check_address(option: str, address: str) -> None:

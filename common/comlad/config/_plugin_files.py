@@ -379,7 +379,7 @@ def _load_error(path: Path, error: BaseException) -> ConfigError:
     lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
     place = f"line {lines[-1]}: " if lines else ""
     message = f"{path} cannot be loaded: {place}{type(error).__name__}: {error}"
-    if "relative import" in message:
+    if "relative import" in str(error):  # Python has no exception class for it
         message += "; add an __init__.py to each directory of its package"
     return ConfigError(message, code="unreadable")
 

@@ -25,7 +25,8 @@ from typing import Literal
 
 from comlad.config import (
     error_context,
-    format_ids,
+    format_ranges,
+    id_ranges,
     invalid_value_error,
     parse_ranges,
     read_file,
@@ -64,14 +65,14 @@ class PeerIdentity:
     @classmethod
     def of_devices(cls, ids: Iterable[int]) -> "PeerIdentity":
         """Return the identity of a host that runs the devices with these distinct IDs."""
-        return cls("devices", parse_ranges("devices", format_ids(ids)))
+        return cls("devices", id_ranges(ids))
 
     @property
     def uri(self) -> str:
         """The subject alternative name, such as "urn:comlad:devices:0-4,7"."""
         if self.role != "devices":
             return _URI_PREFIX + self.role
-        return _URI_PREFIX + _DEVICES_PREFIX + self._format_ids()
+        return _URI_PREFIX + _DEVICES_PREFIX + format_ranges(self.ranges)
 
     @property
     def directory(self) -> str:
@@ -79,7 +80,7 @@ class PeerIdentity:
         if self.role != "devices":
             return self.role
         noun = "device" if self.count == 1 else "devices"
-        return f"{noun}-{self._format_ids()}"
+        return f"{noun}-{format_ranges(self.ranges)}"
 
     @property
     def count(self) -> int:
@@ -113,16 +114,12 @@ class PeerIdentity:
     def __str__(self) -> str:
         if self.role != "devices":
             return f"the {self.role}"
-        ids = self._format_ids()
+        ids = format_ranges(self.ranges)
         if len(ids) > _MAX_IDS_LENGTH:
             complete_ranges, _, _ = ids[:_MAX_IDS_LENGTH].rpartition(",")
             ids = f"{complete_ranges} and more"
         noun = "device" if self.count == 1 else "devices"
         return f"{noun} {ids}"
-
-    def _format_ids(self) -> str:
-        parts = [f"{ids[0]}-{ids[-1]}" if len(ids) > 1 else str(ids[0]) for ids in self.ranges]
-        return ",".join(parts)
 
 
 SERVER_IDENTITY = PeerIdentity("server")

@@ -95,7 +95,7 @@ def _select_action(passed: Mapping[str, Any]) -> str:
     unexpected = passed.keys() - {action, *_OPTIONS_BY_ACTION[action]}
     if unexpected:
         name = min(unexpected)
-        key = "--" + name.replace("groups", "group")  # argparse stores --group as "groups"
+        key = "--group" if name == "groups" else f"--{name}"
         raise ConfigError(f"{key} cannot be combined with --{action}", key=key, code="conflict")
     return action
 

@@ -40,8 +40,8 @@ logger = logging.getLogger(__name__)
 # The metrics that the tables of bandwidth.toml name.
 _USUAL_METRICS = ("loss", "accuracy")
 _MAX_LABEL_LENGTH = 30
-# The sentence in time-to-accuracy.toml that does not apply to hosts.
-_ABOUT_EMULATION = " Every device has its own emulated link."
+# Ends the introduction of time-to-accuracy.toml, unless the links are real.
+_ABOUT_EMULATION = "Every device has its own emulated link."
 # The table for timed runs that have no target to reach.
 _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
 
@@ -120,7 +120,7 @@ def bandwidth_study(
         from comlad_deploy.hosts import parse_hosts  # most measurements need not load cryptography
 
         changes = replace(changes, hosts=parse_hosts(hosts))
-    study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
+    study = _built_in_study(changes, loopback=loopback)
 
     axes = dict(study.axes)
     if files:
@@ -131,7 +131,6 @@ def bandwidth_study(
         )
     if study.hosts:  # a method keeps any [network], so that the study refuses it
         axes["link"] = {_label_of(study.hosts): {}}
-        study = replace(study, text=study.text.replace(_ABOUT_EMULATION, ""))
     elif files:
         networks = [method.pop("network", None) for method in methods.values()]
         has_network = any(network is not None for network in networks)
@@ -148,6 +147,16 @@ def bandwidth_study(
         table_target: Any = goal if has_goal else "common"
         tables = tuple(replace(table, value=metric, target=table_target) for table in tables)
     return replace(study, axes=axes, tables=tables, data=data)
+
+
+def _built_in_study(changes: Changes, *, loopback: bool) -> Study:
+    if loopback:
+        return changes.read(study_file("bandwidth"))
+
+    study = changes.read(study_file("time-to-accuracy"))
+    if study.hosts:
+        return study
+    return replace(study, text=f"{study.text.rstrip()} {_ABOUT_EMULATION}\n")
 
 
 def _label_of(hosts: Sequence[str]) -> str:

@@ -7,6 +7,7 @@
 import shutil
 import time
 from collections.abc import Iterator, Mapping
+from pathlib import PurePosixPath
 from subprocess import TimeoutExpired
 from typing import Any, NamedTuple
 
@@ -66,7 +67,7 @@ def simulate_baselines(volumes: Volumes, data: str | None) -> list[str]:
     omissions: list[str] = []
     deadline = time.monotonic() + _TIME_LIMIT_S
     for baseline in baselines.runs:
-        name = baseline.path.rpartition("/")[2]
+        name = PurePosixPath(baseline.path).name
         if _has_result(volumes, name):  # this container was restarted
             continue
 

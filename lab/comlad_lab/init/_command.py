@@ -1,6 +1,5 @@
 """The function behind `comlad init`. It never replaces a file."""
 
-import json
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -8,7 +7,7 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from comlad.config import read_file, read_toml, require_packages
+from comlad.config import inline_toml, read_file, read_toml, require_packages
 from comlad.errors import ConfigError, join_names
 from comlad.problems.datasets import is_table_file
 from comlad.system.files import write_file
@@ -138,10 +137,5 @@ def _render(template: str, **values: object) -> str:
         keep_trailing_newline=True,
         trim_blocks=True,
     )
-    environment.filters["toml"] = _as_toml
+    environment.filters["toml"] = inline_toml
     return environment.get_template(template).render(values)
-
-
-def _as_toml(value: object) -> str:
-    """Format a string or a list of strings on one line. JSON and TOML agree on both."""
-    return json.dumps(value, ensure_ascii=False)

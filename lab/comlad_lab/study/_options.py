@@ -71,11 +71,17 @@ class TableOptions:
             message = 'last cannot be combined with target, and requires at = "rounds"'
             raise ConfigError(message, key="last", code="conflict")
 
-        values = self.value if isinstance(self.value, tuple) else [self.value]
         needs_curve = self.last > 0 or self.at is not None
-        if needs_curve and any(is_reference(value) for value in values):
+        if needs_curve and any(is_reference(value) for value in self.values):
             message = "value cannot be a function if `at` or `last` is set; use a metric"
             raise ConfigError(message, key="value", code="conflict")
+
+    @property
+    def values(self) -> tuple[str, ...]:
+        """The entries of `value`; empty if the table shows the default metric."""
+        if isinstance(self.value, str):
+            return (self.value,)
+        return self.value or ()
 
     @property
     def axes(self) -> list[str]:

@@ -38,6 +38,13 @@ _ATTACK_SUCCESS_RATE = "attack_success_rate"
 _FAILED_CURVES_NOTE = "If a run failed, thin lines show single seeds, and × ends each failed run."
 
 
+class _TableFigure(NamedTuple):
+    """The figure that accompanies a table."""
+
+    kind: str  # a key of `_TABLE_FIGURES`
+    name: str  # the stem of its file
+
+
 class _PlannedFigure(NamedTuple):
     """A figure that is drawn only when it is needed."""
 
@@ -72,11 +79,12 @@ class StudyReport:
             Cells(results, _with_default_value(options, results))
             for options in _with_success_rates(results)
         ]
-        self._figure_names: dict[Cells, str] = {}  # only for the tables that have a figure
+        self._table_figures: dict[Cells, _TableFigure] = {}  # not every table has a figure
         for number, cells in enumerate(self._tables, start=1):
             kind = _figure_kind(cells)
             if kind is not None:
-                self._figure_names[cells] = kind if number == 1 else f"{kind}-{number}"
+                name = kind if number == 1 else f"{kind}-{number}"
+                self._table_figures[cells] = _TableFigure(kind, name)
 
         # The axis whose labels each get a row of panels in the curve plots.
         self._panel_axis = results.study.panels or _default_panel_axis(results.study)
@@ -141,8 +149,7 @@ class StudyReport:
         """Maps the name of each figure to its caption and the function that draws it."""
         results = self.results
         figures = {}
-        for cells, name in self._figure_names.items():
-            kind, _, _ = name.partition("-")
+        for cells, (kind, name) in self._table_figures.items():
             draw, legend = _TABLE_FIGURES[kind]
             description = tables.measured(cells, with_error=kind == "points")
             notes = explain_marks(cells.marks) if kind == "time" else tables.cell_notes(cells)
@@ -200,18 +207,19 @@ class StudyReport:
             "versions": self.results.versions,
         }
 
-    def page(self, level: int = 1) -> str:
+    def page(self, level: int = 1, *, with_images: bool = True) -> str:
         """The report in Markdown, with a heading of the given level."""
         study = self.results.study
         blocks = [f"{'#' * level} {study.title or study.name}", study.text.strip()]
         blocks += self._claim_blocks()
         for cells in self._tables:
-            blocks += self._table_blocks(cells)
+            blocks += self._table_blocks(cells, with_image=with_images)
         for table, caption in (*self._extra_tables(_bold), *self._traffic_tables()):
             blocks += [table.to_markdown(), caption]
 
-        shown_with_tables = self._figure_names.values()
-        blocks += [self._image(name) for name in self.figures if name not in shown_with_tables]
+        if with_images:
+            shown_with_tables = {figure.name for figure in self._table_figures.values()}
+            blocks += [self._image(name) for name in self.figures if name not in shown_with_tables]
 
         for heading, lines in self._caveats():
             blocks += [heading, "\n".join(lines)]
@@ -317,13 +325,13 @@ class StudyReport:
             yield "Why some claims do not hold:"
             yield "\n".join(f"- *{claim.text}*: {' '.join(claim.reasons)}" for claim in explained)
 
-    def _table_blocks(self, cells: Cells) -> Iterator[str]:
+    def _table_blocks(self, cells: Cells, *, with_image: bool) -> Iterator[str]:
         if cells.options.title:
             yield _bold(cells.options.title)
         if cells.options.form != "heat map":
             yield tables.study_table(cells, _bold).to_markdown()
-        if cells in self._figure_names:
-            yield self._image(self._figure_names[cells])
+        if with_image and cells in self._table_figures:
+            yield self._image(self._table_figures[cells].name)
         yield tables.caption(cells)
 
     def _footer(self) -> str:
@@ -429,9 +437,8 @@ def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
     table shows it, each table of the default metric is followed by one of that rate.
     """
     has_rate_by_run = [_ATTACK_SUCCESS_RATE in run.metrics for run in results.finished]
-    is_already_shown = any(
-        _ATTACK_SUCCESS_RATE in str(table.value) for table in results.study.tables
-    )
+    shown = [name for table in results.study.tables for name in table.values]
+    is_already_shown = any(_ATTACK_SUCCESS_RATE in name for name in shown)  # or a custom variant
     needs_rate_table = any(has_rate_by_run) and not is_already_shown
 
     for table in results.study.tables:

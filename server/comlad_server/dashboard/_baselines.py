@@ -114,9 +114,13 @@ def main_metric(metrics: Metrics) -> str | None:
 def format_score(metric: str, value: float | None) -> str:
     if value is None or not math.isfinite(value):
         return "–"
+    return f"{value:.1%}" if is_share(metric, value) else f"{value:.4g}"
+
+
+def is_share(metric: str, value: float) -> bool:
+    """Return True if the value is a fraction of the samples, and is shown as a percentage."""
     # A script may already report its accuracy in percent.
-    is_share = metric.endswith(("accuracy", "success_rate")) and 0 <= value <= 1
-    return f"{value:.1%}" if is_share else f"{value:.4g}"
+    return metric.endswith(("accuracy", "success_rate")) and 0 <= value <= 1
 
 
 def _read_result(baseline: Baseline, run: RunReader, metric: str) -> MethodResult | None:

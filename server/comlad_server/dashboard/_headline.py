@@ -1,7 +1,7 @@
 """The sentence with which the dashboard opens: the method, its result, and the attackers' part."""
 
 from comlad.rounds import SITE_PREFIX
-from comlad_server.dashboard._baselines import Comparison, format_score, main_metric
+from comlad_server.dashboard._baselines import Comparison, format_score, is_share, main_metric
 from comlad_server.records import Influence, RunState, RunStatus, format_share
 
 _FAILURES = {
@@ -49,12 +49,13 @@ def _describe_result(status: RunStatus, score: str) -> str:
 def _describe_score(status: RunStatus) -> str:
     """A phrase such as "95.3% accuracy"; empty if the main metric has no finite value."""
     metric = main_metric(status.metrics)
-    if metric is None or status.metrics[metric] is None:
+    score = None if metric is None else status.metrics[metric]
+    if metric is None or score is None:
         return ""
 
-    value = format_score(metric, status.metrics[metric])
+    value = format_score(metric, score)
     name = metric.removeprefix(SITE_PREFIX).replace("held_out", "held-out").replace("_", " ")
-    text = f"{value} {name}" if value.endswith("%") else f"{name} {value}"
+    text = f"{value} {name}" if is_share(metric, score) else f"{name} {value}"
     if metric.startswith(SITE_PREFIX):
         coverage = status.coverage.get(metric)
         reporters = f"{coverage.sites} of {coverage.of} devices" if coverage else "the devices"

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from comlad.config import format_ranges
 from comlad.errors import MessageError, Notice, Status, log_notice
 from comlad.system.files import open_synced, state_home
 from comlad.system.portability import if_supported, sync_directory
@@ -235,7 +236,7 @@ def _format_time(unix_time: float) -> str:
 
 
 def _replacement(guest: Guest) -> str:
-    _, _, ids = guest.identity.uri.rpartition(":")
+    ids = format_ranges(guest.identity.ranges)
     return f"send a new one from comlad keys DIR --invite {ids} --server HOST:PORT --replace"
 
 
