@@ -28,7 +28,6 @@ from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad.experiment import (
     changed_tables,
     describe_filled_in,
-    describe_surprises,
     override_warnings,
     read_experiment,
     read_experiment_file,
@@ -159,12 +158,9 @@ def _train(
     on_round: Callable[[int, Mapping[str, float | None]], object] | None,
 ) -> "FinishedRun":
     prepared, start_notices = ready_to_run(prepared, directory, settings)
-    if progress:
-        for line in describe_filled_in(prepared.experiment):
-            print(line, file=sys.stderr)
-    else:
-        for line in describe_surprises(prepared.experiment):
-            print(line, file=sys.stderr)
+    for line in describe_filled_in(prepared.experiment):
+        if progress or line.is_surprising:
+            print(line.text, file=sys.stderr)
 
     name = prepared.experiment.name
     with shown_progress(name, prepared.experiment.rounds, hidden=not progress) as show:

@@ -175,7 +175,8 @@ def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
 def test_the_default_cap_of_each_draw_is_announced(tmp_path: Path) -> None:
     def lines(**keys: Any) -> str:
         devices = DEVICES | {"tolerate": 1} | keys
-        return "\n".join(describe_run(prepared(tmp_path, WEIGHTED, devices=devices)))
+        lines = describe_run(prepared(tmp_path, WEIGHTED, devices=devices))
+        return "\n".join(line.text for line in lines)
 
     assert "capped at 1/3 of a round's weight" in lines(per_round=3)
     assert "capped" not in lines(per_round=3, samples=SIZES)

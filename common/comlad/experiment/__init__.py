@@ -8,6 +8,7 @@ a run that is ready to start.
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._defense import ROBUST_LINE, naming_default_defense, robust_aggregator
 from comlad.experiment._descriptions import (
+    DescriptionLine,
     describe_default_defense,
     describe_filled_in,
     describe_overridden,
@@ -41,6 +42,7 @@ __all__ = [
     "CONFLICTS",
     "PRESETS",
     "ROBUST_LINE",
+    "DescriptionLine",
     "Experiment",
     "ExternalAttack",
     "HeldOutEvaluator",

@@ -10,14 +10,28 @@ has neither audits nor a gradient code that corrects errors:
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 
 from comlad.algorithms.coding import Coding, DecodableCoding
 from comlad.errors import ConfigError
 from comlad.rounds import Devices
 
-# The source under which `Experiment.filled_in` lists the keys of the default aggregator.
-DEFAULT_DEFENSE = "the default defense for f > 0"
+
+@dataclass(frozen=True, slots=True)
+class DefaultSource:
+    """A setting that changes the defaults of other keys; see `Experiment.filled_in`.
+
+    Attributes:
+        label: Its name in messages, such as "[audit]".
+        preset: The kind of the preset, if the setting is one.
+    """
+
+    label: str
+    preset: str | None = None
+
+
+DEFAULT_DEFENSE = DefaultSource("the default defense for f > 0")
 
 ROBUST_LINE = 'aggregator = { kind = "trimmed-mean", before = [{ kind = "nnm" }] }'
 _MEAN_LINE = 'aggregator = { kind = "mean" }'
@@ -58,7 +72,7 @@ def unnamed_aggregator_error(preset: str, *, has_table: bool) -> ConfigError:
 
 
 @contextmanager
-def naming_default_defense(sources: Collection[str]) -> Iterator[None]:
+def naming_default_defense(sources: Collection[DefaultSource]) -> Iterator[None]:
     """Add to an error about the aggregator's requirements that the user has not chosen it.
 
     `sources` are the keys of `Experiment.filled_in`.
@@ -69,7 +83,7 @@ def naming_default_defense(sources: Collection[str]) -> Iterator[None]:
         if DEFAULT_DEFENSE not in sources:
             raise
         message = (
-            f"{error}. This requirement comes from {DEFAULT_DEFENSE}; to train without a "
+            f"{error}. This requirement comes from {DEFAULT_DEFENSE.label}; to train without a "
             'defense, set aggregator.kind = "mean"'
         )
         raise ConfigError(message, key=error.key, code=error.code) from error

@@ -1,43 +1,49 @@
 """The lines that tell the user which settings were filled in, and which override the preset."""
 
-import json
-import re
+from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
-from comlad.experiment._defense import DEFAULT_DEFENSE
+from comlad.config import inline_toml
+from comlad.experiment._defense import DEFAULT_DEFENSE, DefaultSource
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._toml_tables import write_experiment
 
 
-def describe_filled_in(experiment: Experiment) -> list[str]:
+@dataclass(frozen=True, slots=True)
+class DescriptionLine:
+    """A line that a program shows before a run.
+
+    Attributes:
+        is_surprising: Whether the experiment file suggests a different method. Even a quiet
+            program shows such a line.
+    """
+
+    text: str
+    is_surprising: bool = False
+
+
+def describe_filled_in(experiment: Experiment) -> list[DescriptionLine]:
     """The settings that a preset, f, [audit] or coding.load has filled in, one line per table.
 
     The line of `describe_overridden` comes last.
     """
     lines = []
-    for source, keys in experiment.filled_in.items():
-        settings = []
-        for key in keys:
-            value: Any = write_experiment(experiment)
-            for name in key.split("."):
-                value = value.get(name)
-            if value is not None:
-                as_toml = re.sub(r'"(\w+)": ', r"\1 = ", json.dumps(value))  # "a": 1 → a = 1
-                settings.append(f"{key} = {as_toml}")
-        for _, group in groupby(settings, lambda setting: setting.partition(".")[0]):
-            lines.append(f"{source} sets {', '.join(group)}")
+    for source in experiment.filled_in:
+        for text in _describe_source(experiment, source):
+            lines.append(DescriptionLine(text, is_surprising=source == DEFAULT_DEFENSE))
 
     if overridden := describe_overridden(experiment):
-        lines.append(overridden)
+        lines.append(DescriptionLine(overridden, is_surprising=True))
     return lines
 
 
 def describe_default_defense(experiment: Experiment) -> str | None:
     """The line of `describe_filled_in` about the aggregator that f > 0 has selected, if any."""
-    if DEFAULT_DEFENSE not in experiment.filled_in:
+    if not experiment.has_default_defense:
         return None
-    return next(line for line in describe_filled_in(experiment) if line.startswith(DEFAULT_DEFENSE))
+    return next(_describe_source(experiment, DEFAULT_DEFENSE))
 
 
 def describe_overridden(experiment: Experiment) -> str | None:
@@ -50,5 +56,20 @@ def describe_overridden(experiment: Experiment) -> str | None:
 
 def describe_surprises(experiment: Experiment) -> list[str]:
     """The lines that even a quiet program shows, because the file suggests a different method."""
-    lines = [describe_default_defense(experiment), describe_overridden(experiment)]
-    return [line for line in lines if line is not None]
+    return [line.text for line in describe_filled_in(experiment) if line.is_surprising]
+
+
+def _describe_source(experiment: Experiment, source: DefaultSource) -> Iterator[str]:
+    """Yield a line for each table in which the source has filled in settings."""
+    tables = write_experiment(experiment)
+    values = {}
+    for key in experiment.filled_in[source]:
+        value: Any = tables
+        for name in key.split("."):
+            value = value.get(name)
+        if value is not None:
+            values[key] = value
+
+    for _, keys in groupby(values, lambda key: key.partition(".")[0]):
+        settings = [f"{key} = {inline_toml(values[key])}" for key in keys]
+        yield f"{source.label} sets {', '.join(settings)}"

@@ -95,10 +95,10 @@ def run_file(
     prepared, start_notices = ready_to_run(prepared, out, settings)
     if not as_json:
         for line in describe_run(prepared):
-            print(line, flush=True)
+            print(line.text, flush=True)
     else:
-        for line in describe_surprises(experiment):
-            print(line, file=sys.stderr)
+        for surprise in describe_surprises(experiment):
+            print(surprise, file=sys.stderr)
 
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts

@@ -15,7 +15,6 @@ from comlad.errors import ConfigError, Notice, describe_exception, log_notice
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
-    describe_default_defense,
     describe_overridden,
     read_experiment,
 )
@@ -175,7 +174,7 @@ class Runner:
         for labels, experiment in experiments.items():
             if "kind" in self._variants[labels].tables.get("aggregator", {}):
                 continue
-            if describe_default_defense(experiment):
+            if experiment.has_default_defense:
                 defended.append(self._variants[labels])
             elif not experiment.devices.tolerated:
                 undefended.append(self._variants[labels])

@@ -2,19 +2,19 @@
 
 from comlad.algorithms.coding import task_mode
 from comlad.config import format_ids
-from comlad.experiment import describe_filled_in
+from comlad.experiment import DescriptionLine, describe_filled_in
 from comlad_server.setup._features import features_of
 from comlad_server.setup._loaded import LoadedRun
 
 
-def describe_run(run: LoadedRun) -> list[str]:
+def describe_run(run: LoadedRun) -> list[DescriptionLine]:
     """The lines to show before a run: its data, participants and presets."""
     participants = run.experiment.devices.describe_participants()
     texts = {"data": describe_data(run), "devices": participants}
-    lines = [f"{label}: {text}" for label, text in texts.items() if text]
+    lines = [DescriptionLine(f"{label}: {text}") for label, text in texts.items() if text]
     lines += describe_filled_in(run.experiment)
     for feature in features_of(run):
-        lines.extend(feature.describe())
+        lines += [DescriptionLine(text) for text in feature.describe()]
     return lines
 
 

@@ -30,6 +30,10 @@ SGD = 'local.optimizer={kind="sgd",learning_rate=0.1}'
 ENOUGH_ROUNDS = 20  # to send every parameter
 
 
+def filled_in_lines(experiment: Experiment) -> list[str]:
+    return [line.text for line in describe_filled_in(experiment)]
+
+
 def prepared(settings: str = "", **changes: Any) -> Experiment:
     return prepare(read_experiment(exchanging(*settings.split(), **changes))).experiment
 
@@ -64,7 +68,7 @@ class TestOneKeyChangesOneThing:
     def test_audit_reports_its_defaults(self) -> None:
         experiment = small(audit={"alert": 3}).experiment
 
-        assert describe_filled_in(experiment) == [
+        assert filled_in_lines(experiment) == [
             '[audit] sets audit.per_round = "idle"',
             'coding.load = 2 sets coding.tasks = "redrawn"',
         ]
@@ -73,7 +77,7 @@ class TestOneKeyChangesOneThing:
         problem = {"kind": "torch", "model": "mlp"}
         tables = DIGITS | {"problem": problem, "step": {"learning_rate": 1}, "audit": {}}
 
-        assert '[audit] sets problem.device = "cpu"' in describe_filled_in(read_experiment(tables))
+        assert '[audit] sets problem.device = "cpu"' in filled_in_lines(read_experiment(tables))
 
 
 @pytest.mark.parametrize("local", ["local.learning_rate=0.1", SGD])
@@ -130,7 +134,7 @@ def test_never_overrides_a_key(setting: str) -> None:
     key = setting.partition("=")[0]
 
     assert with_assignments(tables, [setting]) == tables
-    assert not any(f"{key} = " in line for line in describe_filled_in(prepared(setting)))
+    assert not any(f"{key} = " in line for line in filled_in_lines(prepared(setting)))
 
 
 @pytest.mark.parametrize("kind", ["trimmed-mean", "median"])
@@ -158,14 +162,14 @@ def test_sets_no_batch_size_for_a_problem_without_samples() -> None:
     experiment = prepared(problem={"kind": "quadratic"})
 
     assert experiment.sampling.batch_size is None
-    assert "batch_size" not in str(describe_filled_in(experiment))
+    assert "batch_size" not in str(filled_in_lines(experiment))
 
 
 @pytest.mark.parametrize("preset", ["fedavg", "diloco", "sparseloco", "robust-fine-tuning"])
 def test_reports_settings_that_can_replace_it(preset: str) -> None:
     attack = "" if preset == "fedavg" else f"{ATTACK}zero"  # fedavg has no default for f > 0
     experiment = prepared(f"preset={preset} {attack}")
-    lines = [line.partition(" sets ")[2] for line in describe_filled_in(experiment)]
+    lines = [line.partition(" sets ")[2] for line in filled_in_lines(experiment)]
     reported = [f"{line.partition('.')[0]}." for line in lines]
     settings = [
         table * bool(i) + each
@@ -312,7 +316,7 @@ def test_warns_without_an_optimizer_too() -> None:
 def test_reports_the_tasks_that_a_load_selects(coding: dict[str, Any], lines: list[str]) -> None:
     tables = DIGITS | {"coding": coding, "step": {"learning_rate": 0.1}}
 
-    assert describe_filled_in(read_experiment(tables)) == lines
+    assert filled_in_lines(read_experiment(tables)) == lines
 
 
 def test_low_bandwidth_refuses_a_mask_that_does_not_fit_its_step() -> None:

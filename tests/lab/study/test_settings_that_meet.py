@@ -9,11 +9,11 @@ import pytest
 from support.expected_errors import raises
 
 import comlad
-from comlad.config import parse_overrides
+from comlad.config import Override, parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment._toml_tables import changed_tables
-from comlad_lab.api import _assignments
 from comlad_lab.cli import main
+from comlad_lab.python_settings import to_overrides
 from comlad_lab.study import RunOptions, RunResult, Study, StudyResults, _search, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._options import TableOptions
@@ -76,7 +76,8 @@ def test_a_command_replaces_an_attack_but_not_the_devices() -> None:
     (variant,) = read_study({"experiment": EXPERIMENT, "axis": axis}).variants()
 
     assert variant.tables["attack"] == {"command": ["x"]}
-    assert _assignments({"devices": {"command": ["x"]}}, True) == ['devices.command=["x"]']
+    overrides = to_overrides({"devices": {"command": ["x"]}}, lambda: EXPERIMENT, is_inprocess=True)
+    assert overrides == [Override("devices.command", ["x"])]
 
 
 @pytest.mark.parametrize("axis", ["failure", "saving", "value", "seconds", "is_best", "auc"])

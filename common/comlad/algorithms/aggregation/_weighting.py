@@ -202,15 +202,14 @@ class Weighting:
             advice = f"{precaution}. Only if all are true, {advice}"
         return advice
 
-    def check(self, aggregation: Aggregation, key: str) -> None:
+    def check(self, aggregation: Aggregation, key: str, *, table: str = "") -> None:
         """Raise ConfigError if these weights cannot be aggregated robustly.
 
-        `key` is the name under which the user sets `tolerate`.
+        `key` is the name under which the user sets `tolerate`, and `table` is its table, if any.
         """
-        reason = self.shortfall(aggregation, key)
+        reason = self.shortfall(aggregation, f"[{table}] {key}" if table else key)
         if reason is not None:
-            dotted_key = key.removeprefix("[").replace("] ", ".")  # "[a] b" becomes "a.b"
-            raise ConfigError(reason, key=dotted_key)
+            raise ConfigError(reason, key=f"{table}.{key}" if table else key)
 
     def unprotected(self, aggregation: Aggregation) -> list[Any]:
         """Return the devices that are so heavy that the aggregator cannot defend against them.

@@ -32,7 +32,7 @@ def test_refuses_to_tolerate_half_of_the_samples_if_the_aggregator_uses_f() -> N
 
     weighting.check(CLIPPED, "tolerate")
     with raises("invalid-value", "devices.tolerate") as caught:
-        weighting.check(TRIMMED, "[devices] tolerate")
+        weighting.check(TRIMMED, "tolerate", table="devices")
 
     assert str(caught.value) == weighting.shortfall(TRIMMED, "[devices] tolerate")
     assert all(fact in str(caught.value) for fact in ("device 0", "55.1 %", "tolerate = 0.18"))
