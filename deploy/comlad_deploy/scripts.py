@@ -18,7 +18,8 @@ from comlad.system.watchdog import watchdog
 from comlad_deploy.local import script_environment
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script import ScriptFacts, ScriptNotes
-from comlad_server.records import ScriptPeriod, describe_versions
+from comlad_server.events.script_versions import describe_versions
+from comlad_server.records import ScriptPeriod
 from comlad_server.setup import PreparedRun, check_device_data
 from comlad_server.storage.run_file import RunInfo
 

@@ -14,7 +14,7 @@ from comlad.errors import ConfigError, Notice
 from comlad.system.signals import exit_in_time, handle_signals
 from comlad.system.tcp import AcceptedConnections, CongestionControl
 from comlad_server._options import ServerOptions
-from comlad_server.advice import before_run
+from comlad_server.advice import after_run, before_run, with_device_advice
 from comlad_server.connections.ending import UnnotifiedDevices
 from comlad_server.dashboard import Dashboard
 from comlad_server.event_log import EventLog
@@ -116,7 +116,7 @@ async def serve(
     prepared = scaled
 
     experiment = prepared.experiment
-    tracker = StatusTracker(experiment, resumed)
+    tracker = StatusTracker(experiment, resumed, annotate=with_device_advice)
     log = EventLog(experiment.devices.member_count)
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
     observe = operations.observe
@@ -147,6 +147,7 @@ async def serve(
                 observe,
                 peers,
                 start_notices=start_notices,
+                after_run=after_run,
                 congestion=congestion,
                 links=links,
             )

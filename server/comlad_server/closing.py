@@ -28,7 +28,7 @@ from comlad_server.records import (
     parse_summary,
     site_metrics,
 )
-from comlad_server.session import compared_names, standard_name
+from comlad_server.records.metric_names import compared_names, standard_name
 from comlad_server.storage.run_file import read_start_facts
 
 _MAX_TEXT_LENGTH = 1000

@@ -17,6 +17,7 @@ from support.cluster import PATIENCE_S, read_rounds, run_comlad, serving, summar
 import comlad
 from comlad.rounds.stages import Failure, FailureReason
 from comlad.wire import encode_failure_report
+from comlad_server.advice import with_device_advice
 from comlad_server.records import RunReader
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
@@ -129,7 +130,8 @@ def test_a_resumed_run_counts_repeated_rounds_once_and_reports_a_new_script() ->
     list(reader.read())
     rows = summary["site_table"]
     assert [(row["name"], row["counted"]) for row in rows] == [("Lyon", 4), ("Oslo", 4)]
-    assert [device["site"] for device in reader.status().to_json()["devices"]] == rows
+    status = with_device_advice(reader.status(), reader.review_devices())
+    assert [device["site"] for device in status.to_json()["devices"]] == rows
     assert any(f"to {rows[0]['version']} in round 2" in text for text in summary["warnings"])
 
 

@@ -22,14 +22,13 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.loopback import LoopbackServer, loopback_server
-from support.summaries import VERSIONS
+from support.summaries import session_summary
 
 from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad.wire import encode_report
 from comlad_lab.cli import main as comlad
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import EngineFacts, RecorderFacts
 from comlad_server.session import ClosedRound, OpenRound
 from comlad_server.setup import prepare
 
@@ -222,9 +221,7 @@ def test_a_report_cannot_fail_a_run_whose_devices_have_nothing_to_evaluate(round
     if round == session.rounds:
         session.add_final_reports(lie)
 
-    verdict = session.summary(EngineFacts("processes", 1.0), RecorderFacts(VERSIONS)).verdict
-    assert verdict is not None
-    assert verdict.kind == "trained"
+    assert session_summary(session)["verdict"]["kind"] == "trained"
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from comlad.experiment import Experiment, read_experiment
+from comlad_server.advice import with_device_advice
 from comlad_server.events import Event
 from comlad_server.events.defense import CertificatesChecked
 from comlad_server.events.devices import DevicesReady
@@ -79,7 +80,7 @@ def ready(*devices: int) -> Event:
 
 
 def tracker_after(*events: Event, devices: int = 3, clock: Any = lambda: 0.0) -> StatusTracker:
-    tracker = StatusTracker(experiment_of(devices), clock=clock)
+    tracker = StatusTracker(experiment_of(devices), clock=clock, annotate=with_device_advice)
     for event in events:
         tracker.observe(event)
     return tracker

@@ -3,9 +3,11 @@
 from collections.abc import Mapping
 from typing import Any
 
+from comlad_server.advice import after_run
 from comlad_server.ledger import Bytes
 from comlad_server.records import EngineFacts, RecorderFacts, Summary, Versions, to_json_values
 from comlad_server.session import Session
+from comlad_server.setup import PreparedRun
 
 __all__ = ["VERSIONS", "purpose_bytes", "session_summary", "summary_with", "total_bytes"]
 
@@ -30,7 +32,10 @@ _REQUIRED_KEYS: dict[str, Any] = {
 
 def session_summary(session: Session) -> dict[str, Any]:
     """The contents of summary.json for a `Session` that has run in process."""
-    return session.summary(EngineFacts("inprocess", 0.0), RecorderFacts(VERSIONS)).to_json()
+    prepared = session._job
+    assert isinstance(prepared, PreparedRun)
+    result = session.result(EngineFacts("inprocess", 0.0), RecorderFacts(VERSIONS))
+    return result.summary.with_advice(after_run(prepared, result)).to_json()
 
 
 def summary_with(**keys: Any) -> Summary:

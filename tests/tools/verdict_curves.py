@@ -1,4 +1,4 @@
-"""Record the curves of small runs, which tests/server/session/test_quality.py judges.
+"""Record the curves of small runs, which tests/server/advice/after/test_quality.py judges.
 
     PYTHONPATH=tests python -m tools.verdict_curves
 
@@ -13,6 +13,7 @@ from typing import Any
 
 import comlad
 from comlad.experiment import read_experiment
+from comlad_server.advice._after._model_facts import class_sizes, starts_untrained
 from comlad_server.setup import prepare
 
 CURVES = Path(__file__).parents[1] / "recorded" / "verdict-curves.jsonl"
@@ -79,8 +80,8 @@ def record(name: str, tables: Tables, directory: Path) -> dict[str, Any]:
     }
     return {
         "name": name,
-        "starts_untrained": job.starts_untrained,
-        "class_sizes": job.class_sizes,
+        "starts_untrained": starts_untrained(job),
+        "class_sizes": class_sizes(job),
         "recall": {label: round(share, 2) for label, share in summary.get("recall", {}).items()},
         "curves": curves,
     }

@@ -28,7 +28,7 @@ from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup
 from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
-from comlad_server.advice import before_run, sample_weight_warnings, simulation_warnings
+from comlad_server.advice import after_run, before_run, sample_weight_warnings, simulation_warnings
 from comlad_server.dashboard import Dashboard
 from comlad_server.events import Event, Observer
 from comlad_server.events.defense import AuditFailed, RollbackDecided
@@ -377,7 +377,7 @@ def run_inprocess(
     notices = RunNotices(partial(log_notice, logger))
     every = settings.checkpoint_every
     checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
-    recorder = RunRecorder(prepared, results, checkpoints)
+    recorder = RunRecorder(prepared, results, checkpoints, after_run)
     earlier_seconds = 0.0 if results.resumed is None else results.resumed.totals["seconds"]
     snapshot = recorder.start(start_notices)
     if results.restart is not None:

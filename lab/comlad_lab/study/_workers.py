@@ -47,7 +47,7 @@ from comlad_lab.study._federation import WaitingDevices, federation_warnings
 from comlad_lab.study._file import Study
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
-from comlad_server.advice import before_run, experiment_warnings, simulation_warnings
+from comlad_server.advice import after_run, before_run, experiment_warnings, simulation_warnings
 from comlad_server.records import EngineFacts, RecorderFacts
 from comlad_server.setup import (
     PreparedRun,
@@ -243,7 +243,9 @@ def _simulate(prepared: PreparedRun) -> RunResult:
     except RoundError as error:
         session.failure = error
     engine = EngineFacts(engine="inprocess", wall_seconds=0.0)
-    return evaluations.result(session.summary(engine, RecorderFacts(versions())))
+    result = session.result(engine, RecorderFacts(versions()))
+    summary = result.summary.with_advice(after_run(prepared, result))
+    return evaluations.result(summary)
 
 
 def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer | None) -> RunResult:

@@ -22,7 +22,8 @@ from comlad_server.events.devices import (
     ScriptVersionReported,
     ScriptVersionsDiffer,
 )
-from comlad_server.records import describe_versions, name_devices
+from comlad_server.events.script_versions import describe_versions
+from comlad_server.records import name_devices
 from comlad_server.session import ClosedRound, DeviceNotes
 
 

@@ -29,7 +29,7 @@ from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, with_reported_scales
 from comlad_server.storage.checkpoints import Checkpoints
 from comlad_server.storage.join_file import JoinFile
-from comlad_server.storage.recorder import RunRecorder
+from comlad_server.storage.recorder import AfterRun, RunRecorder
 from comlad_server.storage.result_files import Results
 
 # How long a server that resumes after the last round waits for the devices and their final metrics.
@@ -56,6 +56,7 @@ class TrainingRun:
         observe: Observer,
         peers: Peers,
         *,
+        after_run: AfterRun,
         start_notices: Sequence[Notice] = (),
         congestion: CongestionControl | None = None,
         links: LinkCounter | None = None,
@@ -63,7 +64,7 @@ class TrainingRun:
         self._congestion = congestion or CongestionControl()
         self._prepared = prepared
         self._results = results
-        self._files = RunRecorder(prepared, results, checkpoints)
+        self._files = RunRecorder(prepared, results, checkpoints, after_run)
         experiment = prepared.experiment
         session = Session(prepared, self._files.start(start_notices))
         self._session = session

@@ -71,17 +71,24 @@ class _SpeedSample(NamedTuple):
 
 
 class StatusTracker:
-    """The totals of all rounds and the state of the connections; safe to read from any thread."""
+    """The totals of all rounds and the state of the connections; safe to read from any thread.
+
+    Args:
+        annotate: Adds the program's advice about the devices to each status.
+    """
 
     def __init__(
         self,
         experiment: Experiment,
         resumed: Checkpoint | None = None,
         clock: Callable[[], float] = time.monotonic,
+        *,
+        annotate: Callable[[RunStatus, DeviceReview], RunStatus] = lambda status, _: status,
     ) -> None:
         # The number of events so far. Readers compare it to find out whether the status changed.
         self.changes = 0
         self._clock = clock
+        self._annotate = annotate
         self._lock = threading.Lock()
         self._name = experiment.name
         self._rounds = experiment.rounds
@@ -143,7 +150,7 @@ class StatusTracker:
                 verdict=self._verdict,
             )
             return replace(
-                status,
+                self._annotate(status, review),
                 faults={**status.faults, **self._faults},
                 rounds_per_second=self._speed(),
                 checkpoint_round=self._checkpoint_round,

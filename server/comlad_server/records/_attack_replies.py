@@ -7,13 +7,8 @@ from collections.abc import Set
 
 from msgspec import Struct
 
-from comlad.errors import Notice
 from comlad.system.printable import printable
 from comlad_server.records._round_record import RoundRecord
-
-# An attack gets a warning if its share of accepted updates is below this multiple of the other
-# devices' share. The comparison excuses a network that loses the updates of all devices alike.
-_MIN_RELATIVE_SHARE = 0.8
 
 
 class AttackReplies(Struct, kw_only=True):
@@ -54,32 +49,3 @@ class AttackReplies(Struct, kw_only=True):
         others = expected - attacking
         self.others_expected += len(others)
         self.others_accepted += len(others & accepted)
-
-    def warning(self, *, withholds_replies: bool) -> Notice | None:
-        """Warn if too few updates have arrived.
-
-        Args:
-            withholds_replies: The attack is silent on purpose, so only rejections are a problem.
-        """
-        missing = 0 if withholds_replies else self.expected - self.accepted - self.rejected
-        due = self.accepted + self.rejected + missing
-        others_share = self.others_accepted / self.others_expected if self.others_expected else 1
-        if self.accepted >= _MIN_RELATIVE_SHARE * others_share * due:
-            return None
-
-        causes = []
-        if self.rejected:
-            causes.append(f"the server rejected {self.rejected} ({self.reason})")
-        if missing and self.late:
-            causes.append(f"{missing} were late or never sent")
-        elif missing:
-            causes.append(
-                f"{missing} were never sent or missed the deadline (an attack that returns None on "
-                "purpose can declare the capability withholds_replies)"
-            )
-        arrived = f"only {self.accepted}" if self.accepted else "none"
-        return Notice(
-            "attack-did-not-arrive",
-            f"{arrived} of the attack's {self.expected} updates reached the aggregator, "
-            f"so the result may overstate the defense: {', and '.join(causes)}",
-        )

@@ -144,8 +144,16 @@ class RunReader:
             raise ConfigError(message, code="missing")
         return replace(self.summary, traffic=self.totals.ledger.summary())  # see `Ledger.finish`
 
-    def status(self) -> RunStatus:
-        """The status of the run, without the fields that only a live server knows."""
+    def review_devices(self) -> DeviceReview:
+        """Describe the devices after the rounds that have been read."""
+        devices = saved_devices(self.experiment)
+        return DeviceReview(self.totals, devices, self.experiment["seed"], self.experiment)
+
+    def status(self, review: DeviceReview | None = None) -> RunStatus:
+        """The status of the run, without advice and the fields that only a live server knows.
+
+        A caller that already has the result of `review_devices` can pass it to save time.
+        """
         verdict = None
         if self.summary is not None:
             verdict = self.summary.verdict
@@ -163,11 +171,9 @@ class RunReader:
         name = str(self.experiment["name"])
         rounds = self.experiment["rounds"]
 
-        devices = saved_devices(self.experiment)
-        review = DeviceReview(self.totals, devices, self.experiment["seed"], self.experiment)
         return RunStatus.from_totals(
             self.totals,
-            review,
+            review or self.review_devices(),
             name=name,
             rounds=rounds,
             state=state,

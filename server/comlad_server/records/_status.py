@@ -54,7 +54,7 @@ class RunStatus(Struct, frozen=True):
     """The status of a run.
 
     Only a running server knows `rounds_per_second`, `checkpoint_round`, `certificates`
-    and `server_warnings`.
+    and `server_warnings`. The advice package adds `site_warnings` and each device's `concern`.
     """
 
     name: str
@@ -96,7 +96,6 @@ class RunStatus(Struct, frozen=True):
         verdict: Verdict | None = None,
     ) -> "RunStatus":
         """The status after the rounds in `totals`; `rounds` is the experiment's setting."""
-        is_over = state not in (RunState.WAITING, RunState.TRAINING, RunState.UNKNOWN)
         traffic = review.traffic
         return cls(
             name=printable(name),
@@ -122,7 +121,7 @@ class RunStatus(Struct, frozen=True):
             checkpoint_round=None,
             certificates={},
             coverage={SITE_PREFIX + name: covered for name, covered in review.coverage().items()},
-            site_warnings=tuple(review.warnings(is_over=is_over)),
+            site_warnings=(),
             utilization=totals.utilization,
             verdict=verdict,
         )

@@ -1,18 +1,26 @@
-"""The verdict on a run, which alone sets the exit status. `judge_run` in the session makes it."""
+"""The verdict on a run, which alone sets the exit status.
 
-from enum import Enum, auto
+The session's `judge_run` decides whether the run has failed. Advice can then grade the model or
+suggest a fix, but cannot change that decision.
+"""
+
 from typing import Literal, Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from comlad.errors import ErrorCode, RoundError
 
-VerdictKind = Literal[
-    # Exit status 0.
+GradeKind = Literal[
     "trained",  # the model is better than at the start
     "not-improved",  # neither better nor clearly worse, or at chance level
     "worse",  # clearly worse than at the start or at its peak; the summary warns
     "unchecked",  # the model has changed, but no metric shows its quality
+]
+
+VerdictKind = Literal[
+    # Exit status 0.
+    GradeKind,
     "evaluated",  # the run has no rounds by design
     # Exit status 1.
     "untrained",  # no training has changed the model
@@ -31,15 +39,11 @@ _ERROR_CODES: dict[VerdictKind, ErrorCode] = {
 }
 
 
-class Symptom(Enum):
-    """The way in which a model is bad, on which the advice depends."""
+class Grade(Struct, frozen=True):
+    """The quality of a model that training has changed."""
 
-    DIVERGING = auto()  # its loss is not finite, or has grown by orders of magnitude
-    UNSTABLE = auto()  # it has become worse, or its loss has risen on the way
-    GUESSING = auto()  # it is at chance level, although its loss is steady
-    MEMORIZING = auto()  # it is at chance level, although it fits its training samples
-    LOST_CLASSES = auto()  # it misses some classes, although its loss is steady
-    IMBALANCED = auto()  # it neglects the rare classes
+    kind: GradeKind
+    reason: str
 
 
 class Verdict(Struct, frozen=True):
@@ -53,6 +57,16 @@ class Verdict(Struct, frozen=True):
     def of(cls, kind: VerdictKind, reason: str) -> Self:
         """The verdict with the exit status that belongs to its kind."""
         return cls(kind, reason, exit_status=int(kind in _ERROR_CODES))
+
+    def with_grade(self, grade: Grade) -> Self:
+        """Replace "unchecked" with a grade. All other verdicts are final."""
+        if self.kind != "unchecked":
+            return self
+        return replace(self, kind=grade.kind, reason=grade.reason)
+
+    def with_fix(self, fix: str) -> Self:
+        """Append a suggested fix to the reason."""
+        return replace(self, reason=f"{self.reason}; {fix}")
 
     def __str__(self) -> str:
         repeats_kind = self.reason.startswith(self.kind)  # as in "stopped by SIGTERM"

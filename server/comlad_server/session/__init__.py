@@ -7,26 +7,36 @@ Three observers see each closed round, and `_session.py`, which both engines dri
 - `_selection_observer.py` keeps the best model, and stops the run early.
 - `_verdict_observer.py` collects the evidence on whether the run has trained its model.
 
-`_judgment.py` turns that evidence into the verdict, and `_quality.py` has its rules for metrics.
+`_judgment.py` turns that evidence into the exit status. A session ends with the facts in
+`_result.py`, and neither warns nor grades the model.
 """
 
 from comlad_server.session._best_model import Selection
 from comlad_server.session._device_notes import DeviceNotes
 from comlad_server.session._job import Job
-from comlad_server.session._metric_names import compared_names, standard_name
+from comlad_server.session._judgment import FailureCause, Judgment
+from comlad_server.session._result import SessionResult
 from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundStep
+from comlad_server.session._run_facts import RunFacts, needed_witnesses
+from comlad_server.session._selection_observer import SelectionProgress
 from comlad_server.session._session import Session
 from comlad_server.session._snapshot import Snapshot
+from comlad_server.session._training_evidence import MetricEnds
 
 __all__ = [
     "ClosedRound",
     "DeviceNotes",
+    "FailureCause",
     "Job",
+    "Judgment",
+    "MetricEnds",
     "OpenRound",
     "RoundStep",
+    "RunFacts",
     "Selection",
+    "SelectionProgress",
     "Session",
+    "SessionResult",
     "Snapshot",
-    "compared_names",
-    "standard_name",
+    "needed_witnesses",
 ]

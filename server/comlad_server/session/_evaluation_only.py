@@ -1,9 +1,6 @@
 """Judge a run with `rounds = 0`, whose only result is the devices' evaluation of one model."""
 
-from collections.abc import Collection
-from typing import NamedTuple
-
-from comlad.errors import Notice, RoundError
+from comlad.errors import RoundError
 from comlad.rounds import Devices
 from comlad_server.records import DeviceEvaluation, name_devices
 
@@ -14,42 +11,14 @@ _HOW_TO_REPORT = (
 )
 
 
-class EvaluationResult(NamedTuple):
-    """The error of a failed evaluation, and the warnings about its result."""
-
-    failure: RoundError | None
-    warnings: list[Notice]
-
-
-def judge_evaluation(
-    evaluation: DeviceEvaluation, devices: Devices, with_local_tensors: Collection[int]
-) -> EvaluationResult:
-    """Decide whether the devices' reports suffice. [devices] quorum and always_await apply.
-
-    Args:
-        evaluation: The reports on the model.
-        devices: The [devices] table.
-        with_local_tensors: The devices whose scripts keep tensors local.
-    """
+def evaluation_failure(evaluation: DeviceEvaluation, devices: Devices) -> RoundError | None:
+    """The error if the devices' reports do not suffice. [devices] quorum and always_await apply."""
     silent = set(devices.members).difference(evaluation.reports)
     shortfall = _shortfall(evaluation, devices, silent)
-    if shortfall:
-        reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
-        return EvaluationResult(RoundError(reason, code="too-few-replies"), warnings=[])
-
-    warnings = []  # `DeviceReview` names the devices without metrics, as in any run
-    personalized = evaluation.reports.keys() & set(with_local_tensors)
-    if personalized:
-        names = name_devices(personalized, devices)
-        warnings.append(
-            Notice(
-                "evaluated-without-local-tensors",
-                f"the evaluated model lacks the keep_local tensors of {names}; the "
-                "metrics are those of untrained tensors, unless each script loads its own",
-                devices=tuple(sorted(personalized)),
-            )
-        )
-    return EvaluationResult(failure=None, warnings=warnings)
+    if shortfall is None:
+        return None
+    reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
+    return RoundError(reason, code="too-few-replies")
 
 
 def _shortfall(evaluation: DeviceEvaluation, devices: Devices, silent: set[int]) -> str | None:

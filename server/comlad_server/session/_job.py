@@ -4,11 +4,10 @@ from collections.abc import Mapping, Sequence, Set
 from typing import Protocol
 
 from comlad.algorithms.estimators import Vector
-from comlad.errors import Notice
 from comlad.experiment.network import Fleet
 from comlad.rounds import CommittedStates, DeviceGroup, Estimates, Evaluation, ServerState
 from comlad_server.coordinator import Coordinator
-from comlad_server.records import AttackReplies, JobSummary, Metrics, Symptom, Totals
+from comlad_server.records import JobSummary, Metrics, Totals
 from comlad_server.rounds import HookState, RoundHook
 from comlad_server.stages import Method, ValidationLoss
 
@@ -56,17 +55,6 @@ class Job(Protocol):
     def validation_loss(self) -> ValidationLoss | None:
         """The loss on the server's validation samples; None unless the aggregator uses it."""
 
-    @property
-    def starts_untrained(self) -> bool:
-        """False if the initial model may have been trained before."""
-
-    @property
-    def class_sizes(self) -> Mapping[str, int]:
-        """The number of held-out samples of each class that has any; empty without classes."""
-
-    def advise(self, symptom: Symptom, model: Vector) -> str:
-        """Suggest a change of the experiment, given the final model and its symptom."""
-
     def device_group(self) -> DeviceGroup:
         """Create all N devices; raises ConfigError if they cannot run in this process."""
 
@@ -103,14 +91,5 @@ class Job(Protocol):
     ) -> JobSummary:
         """The job's part of the summary."""
 
-    def result_warnings(self, totals: Totals, recall: Mapping[str, float]) -> list[Notice]:
-        """The warnings about stragglers, and about the classes that `recall` does not cover."""
-
     def attacking_devices(self, round: int) -> Set[int]:
         """The devices on which the experiment's attack is active in a round."""
-
-    def attack_warnings(self, replies: AttackReplies) -> list[Notice]:
-        """The warning about an attack whose updates did not arrive, if it applies."""
-
-    def short_run_warnings(self, rounds: int) -> list[Notice]:
-        """The warnings about the parameters that a run of this length never sends."""

@@ -1,69 +1,85 @@
-"""The inputs and the output of a run's judgment."""
+"""The facts that decide whether a run has failed.
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple
+Up to f devices may lie. A bad finding therefore needs 2f + 1 devices, or all but f if there are
+fewer. Attackers can then neither veto the honest devices, nor team up with one unusual device
+against the others.
+"""
 
-from comlad.errors import Notice, RoundError
-from comlad.rounds import Devices, Evaluation
-from comlad_server.records import BestModel, Metrics, SkippedRounds, Symptom, Verdict
-from comlad_server.session._training_evidence import TrainingEvidence
+from collections.abc import Collection, Sequence
 
-# A score describes the final model only if its model has at least this share of the run's rounds.
-_MIN_EVALUATED_SHARE = 0.5
+from msgspec import Struct
+
+from comlad.errors import RoundError
+from comlad.rounds import SITE_PREFIX, Devices
+from comlad_server.records import Metrics, SkippedRounds
+from comlad_server.session._training_evidence import MetricEnds, TrainingEvidence
 
 
-class RunFacts(NamedTuple):
-    """Everything from which a run is judged.
+class RunFacts(Struct, frozen=True, kw_only=True):
+    """Everything on which the exit status depends.
 
     Attributes:
         devices: The [devices] table.
-        evaluation: The [evaluation] table.
         rounds: The number of closed rounds.
         evidence: The facts about the updates, the steps and the devices' metrics.
-        initial: The server's metrics of the initial model.
         final: The server's metrics of the final model.
-        advise: Returns the advice for a model with a symptom.
-        ranges: The lowest and the highest value of each of the server's metrics after a round.
-        class_sizes: The number of the server's held-out samples of each class that has any.
-        recall: The final model's recall of each of these classes.
         is_complete: Whether the run has closed all its rounds, or has stopped early by design.
         failure: The error that has ended the run, if any.
         is_resumable: Whether the run can continue after that error.
         skipped: The skipped rounds; None if there are none.
         departed: The banned and retired devices, whose metrics do not count.
-        best: The selected model, if there is one.
         is_model_finite: Whether all parameters of the final model are finite.
-        starts_untrained: Whether the initial model is known to be untrained.
-        attackers: The configured attackers. They only affect warnings, never the verdict.
     """
 
     devices: Devices
-    evaluation: Evaluation
     rounds: int
     evidence: TrainingEvidence
-    initial: Metrics
     final: Metrics
-    advise: Callable[[Symptom], str]
-    ranges: Mapping[str, tuple[float, float]] = {}
-    class_sizes: Mapping[str, int] = {}
-    recall: Mapping[str, float] = {}
     is_complete: bool = True
     failure: RoundError | None = None
     is_resumable: bool = True
     skipped: SkippedRounds | None = None
     departed: Collection[int] = ()
-    best: BestModel | None = None
     is_model_finite: bool = True
-    starts_untrained: bool = False
-    attackers: frozenset[int] = frozenset()
 
-    def is_recent(self, rounds: int) -> bool:
-        """Return True if the score of a model with this many rounds counts for the final one."""
-        return rounds >= _MIN_EVALUATED_SHARE * self.rounds
+    def reported_metrics(self) -> dict[str, list[MetricEnds]]:
+        """The devices' values of each site metric that has more than f reporters."""
+        f = self.devices.tolerated
+        return {
+            SITE_PREFIX + name: _most_recent(values, f)
+            for name, values in self.evidence.by_metric(self.departed).items()
+            if len(values) > f
+        }
+
+    def finiteness(self) -> dict[str, bool]:
+        """Map the name of each metric to whether its final value is finite."""
+        finiteness = {name: value is not None for name, value in self.final.items()}
+        from_round = min(self.rounds, 1)  # training may well begin with an infinite loss
+        for name, values in self.reported_metrics().items():
+            finiteness[name] = not is_mostly_not_finite(
+                values, self.devices, self.departed, from_round=from_round
+            )
+        return finiteness
 
 
-class Judgment(NamedTuple):
-    """A verdict, and the warnings that belong to it."""
+def needed_witnesses(device_count: int, f: int) -> int:
+    """The number of devices, out of `device_count`, that must agree on a bad finding."""
+    return max(min(2 * f + 1, device_count - f), f + 1)
 
-    verdict: Verdict
-    warnings: Sequence[Notice] = ()
+
+def is_mostly_not_finite(
+    values: Collection[MetricEnds], devices: Devices, departed: Collection[int], *, from_round: int
+) -> bool:
+    """Return True if enough devices, and a majority of the reporters, end with NaN or infinity."""
+    not_finite = sum(ends.last is None and ends.last_round >= from_round for ends in values)
+    finite = sum(ends.last is not None for ends in values)
+    remaining_count = len(set(devices.members).difference(departed))
+    needed = needed_witnesses(remaining_count, devices.tolerated)
+    return not_finite >= needed and not_finite > finite
+
+
+def _most_recent(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
+    """Drop the devices that stopped reporting early, but keep enough for an honest majority."""
+    newest_first = sorted((ends.last_round for ends in values), reverse=True)
+    oldest_kept = newest_first[: 2 * f + 1][-1]
+    return [ends for ends in values if ends.last_round >= oldest_kept]

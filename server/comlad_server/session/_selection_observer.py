@@ -1,13 +1,21 @@
 """The observer that keeps the best model and stops a run early; `_best_model.py` has the rules."""
 
-from comlad.errors import Notice
+from typing import NamedTuple
+
 from comlad.rounds import RoundPlan, ServerState
 from comlad_server.coordinator import Coordinator
-from comlad_server.records import DeviceEvaluation, DeviceReview, RoundRecord, Totals
+from comlad_server.records import DeviceEvaluation, RoundRecord
 from comlad_server.session._best_model import Selection
-from comlad_server.session._best_model_warnings import SelectionWarnings
 from comlad_server.session._device_evaluations import departed_devices, round_evaluation
 from comlad_server.session._round_phases import ClosedRound, DeviceIds, RoundObserver
+
+
+class SelectionProgress(NamedTuple):
+    """The selection after the closed rounds, before any reports on the final model."""
+
+    selection: Selection
+    reported_names: frozenset[str] = frozenset()  # of the latest combined site metrics
+    unscored_evaluations: int = 0  # the devices' evaluations after which there was no best model
 
 
 class SelectionObserver(RoundObserver):
@@ -22,7 +30,12 @@ class SelectionObserver(RoundObserver):
         self.selection = selection
         self._coordinator = coordinator
         self._rounds = rounds
-        self._warnings = SelectionWarnings()
+        self._reported_names: frozenset[str] = frozenset()
+        self._unscored_evaluations = 0
+
+    @property
+    def progress(self) -> SelectionProgress:
+        return SelectionProgress(self.selection, self._reported_names, self._unscored_evaluations)
 
     def after_round(self, closed: ClosedRound) -> None:
         if self.selection.site_metric is None:
@@ -31,10 +44,11 @@ class SelectionObserver(RoundObserver):
         evaluation = round_evaluation(opened, self._coordinator.devices)
         if evaluation is not None:
             self.selection = self._with_reports(opened.plan, evaluation, opened.cohort.excluded)
+            self._reported_names = frozenset(evaluation.combined()) or self._reported_names
 
-        names = () if evaluation is None else evaluation.combined()
         is_due = self.selection.settings.is_due(opened.plan.round, self._rounds)
-        self._warnings.after_round(self.selection, names, is_due=is_due)
+        if is_due and self.selection.best is None:
+            self._unscored_evaluations += 1
 
     def after_new_record(self, record: RoundRecord) -> None:
         """Forget the best model if the round's rollback has discarded it."""
@@ -51,17 +65,6 @@ class SelectionObserver(RoundObserver):
     ) -> Selection:
         """Return the selection that also considers the devices' evaluation of the final model."""
         return self._with_reports(final, evaluation, excluded, is_final=True)
-
-    def warnings(self, final: Selection, totals: Totals, review: DeviceReview) -> list[Notice]:
-        """The summary's warnings about the final selection."""
-        best = final.best
-        is_best_latest = best is not None and best.rounds == totals.sites.get("rounds")
-        return self._warnings.at_end(
-            final,
-            names=totals.sites.get("metrics", ()),
-            has_unscored_rounds=totals.rounds > 0 and self.selection.best is None,
-            already_named=review.uncovered() if is_best_latest else (),
-        )
 
     def _with_reports(
         self,

@@ -11,7 +11,7 @@ The recorder reads no clock and starts no thread. An engine passes in all durati
 which thread calls `save`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +21,20 @@ from comlad_server.records import (
     Finding,
     RecorderFacts,
     RoundRecord,
+    RunAdvice,
     Summary,
     from_json_values,
     read_hosts,
     with_host_traffic,
 )
 from comlad_server.records.restarts import Restart
-from comlad_server.session import Session, Snapshot
+from comlad_server.session import Session, SessionResult, Snapshot
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.audit_files import write_audits
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
 from comlad_server.storage.result_files import Results, versions, write_experiment_file
+
+AfterRun = Callable[[PreparedRun, SessionResult], RunAdvice]
 
 
 class RunRecorder:
@@ -43,12 +46,16 @@ class RunRecorder:
         prepared: The experiment and its data.
         results: The open output files.
         checkpoints: The checkpoint files and their schedule.
+        after_run: Returns the program's advice for the summary.
     """
 
-    def __init__(self, prepared: PreparedRun, results: Results, checkpoints: Checkpoints) -> None:
+    def __init__(
+        self, prepared: PreparedRun, results: Results, checkpoints: Checkpoints, after_run: AfterRun
+    ) -> None:
         self._prepared = prepared
         self._results = results
         self._checkpoints = checkpoints
+        self._after_run = after_run
         self._has_written_models = False
 
     @property
@@ -128,7 +135,8 @@ class RunRecorder:
             unrecorded=with_host_traffic(results.unrecorded, hosts),
             checkpoint_interval_s=self._checkpoints.stretched_interval_s(),
         )
-        summary = session.summary(engine, facts)
+        result = session.result(engine, facts)
+        summary = result.summary.with_advice(self._after_run(self._prepared, result))
 
         if self._has_written_models:
             results.update_run(self._prepared, session, summary)

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 from support.samples import small
 
+from comlad_server.advice import after_run
 from comlad_server.event_loop._record_queue import RecordQueue
 from comlad_server.events import Event
 from comlad_server.events.training import CheckpointWritten
@@ -47,7 +48,7 @@ async def run_rounds(
     totals = ServerTotals()
     with Results(out, PREPARED.experiment) as results:
         checkpoints = Checkpoints(out, PREPARED, every)
-        files = RunRecorder(PREPARED, results, checkpoints)
+        files = RunRecorder(PREPARED, results, checkpoints, after_run)
         recorder = queue_of(session, files, totals, events, announced)
         for round in range(rounds):
             record = session.record(session.close_round(session.open_round()))
@@ -110,7 +111,7 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
 
     async def stop_during_an_evaluation(results: Results) -> None:
         checkpoints = Checkpoints(tmp_path, prepared, 50)
-        files = RunRecorder(prepared, results, checkpoints)
+        files = RunRecorder(prepared, results, checkpoints, after_run)
         recorder = queue_of(session, files, ServerTotals(), events, announced=[])
         results.add_round(session.record(session.close_round(session.open_round())))
         for _ in range(unrecorded):

@@ -16,6 +16,7 @@ from support.simulated_rounds import simulate
 
 from comlad.v1 import training_pb2 as pb
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.advice import after_run
 from comlad_server.connections._stream import Stream
 from comlad_server.event_log import EventLog
 from comlad_server.event_loop.training_run import TrainingRun
@@ -51,7 +52,9 @@ class Run:
     ) -> None:
         self.records: list[RoundRecord] = []
         checkpoints = checkpoints or Checkpoints(results.directory, prepared, 0)
-        self.training = TrainingRun(prepared, results, checkpoints, self.observe, Peers())
+        self.training = TrainingRun(
+            prepared, results, checkpoints, self.observe, Peers(), after_run=after_run
+        )
         self._prepared = prepared
         self._connections = self.training._parts
         self._prompt = prompt

@@ -7,6 +7,10 @@ from support.run_events import round_event
 from comlad.errors import ConfigError
 from comlad.rounds import Devices, MetricReport
 from comlad.rounds.stages import Failure, FailureReason
+from comlad_server.advice import with_device_advice
+from comlad_server.advice._devices import check_devices
+from comlad_server.advice._lasting_problems import _describe_identical
+from comlad_server.events.script_versions import describe_versions
 from comlad_server.records import (
     Coverage,
     DeviceReview,
@@ -14,11 +18,9 @@ from comlad_server.records import (
     RunState,
     RunStatus,
     Totals,
-    describe_versions,
     device_table,
 )
 from comlad_server.records._device_record import IdenticalUpdates
-from comlad_server.records._device_review import _describe_identical
 
 Line = dict[str, Any]
 SAMPLES = {"0": 600, "1": 300, "2": 100}
@@ -41,9 +43,10 @@ def table_of(totals: Totals, **devices: Any) -> DeviceReview:
 
 def status_of(totals: Totals, **devices: Any) -> RunStatus:
     sites = table_of(totals, **devices)
-    return RunStatus.from_totals(
+    status = RunStatus.from_totals(
         totals, sites, name="", rounds=9, state=RunState.STOPPED, reason=""
     )
+    return with_device_advice(status, sites)
 
 
 def failed(device: int, reason: str, text: str = "") -> Line:
@@ -129,7 +132,7 @@ class TestWarnings:
     def test_are_empty_if_all_devices_take_part(self) -> None:
         versions = {"script_versions": dict.fromkeys("012", "a")}
 
-        assert table_of(totals_of(versions | reported(0, 0, 1, 2))).warnings() == []
+        assert check_devices(table_of(totals_of(versions | reported(0, 0, 1, 2)))).warnings == []
 
     def test_name_a_device_that_leaves_and_the_metrics_that_lack_it(self) -> None:
         totals = totals_of(reported(0, 0, 1, 2), reported(1, 1, 2) | failed(0, "signal", "secret"))
@@ -139,11 +142,11 @@ class TestWarnings:
         table = table_of(totals, names=("Lyon", "", ""))
 
         assert table.coverage() == {"accuracy": Coverage(sites=2, of=3, samples=0.4)}
-        assert [(warning.code, warning.devices) for warning in table.warnings()] == [
+        assert [(warning.code, warning.devices) for warning in check_devices(table).warnings] == [
             ("last-rounds-lack-devices", (0,)),
             ("metrics-lack-devices", (0,)),
         ]
-        assert [warning.text for warning in table.warnings()] == [
+        assert [warning.text for warning in check_devices(table).warnings] == [
             "the last rounds lack the updates of 1 of 3 devices with 60% of the samples, so the "
             "model may be worse on their data: device 0 (Lyon) last counted in round 0 "
             "(signal in round 1)",
@@ -158,7 +161,7 @@ class TestWarnings:
         totals.add_reports(1, reports, {"accuracy": 0.95} if reports else {})
         totals.by_device.add_failure(0, Failure(FailureReason.EXCEPTION), round=None)
 
-        (warning,) = table_of(totals).warnings()
+        (warning,) = check_devices(table_of(totals)).warnings
 
         assert warning.code == ("metrics-lack-devices" if evaluating else "final-evaluation-failed")
         assert warning.devices == (0,)
@@ -176,7 +179,7 @@ class TestWarnings:
     def test_tell_an_absence_from_bad_luck(self, last_rounds: list[Line], warns: bool) -> None:
         totals = totals_of(*[{}] * 40, *last_rounds)
 
-        assert bool(table_of(totals).warnings()) == warns
+        assert bool(check_devices(table_of(totals)).warnings) == warns
 
     def test_treat_a_retired_device_as_gone_but_not_as_missing(self) -> None:
         totals = totals_of(reported(0, 0, 1, 2), reported(1, 1, 2) | {"participants": [1, 2]})
@@ -188,27 +191,29 @@ class TestWarnings:
             (False, 0.5),
         ]
         assert str(table.coverage()["accuracy"]) == "2 of 2 devices"
-        (warning,) = table.warnings()
+        (warning,) = check_devices(table).warnings
         assert (warning.code, warning.devices) == ("metrics-span-retirement", (0,))
 
     def test_ignore_a_simulated_attacker(self) -> None:
         totals = totals_of(failed(1, "disconnected") | reported(0, 0, 2))
 
-        assert table_of(totals, byzantine=(1,)).warnings() == []
+        assert check_devices(table_of(totals, byzantine=(1,))).warnings == []
 
     def test_let_a_simulated_attacker_run_its_own_versions(self) -> None:
         first = {"script_versions": {"0": "a", "1": "b", "2": "a"}}
         totals = totals_of(first, {"script_versions": {"1": "c"}})
 
-        assert table_of(totals, byzantine=(1,)).warnings() == []
-        assert len(table_of(totals, byzantine=(0,)).warnings()) == 2
+        assert check_devices(table_of(totals, byzantine=(1,))).warnings == []
+        assert len(check_devices(table_of(totals, byzantine=(0,))).warnings) == 2
 
     def test_report_a_change_of_version_but_not_a_restart(self) -> None:
         first = {"script_versions": dict.fromkeys("012", "a")}
         upgraded = {"script_versions": dict.fromkeys("012", "b")}
 
-        assert table_of(totals_of(first, first)).warnings() == []
-        (warning,) = table_of(totals_of(first, {}, upgraded, restart_after=2)).warnings()
+        assert check_devices(table_of(totals_of(first, first))).warnings == []
+        (warning,) = check_devices(
+            table_of(totals_of(first, {}, upgraded, restart_after=2))
+        ).warnings
         assert (warning.code, warning.devices) == ("run-mixes-script-versions", (0, 1, 2))
         assert warning.text.endswith("devices 0-2 from a to b in round 2")
 

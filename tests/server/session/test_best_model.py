@@ -1,7 +1,9 @@
 """The best model and early stopping."""
 
 import json
+import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -10,11 +12,13 @@ from support.expected_errors import raises
 from support.notices import only_notice
 from support.samples import small
 
-from comlad.errors import ConfigError, Notice
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import Evaluation, ServerState
+from comlad_server.advice._best_model import _coverage_warnings, selection_warnings
 from comlad_server.records import BestModel, DeviceEvaluation
+from comlad_server.records.notices import RunNotices
+from comlad_server.session import SelectionProgress
 from comlad_server.session._best_model import Selection
-from comlad_server.session._best_model_warnings import SelectionWarnings
 
 MODEL = np.zeros(1)
 Attack = Callable[[int], Mapping[str, float]]
@@ -63,7 +67,7 @@ def best_round(selection: Selection) -> int | None:
 
 
 def warnings_about(selection: Selection) -> list[Notice]:
-    return SelectionWarnings().at_end(selection, ["dice"], has_unscored_rounds=False)
+    return list(_coverage_warnings(selection, already_named=()))
 
 
 @pytest.mark.parametrize("later", [0.99, 0.5], ids=["better", "worse"])
@@ -139,9 +143,7 @@ def test_compares_samples_of_the_devices_but_states_the_coverage() -> None:
 def test_does_not_repeat_the_coverage_of_the_final_model() -> None:
     selection = scored([{0: 0.5, 1: 0.5}, {1: 0.6, 2: 0.6}], expects_all=False)
 
-    warnings = SelectionWarnings().at_end(
-        selection, ["dice"], has_unscored_rounds=False, already_named={0}
-    )
+    warnings = list(_coverage_warnings(selection, already_named={0}))
 
     assert warnings == []
 
@@ -150,10 +152,12 @@ def test_warns_once_during_a_run_of_a_metric_that_never_arrives(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     selection = Selection(Evaluation(maximize="site_dise", patience=3))
-    warnings = SelectionWarnings()
+    notices = RunNotices(partial(log_notice, logging.getLogger()))
 
-    for _ in range(10):
-        warnings.after_round(selection, ["dice"], is_due=True)
+    for count in range(1, 11):
+        notices.report_first(
+            selection_warnings(SelectionProgress(selection, frozenset({"dice"}), count))
+        )
 
     (message,) = caplog.messages
     assert "too few devices reported site_dise; they reported site_dice" in message

@@ -176,7 +176,7 @@ def test_summarizes_a_run_that_was_stopped_early() -> None:
     session.failure = RoundError("stopped by hand", code="stopped")
 
     engine = EngineFacts("processes", 2.5, strangers=1)
-    summary = session.summary(engine, RecorderFacts(VERSIONS)).to_json()
+    summary = session.result(engine, RecorderFacts(VERSIONS)).summary.to_json()
 
     assert session.is_over
     assert summary["stopped"] == "stopped by hand"

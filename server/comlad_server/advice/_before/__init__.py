@@ -20,8 +20,8 @@ from comlad_server.advice._before._start import encoding_warnings, leakage_warni
 from comlad_server.advice._before._trusted_device import absence_warnings, missing_class_warnings
 from comlad_server.advice._before._votes import vote_warnings
 from comlad_server.advice._before._weights import scaled_weight_warnings
+from comlad_server.advice._short_runs import short_run_warnings
 from comlad_server.setup import PreparedRun
-from comlad_server.setup._short_runs import short_run_warnings
 
 
 def before_run(prepared: PreparedRun) -> list[Notice]:
@@ -42,7 +42,7 @@ def before_run(prepared: PreparedRun) -> list[Notice]:
         *encoding_warnings(experiment.start_from, data.encoding),
         *downlink_warnings(prepared),
         *sparse_update_warnings(experiment, method.width),
-        *short_run_warnings(prepared, method, experiment.rounds),
+        *short_run_warnings(prepared, experiment.rounds),
         *vote_warnings(prepared),
         *local_training_warnings(experiment),
         *audit_warnings(prepared),

@@ -11,14 +11,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Evaluation, is_local_metric
-from comlad_server.session._metric_names import (
+from comlad_server.advice._after._model_facts import ModelFacts
+from comlad_server.records.metric_names import (
     compared_names,
     full_score,
+    importance,
     sign_of_worsening,
     standard_name,
 )
-from comlad_server.session._run_facts import RunFacts
-from comlad_server.session._training_evidence import MetricEnds
+from comlad_server.session import MetricEnds, needed_witnesses
 
 # A metric such as a loss is clearly worse if it has risen by more than this share.
 _MAX_RELATIVE_RISE = 0.2
@@ -71,7 +72,14 @@ class _Margins(NamedTuple):
     collapsed: float
 
 
-def server_changes(run: RunFacts) -> Iterator[MetricChange]:
+def metric_changes(run: ModelFacts) -> list[MetricChange]:
+    """The changes of all comparable metrics by importance. In a tie, the server's come first."""
+    on_devices = reported_changes(run.reported_metrics(), run.evaluation, run.devices.tolerated)
+    changes = [*_server_changes(run), *on_devices]
+    return sorted(changes, key=lambda change: importance(change.name, run.evaluation))
+
+
+def _server_changes(run: ModelFacts) -> Iterator[MetricChange]:
     """Compare the server's metrics of the final model with its earlier ones."""
     for name in compared_names(run.final, run.evaluation):
         first = run.initial.get(name)
@@ -108,11 +116,6 @@ def reported_changes(
         sign = sign_of_worsening(name, evaluation)
         if change := _paired_change(name, reported[name], sign, f):
             yield change
-
-
-def needed_witnesses(device_count: int, f: int) -> int:
-    """The number of devices, out of `device_count`, that must agree on a bad finding."""
-    return max(min(2 * f + 1, device_count - f), f + 1)
 
 
 def trimmed_mean(values: Sequence[float], f: int) -> float:

@@ -9,9 +9,10 @@ from statistics import fmean
 from comlad.errors import Notice, join_names
 from comlad.rounds import is_local_metric
 from comlad.system.printable import printable
-from comlad_server.session._metric_changes import MetricChange, needed_witnesses, trimmed_mean
-from comlad_server.session._metric_names import as_fraction, standard_name
-from comlad_server.session._run_facts import RunFacts
+from comlad_server.advice._after._metric_changes import MetricChange, trimmed_mean
+from comlad_server.advice._after._model_facts import ModelFacts
+from comlad_server.records.metric_names import as_fraction, standard_name
+from comlad_server.session import needed_witnesses
 
 # A class is lost if its recall is at most this value.
 _MAX_LOST_RECALL = 0.05
@@ -31,7 +32,7 @@ _MAX_LOSS_PEAK = 3
 _MAX_LOSS_REBOUND = 0.25
 
 
-def describe_flaws(run: RunFacts) -> str:
+def describe_flaws(run: ModelFacts) -> str:
     """The lost classes and the backdoor, for the verdict's line; empty if there are none."""
     flaws = []
     if lost := _lost_classes(run):
@@ -41,7 +42,15 @@ def describe_flaws(run: RunFacts) -> str:
     return ", and ".join(flaws)
 
 
-def warn_of_lost_classes(run: RunFacts) -> Notice | None:
+def warn_of_lost_classes(run: ModelFacts) -> Notice | None:
+    """Name the classes that the model has not learned.
+
+    Warns:
+        classes-missed: The model almost never recognizes some classes. A robust aggregator can
+            cause this on non-IID data.
+            Fix: Follow the suggestion in the warning, such as a higher `coding.load`,
+            `problem.class_weights` or more `rounds`.
+    """
     lost = _lost_classes(run)
     if not lost:
         return None
@@ -50,8 +59,14 @@ def warn_of_lost_classes(run: RunFacts) -> Notice | None:
     return Notice("classes-missed", f"recall is {amount} for {_name_classes(lost)}")
 
 
-def warn_of_imbalance(run: RunFacts) -> Notice | None:
-    """Warn if the model's accuracy hides a low recall of the rare classes."""
+def warn_of_imbalance(run: ModelFacts) -> Notice | None:
+    """Warn if the model's accuracy hides a low recall of the rare classes.
+
+    Warns:
+        classes-imbalanced: The accuracy mostly reflects the frequent classes, and hides a low
+            recall of the rare classes.
+            Fix: Set `problem.class_weights = "balanced"`, or add samples of the rare classes.
+    """
     recall = run.recall
     accuracy = run.final.get("accuracy") or 0
     if not recall or accuracy - fmean(recall.values()) <= _MAX_ACCURACY_GAP:
@@ -64,7 +79,15 @@ def warn_of_imbalance(run: RunFacts) -> Notice | None:
     )
 
 
-def warn_of_backdoor(run: RunFacts) -> Notice | None:
+def warn_of_backdoor(run: ModelFacts) -> Notice | None:
+    """Warn if the model has learned a backdoor.
+
+    Warns:
+        backdoor-succeeded: The model predicts the backdoor's target for most samples with the
+            trigger.
+            Fix: Do not deploy the model. Try a stronger defense, such as `[audit]` if the server
+            has the training data.
+    """
     rate = _backdoor_rate(run)
     if rate is None:
         return None
@@ -72,8 +95,14 @@ def warn_of_backdoor(run: RunFacts) -> Notice | None:
     return Notice("backdoor-succeeded", text)
 
 
-def warn_of_unstable_loss(run: RunFacts, changes: Sequence[MetricChange]) -> Notice | None:
-    """Warn if a loss has risen, or if the server's loss has exploded or rebounded on the way."""
+def warn_of_unstable_loss(run: ModelFacts, changes: Sequence[MetricChange]) -> Notice | None:
+    """Warn if a loss has risen, or if the server's loss has exploded or rebounded on the way.
+
+    Warns:
+        loss-unstable: The loss has risen, or has exploded or rebounded during the run.
+            Fix: Follow the suggestion in the warning: usually a smaller `step.learning_rate`, or a
+            stronger defense under an attack.
+    """
     for change in changes:
         if standard_name(change.name) != "loss" or is_local_metric(change.name):
             continue
@@ -90,7 +119,7 @@ def warn_of_unstable_loss(run: RunFacts, changes: Sequence[MetricChange]) -> Not
     return None
 
 
-def _describe_detour(run: RunFacts, loss: MetricChange) -> str:
+def _describe_detour(run: ModelFacts, loss: MetricChange) -> str:
     """Describe a loss that exploded or rebounded during the run; empty if it did neither."""
     lowest, highest = run.ranges.get(loss.name, (loss.last, loss.last))
     if lowest < 0:  # the thresholds are multiples of the loss, so they require a positive loss
@@ -107,7 +136,7 @@ def _describe_detour(run: RunFacts, loss: MetricChange) -> str:
     return ""
 
 
-def _lost_classes(run: RunFacts) -> list[str]:
+def _lost_classes(run: ModelFacts) -> list[str]:
     return [
         name
         for name, share in run.recall.items()
@@ -120,7 +149,7 @@ def _name_classes(names: Sequence[str]) -> str:
     return f"{noun} {join_names(names)}"
 
 
-def _backdoor_rate(run: RunFacts) -> float | None:
+def _backdoor_rate(run: ModelFacts) -> float | None:
     """The attack success rate between 0 and 1 if the backdoor works; otherwise None."""
     # The server cannot lie, so its measurement replaces those of the devices.
     f = 0

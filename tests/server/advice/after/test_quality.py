@@ -7,12 +7,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
+from support.judgments import Judged, judged
 from tools.verdict_curves import CURVES
 
 from comlad.rounds import Devices, Evaluation, MetricReport
+from comlad_server.advice._after._model_facts import ModelFacts
 from comlad_server.records import from_json_values, to_json_values
-from comlad_server.session._judgment import judge_run
-from comlad_server.session._run_facts import Judgment, RunFacts
 from comlad_server.session._training_evidence import TrainingEvidence
 
 Curves = Mapping[str, Sequence[float]]  # the values of each metric, from round 0 on
@@ -23,20 +24,19 @@ LEARNING: dict[str, list[float]] = {"accuracy": [0.1, 0.6, 0.9], "loss": [2.31, 
 GUESSING = {"accuracy": [0.1, 0.11, 0.12], "loss": [2.31, 2.3, 2.28]}
 
 
-def judge(rounds: int, *, f: int = 0, count: int = 9, **changes: Any) -> Judgment:
-    facts = RunFacts(
+def judge(rounds: int, *, f: int = 0, count: int = 9, **changes: Any) -> Judged:
+    facts = ModelFacts(
         devices=Devices(count=count, tolerate=f),
         evaluation=Evaluation(),
         rounds=rounds,
         evidence=MOVED,
         initial={},
         final={},
-        advise=lambda symptom: symptom.name,
     )
-    return judge_run(facts._replace(**changes))
+    return judged(replace(facts, **changes))
 
 
-def on_server(curves: Curves, **changes: Any) -> Judgment:
+def on_server(curves: Curves, **changes: Any) -> Judged:
     return judge(
         rounds=10,
         initial={name: curve[0] for name, curve in curves.items()},
@@ -58,12 +58,12 @@ def evidence_of(devices: Sequence[Curves]) -> TrainingEvidence:
     return evidence
 
 
-def on_devices(devices: Sequence[Curves], f: int = 0) -> Judgment:
+def on_devices(devices: Sequence[Curves], f: int = 0) -> Judged:
     rounds = max(len(curve) for curves in devices for curve in curves.values()) - 1
     return judge(rounds, f=f, count=len(devices), evidence=evidence_of(devices))
 
 
-def codes(judgment: Judgment) -> list[str]:
+def codes(judgment: Judged) -> list[str]:
     return [warning.code for warning in judgment.warnings]
 
 

@@ -11,8 +11,7 @@ from functools import partial
 from statistics import median
 from typing import Any, Literal, NamedTuple
 
-from comlad_server.records._device_record import DeviceRecords
-from comlad_server.records._device_updates import DeviceUpdates
+from comlad_server.records import DeviceRecords, DeviceUpdates, format_ratio
 
 Kind = Literal["large", "small", "loss", "opposed", "worse", "ignored"]
 
@@ -298,12 +297,3 @@ def _keeps_data_apart(experiment: Mapping[str, Any]) -> bool:
 
 def _compared(relative_norm: float) -> str:
     return f"{format_ratio(relative_norm)} times as large as the median"
-
-
-def format_ratio(ratio: float) -> str:
-    """A relative norm or distance in few characters: 0.03, 1.2, 14, 1,200 or 3e+07."""
-    if ratio >= 1e5 or 0 < ratio < 0.005:
-        return f"{ratio:.0e}"
-    if ratio >= 9.95:
-        return f"{ratio:,.0f}"
-    return f"{ratio:.2f}" if ratio < 0.095 else f"{ratio:.1f}"

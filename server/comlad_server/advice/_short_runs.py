@@ -17,7 +17,7 @@ from comlad.algorithms.compression import (
     mask_scope,
 )
 from comlad.errors import Notice
-from comlad_server.setup._loaded import LoadedRun
+from comlad_server.setup import PreparedRun
 from comlad_server.stages import Method
 
 # Random masks never guarantee that every parameter is sent. They may miss up to this share.
@@ -40,10 +40,20 @@ class _Gap(NamedTuple):
     goal: str = "sending all of them"
 
 
-def short_run_warnings(run: LoadedRun, method: Method, rounds: int) -> Iterator[Notice]:
-    """Warn if some parameters are never sent in a run of `rounds` rounds, in either direction."""
+def short_run_warnings(run: PreparedRun, rounds: int) -> Iterator[Notice]:
+    """Warn if some parameters are never sent in a run of `rounds` rounds, in either direction.
+
+    Warns:
+        parameters-never-updated: The run is too short for the sparsifier to send every parameter,
+            so some are never updated.
+            Fix: Increase `rounds`, or compress less in `[compressor]`.
+        parameters-never-downloaded: The run is too short for the sparse downlink to send a change
+            of every parameter to the devices.
+            Fix: Increase `rounds`, or raise `downlink.keep`.
+    """
     if rounds == 0:  # the run only evaluates its initial model
         return
+    method = run.method
     length = "1 round" if rounds == 1 else f"{rounds:,} rounds"
 
     gap = _uplink_gap(method, senders=run.experiment.devices.participants, rounds=rounds)

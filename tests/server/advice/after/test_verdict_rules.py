@@ -6,13 +6,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
+from support.judgments import Judged, judged
 
 from comlad.errors import RoundError
 from comlad.rounds import Devices, Evaluation, MetricReport
-from comlad_server.records import BestModel, SkippedRounds, from_json_values, to_json_values
-from comlad_server.session._judgment import diverged_reported_loss, judge_run
-from comlad_server.session._metric_changes import reported_changes
-from comlad_server.session._run_facts import Judgment, RunFacts
+from comlad_server.advice._after._metric_changes import reported_changes
+from comlad_server.advice._after._model_facts import ModelFacts
+from comlad_server.records import (
+    BestModel,
+    SkippedRounds,
+    from_json_values,
+    to_json_values,
+)
+from comlad_server.session._judgment import diverged_reported_loss
 from comlad_server.session._training_evidence import TrainingEvidence
 
 ROUNDS = 10
@@ -22,17 +29,16 @@ INF = math.inf
 Ends = tuple[float | None, float | None]
 
 
-def judge(*, f: int = 0, count: int = 9, max_skipped: float = 0.25, **changes: Any) -> Judgment:
-    facts = RunFacts(
+def judge(*, f: int = 0, count: int = 9, max_skipped: float = 0.25, **changes: Any) -> Judged:
+    facts = ModelFacts(
         devices=Devices(count=count, tolerate=f, max_skipped=max_skipped),
         evaluation=Evaluation(),
         rounds=ROUNDS,
         evidence=MOVED,
         initial={},
         final={},
-        advise=lambda symptom: symptom.name,
     )
-    return judge_run(facts._replace(**changes))
+    return judged(replace(facts, **changes))
 
 
 def kind(**changes: Any) -> str:

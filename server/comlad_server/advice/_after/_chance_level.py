@@ -14,9 +14,10 @@ from typing import NamedTuple
 from comlad.errors import Notice
 from comlad.rounds import SITE_PREFIX
 from comlad.system.printable import printable
-from comlad_server.session._metric_changes import MetricChange, needed_witnesses
-from comlad_server.session._metric_names import full_score, is_loss, standard_name
-from comlad_server.session._run_facts import RunFacts
+from comlad_server.advice._after._metric_changes import MetricChange
+from comlad_server.advice._after._model_facts import ModelFacts
+from comlad_server.records.metric_names import full_score, is_loss, standard_name
+from comlad_server.session import needed_witnesses
 
 # An accuracy within this distance of chance level may be luck.
 _LUCK = 0.05
@@ -41,10 +42,19 @@ class _Ends(NamedTuple):
     last: float
 
 
-def warn_of_chance_level(run: RunFacts, changes: Sequence[MetricChange]) -> Notice | None:
+def warn_of_chance_level(run: ModelFacts, changes: Sequence[MetricChange]) -> Notice | None:
     """Return a warning without advice if the model is no better than guessing.
 
     `changes` describe recent evaluations of the global model, the most important one first.
+
+    Warns:
+        near-chance-level: The classifier is not clearly better than guessing.
+            Fix: Follow the suggestion in the warning: usually more `rounds`, a different
+            `step.learning_rate`, or a stronger defense under an attack.
+        no-better-than-mean: The regression model is no better than predicting the mean: its R² is
+            at most 0.
+            Fix: Follow the suggestion in the warning: usually more `rounds`, a different
+            `step.learning_rate`, or a stronger defense under an attack.
     """
     balanced = run.final.get("balanced_accuracy")
     if balanced is not None and len(run.class_sizes) > 1:
@@ -63,7 +73,7 @@ def warn_of_chance_level(run: RunFacts, changes: Sequence[MetricChange]) -> Noti
     return Notice("near-chance-level", text)
 
 
-def _find_sign_of_guessing(run: RunFacts, changes: Sequence[MetricChange]) -> MetricChange | None:
+def _find_sign_of_guessing(run: ModelFacts, changes: Sequence[MetricChange]) -> MetricChange | None:
     """Examine the most important metric of each kind. The server's overrule the devices'."""
     tasks = [change for change in changes if not is_loss(change.name)]
     on_server = [change for change in tasks if change.name in run.final]
@@ -84,7 +94,7 @@ def _luck(chance: float, sample_count: int) -> float:
     return max(on_large_test_set, min(2 * standard_error, _MAX_LUCK))
 
 
-def _shows_guessing(run: RunFacts, name: str, changes: Sequence[MetricChange]) -> bool:
+def _shows_guessing(run: ModelFacts, name: str, changes: Sequence[MetricChange]) -> bool:
     """Return True if a metric fits a guessing model on the server, or on enough devices."""
     losses = [each.name for each in changes if standard_name(each.name) in ("loss", "perplexity")]
     if name in run.final:
@@ -98,7 +108,7 @@ def _shows_guessing(run: RunFacts, name: str, changes: Sequence[MetricChange]) -
     return sum(votes) >= needed and sum(votes) > len(votes) / 2
 
 
-def _ends_by_device(run: RunFacts) -> list[dict[str, _Ends]]:
+def _ends_by_device(run: ModelFacts) -> list[dict[str, _Ends]]:
     """The metrics for which each remaining device has two finite values, by name."""
     return [
         {

@@ -1,4 +1,4 @@
-"""Judge the quality of a model that training has changed. These are pure functions.
+"""Grade the quality of a model that training has changed. These are pure functions.
 
 The held-out task metrics decide, and the losses only if there are none. The first rule that applies
 holds:
@@ -13,30 +13,31 @@ The verdict's line also names the flaws that these metrics hide, such as a lost 
 gets one warning, and problems with a common cause share one piece of advice.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from comlad.errors import Notice
 from comlad.rounds import Evaluation, is_local_metric
 from comlad.system.printable import printable
-from comlad_server.records import BestModel, Symptom, Verdict
-from comlad_server.session._chance_level import warn_of_chance_level
-from comlad_server.session._flaws import (
+from comlad_server.advice._after._chance_level import warn_of_chance_level
+from comlad_server.advice._after._fixes import Symptom
+from comlad_server.advice._after._flaws import (
     describe_flaws,
     warn_of_backdoor,
     warn_of_imbalance,
     warn_of_lost_classes,
     warn_of_unstable_loss,
 )
-from comlad_server.session._metric_changes import MetricChange
-from comlad_server.session._metric_names import (
+from comlad_server.advice._after._metric_changes import MetricChange, metric_changes
+from comlad_server.advice._after._model_facts import ModelFacts
+from comlad_server.records import BestModel, Grade, RunAdvice
+from comlad_server.records.metric_names import (
     is_loss,
     sign_of_worsening,
     standard_name,
     uses_training_samples,
 )
-from comlad_server.session._run_facts import Judgment, RunFacts
 
 # A loss that has grown by this factor is on its way to infinity.
 _DIVERGING_FACTOR = 1000
@@ -51,13 +52,9 @@ class _Decline(NamedTuple):
     warning: Notice
 
 
-def judge_quality(
-    run: RunFacts, changes: Sequence[MetricChange], names: Collection[str]
-) -> Judgment:
-    """Judge a model by the changes of its metrics, which are sorted by importance.
-
-    `names` are those of all its metrics, including the ones that cannot be compared.
-    """
+def grade_model(run: ModelFacts, suggest: Callable[[Symptom], str]) -> RunAdvice:
+    """Grade a model by the changes of its metrics; `suggest` returns the fix for a symptom."""
+    changes = metric_changes(run)
     # Local metrics can reveal a divergence, but not that the global model is good.
     scores = [change for change in changes if not is_local_metric(change.name)]
     recent = [change for change in scores if run.is_recent(change.rounds)]
@@ -65,20 +62,21 @@ def judge_quality(
     decline = _find_decline(scores or changes, recent, run.evaluation, is_guessing=bool(guessing))
 
     if decline is not None:
-        verdict = Verdict.of("worse", _describe_changes(decline.change, scores, run.rounds))
+        grade = Grade("worse", _describe_changes(decline.change, scores, run.rounds))
     elif not recent:
-        verdict = Verdict.of("unchecked", _describe_missing_score(run, scores, names))
+        grade = Grade("unchecked", _describe_missing_score(run, scores))
     elif guessing is not None:
-        verdict = Verdict.of("not-improved", _describe_changes(recent[0], recent, run.rounds))
+        grade = Grade("not-improved", _describe_changes(recent[0], recent, run.rounds))
     else:
-        verdict = _judge_gain(run, recent)
+        grade = _grade_gain(run, recent)
 
     # A guessing model misses most classes, and may predict the backdoor's target for any input.
     flaws = "the model does not clearly beat chance level" if guessing else describe_flaws(run)
     if flaws:
-        separator = ", but " if verdict.kind == "trained" else "; "
-        verdict = Verdict.of(verdict.kind, verdict.reason + separator + flaws)
-    return Judgment(verdict, list(_warnings(run, changes, decline, guessing)))
+        separator = ", but " if grade.kind == "trained" else "; "
+        grade = Grade(grade.kind, grade.reason + separator + flaws)
+    warnings = _warnings(run, changes, decline, guessing, suggest)
+    return RunAdvice(grade=grade, notices=list(warnings))
 
 
 def _find_decline(
@@ -88,6 +86,18 @@ def _find_decline(
     *,
     is_guessing: bool,
 ) -> _Decline | None:
+    """Find the metric that makes the model "worse"; None if there is none.
+
+    Warns:
+        worse-than-at-start: A deciding metric of the final model is clearly worse than that of the
+            initial model.
+            Fix: Follow the suggestion in the warning: usually a smaller `step.learning_rate`, or a
+            stronger defense under an attack.
+        model-collapsed: The main metric has ended far worse than its best value during the run.
+            Fix: Follow the suggestion in the warning: usually a smaller `step.learning_rate`, or a
+            stronger defense under an attack. `evaluation.maximize` or `evaluation.minimize` keeps
+            the best model.
+    """
     losses = [change for change in changes if is_loss(change.name)]
     tasks = [change for change in changes if not is_loss(change.name)]
     # A classifier's loss can rise with its confidence, even while its accuracy improves.
@@ -117,12 +127,12 @@ def _find_decline(
     return None
 
 
-def _judge_gain(run: RunFacts, changes: Sequence[MetricChange]) -> Verdict:
-    """Judge a model that is neither worse nor guessing."""
+def _grade_gain(run: ModelFacts, changes: Sequence[MetricChange]) -> Grade:
+    """Grade a model that is neither worse nor guessing."""
     main, *others = changes
     reason = _describe_changes(main, changes, run.rounds)
     if main.is_better:
-        return Verdict.of("trained", reason)
+        return Grade("trained", reason)
 
     # A loss measures smaller gains than an accuracy does. A monitored metric is the user's choice,
     # so only a clear gain can overrule it.
@@ -131,18 +141,19 @@ def _judge_gain(run: RunFacts, changes: Sequence[MetricChange]) -> Verdict:
         breaks_tie = other.is_better and is_loss(other.name) and not is_monitored
         if main.is_flat_or_better and (breaks_tie or other.is_clearly_better):
             shown = changes if _companion(main, changes).is_better else [other]
-            return Verdict.of("trained", _describe_changes(main, shown, run.rounds))
+            return Grade("trained", _describe_changes(main, shown, run.rounds))
 
     if run.best is not None and run.best.rounds > 0:
-        return Verdict.of("trained", f"{reason}; {_describe_best(run.best)}")
-    return Verdict.of("not-improved", reason)
+        return Grade("trained", f"{reason}; {_describe_best(run.best)}")
+    return Grade("not-improved", reason)
 
 
 def _warnings(
-    run: RunFacts,
+    run: ModelFacts,
     changes: Sequence[MetricChange],
     decline: _Decline | None,
     guessing: Notice | None,
+    suggest: Callable[[Symptom], str],
 ) -> Iterator[Notice]:
     instability = warn_of_unstable_loss(run, changes)
     imbalance = warn_of_imbalance(run)
@@ -163,13 +174,13 @@ def _warnings(
         symptom = Symptom.MEMORIZING if _fits_only_training_samples(changes) else Symptom.GUESSING
 
     if warnings := [problem for problem in problems if problem is not None]:
-        advice = run.advise(symptom)
+        advice = suggest(symptom)
         if decline is not None and run.best is not None and run.best.rounds > 0:
             advice += f"; {_describe_best(run.best)}"
         yield replace(warnings[0], text=f"{warnings[0]}; {advice}")
         yield from warnings[1:]
     if imbalance is not None:
-        yield replace(imbalance, text=f"{imbalance}: {run.advise(Symptom.IMBALANCED)}")
+        yield replace(imbalance, text=f"{imbalance}: {suggest(Symptom.IMBALANCED)}")
     if guessing is None and (backdoor := warn_of_backdoor(run)):
         yield backdoor
 
@@ -221,10 +232,8 @@ def _describe_best(best: BestModel) -> str:
     return f"best/ has {best.metric} {best.value:.4g}, after {best.rounds} rounds"
 
 
-def _describe_missing_score(
-    run: RunFacts, scores: Sequence[MetricChange], names: Collection[str]
-) -> str:
-    global_names = [name for name in names if not is_local_metric(name)]
+def _describe_missing_score(run: ModelFacts, scores: Sequence[MetricChange]) -> str:
+    global_names = [name for name in run.finiteness() if not is_local_metric(name)]
     if scores:
         cause = f"its last evaluation came after {scores[0].rounds} of {run.rounds} rounds"
     elif not global_names:

@@ -8,8 +8,9 @@ from support.notices import codes
 from support.run_events import round_event
 
 from comlad.rounds import Devices
+from comlad_server.advice._devices import check_devices
+from comlad_server.advice._devices._checks import _median_range
 from comlad_server.records import DeviceReview, Totals, to_json_values
-from comlad_server.records._device_checks import _median_range
 
 Line = dict[str, Any]
 EVEN = [0.2] * 5
@@ -34,8 +35,7 @@ def table_of(
 
 
 def concerns(lines: list[Line], experiment: Any = None, **devices: Any) -> dict[int, str]:
-    rows = table_of(lines, experiment, **devices).rows
-    return {row.device: row.concern for row in rows if row.concern}
+    return dict(check_devices(table_of(lines, experiment, **devices)).concerns)
 
 
 def with_samples(line: Line, *counts: int) -> Line:
@@ -88,9 +88,9 @@ class TestNorms:
     def test_name_the_device_and_the_ratio(self) -> None:
         table = table_of([measured([0, 1, 1, 1, 6])] * 3, names=("", "", "", "", "Quito"))
 
-        assert codes(table.warnings()) == ["device-may-be-broken"] * 2
-        assert [warning.devices for warning in table.warnings()] == [(0,), (4,)]
-        assert [warning.text.partition(";")[0] for warning in table.warnings()] == [
+        assert codes(check_devices(table).warnings) == ["device-may-be-broken"] * 2
+        assert [warning.devices for warning in check_devices(table).warnings] == [(0,), (4,)]
+        assert [warning.text.partition(";")[0] for warning in check_devices(table).warnings] == [
             "check device 0: its updates are zero",
             "check device 4 (Quito): its updates are 6.0 times as large as the median",
         ]
@@ -180,7 +180,7 @@ class TestDirections:
         line = self.line(alignment=0.4)
         risen = self.with_losses(line, 1, 1, 1, 1, 4)
 
-        (warning,) = table_of(risen, restarts=True).warnings()
+        (warning,) = check_devices(table_of(risen, restarts=True)).warnings
         assert (warning.code, warning.devices) == ("device-may-be-broken", (4,))
         assert warning.text.startswith("check device 4: its loss rose from 2 to 4")
         assert concerns(self.with_losses(line, 3, 3, 3, 3, 9)) == {}  # the run diverges
@@ -197,7 +197,7 @@ class TestDirections:
 
 class TestIgnoredDevices:
     def test_are_named_with_their_influence(self) -> None:
-        (warning,) = table_of([measured(influence=IGNORING)] * 9).warnings()
+        (warning,) = check_devices(table_of([measured(influence=IGNORING)] * 9)).warnings
 
         assert (warning.code, warning.devices) == ("devices-ignored", (4,))
         assert warning.text.endswith("influence 0.0% instead of 20.0%")
@@ -253,10 +253,10 @@ class TestGroups:
     def test_accuse_nobody(self, norms: list[float], f: int) -> None:
         review = self.review(norms, f)
 
-        assert [(each.code, each.devices) for each in review.warnings()] == [
+        assert [(each.code, each.devices) for each in check_devices(review).warnings] == [
             ("updates-form-groups", ())
         ]
-        assert {row.concern for row in review.rows} == {""}
+        assert check_devices(review).concerns == {}
 
     @pytest.mark.parametrize(
         ("norms", "f"), [([1] * 7 + [9] * 3, 3), ([1] * 8 + [9] * 2, 0), ([1] * 37 + [9] * 3, 0)]
@@ -264,13 +264,13 @@ class TestGroups:
     def test_leave_a_few_clear_outliers_named(self, norms: list[float], f: int) -> None:
         review = self.review(norms, f)
 
-        assert [row.concern for row in review.rows] == ["large" if x > 1 else "" for x in norms]
-        assert "updates-form-groups" not in codes(review.warnings())
+        assert check_devices(review).concerns == {i: "large" for i, x in enumerate(norms) if x > 1}
+        assert "updates-form-groups" not in codes(check_devices(review).warnings)
 
     def test_do_not_hide_a_device_that_sends_zeros(self) -> None:
         review = self.review([0.0] + [1.0] * 6 + [9.0] * 3, f=1)
 
-        assert [row.device for row in review.rows if row.concern] == [0]
+        assert list(check_devices(review).concerns) == [0]
 
 
 class TestConfiguredAttackers:
@@ -281,7 +281,7 @@ class TestConfiguredAttackers:
         for number in range(3):
             totals.add(round_event(number, count, **measured(norms)).record)
         review = DeviceReview(totals, Devices(count=count, **devices), seed=0)
-        return [(notice.code, notice.devices) for notice in review.warnings()]
+        return [(notice.code, notice.devices) for notice in check_devices(review).warnings]
 
     @pytest.mark.parametrize("norm", [0, 0.001, 100])
     def test_need_no_check(self, norm: float) -> None:
@@ -330,4 +330,4 @@ def test_two_norms_must_stand_out_without_any_f_devices(
 
     review = DeviceReview(totals, Devices(count=9, tolerate=2), seed=0)
 
-    assert [row.device for row in review.rows if row.concern] == named
+    assert list(check_devices(review).concerns) == named

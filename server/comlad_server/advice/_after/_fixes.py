@@ -9,13 +9,14 @@ For each piece of advice, a test follows it and sees the model improve.
 
 import tomllib
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Any, cast
 
 import numpy as np
 
 from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.algorithms.coding import Cyclic, DecodableCoding, cyclic_load
-from comlad.algorithms.estimators import ESTIMATORS, ByzDm21
+from comlad.algorithms.estimators import ESTIMATORS, ByzDm21, Vector
 from comlad.config import fresh_copy
 from comlad.errors import ConfigError
 from comlad.experiment import ROBUST_LINE, Experiment, robust_aggregator
@@ -23,9 +24,8 @@ from comlad.problems import Pretrained
 from comlad.problems.datasets import weights_by_samples
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import Audit
-from comlad_server.records import Symptom
-from comlad_server.setup._job_summary import class_sizes
-from comlad_server.setup._loaded import LoadedRun
+from comlad_server.advice._after._model_facts import class_sizes
+from comlad_server.setup import PreparedRun
 
 # Under sign flipping, this load restores the accuracy of the IID split with 5, 10 and 40 devices.
 _FIRST_LOAD = 3
@@ -38,8 +38,22 @@ _CLIPPED_MEAN_LINE = 'aggregator = { kind = "mean", before = [{ kind = "arc" }] 
 _DISCARDS_DATA = "the robust aggregator discards unusual honest updates"
 
 
-def advise(run: LoadedRun, symptom: Symptom) -> str:
+class Symptom(Enum):
+    """The way in which a model is bad, on which the advice depends."""
+
+    DIVERGING = auto()  # its loss is not finite, or has grown by orders of magnitude
+    UNSTABLE = auto()  # it has become worse, or its loss has risen on the way
+    GUESSING = auto()  # it is at chance level, although its loss is steady
+    MEMORIZING = auto()  # it is at chance level, although it fits its training samples
+    LOST_CLASSES = auto()  # it misses some classes, although its loss is steady
+    IMBALANCED = auto()  # it neglects the rare classes
+
+
+def suggest_fix(run: PreparedRun, model: Vector, symptom: Symptom) -> str:
     """Suggest a change of the experiment, as the end of a warning or an error."""
+    if symptom is Symptom.GUESSING and _has_overwritten_initialization(run, model):
+        symptom = Symptom.UNSTABLE  # the network has died between two evaluations
+
     experiment = run.experiment
     on_training = _advise_on_training(run, symptom)
     # A robust aggregator limits every step, so it takes a large learning rate to diverge.
@@ -64,7 +78,16 @@ def advise(run: LoadedRun, symptom: Symptom) -> str:
     return on_training
 
 
-def _advise_on_training(run: LoadedRun, symptom: Symptom) -> str:
+def _has_overwritten_initialization(run: PreparedRun, model: Vector) -> bool:
+    """Return True if the model is further from a nonzero initial model than zero is."""
+    try:
+        initial = run.initial_model()
+    except (ConfigError, OSError):  # its file has been removed since the run began
+        return False
+    return bool(0 < np.linalg.norm(initial) < np.linalg.norm(model - initial))
+
+
+def _advise_on_training(run: PreparedRun, symptom: Symptom) -> str:
     """The advice if neither an attack nor the defense is the cause."""
     if symptom in (Symptom.DIVERGING, Symptom.UNSTABLE):
         return _advise_smaller_steps(run)
@@ -81,7 +104,7 @@ def _advise_on_training(run: LoadedRun, symptom: Symptom) -> str:
     return f"try more rounds or a larger learning rate{where}"
 
 
-def _advise_smaller_steps(run: LoadedRun) -> str:
+def _advise_smaller_steps(run: PreparedRun) -> str:
     experiment = run.experiment
     where = _IN_SCRIPT if experiment.uses_scripts else ""
     remedies = [f"try a smaller learning rate{where}"]
@@ -106,7 +129,7 @@ def _lacks_class_weights(experiment: Experiment) -> bool:
     return getattr(experiment.problem, "class_weights", True) is None
 
 
-def _has_rare_class(run: LoadedRun) -> bool:
+def _has_rare_class(run: PreparedRun) -> bool:
     sizes = class_sizes(run).values()
     return bool(sizes) and min(sizes) < max(sizes) / _RARE_FACTOR
 
@@ -114,7 +137,7 @@ def _has_rare_class(run: LoadedRun) -> bool:
 # The defense.
 
 
-def _advise_under_attack(run: LoadedRun, on_training: str, *, suspects_training: bool) -> str:
+def _advise_under_attack(run: PreparedRun, on_training: str, *, suspects_training: bool) -> str:
     """Name the defense and its fix. The more likely cause comes first."""
     experiment = run.experiment
     if isinstance(experiment.coding, DecodableCoding):
@@ -134,7 +157,7 @@ def _advise_under_attack(run: LoadedRun, on_training: str, *, suspects_training:
     return defense_first if _coding_settings(run) else training_first
 
 
-def _advise_on_tolerance(run: LoadedRun) -> str:
+def _advise_on_tolerance(run: PreparedRun) -> str:
     devices = run.experiment.devices
     attackers = devices.byzantine_count
     settings = [f"devices.tolerate = {attackers}"]
@@ -146,7 +169,7 @@ def _advise_on_tolerance(run: LoadedRun) -> str:
     return f"{problem}: set {' and '.join(settings)}"
 
 
-def _stronger_defense(run: LoadedRun) -> str:
+def _stronger_defense(run: PreparedRun) -> str:
     """The next step: the default defense, a higher load, audits, or an audit of every update."""
     experiment = run.experiment
     if experiment.audit is not None:
@@ -163,7 +186,7 @@ def _stronger_defense(run: LoadedRun) -> str:
     return "attackers hide in the noise of the honest updates, so use larger batches"
 
 
-def _default_defense_settings(run: LoadedRun) -> list[str]:
+def _default_defense_settings(run: PreparedRun) -> list[str]:
     """The settings of the default defense that the run lacks, and could use."""
     settings = [ROBUST_LINE] if _can_use_default_aggregator(run.experiment) else []
     # On non-IID subsets, the default aggregator alone is no better than the mean.
@@ -172,7 +195,7 @@ def _default_defense_settings(run: LoadedRun) -> list[str]:
     return settings
 
 
-def _first_coding_settings(run: LoadedRun) -> str | None:
+def _first_coding_settings(run: PreparedRun) -> str | None:
     return _coding_settings(run) if run.experiment.keeps_subsets else None
 
 
@@ -204,7 +227,7 @@ def _is_mean_without_attackers(experiment: Experiment) -> bool:
     return np.allclose(aggregate, vectors.mean(axis=0))
 
 
-def _advise_on_unusual_data(run: LoadedRun, otherwise: str) -> str:
+def _advise_on_unusual_data(run: PreparedRun, otherwise: str) -> str:
     """The advice if non-IID data may have made honest devices look like attackers."""
     experiment = run.experiment
     devices = experiment.devices
@@ -223,7 +246,7 @@ def _advise_on_unusual_data(run: LoadedRun, otherwise: str) -> str:
     return otherwise
 
 
-def _coding_settings(run: LoadedRun) -> str | None:
+def _coding_settings(run: PreparedRun) -> str | None:
     """The settings that give each device more of the non-IID subsets; None if there are none."""
     experiment = run.experiment
     load = cyclic_load(experiment.coding)
@@ -249,7 +272,7 @@ def _coding_settings(run: LoadedRun) -> str | None:
     return " and ".join(settings)
 
 
-def _is_non_iid(run: LoadedRun) -> bool:
+def _is_non_iid(run: PreparedRun) -> bool:
     """Return True if the server has split the samples by their labels or their owners."""
     problem = run.experiment.problem
     if split := getattr(problem, "split", None):

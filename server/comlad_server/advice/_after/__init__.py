@@ -1,0 +1,55 @@
+"""Advice after a run: the model's grade, the fix for a failure, and the summary's warnings.
+
+`_verdict.py` completes the session's verdict. `_quality.py` has the rules of the grade, and
+`_fixes.py` suggests a change of the experiment for each symptom of a bad model.
+"""
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from comlad_server.advice._after._evaluation import local_tensor_warnings, untested_class_warnings
+from comlad_server.advice._after._fixes import suggest_fix
+from comlad_server.advice._after._lost_states import lost_state_warnings
+from comlad_server.advice._after._model_facts import model_facts
+from comlad_server.advice._after._unused_updates import (
+    attack_warnings,
+    skipped_round_warnings,
+    straggler_warnings,
+)
+from comlad_server.advice._after._verdict import advise_on_verdict
+from comlad_server.advice._best_model import best_model_warnings
+from comlad_server.advice._devices import check_devices
+from comlad_server.advice._short_runs import short_run_warnings
+from comlad_server.records import RunAdvice
+from comlad_server.session import SessionResult
+from comlad_server.setup import PreparedRun
+
+__all__ = ["after_run", "skipped_round_warnings"]
+
+
+def after_run(prepared: PreparedRun, result: SessionResult) -> RunAdvice:
+    """Return the advice on a run that has ended, for `Summary.with_advice`."""
+    suggest = partial(suggest_fix, prepared, result.model)
+    on_verdict = advise_on_verdict(model_facts(prepared, result), result.judgment, suggest)
+    on_devices = check_devices(result.review)
+
+    notices = [
+        *on_verdict.notices,
+        *result.engine.warnings,
+        *straggler_warnings(prepared, result.totals),
+        *untested_class_warnings(prepared, result.summary.recall),
+        *attack_warnings(prepared, result.summary.attack),
+        *local_tensor_warnings(prepared, result),
+        *skipped_round_warnings(result.totals),
+        *on_devices.warnings,
+        *lost_state_warnings(prepared, result),
+    ]
+    if result.weighting is not None:
+        notices += result.weighting.distortion_warnings()
+    for hook in result.hooks:
+        notices += hook.warnings()
+    if result.facts.failure is None:
+        notices += short_run_warnings(prepared, result.planned_rounds)
+        notices += best_model_warnings(result)
+    return replace(on_verdict, concerns=on_devices.concerns, notices=notices)

@@ -1,0 +1,131 @@
+"""Warnings about a selection by a site metric that is missing, or that covers only some devices."""
+
+from collections.abc import Collection, Iterator
+
+from comlad.config import format_ids
+from comlad.errors import Notice
+from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX
+from comlad.system.printable import printable
+from comlad_server.session import Selection, SelectionProgress, SessionResult
+
+# The number of evaluations without the metric after which a run warns. Single evaluations may fail
+# because devices are late.
+_EVALUATIONS_UNTIL_WARNING = 3
+_EVALUATE = "comlad.join(model, evaluate=function)"
+
+
+def selection_warnings(progress: SelectionProgress) -> Iterator[Notice]:
+    """The problems of the selection so far. The log shows each kind once during a run.
+
+    Warns:
+        no-score-yet: Three evaluations have passed without the monitored site metric, so the run
+            cannot select a model or stop early yet.
+            Fix: Check the metric's name in `[evaluation]`. Report it with `--report`, or with
+            `comlad.join(model, evaluate=function)` in a script.
+    """
+    selection = progress.selection
+    if progress.unscored_evaluations >= _EVALUATIONS_UNTIL_WARNING:
+        problem = "the run can neither select a best model nor stop early so far"
+        reason = _missing_metric(selection, progress.reported_names)
+        yield Notice("no-score-yet", f"{problem}, because {reason}")
+    if selection.ignored:
+        yield _describe_ignored(selection)
+
+
+def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
+    """The summary's warnings about the final selection.
+
+    Warns:
+        monitored-metric-not-finite: There is no best model, because the monitored metric was always
+            NaN or infinite.
+            Fix: Check how the metric is computed, or monitor a different one in `[evaluation]`.
+        monitored-metric-missing: There is no best model, because too few devices have reported the
+            monitored metric.
+            Fix: Check the metric's name in `[evaluation]`. Report it with `--report`, or with
+            `comlad.join(model, evaluate=function)` in a script.
+        best-model-is-last: Only the final model has a score, so `best/` is simply that model.
+            Fix: Check the metric's name in `[evaluation]`. Report it with `--report`, or with
+            `comlad.join(model, evaluate=function)` in a script.
+    """
+    selection = result.selection
+    during_rounds = result.selection_progress
+    latest = result.totals.sites
+
+    if selection.site_metric is None:
+        monitored = selection.settings.monitored
+        if monitored is not None and selection.best is None:
+            text = f"there is no best model, because {monitored} was never finite"
+            yield Notice("monitored-metric-not-finite", text)
+    elif selection.best is None:
+        reason = _missing_metric(selection, latest.get("metrics", ()))
+        yield Notice("monitored-metric-missing", f"there is no best model, because {reason}")
+    elif result.totals.rounds > 0 and during_rounds.selection.best is None:
+        reason = _missing_metric(selection, during_rounds.reported_names)
+        text = f"best/ is simply the last model, because during the rounds {reason}"
+        yield Notice("best-model-is-last", text)
+    else:
+        is_best_latest = selection.best.rounds == latest.get("rounds")
+        already_named = result.review.uncovered() if is_best_latest else ()
+        yield from _coverage_warnings(selection, already_named)
+
+
+def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> Iterator[Notice]:
+    """Warn about scores that lack devices, unless another warning has `already_named` them.
+
+    Warns:
+        best-score-lacks-devices: The score of the best model lacks some devices that have scored
+            other models.
+            Fix: To score it on all devices, start a run with `rounds = 0` from `best/`.
+    """
+    if selection.ignored:
+        yield _describe_ignored(selection)
+
+    best = selection.best
+    assert best is not None
+    absent = selection.scorers.difference(best.by_device)
+    if absent.difference(already_named):
+        yield Notice(
+            "best-score-lacks-devices",
+            f"the score of best/ covers {len(best.by_device)} of the "
+            f"{len(selection.scorers)} devices that scored models, and lacks "
+            f"{_name(absent)}; to score it on all devices, start a run with rounds = 0 "
+            "from best/",
+            devices=tuple(sorted(absent)),
+        )
+
+
+def _missing_metric(selection: Selection, names: Collection[str]) -> str:
+    """Explain why the monitored metric has not arrived, given the names that have."""
+    name = selection.site_metric
+    if f"{LOCAL_PREFIX}{name}" in names:
+        problem = f"the scripts measured {name} on their own weights instead of on the global model"
+        return f"{problem}; return it from {_EVALUATE}"
+
+    problem = f"too few devices reported {SITE_PREFIX}{name}"
+    if names:
+        reported = ", ".join(SITE_PREFIX + printable(other) for other in sorted(names))
+        return f"{problem}; they reported {reported}"
+    return f"{problem}; use --report, or {_EVALUATE} in a script"
+
+
+def _describe_ignored(selection: Selection) -> Notice:
+    """Count the evaluations that were too incomplete to compare.
+
+    Warns:
+        evaluations-ignored: Some evaluations lacked devices, so they could neither replace the best
+            model nor count toward patience.
+            Fix: If a device has left for good, resume with it in `devices.retired`.
+    """
+    count = "1 evaluation" if selection.ignored == 1 else f"{selection.ignored} evaluations"
+    return Notice(
+        "evaluations-ignored",
+        f"{count} could neither replace the best model nor count toward patience, because devices "
+        f"that scored other models were missing (last: {_name(selection.last_absent)}); if a "
+        "device has left for good, resume with it in [devices] retired",
+        devices=tuple(sorted(selection.last_absent)),
+    )
+
+
+def _name(devices: Collection[int]) -> str:
+    noun = "devices" if len(devices) > 1 else "device"
+    return f"{noun} {format_ids(devices)}"

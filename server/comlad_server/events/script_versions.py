@@ -1,0 +1,38 @@
+"""The text of the event `ScriptVersionsDiffer`, which simulations and the summary also show."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+from comlad.errors import Notice, join_names
+from comlad.rounds import Devices
+from comlad_server.records import MAX_DESCRIBED, name_devices
+
+
+def describe_versions(versions: Mapping[int, str], devices: Devices) -> Notice | None:
+    """Warn if the script versions, by device id, differ; otherwise return None.
+
+    The rarest version comes first. It need not be the wrong one, and a device can claim any.
+
+    Warns:
+        script-versions-differ: The devices report different versions of the training script.
+            Fix: Compare the scripts before you trust the model or the site metrics.
+    """
+    devices_by_version = defaultdict(list)
+    for device, version in sorted(versions.items()):
+        if version:
+            devices_by_version[version].append(device)
+    if len(devices_by_version) < 2:
+        return None
+
+    rarest_first = sorted(devices_by_version, key=lambda version: len(devices_by_version[version]))
+    groups = [
+        f"{version} on {name_devices(devices_by_version[version], devices)}"
+        for version in rarest_first
+    ]
+    text = (
+        f"the devices report different versions of the script: "
+        f"{join_names(groups, MAX_DESCRIBED)}; "
+        "compare the scripts before you trust the model or the site metrics"
+    )
+    named = sorted(device for device, version in versions.items() if version)
+    return Notice("script-versions-differ", text, devices=tuple(named))

@@ -1,0 +1,43 @@
+"""The facts with which a session ends."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from comlad.algorithms.aggregation import Weighting
+from comlad.algorithms.estimators import Vector
+from comlad_server.records import DeviceReview, EngineFacts, Summary, Totals
+from comlad_server.rounds import RoundHook
+from comlad_server.session._best_model import Selection
+from comlad_server.session._judgment import Judgment
+from comlad_server.session._run_facts import RunFacts
+from comlad_server.session._selection_observer import SelectionProgress
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class SessionResult:
+    """The result of the recorded rounds, which a program passes to `advice.after_run`.
+
+    Attributes:
+        summary: The summary without any advice. Its exit status is final.
+        facts: The inputs of `judgment`.
+        model: The final model, shape (Q,).
+        planned_rounds: The length of the complete run, after rollbacks and early stopping.
+        selection: The selection after the reports on the final model.
+        weighting: The devices' sample weights; None if updates are unweighted.
+        with_local_tensors: The devices that have evaluated the final model, and whose scripts keep
+            tensors local.
+    """
+
+    summary: Summary
+    facts: RunFacts
+    judgment: Judgment
+    model: Vector
+    planned_rounds: int
+    totals: Totals
+    review: DeviceReview
+    selection: Selection
+    selection_progress: SelectionProgress
+    weighting: Weighting | None
+    with_local_tensors: frozenset[int]
+    hooks: Sequence[RoundHook]
+    engine: EngineFacts

@@ -1,0 +1,51 @@
+"""Advice completes a summary, but the session alone sets the exit status."""
+
+from typing import get_args
+
+import pytest
+from msgspec.structs import replace
+from support.samples import small
+from support.summaries import VERSIONS, summary_with
+
+from comlad.errors import Notice, RoundError
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.advice import after_run
+from comlad_server.records import EngineFacts, Grade, RecorderFacts, RunAdvice, Verdict
+from comlad_server.records._verdict import GradeKind, VerdictKind
+
+
+@pytest.mark.parametrize("grade", get_args(VerdictKind))  # including those that are no grades
+@pytest.mark.parametrize("kind", get_args(VerdictKind))
+def test_no_advice_changes_the_exit_status(kind: VerdictKind, grade: GradeKind) -> None:
+    summary = replace(summary_with(), verdict=Verdict.of(kind, "a reason"))
+    advice = RunAdvice(grade=Grade(grade, "a grade"), fix="a fix", notices=[Notice("any", "text")])
+
+    advised = summary.with_advice(advice)
+
+    assert advised.verdict.exit_status == summary.verdict.exit_status
+    assert (advised.error() is None) == (summary.error() is None)
+    assert advised.verdict.kind == (grade if kind == "unchecked" else kind)
+    assert advised.stopped is None
+
+
+# With float64, the server's loss overflows. With float32, the coordinator rejects the updates.
+@pytest.mark.parametrize("dtype", ["float64", "float32"])
+def test_adds_the_fix_to_a_divergence_that_the_session_has_found(dtype: str) -> None:
+    compressor = {"kind": "identity", "dtype": dtype}
+    prepared = small("rounds=12", "step.learning_rate=1e30", compressor=compressor)
+    simulation = Simulation(prepared)
+    session = simulation.session
+    try:
+        while not session.is_over:
+            simulation.record(simulation.run_round())
+    except RoundError as error:
+        session.failure = error
+    result = session.result(EngineFacts("inprocess", 0.0), RecorderFacts(VERSIONS))
+
+    advice = after_run(prepared, result)
+    advised = result.summary.with_advice(advice)
+
+    assert result.summary.verdict.kind == advised.verdict.kind == "diverged"
+    assert advice.fix.startswith("try a smaller learning rate")
+    assert advised.stopped == f"{session.failure}; {advice.fix}"
+    assert advised.verdict.reason == f"{result.summary.verdict.reason}; {advice.fix}"

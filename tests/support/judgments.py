@@ -1,0 +1,29 @@
+"""Judge and grade a run from its facts alone, without an experiment."""
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from comlad.errors import Notice
+from comlad_server.advice._after._model_facts import ModelFacts
+from comlad_server.advice._after._verdict import advise_on_verdict
+from comlad_server.records import Verdict
+from comlad_server.session._judgment import judge_run
+from support.summaries import summary_with
+
+__all__ = ["Judged", "judged"]
+
+_EMPTY = summary_with()
+
+
+class Judged(NamedTuple):
+    verdict: Verdict
+    warnings: list[Notice]
+
+
+def judged(facts: ModelFacts) -> Judged:
+    """The verdict and its warnings. Each suggested fix is the name of a symptom."""
+    judgment = judge_run(facts)
+    advice = advise_on_verdict(facts, judgment, suggest=lambda symptom: symptom.name)
+    summary = replace(_EMPTY, verdict=judgment.verdict).with_advice(advice)
+    return Judged(summary.verdict, list(summary.notices))
