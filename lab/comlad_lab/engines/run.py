@@ -420,10 +420,10 @@ def run_inprocess(
             save_checkpoint(at_the_end=True)
             simulation.finish()
         except RoundError as error:
-            session.failure = error
+            session.fail(error)
         except BaseException as error:
             interrupted = isinstance(error, KeyboardInterrupt)
-            session.failure = RoundError("interrupted" if interrupted else f"failed: {error}")
+            session.fail(RoundError("interrupted" if interrupted else f"failed: {error}"))
             raise
         finally:
             save_checkpoint(at_the_end=True)

@@ -241,7 +241,7 @@ def _simulate(prepared: PreparedRun) -> RunResult:
             evaluations.add(record, session.totals)
         simulation.finish()
     except RoundError as error:
-        session.failure = error
+        session.fail(error)
     engine = EngineFacts(engine="inprocess", wall_seconds=0.0)
     result = session.result(engine, RecorderFacts(versions()))
     summary = result.summary.with_advice(after_run(prepared, result))

@@ -151,9 +151,9 @@ class TrainingRun:
             elif session.has_reported_metrics:
                 await self._wait_for_reporters(max_connections)
         except RoundError as error:
-            session.failure = error
+            session.fail(error)
         except BaseException as error:
-            session.failure = RoundError(f"failed: {error}")
+            session.fail(RoundError(f"failed: {error}"))
             self._loop.ending.interrupt()
             raise
         finally:
@@ -169,8 +169,9 @@ class TrainingRun:
         else:
             self._loop.ending.interrupt()
         if session.failure is not None:
-            self._observe(RunStopped(reason=str(session.failure), resumable=session.is_resumable))
-            raise session.failure
+            assert summary.stopped is not None  # the failure, with any suggested fix
+            self._observe(RunStopped(reason=summary.stopped, resumable=session.is_resumable))
+            raise RoundError(summary.stopped, code=session.failure.code) from session.failure
         return summary
 
     def stop(self, reason: str) -> None:
@@ -255,7 +256,7 @@ class TrainingRun:
         try:
             await self._loop.record_queue.finish_hook_work()
         except RoundError as error:
-            self._session.failure = error
+            self._session.fail(error)
         await self._loop.record_queue.record_all()
 
     async def _settle_traffic(self, ended_at: float) -> None:

@@ -173,7 +173,7 @@ def test_learns() -> None:
 
 def test_summarizes_a_run_that_was_stopped_early() -> None:
     session = Session(small())
-    session.failure = RoundError("stopped by hand", code="stopped")
+    session.fail(RoundError("stopped by hand", code="stopped"))
 
     engine = EngineFacts("processes", 2.5, strangers=1)
     summary = session.result(engine, RecorderFacts(VERSIONS)).summary.to_json()

@@ -39,7 +39,7 @@ def test_adds_the_fix_to_a_divergence_that_the_session_has_found(dtype: str) -> 
         while not session.is_over:
             simulation.record(simulation.run_round())
     except RoundError as error:
-        session.failure = error
+        session.fail(error)
     result = session.result(EngineFacts("inprocess", 0.0), RecorderFacts(VERSIONS))
 
     advice = after_run(prepared, result)
