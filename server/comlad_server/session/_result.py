@@ -1,6 +1,6 @@
 """The facts with which a session ends."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from comlad.algorithms.aggregation import Weighting
@@ -23,6 +23,7 @@ class SessionResult:
         model: The final model, shape (Q,).
         planned_rounds: The length of the complete run, after rollbacks and early stopping.
         selection: The selection after the reports on the final model.
+        samples: The sample count that each device had claimed by the last recorded round.
         weighting: The devices' sample weights; None if updates are unweighted.
         with_local_tensors: The devices that have evaluated the final model, and whose scripts keep
             tensors local.
@@ -37,6 +38,7 @@ class SessionResult:
     review: DeviceReview
     selection: Selection
     selection_progress: SelectionProgress
+    samples: Mapping[int, int]
     weighting: Weighting | None
     with_local_tensors: frozenset[int]
     hooks: Sequence[RoundHook]

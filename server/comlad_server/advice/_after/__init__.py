@@ -8,6 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from comlad.errors import Notice
 from comlad_server.advice._after._evaluation import local_tensor_warnings, untested_class_warnings
 from comlad_server.advice._after._fixes import suggest_fix
 from comlad_server.advice._after._lost_states import lost_state_warnings
@@ -52,4 +53,20 @@ def after_run(prepared: PreparedRun, result: SessionResult) -> RunAdvice:
     if result.facts.failure is None:
         notices += short_run_warnings(prepared, result.planned_rounds)
         notices += best_model_warnings(result)
-    return replace(on_verdict, concerns=on_devices.concerns, notices=notices)
+    return replace(
+        on_verdict,
+        concerns=on_devices.concerns,
+        notices=notices,
+        weight_notices=_weight_warnings(prepared, result),
+    )
+
+
+def _weight_warnings(prepared: PreparedRun, result: SessionResult) -> list[Notice]:
+    """The warnings about the final sample weights."""
+    if result.summary.weights is None:
+        return []
+    experiment = prepared.experiment
+    weighting = experiment.weighting(result.samples)
+    warnings = weighting.warnings(experiment.aggregator)
+    distortion = weighting.distortion_warnings()  # the summary lists it among its own warnings
+    return [warning for warning in warnings if warning not in distortion]

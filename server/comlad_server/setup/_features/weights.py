@@ -27,15 +27,12 @@ class SampleWeights(Feature):
         aggregation = self.experiment.aggregator
         devices = self.experiment.devices
         members = [device for device in weighting.weights if devices.is_member(device)]
-        distortion = weighting.distortion_warnings()  # the summary lists it among its own warnings
-        notices = [notice for notice in weighting.warnings(aggregation) if notice not in distortion]
         weights = WeightSummary(
             by_device={device: weighting.weights[device] for device in members},
             tolerated=weighting.byzantine_weight(),
             unprotected=list(weighting.unprotected(aggregation)),
             overstated=sorted(weighting.overstated),
             capped=sorted(weighting.capped),
-            notices=tuple(notices),
         )
         return structs.replace(summary, weights=weights)
 
