@@ -38,6 +38,14 @@ class Judgment(NamedTuple):
     cause: FailureCause | None = None
 
 
+class DivergenceError(RoundError):
+    """The failure with which the session ends a run whose loss or metrics are not finite."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"diverged: {reason}", code="diverged")
+        self.reason = reason
+
+
 def judge_run(run: RunFacts) -> Judgment:
     """Return the verdict on a run that has ended."""
     if run.failure is not None:
@@ -97,9 +105,9 @@ def diverged_reported_loss(
 
 
 def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Judgment:
-    reason = str(failure)
+    reason = failure.reason if isinstance(failure, DivergenceError) else str(failure)
     if failure.code == "diverged":
-        verdict = Verdict.of("diverged", reason.removeprefix("diverged: "))
+        verdict = Verdict.of("diverged", reason)
         return Judgment(verdict, FailureCause.DIVERGENCE)
     return Judgment(Verdict.of("stopped" if is_resumable else "failed", reason))
 

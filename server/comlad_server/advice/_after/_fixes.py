@@ -7,7 +7,6 @@ therefore always names the defense.
 For each piece of advice, a test follows it and sees the model improve.
 """
 
-import tomllib
 from dataclasses import replace
 from enum import Enum, auto
 from typing import Any, cast
@@ -34,6 +33,8 @@ _RARE_FACTOR = 3
 _TRIAL_COLUMNS = 4
 _IN_SCRIPT = ", in the script or in step.learning_rate"
 _WEIGHT_CLASSES = 'set [problem] class_weights = "balanced"'
+# An [aggregator] table, and the line that a message suggests for it.
+_CLIPPED_MEAN = {"kind": "mean", "before": [{"kind": "arc"}]}
 _CLIPPED_MEAN_LINE = 'aggregator = { kind = "mean", before = [{ kind = "arc" }] }'
 _DISCARDS_DATA = "the robust aggregator discards unusual honest updates"
 
@@ -179,7 +180,7 @@ def _stronger_defense(run: PreparedRun) -> str:
     if coding := _coding_settings(run):
         return f"set {coding}; a strong attack may need a load close to {experiment.devices.count}"
 
-    clipped_mean = Aggregation.from_table(tomllib.loads(_CLIPPED_MEAN_LINE)["aggregator"])
+    clipped_mean = Aggregation.from_table(_CLIPPED_MEAN)
     can_recompute = not (experiment.has_device_data or experiment.uses_scripts)
     if can_recompute and _is_valid(experiment, audit=Audit(), aggregator=clipped_mean):
         return f"set audit.per_round = 1 and {_CLIPPED_MEAN_LINE}"
