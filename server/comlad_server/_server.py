@@ -5,6 +5,7 @@ import logging
 import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 import grpc
@@ -14,17 +15,19 @@ from comlad.errors import ConfigError, Notice
 from comlad.system.signals import exit_in_time, handle_signals
 from comlad.system.tcp import AcceptedConnections, CongestionControl
 from comlad_server._options import ServerOptions
-from comlad_server.advice import after_run, before_run, with_device_advice
+from comlad_server.advice import RunAdvisor, after_run, before_run, with_device_advice
 from comlad_server.connections.ending import UnnotifiedDevices
 from comlad_server.dashboard import Dashboard
 from comlad_server.event_log import EventLog
 from comlad_server.event_loop.finished_run import FinishedRunResponder
 from comlad_server.event_loop.training_run import TrainingRun
-from comlad_server.events import Observer
+from comlad_server.events import Observer, fan_out
 from comlad_server.events.shutdown import RunFinished
+from comlad_server.events.training import WarningIssued
 from comlad_server.ledger.interfaces import LinkCounter
 from comlad_server.monitoring import Operations, StatusTracker
 from comlad_server.records import RunReader, Summary
+from comlad_server.records.notices import RunNotices
 from comlad_server.security.admission import Peers
 from comlad_server.security.listener import (
     choose_transport,
@@ -119,7 +122,9 @@ async def serve(
     tracker = StatusTracker(experiment, resumed, annotate=with_device_advice)
     log = EventLog(experiment.devices.member_count)
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
-    observe = operations.observe
+    notices = RunNotices(lambda notice: operations.observe(WarningIssued(notice)))
+    advisor = RunAdvisor(experiment, notices)
+    observe = fan_out([operations.observe, advisor.observe])
     endpoint = _Endpoint(prepared, options, credentials, peers, operations)
 
     async with endpoint.serving(), AsyncExitStack() as stack:
@@ -147,7 +152,8 @@ async def serve(
                 observe,
                 peers,
                 start_notices=start_notices,
-                after_run=after_run,
+                notices=notices,
+                after_run=partial(after_run, advisor=advisor),
                 congestion=congestion,
                 links=links,
             )

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from comlad_server.connections._stream import Stream
+from comlad_server.events import Event
 from comlad_server.events.startup import ServerListening
 from comlad_server.records import RunReader, Summary, to_json_values
 from comlad_server.session import OpenRound
@@ -64,7 +65,7 @@ class ByteOracle:
         self._admitted_peers = set()
         self._closings = []
 
-    def server_logged(self, event: Json) -> None:
+    def server_logged(self, event: Event) -> None:
         if isinstance(event, ServerListening):
             self._check_resume()
 

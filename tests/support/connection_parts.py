@@ -3,7 +3,6 @@
 from comlad_server.connections.assembly import ConnectionParts, create_parts
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.ledger.traffic_counter import TrafficCounter
-from comlad_server.records.notices import RunNotices
 from comlad_server.session import Session
 
 
@@ -12,6 +11,5 @@ def parts_of(session: Session, join_log: JoinLog | None = None) -> ConnectionPar
         session,
         traffic=TrafficCounter(session.coordinator.devices.count),
         join_log=join_log,
-        notices=RunNotices(lambda _: None),
         observe=lambda _: None,
     )

@@ -28,7 +28,13 @@ from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup
 from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
-from comlad_server.advice import after_run, before_run, sample_weight_warnings, simulation_warnings
+from comlad_server.advice import (
+    RunAdvisor,
+    after_run,
+    before_run,
+    sample_weight_warnings,
+    simulation_warnings,
+)
 from comlad_server.dashboard import Dashboard
 from comlad_server.events import Event, Observer
 from comlad_server.events.defense import AuditFailed, RollbackDecided
@@ -375,6 +381,7 @@ def run_inprocess(
         RoundError: A round failed. A bad verdict, such as a divergence, is only in the summary.
     """
     notices = RunNotices(partial(log_notice, logger))
+    advisor = RunAdvisor(prepared.experiment, notices)
     every = settings.checkpoint_every
     checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
     recorder = RunRecorder(prepared, results, checkpoints, after_run)
@@ -395,7 +402,8 @@ def run_inprocess(
         )
         del snapshot  # it would keep its models in memory
         session = simulation.session
-        notices.report(session.records.membership_notices())
+        if change := session.records.membership_change():
+            advisor.observe(change)
         setup_s = setup_seconds(prepared, simulation)
         started = time.perf_counter() - earlier_seconds
 
@@ -413,7 +421,9 @@ def run_inprocess(
                 round_started = time.perf_counter()
                 closed = simulation.run_round()
                 record = simulation.record(closed, time.perf_counter() - round_started)
-                _publish_round(record, simulation, recorder, notices, watch)
+                _publish_round(
+                    record, simulation, recorder, advisor=advisor, notices=notices, watch=watch
+                )
                 save_checkpoint()
             # Save before `finish` collects the devices' final reports, because a resumed run
             # collects them again.
@@ -458,6 +468,8 @@ def _publish_round(
     record: RoundRecord,
     simulation: Simulation,
     recorder: RunRecorder,
+    *,
+    advisor: RunAdvisor,
     notices: RunNotices,
     watch: Observer,
 ) -> None:
@@ -465,7 +477,8 @@ def _publish_round(
     for finding in recorder.add_findings(simulation.session):
         notices.report([AuditFailed.of(finding).message()])
     recorder.add_round(record)
-    notices.report_first(simulation.session.records.device_notices(record))
+    if problems := simulation.session.records.device_problems(record):
+        advisor.observe(problems)
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):
             notice = Notice(

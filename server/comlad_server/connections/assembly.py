@@ -11,7 +11,6 @@ from comlad_server.connections._handshake import Handshake
 from comlad_server.connections._join_gate import JoinGate
 from comlad_server.connections._refusals import Refusals
 from comlad_server.connections._reports import ReportCalls, ReportReceiver
-from comlad_server.connections._slow_device_warnings import SlowDevices
 from comlad_server.connections._train_call import TrainCall
 from comlad_server.connections.control import RunControl
 from comlad_server.connections.device_claims import Claims
@@ -50,7 +49,6 @@ class ConnectionParts:
     call_limit: CallLimit
     claims: Claims
     scripts: ScriptReports
-    slow: SlowDevices
     checkpoints: CheckpointList
     unused: UnusedUpdates
     uploads: StateUploads
@@ -63,7 +61,6 @@ def create_parts(
     *,
     traffic: TrafficCounter,
     join_log: JoinLog | None,
-    notices: RunNotices,
     observe: Observer,
     attackers: frozenset[int] = frozenset(),
 ) -> ConnectionParts:
@@ -73,7 +70,6 @@ def create_parts(
         session: The session of the run. No part keeps it or its model alive.
         traffic: Counts the bytes.
         join_log: Records who takes part; None if the results of the run are already final.
-        notices: Reports warnings.
         observe: Receives the events.
         attackers: The devices that the experiment makes Byzantine. They only affect warnings.
     """
@@ -87,7 +83,6 @@ def create_parts(
 
     call_limit = CallLimit()
     scripts = ScriptReports(session.records.device_notes, devices, observe, attackers)
-    slow = SlowDevices(devices, notices.report, attackers)
     final = FinalModelSender(coordinator)
     channel = RoundChannel(
         streams=streams,
@@ -96,7 +91,6 @@ def create_parts(
         call_limit=call_limit,
         control=control,
         scripts=scripts,
-        slow=slow,
         final=final,
         observe=observe,
     )
@@ -132,7 +126,6 @@ def create_parts(
         call_limit=call_limit,
         claims=Claims(),
         scripts=scripts,
-        slow=slow,
         checkpoints=checkpoints,
         unused=unused,
         uploads=uploads,

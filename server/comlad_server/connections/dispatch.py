@@ -185,7 +185,7 @@ class Dispatcher:
     def replied(self, process: Process) -> None:
         """Announce the last message of a reply."""
         traffic = self._owed.pop(process)
-        traffic.broadcast = None  # frees the model, since `SlowDevices` may keep the record
+        traffic.broadcast = None  # frees the model at once
         self.handle(events.Replied([process]))
 
     def measure_progress(self) -> None:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial
 
-from comlad.errors import Notice
 from comlad.rounds import LastAccepted, MetricReport
 from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import ConnectionIndex, TcpCounter
@@ -20,12 +19,12 @@ from comlad.wire import (
     ModelDownload,
     encode_final_model,
     encode_final_offer,
-    readable_bytes,
     with_last_accepted,
 )
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import Coordinator, events
-from comlad_server.events import Observer, format_devices
+from comlad_server.events import Observer
+from comlad_server.events.measurements import FinalModelOffered
 from comlad_server.events.shutdown import DevicesNotified, ServerStaying
 from comlad_server.records import FinalModelDelivery
 from comlad_server.setup import PreparedRun
@@ -36,9 +35,6 @@ _FINISH_S = 5.0
 _FINISH_PER_STREAM_S = 0.003
 # The interval between checks for an acknowledgement.
 _POLL_S = 0.05
-# The log mentions the cost of the final model if it exceeds both of these.
-_NOTABLE_ROUNDS = 10
-_NOTABLE_BYTES = 10**7
 
 
 def _encode_downloads(prepared: PreparedRun, models: list[TrainedModel]) -> list[ModelDownload]:
@@ -162,38 +158,16 @@ class FinalModelSender:
             received=sorted(received),
             missing=sorted(missing),
             cost_in_rounds=cost_in_rounds,
-            cut_off=self._cut_off(),
+            cut_off=sorted(self._fetching & missing),
         )
 
-    def cost_notice(self) -> Notice | None:
-        """Describe the download if it is much larger than that of a round."""
+    def download_sizes(self) -> FinalModelOffered | None:
+        """The sizes of the model and of a round; None if there is no such download."""
         downloads = self._encode() if self._encode else []
         if not downloads or not self._round_bytes:
             return None
         size = downloads[0].digest.size
-        if size < max(_NOTABLE_ROUNDS * self._round_bytes, _NOTABLE_BYTES):
-            return None
-        return Notice(
-            "large-final-model",
-            f"each device downloads {readable_bytes(size)} for the final model, as much as in "
-            f"{size / self._round_bytes:,.0f} rounds; devices.final_model = false turns this off",
-        )
-
-    def warnings(self) -> list[Notice]:
-        """Name the devices whose download or evaluation was unfinished when the wait ended."""
-        if not self._cut_off():
-            return []
-        return [
-            Notice(
-                "final-model-cut-off",
-                f"the wait for the final model ended before {format_devices(self._cut_off())} had "
-                "downloaded and evaluated it; to offer it again, start the server with --resume",
-                devices=tuple(self._cut_off()),
-            )
-        ]
-
-    def _cut_off(self) -> list[int]:
-        return sorted(self._fetching & self._coordinator.final_missing)
+        return FinalModelOffered(model_bytes=size, round_bytes=self._round_bytes)
 
 
 class UnnotifiedDevices:

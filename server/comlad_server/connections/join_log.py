@@ -1,4 +1,4 @@
-"""Record who takes part in a run, and warn if that disagrees with the experiment.
+"""Record who takes part in a run.
 
 Versions and roles are claims. They reach the log and the summary, but never a round.
 
@@ -11,16 +11,13 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from comlad.errors import Notice
-from comlad.experiment import Experiment
 from comlad.version import __version__
 from comlad_server.connections._duplicates import Duplicate
-from comlad_server.connections._join_warnings import JoinReview
 from comlad_server.connections._stream import Stream
 from comlad_server.events import Observer
 from comlad_server.events.devices import DevicesJoined
+from comlad_server.events.measurements import JoinsChanged, JoinsNotSaved, JoinsSettled
 from comlad_server.records import JoinedDevices, JoinRecord, group_joins
-from comlad_server.records.notices import RunNotices
 from comlad_server.storage.join_file import JoinFile
 
 _Records = Mapping[int, JoinRecord]
@@ -30,30 +27,23 @@ class JoinLog:
     """The join records of all devices, including those from before a restart of the server.
 
     Args:
-        experiment: Says which devices should attack.
         file: Has the earlier records, and receives the new ones.
-        observe: Receives a "joined" event for each join.
-        notices: Reports the warnings.
+        observe: Receives an event for each join, and for each change of the records.
         has_trained: True if the run resumes after at least one round.
     """
 
     def __init__(
         self,
-        experiment: Experiment,
         file: JoinFile,
         observe: Observer,
-        notices: RunNotices,
         *,
         has_trained: bool,
     ) -> None:
-        self._review = JoinReview(experiment)
         self._file = file
         self._observe = observe
-        self._notices = notices
         self._has_started = has_trained
         self._is_closed = False
         self._records = file.read()
-        self._warned: set[tuple[str, int]] = set()  # the codes and device IDs of logged warnings
 
     def add(self, stream: Stream) -> None:
         """Record a stream that has joined."""
@@ -75,7 +65,7 @@ class JoinLog:
             role=stream.claim.role,
         )
         self._observe(event)
-        self._warn(changed)
+        self._observe(JoinsChanged(changed))
 
     def add_duplicate(self, duplicate: Duplicate) -> None:
         """Record two processes that run the same devices. Both have already joined."""
@@ -88,13 +78,13 @@ class JoinLog:
             record = self._records[device]
             records[device] = replace(record, duplicates=record.duplicates or addresses)
         changed = self._update(records)
-        self._warn(changed)
+        self._observe(JoinsChanged(changed))
 
     def start(self) -> None:
-        """Save and review the devices with which the rounds begin."""
+        """Save and announce the devices with which the rounds begin."""
         self._has_started = True
         self._save(self._file.rewrite, self._records)
-        self._notices.report_once(self.warnings())
+        self._observe(JoinsSettled(dict(self._records)))
 
     def close(self) -> None:
         """Ignore all later joins, because the results are final."""
@@ -103,10 +93,6 @@ class JoinLog:
     def summary(self) -> list[JoinedDevices]:
         """The entry "joined" of summary.json."""
         return group_joins(self._records)
-
-    def warnings(self) -> list[Notice]:
-        """The warnings about all devices that have joined so far."""
-        return self._review.warnings(self._records, is_complete=True)
 
     def _update(self, records: _Records) -> _Records:
         """Store some records, and return those that have changed."""
@@ -120,20 +106,8 @@ class JoinLog:
             self._save(self._file.append, changed)
         return changed
 
-    def _warn(self, records: _Records) -> None:
-        """Log warnings. A device causes each only once, however often it changes its claims."""
-        for notice in self._review.warnings(records, is_complete=False):
-            subjects = {(notice.code, device) for device in notice.devices}
-            if not subjects <= self._warned:
-                self._warned |= subjects
-                self._notices.report_once([notice])
-
     def _save(self, write: Callable[[_Records], None], records: _Records) -> None:
         try:
             write(records)
         except OSError as error:  # the run continues, and its summary has the records
-            text = (
-                f"cannot write {self._file.path} ({error}), so a resumed run may not list all "
-                "devices that took part; free some disk space"
-            )
-            self._notices.report_first([Notice("joins-not-saved", text)])
+            self._observe(JoinsNotSaved(file=str(self._file.path), error=str(error)))

@@ -16,7 +16,6 @@ from comlad.wire import (
     starts_with_event,
 )
 from comlad_server.connections._refusals import protocol_error
-from comlad_server.connections._slow_device_warnings import SlowDevices
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.control import RunControl
 from comlad_server.connections.device_feedback import ScriptReports
@@ -26,6 +25,7 @@ from comlad_server.connections.stream_table import StreamTable
 from comlad_server.coordinator import events
 from comlad_server.events import Observer
 from comlad_server.events.defense import ReplyRejected, StrayReply
+from comlad_server.events.measurements import LateReplyArrived
 from comlad_server.ledger import ByteCount, Direction, Purpose
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.messages import ends_reply, is_empty_reply
@@ -48,7 +48,6 @@ class RoundChannel:
         call_limit: CallLimit,
         control: RunControl,
         scripts: ScriptReports,
-        slow: SlowDevices,
         final: FinalModelSender,
         observe: Observer,
     ) -> None:
@@ -58,7 +57,6 @@ class RoundChannel:
         self._call_limit = call_limit
         self._control = control
         self._scripts = scripts
-        self._slow = slow
         self._final = final
         self._observe = observe
         # The numbers of faults in the open round that have already been logged.
@@ -184,7 +182,9 @@ class RoundChannel:
         self._dispatcher.replied(owed.exchange.process)
         is_late = not self._belongs_to_open_round(owed)
         if is_late:
-            self._slow.note_late_reply(owed)
+            self._observe(
+                LateReplyArrived(owed.exchange, down_bytes=owed.down_bytes, up_bytes=owed.up_bytes)
+            )
 
     def _belongs_to_open_round(self, owed: ExchangeTraffic) -> bool:
         """Return True if an exchange belongs to the open round."""

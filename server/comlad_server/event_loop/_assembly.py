@@ -6,13 +6,12 @@ from dataclasses import dataclass
 from comlad_server.connections.assembly import ConnectionParts
 from comlad_server.event_loop._ending import RunEnding
 from comlad_server.event_loop._record_queue import RecordQueue
+from comlad_server.event_loop._sample_counts import SampleCounts
 from comlad_server.event_loop._waiting import Waiter
-from comlad_server.event_loop._weight_log import WeightLog
 from comlad_server.event_loop._work import HookWorker
 from comlad_server.event_loop.emulated_speed import EmulatedSpeed
 from comlad_server.event_loop.round_loop import RoundLoop
 from comlad_server.events import Observer
-from comlad_server.records.notices import RunNotices
 from comlad_server.rounds import RoundHook
 from comlad_server.session import Session
 from comlad_server.storage.checkpoints import ServerTotals
@@ -37,9 +36,8 @@ def create_loop(
     hooks: Sequence[RoundHook],
     files: RunRecorder,
     totals: ServerTotals,
-    weight_log: WeightLog,
+    sample_counts: SampleCounts,
     speed: EmulatedSpeed,
-    notices: RunNotices,
     observe: Observer,
 ) -> LoopParts:
     """Create the objects that drive a session. The `hooks` do their work in the given order."""
@@ -61,7 +59,6 @@ def create_loop(
         traffic=parts.traffic,
         totals=totals,
         wake=parts.control.wake,
-        notices=notices,
         observe=observe,
     )
     waiter = Waiter(
@@ -71,8 +68,6 @@ def create_loop(
         control=parts.control,
         record_queue=record_queue,
         worker=worker,
-        slow=parts.slow,
-        notices=notices,
         observe=observe,
     )
     rounds = RoundLoop(
@@ -85,7 +80,7 @@ def create_loop(
         waiter=waiter,
         worker=worker,
         record_queue=record_queue,
-        weight_log=weight_log,
+        sample_counts=sample_counts,
         speed=speed,
     )
     ending = RunEnding(
@@ -97,7 +92,6 @@ def create_loop(
         claims=parts.claims,
         control=parts.control,
         waiter=waiter,
-        notices=notices,
         observe=observe,
     )
     return LoopParts(rounds, waiter, worker, record_queue, ending)

@@ -12,7 +12,6 @@ from comlad_server.coordinator import events
 from comlad_server.event_loop._waiting import Waiter
 from comlad_server.events import Observer
 from comlad_server.events.shutdown import FinalModelUndelivered
-from comlad_server.records.notices import RunNotices
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun
 
@@ -31,7 +30,6 @@ class RunEnding:
         claims: Claims,
         control: RunControl,
         waiter: Waiter,
-        notices: RunNotices,
         observe: Observer,
     ) -> None:
         self._session = session
@@ -42,7 +40,6 @@ class RunEnding:
         self._claims = claims
         self._control = control
         self._waiter = waiter
-        self._notices = notices
         self._observe = observe
 
     def publish_final_model(self, prepared: PreparedRun) -> bool:
@@ -67,8 +64,8 @@ class RunEnding:
         With `needs_reports`, the metrics are the result of the run, so a stop raises RoundError.
         """
         coordinator = self._session.coordinator
-        if coordinator.final_missing and (notice := self._final.cost_notice()):
-            self._notices.report([notice])
+        if coordinator.final_missing and (sizes := self._final.download_sizes()):
+            self._observe(sizes)
 
         for stream in self._streams.ready:
             self._final.offer(stream)

@@ -12,10 +12,14 @@ from comlad_server.connections.device_claims import Claims
 from comlad_server.connections.device_feedback import CheckpointList
 from comlad_server.event_loop._work import HookWorker
 from comlad_server.events import Observer
-from comlad_server.events.training import CheckpointFailed, CheckpointWritten, RoundRecorded
+from comlad_server.events.training import (
+    CheckpointFailed,
+    CheckpointWritten,
+    RoundRecorded,
+    WarningIssued,
+)
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.records import Metrics, RoundRecord
-from comlad_server.records.notices import RunNotices
 from comlad_server.session import ClosedRound, Session
 from comlad_server.storage.checkpoints import Checkpoint, ServerTotals
 from comlad_server.storage.recorder import RunRecorder
@@ -50,7 +54,6 @@ class RecordQueue:
         traffic: TrafficCounter,
         totals: ServerTotals,
         wake: Callable[[], None],
-        notices: RunNotices,
         observe: Observer,
     ) -> None:
         self._session = session
@@ -61,7 +64,6 @@ class RecordQueue:
         self._traffic = traffic
         self._totals = totals
         self._wake = wake
-        self._notices = notices
         self._observe = observe
         self._unrecorded: TimedRound | None = None  # the last closed round, until it is recorded
         self._evaluation_task: asyncio.Task[RoundRecord] | None = None  # in a thread
@@ -193,7 +195,8 @@ class RecordQueue:
             self._traffic.forget_round(record.round)
             self._files.add_round(record)
             self._observe(RoundRecorded(record=record))
-            self._notices.report_first(self._session.records.device_notices(record))
+            if problems := self._session.records.device_problems(record):
+                self._observe(problems)
             if not self._session.is_resumable:
                 return
         self._save_if_due()
@@ -204,7 +207,8 @@ class RecordQueue:
         if not self._session.is_resumable:
             return
         if not self._files.is_checkpoint_due(self._session, at_the_end=at_the_end):
-            self._notices.report(self._files.take_warnings())
+            for warning in self._files.take_warnings():
+                self._observe(WarningIssued(warning))
             return
 
         snapshot = self._session.snapshot()

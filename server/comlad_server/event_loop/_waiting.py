@@ -1,11 +1,10 @@
-"""Wait until the coordinator lets the run proceed, and log its notices."""
+"""Wait until the coordinator lets the run proceed, and report each wait as an event."""
 
 import math
 import time
 from contextlib import suppress
 
 from comlad.errors import RoundError
-from comlad_server.connections._slow_device_warnings import SlowDevices
 from comlad_server.connections.control import RunControl
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
@@ -14,10 +13,10 @@ from comlad_server.coordinator import Action, Coordinator, events
 from comlad_server.event_loop._record_queue import RecordQueue
 from comlad_server.event_loop._work import HookWorker
 from comlad_server.events import Observer
+from comlad_server.events.measurements import DelayMeasured, ReplyOverdue
 from comlad_server.events.shutdown import FinalModelPending
 from comlad_server.events.startup import DevicesAwaited
 from comlad_server.events.training import RepliesLate, RoundExtended, RoundPaused, RoundStillOpen
-from comlad_server.records.notices import RunNotices
 
 # The interval between measurements of the devices' progress.
 _MEASUREMENT_INTERVAL_S = 1.0
@@ -38,8 +37,6 @@ class Waiter:
         control: RunControl,
         record_queue: RecordQueue,
         worker: HookWorker,
-        slow: SlowDevices,
-        notices: RunNotices,
         observe: Observer,
     ) -> None:
         self._coordinator = coordinator
@@ -48,8 +45,6 @@ class Waiter:
         self._control = control
         self._record_queue = record_queue
         self._worker = worker
-        self._slow = slow
-        self._notices = notices
         self._observe = observe
 
     def may_proceed(self) -> bool:
@@ -58,7 +53,7 @@ class Waiter:
         for action in actions:
             if isinstance(action, events.Stop):
                 raise action.error
-            self._log_notice(action)
+            self._report_wait(action)
         permissions = events.MayOpen | events.MayClose | events.MayFinish
         return any(isinstance(action, permissions) for action in actions)
 
@@ -118,14 +113,14 @@ class Waiter:
                 code="unavailable",
             )
 
-    def _log_notice(self, action: Action) -> None:
+    def _report_wait(self, action: Action) -> None:
         match action:
             case events.Waiting(devices, advice):
                 self._observe(DevicesAwaited(devices=devices, advice=advice))
             case events.StillWaiting(round, devices, seconds):
                 self._observe(RoundStillOpen(round=round, seconds=seconds, devices=devices))
             case events.DeadlineMissed():
-                self._log_missed_deadline(action)
+                self._report_missed_deadline(action)
             case events.Extended(round, devices, reason, left):
                 self._observe(RoundExtended(round=round, devices=devices, reason=reason, left=left))
             case events.Paused(round, devices, reason, seconds):
@@ -135,11 +130,11 @@ class Waiter:
             case events.Delivering(devices):
                 self._observe(FinalModelPending(devices=devices))
             case events.Delayed():
-                self._notices.report([self._slow.describe_delay(action)])
+                self._observe(DelayMeasured(action))
 
-    def _log_missed_deadline(self, missed: events.DeadlineMissed) -> None:
+    def _report_missed_deadline(self, missed: events.DeadlineMissed) -> None:
         for process in missed.overdue:
             if (traffic := self._dispatcher.owed_by(process)) is not None:
-                self._slow.note_overdue(traffic)
+                self._observe(ReplyOverdue(traffic.exchange, down_bytes=traffic.down_bytes))
         waited_s = None if self._coordinator.devices.deadline_s else missed.seconds
         self._observe(RepliesLate(round=missed.round, devices=missed.devices, waited_s=waited_s))

@@ -46,7 +46,6 @@ class FinishedRunResponder:
             Session(prepared),
             traffic=TrafficCounter(devices.count),
             join_log=None,
-            notices=notices,
             observe=observe,
         )
         self._control = parts.control

@@ -13,12 +13,12 @@ from comlad_server.connections.assembly import create_parts, create_service
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.event_loop._assembly import create_loop
 from comlad_server.event_loop._features import server_hooks
-from comlad_server.event_loop._weight_log import WeightLog
+from comlad_server.event_loop._sample_counts import SampleCounts
 from comlad_server.event_loop.emulated_speed import EmulatedSpeed
 from comlad_server.events import Observer
 from comlad_server.events.shutdown import RunStopped, StopRequested, SummaryWritten, VerdictReached
 from comlad_server.events.startup import RunResumed, RunStarted
-from comlad_server.events.training import TrafficCounted, WarningIssued
+from comlad_server.events.training import TrafficCounted
 from comlad_server.ledger import Accounts
 from comlad_server.ledger.interfaces import LinkCounter
 from comlad_server.ledger.traffic_counter import TrafficCounter
@@ -57,6 +57,7 @@ class TrainingRun:
         peers: Peers,
         *,
         after_run: AfterRun,
+        notices: RunNotices,
         start_notices: Sequence[Notice] = (),
         congestion: CongestionControl | None = None,
         links: LinkCounter | None = None,
@@ -69,25 +70,19 @@ class TrainingRun:
         session = Session(prepared, self._files.start(start_notices))
         self._session = session
         self._observe = observe
-        notices = RunNotices(lambda notice: observe(WarningIssued(notice)))
         self._notices = notices
 
         traffic = TrafficCounter(
             experiment.devices.count, results.unrecorded, self._save_traffic, links
         )
-        weight_log = WeightLog(session.coordinator, experiment.aggregator, observe, notices)
+        sample_counts = SampleCounts(session.coordinator, observe)
         self._join_log = JoinLog(
-            experiment,
-            JoinFile(results.directory),
-            observe,
-            notices,
-            has_trained=results.rounds > 0,
+            JoinFile(results.directory), observe, has_trained=results.rounds > 0
         )
         parts = create_parts(
             session,
             traffic=traffic,
             join_log=self._join_log,
-            notices=notices,
             observe=observe,
             attackers=fixed_attackers(experiment.devices, experiment.seed),
         )
@@ -123,9 +118,8 @@ class TrainingRun:
             hooks=[*session.hooks, *hooks],
             files=self._files,
             totals=results.totals,
-            weight_log=weight_log,
+            sample_counts=sample_counts,
             speed=EmulatedSpeed.of(prepared.fleet),
-            notices=notices,
             observe=observe,
         )
 
@@ -186,7 +180,8 @@ class TrainingRun:
         restart = self._results.restart
         if restart is not None:
             self._observe(RunResumed(restart))
-        self._notices.report(self._session.records.membership_notices())
+        if change := self._session.records.membership_change():
+            self._observe(change)
         self._parts.traffic.save()
 
     async def _start(self, max_connections: int) -> None:
@@ -279,7 +274,6 @@ class TrainingRun:
     def _facts(self, transport: str, seconds: float, *, is_provisional: bool) -> EngineFacts:
         """The server's inputs to the summary."""
         totals = self._results.totals
-        final_warnings = [] if is_provisional else self._parts.final.warnings()
         return EngineFacts(
             engine="processes",
             wall_seconds=seconds,
@@ -289,12 +283,5 @@ class TrainingRun:
             joined=self._join_log.summary(),
             absent_at_end=self._session.coordinator.absent(),
             strangers=totals.strangers,
-            warnings=[*self._join_log.warnings(), *self._connection_warnings(), *final_warnings],
+            warnings=self._congestion.warnings,
         )
-
-    def _connection_warnings(self) -> list[Notice]:
-        """The warnings about slow devices and links, for the summary."""
-        warnings = self._parts.slow.warnings(self._session.totals)
-        if delayed := self._session.coordinator.delays():
-            warnings.append(self._parts.slow.describe_delay(delayed))
-        return warnings + self._congestion.warnings

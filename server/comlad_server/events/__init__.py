@@ -3,17 +3,18 @@
 Each event is a frozen subclass of `Event`, which also says how it is logged and printed. To add
 one, write its class in the module of its topic, and pass an instance to `observe`:
 
-    startup    addresses, resumption, and the wait for the first round
-    devices    connections, and the devices' statements about themselves
-    training   rounds, replies, checkpoints and warnings
-    defense    rejected peers, certificates and audits
-    shutdown   the final model, the verdict, and the end of the run
+    startup       addresses, resumption, and the wait for the first round
+    devices       connections, and the devices' statements about themselves
+    training      rounds, replies, checkpoints and warnings
+    defense       rejected peers, certificates and audits
+    shutdown      the final model, the verdict, and the end of the run
+    measurements  facts that only advice uses
 
 These events only report. Those in `coordinator.events` are the inputs that decide a round.
 """
 
 from comlad_server._event_base import Event
-from comlad_server.events import defense, devices, shutdown, startup, training
+from comlad_server.events import defense, devices, measurements, shutdown, startup, training
 from comlad_server.events._observers import Observer, fan_out, parse_event
 from comlad_server.events._text import format_devices
 
@@ -24,6 +25,7 @@ __all__ = [
     "devices",
     "fan_out",
     "format_devices",
+    "measurements",
     "parse_event",
     "shutdown",
     "startup",

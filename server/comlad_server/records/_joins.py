@@ -14,9 +14,7 @@ _Value = TypeVar("_Value")
 
 # The codes of the warnings about join records.
 ROLES_CODE = "roles-differ"
-VERSIONS_CODE = "comlad-versions-differ"
-DUPLICATES_CODE = "duplicate-processes"
-JOIN_WARNING_CODES = (ROLES_CODE, VERSIONS_CODE, DUPLICATES_CODE)
+JOIN_WARNING_CODES = (ROLES_CODE, "comlad-versions-differ", "duplicate-processes")
 
 # A device can rejoin with ever new addresses and versions, so only the first ones are kept.
 _MAX_VALUES = 8

@@ -2,20 +2,18 @@
 
 from collections.abc import Mapping, Sequence
 
-from comlad.errors import Notice
 from comlad.rounds import RoundPlan
 from comlad.rounds.stages import Failure, FailureReason, compares_updates
 from comlad_server.coordinator import Coordinator
+from comlad_server.events.measurements import DeviceProblemsRecorded, MembershipChangeApplied
 from comlad_server.ledger import Purpose, total_of
 from comlad_server.records import (
     AssignmentRecord,
     Participation,
     RoundRecord,
     Totals,
-    describe_membership_change,
     finite,
     hook_numbers,
-    lasting_warnings,
     measure_replies,
     replayable,
 )
@@ -131,34 +129,18 @@ class RecordObserver(RoundObserver):
         self.totals.by_device.add_lost_states(devices)
         self.device_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
 
-    def device_notices(self, record: RoundRecord) -> list[Notice]:
-        """The warnings about devices that the log should show as soon as `record` is added."""
+    def device_problems(self, record: RoundRecord) -> DeviceProblemsRecorded | None:
+        """The event for a record that has just been added; None if its devices had no problem."""
         if not record.identical and not record.failures:
-            return []
-        return lasting_warnings(self.totals.by_device, self._coordinator.devices)
+            return None
+        return DeviceProblemsRecorded(self.totals.by_device)
 
-    def membership_notices(self) -> list[Notice]:
-        """Describe a change of membership that takes effect in the next round, for the log."""
+    def membership_change(self) -> MembershipChangeApplied | None:
+        """The event for a change of membership that takes effect in the next round, if any."""
         changes = self.totals.membership_changes
         if not changes or changes[-1].round != self.totals.rounds:
-            return []
-        change = changes[-1]
-        devices = self._coordinator.devices
-        remaining = f"the run has {devices.member_count} devices, and f = {devices.tolerated}"
-        notices = [
-            Notice("membership-changed", f"{describe_membership_change(change)}; {remaining}")
-        ]
-
-        earlier_count = devices.member_count - len(change.added) + len(change.retired)
-        if devices.quorum == earlier_count < devices.participants:
-            notices.append(
-                Notice(
-                    "quorum-no-longer-all",
-                    f"[devices] quorum = {devices.quorum} no longer requires every device; to "
-                    f"require all, set it to {devices.participants}",
-                )
-            )
-        return notices
+            return None
+        return MembershipChangeApplied(change=changes[-1], settings=self._coordinator.devices)
 
 
 def _participation(opened: OpenRound, hooks: Sequence[RoundHook]) -> Participation:

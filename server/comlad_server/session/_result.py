@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from comlad.algorithms.aggregation import Weighting
 from comlad.algorithms.estimators import Vector
+from comlad_server.coordinator.events import Delayed
 from comlad_server.records import DeviceReview, EngineFacts, Summary, Totals
 from comlad_server.rounds import RoundHook
 from comlad_server.session._best_model import Selection
@@ -25,6 +26,7 @@ class SessionResult:
         selection: The selection after the reports on the final model.
         samples: The sample count that each device had claimed by the last recorded round.
         weighting: The devices' sample weights; None if updates are unweighted.
+        delay: The devices that have at least doubled the duration of the run, if any.
         with_local_tensors: The devices that have evaluated the final model, and whose scripts keep
             tensors local.
     """
@@ -40,6 +42,7 @@ class SessionResult:
     selection_progress: SelectionProgress
     samples: Mapping[int, int]
     weighting: Weighting | None
+    delay: Delayed | None
     with_local_tensors: frozenset[int]
     hooks: Sequence[RoundHook]
     engine: EngineFacts

@@ -13,7 +13,6 @@ from comlad.errors import MessageError, Status
 from comlad.experiment import read_experiment
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.join_log import JoinLog
-from comlad_server.records.notices import RunNotices
 from comlad_server.session import Session
 from comlad_server.setup import prepare
 from comlad_server.storage.join_file import JoinFile
@@ -27,13 +26,7 @@ class Server:
 
     def __init__(self, directory: Path) -> None:
         experiment = read_experiment(SMALL)
-        self._log = JoinLog(
-            experiment,
-            JoinFile(directory),
-            lambda _: None,
-            RunNotices(lambda _: None),
-            has_trained=False,
-        )
+        self._log = JoinLog(JoinFile(directory), lambda _: None, has_trained=False)
         self.connections = parts_of(Session(prepare(experiment)), self._log)
         self._ports = count(1)
 

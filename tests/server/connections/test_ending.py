@@ -4,7 +4,6 @@ import asyncio
 import socket
 import sys
 from contextlib import suppress
-from typing import Any
 from unittest.mock import MagicMock
 
 import numpy as np
@@ -16,12 +15,13 @@ from support.simulated_clock import simulate
 from comlad.rounds.stages import TrainedModel
 from comlad_server.connections import ending
 from comlad_server.connections._stream import Stream
+from comlad_server.events import Event
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")
 def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ending, "_FINISH_S", 0.01)
-    events: list[dict[str, Any]] = []
+    events: list[Event] = []
 
     async def finish(own: socket.socket, peer: socket.socket) -> None:
         async def fill_buffers(_: bytes) -> None:

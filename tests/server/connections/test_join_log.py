@@ -11,11 +11,14 @@ from comlad import __version__
 from comlad.errors import Notice
 from comlad.experiment import read_experiment
 from comlad.wire import ProgramClaim, Role
+from comlad_server.advice import RunAdvisor
+from comlad_server.advice._during._joins import JoinReview
 from comlad_server.connections._duplicates import Duplicate
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.event_log import EventLog
-from comlad_server.records import JoinedDevices, VersionMismatch
+from comlad_server.events import fan_out
+from comlad_server.records import JoinedDevices, VersionMismatch, joins_by_device
 from comlad_server.records.notices import RunNotices
 from comlad_server.storage.join_file import JoinFile
 
@@ -37,13 +40,15 @@ class Server:
             tables["attack"] = attack
         self.logged: list[Notice] = []
         self.file = JoinFile(directory)
-        self.log = JoinLog(
-            read_experiment(tables),
-            self.file,
-            EventLog(10, clock=lambda: 0.0).observe,
-            RunNotices(self.logged.append),
-            has_trained=has_trained,
-        )
+        self._experiment = read_experiment(tables)
+        advisor = RunAdvisor(self._experiment, RunNotices(self.logged.append))
+        observe = fan_out([EventLog(10, clock=lambda: 0.0).observe, advisor.observe])
+        self.log = JoinLog(self.file, observe, has_trained=has_trained)
+
+    def warnings(self) -> list[Notice]:
+        """The warnings for the summary."""
+        records = joins_by_device(self.log.summary())
+        return JoinReview(self._experiment).warnings(records, is_complete=True)
 
     def join(
         self, *devices: int, role: Role = "honest", version: str = __version__, host: int = 1
@@ -70,7 +75,7 @@ def test_names_wrong_attackers_at_their_join_and_the_setting_at_the_start(tmp_pa
     assert "0,4,6 joined as honest, but devices.byzantine selects them," in missing.text
     assert "selects devices 0,4,6," in extra.text
     assert complete.text.endswith("devices.byzantine = [7, 8, 9]")
-    assert server.log.warnings() == [complete]
+    assert server.warnings() == [complete]
 
 
 @pytest.mark.parametrize(
@@ -94,7 +99,7 @@ def test_accepts_roles_that_fit_the_experiment(
         server.join(device, role=role)
     server.log.start()
 
-    assert server.logged == server.log.warnings() == []
+    assert server.logged == server.warnings() == []
 
 
 @pytest.mark.parametrize(
@@ -125,7 +130,7 @@ def test_suggests_only_a_setting_that_describes_the_run(
     for device, role in enumerate(roles):
         server.join(device, role=role)
 
-    warning = only_notice(server.log.warnings(), "roles-differ")
+    warning = only_notice(server.warnings(), "roles-differ")
     assert warning.devices == named
     assert warning.text.endswith(ending)
 
@@ -140,7 +145,7 @@ def test_warns_about_a_different_version_but_not_an_unknown_one(tmp_path: Path) 
     warning = only_notice(server.logged, "comlad-versions-differ")
     assert warning.devices == (2, 3)
     assert all(version in warning.text for version in ("0.0.9", __version__))
-    assert server.log.warnings() == [warning]
+    assert server.warnings() == [warning]
 
 
 def test_invented_versions_neither_hide_nor_change_those_of_other_devices(tmp_path: Path) -> None:
@@ -151,7 +156,7 @@ def test_invented_versions_neither_hide_nor_change_those_of_other_devices(tmp_pa
 
     server.join(7, version="0.0.9")
 
-    warning = only_notice(server.log.warnings(), "comlad-versions-differ")
+    warning = only_notice(server.warnings(), "comlad-versions-differ")
     honest, *invented, others, _ = warning.text.split("; ")
     assert honest == f"device 7 joined with comlad 0.0.9 while the server had {__version__}"
     assert invented[1].startswith("device 1 joined with comlad 9.1.0, 9.1.1")
@@ -171,7 +176,7 @@ def test_compares_a_version_with_that_of_the_server_at_the_time(
     upgraded.join(0, 2, version="9.0")
     upgraded.join(1)
 
-    warning = only_notice(upgraded.log.warnings(), "comlad-versions-differ")
+    warning = only_notice(upgraded.warnings(), "comlad-versions-differ")
     assert warning.devices == (1, 2)
     assert f"device 1 joined with comlad {__version__} while the server had 9.0" in warning.text
     assert f"device 2 joined with comlad 9.0 while the server had {__version__}" in warning.text
@@ -188,7 +193,7 @@ def test_forgets_a_wrong_program_only_before_the_first_round(
 
     server.join(0, role="byzantine")
 
-    warnings = server.log.warnings()
+    warnings = server.warnings()
     assert codes(warnings) == (["roles-differ"] if has_started else [])
     assert "a new run" not in str(warnings)  # no setting describes a device that changes its role
 

@@ -34,7 +34,6 @@ def queue_of(
         traffic=Mock(),
         totals=totals,
         wake=Mock(),
-        notices=Mock(),
         observe=events.append,
     )
 

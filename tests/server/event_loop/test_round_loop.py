@@ -23,6 +23,7 @@ from comlad_server.event_loop.training_run import TrainingRun
 from comlad_server.events import Event
 from comlad_server.events.training import RepliesLate, RoundRecorded
 from comlad_server.records import RoundRecord
+from comlad_server.records.notices import RunNotices
 from comlad_server.security.admission import Peers
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
@@ -53,7 +54,13 @@ class Run:
         self.records: list[RoundRecord] = []
         checkpoints = checkpoints or Checkpoints(results.directory, prepared, 0)
         self.training = TrainingRun(
-            prepared, results, checkpoints, self.observe, Peers(), after_run=after_run
+            prepared,
+            results,
+            checkpoints,
+            self.observe,
+            Peers(),
+            notices=RunNotices(lambda _: None),
+            after_run=after_run,
         )
         self._prepared = prepared
         self._connections = self.training._parts

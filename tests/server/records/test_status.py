@@ -1,4 +1,4 @@
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from support.run_events import CLAIMED, ready, round_event, tracker_after
@@ -9,7 +9,7 @@ from comlad_server.records import Column, RunStatus, _device_columns, device_tab
 
 def test_has_rows_for_each_device_for_shared_bytes_and_for_all() -> None:
     event = round_event(0, 3, missing=[2], rejected={"1": "bad"}, stray=[[0, "late"]])
-    event.record.bytes["up"].update(message=390, tcp=500)
+    cast("dict[str, int]", event.record.bytes["up"]).update(message=390, tcp=500)
     status = tracker_after(ready(0, 1), event).status()
 
     assert device_table(status, ["replies", "layers"], marked=[1]) == [

@@ -21,6 +21,8 @@ from comlad_server.advice._after._unused_updates import (
 from comlad_server.advice._after._verdict import advise_on_verdict
 from comlad_server.advice._best_model import best_model_warnings
 from comlad_server.advice._devices import check_devices
+from comlad_server.advice._during import RunAdvisor
+from comlad_server.advice._final_model import delivery_warnings
 from comlad_server.advice._short_runs import short_run_warnings
 from comlad_server.records import RunAdvice
 from comlad_server.session import SessionResult
@@ -29,15 +31,23 @@ from comlad_server.setup import PreparedRun
 __all__ = ["after_run", "skipped_round_warnings"]
 
 
-def after_run(prepared: PreparedRun, result: SessionResult) -> RunAdvice:
-    """Return the advice on a run that has ended, for `Summary.with_advice`."""
+def after_run(
+    prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | None = None
+) -> RunAdvice:
+    """Return the advice on a run that has ended, for `Summary.with_advice`.
+
+    A networked run passes the `advisor` that has observed its connections.
+    """
     suggest = partial(suggest_fix, prepared, result.model)
     on_verdict = advise_on_verdict(model_facts(prepared, result), result.judgment, suggest)
     on_devices = check_devices(result.review)
+    on_connections = [] if advisor is None else advisor.connection_warnings(result)
 
     notices = [
         *on_verdict.notices,
+        *on_connections,
         *result.engine.warnings,
+        *delivery_warnings(result.engine),
         *straggler_warnings(prepared, result.totals),
         *untested_class_warnings(prepared, result.summary.recall),
         *attack_warnings(prepared, result.summary.attack),

@@ -1,13 +1,16 @@
 """The log of changed sample counts and unsafe weights."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from support.coordinator_driver import Driver
+from support.run_events import experiment_of
 
 from comlad.algorithms.aggregation import Aggregation
+from comlad_server.advice import RunAdvisor
 from comlad_server.coordinator import events
-from comlad_server.event_loop._weight_log import WeightLog
-from comlad_server.events import Event
+from comlad_server.event_loop._sample_counts import SampleCounts
+from comlad_server.events import Event, fan_out
 from comlad_server.events.devices import SampleCountChanged
 from comlad_server.events.training import WarningIssued
 from comlad_server.records.notices import RunNotices
@@ -18,13 +21,13 @@ def logged(counts_of_device_4: Iterable[int]) -> list[Event]:
     driver = Driver(is_weighted=True, tolerate=1)
     log: list[Event] = []
     notices = RunNotices(lambda notice: log.append(WarningIssued(notice)))
-    weight_log = WeightLog(
-        driver.coordinator, Aggregation.from_table({"kind": "median"}), log.append, notices
-    )
+    experiment = replace(experiment_of(5), aggregator=Aggregation.from_table({"kind": "median"}))
+    advisor = RunAdvisor(experiment, notices)
+    sample_counts = SampleCounts(driver.coordinator, fan_out([log.append, advisor.observe]))
     for count in counts_of_device_4:
         driver.handle(events.Claimed({0: 100, 1: 100, 2: 100, 3: 100, 4: count}))
-        weight_log.review()
-    return log
+        sample_counts.review()
+    return [event for event in log if event.message()]
 
 
 def test_names_a_new_count_and_the_cap_that_it_reaches() -> None:

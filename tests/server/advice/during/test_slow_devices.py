@@ -5,35 +5,29 @@ from support.notices import codes
 
 from comlad.errors import Notice
 from comlad.rounds import Devices
-from comlad_server.connections import _slow_device_warnings
-from comlad_server.connections._slow_device_warnings import SlowDevices
-from comlad_server.connections.dispatch import ExchangeTraffic
+from comlad_server.advice._during import _slow_devices
+from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.coordinator import Exchange
 from comlad_server.coordinator._exchanges import Progress
+from comlad_server.events.measurements import LateReplyArrived, ReplyOverdue
 from comlad_server.records import Totals
 
 
-def traffic_of(device: int, sent_at: float = 0.0) -> ExchangeTraffic:
-    """An exchange of round 3 with 4 MB down and 2 MB up."""
+def overdue_reply(device: int, sent_at: float = 0.0) -> ReplyOverdue:
+    """An exchange of round 3 with 4 MB down."""
     exchange = Exchange((device,), (device,), 3, sent_at, Progress(sent_at, min_rate=1000))
-    return ExchangeTraffic(
-        exchange=exchange,
-        process_key=b"",
-        plan_id=1,
-        base=None,
-        down_bytes=4_000_000,
-        broadcast=None,
-        up_bytes=2_000_000,
-    )
+    return ReplyOverdue(exchange, down_bytes=4_000_000)
 
 
-def miss(hook: SlowDevices, device: int, seconds: float | None) -> None:
+def miss(hook: SlowDevices, device: int, seconds: float | None) -> list[Notice]:
     """Let a device miss a deadline, and reply after that many seconds, or never."""
-    traffic = traffic_of(device)
-    hook.note_overdue(traffic)
-    if seconds is not None:
-        traffic.exchange.replied_at = seconds
-        hook.note_late_reply(traffic)
+    overdue = overdue_reply(device)
+    hook.note_overdue(overdue)
+    if seconds is None:
+        return []
+    overdue.exchange.replied_at = seconds
+    reply = LateReplyArrived(overdue.exchange, overdue.down_bytes, up_bytes=2_000_000)
+    return hook.review_late_reply(reply)
 
 
 def totals_of(*accepted: int) -> Totals:
@@ -47,8 +41,8 @@ def totals_of(*accepted: int) -> Totals:
 @pytest.mark.parametrize(("deadline_s", "advice"), [(10.0, "raise it to 31"), (None, "= 31")])
 def test_states_the_measured_time_and_the_setting(deadline_s: float | None, advice: str) -> None:
     logged: list[Notice] = []
-    hook = SlowDevices(Devices(2, deadline_s=deadline_s), logged.extend)
-    miss(hook, 1, 20.3)
+    hook = SlowDevices(Devices(2, deadline_s=deadline_s))
+    logged += miss(hook, 1, 20.3)
 
     (warning,) = hook.warnings(totals_of(12, 0))
 
@@ -62,9 +56,9 @@ def test_states_the_measured_time_and_the_setting(deadline_s: float | None, advi
 
 def test_does_not_advise_waiting_for_a_configured_attacker() -> None:
     logged: list[Notice] = []
-    hook = SlowDevices(Devices(3, deadline_s=10.0), logged.extend, attackers={2})
-    miss(hook, 1, 20.0)
-    miss(hook, 2, 20.0)
+    hook = SlowDevices(Devices(3, deadline_s=10.0), attackers={2})
+    logged += miss(hook, 1, 20.0)
+    logged += miss(hook, 2, 20.0)
 
     warnings = hook.warnings(totals_of(12, 0, 0))
 
@@ -72,7 +66,7 @@ def test_does_not_advise_waiting_for_a_configured_attacker() -> None:
 
 
 def test_has_one_warning_for_each_cause() -> None:
-    hook = SlowDevices(Devices(6, deadline_s=10.0), lambda _: None)
+    hook = SlowDevices(Devices(6, deadline_s=10.0))
     for device, seconds in ((0, 11.0), (2, None), (3, 20.0), (4, 40.0)):
         miss(hook, device, seconds)
 
@@ -89,10 +83,10 @@ def test_has_one_warning_for_each_cause() -> None:
 
 def test_logs_late_replies_ever_more_rarely() -> None:
     logged: list[Notice] = []
-    hook = SlowDevices(Devices(2, deadline_s=1.0), logged.extend)
+    hook = SlowDevices(Devices(2, deadline_s=1.0))
 
     for _ in range(100):
-        miss(hook, 1, 2.0)
+        logged += miss(hook, 1, 2.0)
 
     assert len(logged) == 7
 
@@ -102,11 +96,11 @@ def test_states_how_long_it_waited_for_a_reply_that_never_came(
     monkeypatch: pytest.MonkeyPatch, is_owed: bool, waited: str
 ) -> None:
     clock = SimpleNamespace(monotonic=iter([15.0, 100.0]).__next__)
-    monkeypatch.setattr(_slow_device_warnings, "time", clock)
-    hook = SlowDevices(Devices(2, deadline_s=10.0), lambda _: None)
-    traffic = traffic_of(1, sent_at=5.0)
-    hook.note_overdue(traffic)
-    traffic.exchange.is_owed = is_owed
+    monkeypatch.setattr(_slow_devices, "time", clock)
+    hook = SlowDevices(Devices(2, deadline_s=10.0))
+    overdue = overdue_reply(1, sent_at=5.0)
+    hook.note_overdue(overdue)
+    overdue.exchange.is_owed = is_owed
 
     (warning,) = hook.warnings(totals_of(12, 0))
 

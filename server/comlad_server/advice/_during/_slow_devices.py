@@ -3,14 +3,14 @@
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Set
 
 from comlad.errors import Notice
 from comlad.rounds import Devices
 from comlad.wire import readable_bytes
-from comlad_server.connections.dispatch import ExchangeTraffic
 from comlad_server.coordinator import events
 from comlad_server.events import format_devices
+from comlad_server.events.measurements import LateReplyArrived, ReplyOverdue
 from comlad_server.records import Totals
 
 # The suggested deadline, as a multiple of the measured time.
@@ -23,52 +23,54 @@ class SlowDevices:
     It gives no advice on waiting longer for `attackers`, which the experiment has configured.
     """
 
-    def __init__(
-        self,
-        devices: Devices,
-        warn: Callable[[Iterable[Notice]], None],
-        attackers: Set[int] = frozenset(),
-    ) -> None:
+    def __init__(self, devices: Devices, attackers: Set[int] = frozenset()) -> None:
         self._attackers = attackers
         self._deadline_s = devices.deadline_s
-        self._warn = warn
         # Each device's latest exchange (a round and its reply) that missed the deadline.
-        self._overdue: dict[int, ExchangeTraffic] = {}
+        self._overdue: dict[int, ReplyOverdue] = {}
         # Each device's latest exchange that missed the deadline, but did end with a reply.
-        self._answered_late: dict[int, ExchangeTraffic] = {}
+        self._answered_late: dict[int, LateReplyArrived] = {}
         self._missed_at: dict[int, float] = {}  # the time of each device's last missed deadline
         self._has_budget = devices.wait_budget is not None
         self._late_reply_counts: Counter[int] = Counter()  # by the first device of a process
 
-    def note_overdue(self, traffic: ExchangeTraffic) -> None:
+    def note_overdue(self, reply: ReplyOverdue) -> None:
         """Record that an exchange has missed its deadline."""
-        process = traffic.exchange.process
-        self._overdue.update(dict.fromkeys(process, traffic))
+        process = reply.exchange.process
+        self._overdue.update(dict.fromkeys(process, reply))
         self._missed_at.update(dict.fromkeys(process, time.monotonic()))
 
-    def note_late_reply(self, traffic: ExchangeTraffic) -> None:
-        """Log a process's first late reply, and then the second, fourth, eighth and so on."""
-        process = traffic.exchange.process
-        first_device = process[0]
-        if self._overdue.get(first_device) is not traffic or self._attackers >= set(process):
-            return
+    def review_late_reply(self, reply: LateReplyArrived) -> list[Notice]:
+        """Warn about a process's first late reply, and then the second, fourth, eighth and so on.
 
-        self._answered_late.update(dict.fromkeys(process, traffic))
+        Warns:
+            reply-after-deadline: A device replied after its round had closed, so its update was not
+                used.
+                Fix: Set `devices.deadline_s` to the suggested value, or compress the messages.
+        """
+        process = reply.exchange.process
+        first_device = process[0]
+        overdue = self._overdue.get(first_device)
+        has_missed_deadline = overdue is not None and overdue.exchange is reply.exchange
+        if not has_missed_deadline or self._attackers >= set(process):
+            return []
+
+        self._answered_late.update(dict.fromkeys(process, reply))
         self._late_reply_counts[first_device] += 1
-        if _is_power_of_two(self._late_reply_counts[first_device]):
-            subject = f"{format_devices(process)} replied after the deadline"
-            self._warn(
-                [
-                    Notice(
-                        "reply-after-deadline",
-                        f"{subject}: {self._deadline_advice(traffic)}",
-                        devices=tuple(process),
-                    )
-                ]
-            )
+        if not _is_power_of_two(self._late_reply_counts[first_device]):
+            return []
+        subject = f"{format_devices(process)} replied after the deadline"
+        text = f"{subject}: {self._deadline_advice(reply)}"
+        return [Notice("reply-after-deadline", text, devices=tuple(process))]
 
     def describe_delay(self, delayed: events.Delayed) -> Notice:
-        """Name the devices that make the run slow, and the setting that limits their effect."""
+        """Name the devices that make the run slow, and the setting that limits their effect.
+
+        Warns:
+            devices-delay-run: Waiting for a few slow devices has at least doubled the duration of
+                the run.
+                Fix: Set `devices.wait_budget`, which leaves the slowest devices out of most rounds.
+        """
         problem = (
             f"rounds have waited {delayed.seconds:,.0f} s for {format_devices(delayed.devices)}, "
             f"while the other devices needed {delayed.others_s:,.1f} s"
@@ -83,7 +85,18 @@ class SlowDevices:
         return Notice("devices-delay-run", f"{problem}; {advice}", devices=tuple(delayed.devices))
 
     def warnings(self, totals: Totals) -> list[Notice]:
-        """Explain why devices were missing in most of their rounds, with one line per cause."""
+        """Explain why devices were missing in most of their rounds, with one line per cause.
+
+        Warns:
+            devices-mostly-absent: Devices sent no update in most of their rounds.
+                Fix: Check their logs. If `devices.wait_budget` is set, raise it.
+            devices-mostly-unfinished: Devices missed most rounds, and never finished a reply that
+                was overdue.
+                Fix: Check the devices and their links, or raise `devices.deadline_s`.
+            devices-mostly-late: Devices missed most rounds, because their replies arrived after the
+                deadline.
+                Fix: Set `devices.deadline_s` to the suggested value, or compress the messages.
+        """
         slow = []
         unfinished = []
         absent = []
@@ -120,8 +133,8 @@ class SlowDevices:
                 )
             )
         if slow:
-            exchanges = [self._answered_late[device] for device in slow]
-            slowest = max(exchanges, key=lambda traffic: traffic.exchange.seconds)
+            replies = [self._answered_late[device] for device in slow]
+            slowest = max(replies, key=lambda reply: reply.exchange.seconds)
             lines.append(
                 Notice(
                     "devices-mostly-late",
@@ -131,15 +144,15 @@ class SlowDevices:
             )
         return lines
 
-    def _unfinished_advice(self, overdue: list[ExchangeTraffic]) -> str:
+    def _unfinished_advice(self, overdue: list[ReplyOverdue]) -> str:
         now = time.monotonic()
         waits_s = []
-        for traffic in overdue:
-            exchange = traffic.exchange
+        for reply in overdue:
+            exchange = reply.exchange
             # An abandoned reply was awaited only until the deadline.
             awaited_until = now if exchange.is_owed else self._missed_at[exchange.process[0]]
             waits_s.append(awaited_until - exchange.sent_at)
-        size = readable_bytes(max(traffic.down_bytes for traffic in overdue))
+        size = readable_bytes(max(reply.down_bytes for reply in overdue))
 
         if self._deadline_s is None:
             remedy = "check the device and its link, or set [devices] deadline_s to wait longer"
@@ -147,10 +160,10 @@ class SlowDevices:
             remedy = f"raise [devices] deadline_s from {self._deadline_s:g}, or remove it"
         return f"a round ({size} down) still had no reply after {max(waits_s):,.1f} s; {remedy}"
 
-    def _deadline_advice(self, traffic: ExchangeTraffic) -> str:
-        exchange = traffic.exchange
-        down = readable_bytes(traffic.down_bytes)
-        up = readable_bytes(traffic.up_bytes)
+    def _deadline_advice(self, reply: LateReplyArrived) -> str:
+        exchange = reply.exchange
+        down = readable_bytes(reply.down_bytes)
+        up = readable_bytes(reply.up_bytes)
         measured = f"round {exchange.round} took {exchange.seconds:.3g} s ({down} down, {up} up)"
         suggested_s = _round_up(_DEADLINE_FACTOR * max(exchange.seconds, self._deadline_s or 0))
         if self._deadline_s is None:

@@ -8,10 +8,8 @@ from collections.abc import Collection, Mapping
 
 from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
+from comlad_server.events.measurements import JoinsNotSaved
 from comlad_server.records import (
-    DUPLICATES_CODE,
-    ROLES_CODE,
-    VERSIONS_CODE,
     JoinRecord,
     VersionMismatch,
     name_devices,
@@ -34,6 +32,17 @@ class JoinReview:
         self._attackers = experiment.byzantine
         if self._is_redrawn:
             self._attackers = frozenset(self._devices.members)
+        self._warned: set[tuple[str, int]] = set()  # the codes and device IDs of `new_warnings`
+
+    def new_warnings(self, changed: _Records) -> list[Notice]:
+        """Check changed records. A device causes each warning once, even if its claims vary."""
+        warnings = []
+        for notice in self.warnings(changed, is_complete=False):
+            subjects = {(notice.code, device) for device in notice.devices}
+            if not subjects <= self._warned:
+                self._warned |= subjects
+                warnings.append(notice)
+        return warnings
 
     def warnings(self, records: _Records, *, is_complete: bool) -> list[Notice]:
         """Return at most one warning each about roles, versions and duplicate processes.
@@ -50,6 +59,14 @@ class JoinReview:
         return [warning for warning in warnings if warning is not None]
 
     def _check_roles(self, records: _Records, *, is_complete: bool) -> Notice | None:
+        """Compare the stated roles with the configured attackers.
+
+        Warns:
+            roles-differ: The devices that joined as Byzantine are not those in `devices.byzantine`,
+                so the results name the wrong attackers.
+                Fix: Run exactly those devices with comlad-byzantine, or start a new run with a
+                matching `devices.byzantine`.
+        """
         honest = {device for device, record in records.items() if "honest" in record.roles}
         byzantine = {device for device, record in records.items() if "byzantine" in record.roles}
         extra_attackers = byzantine - self._attackers
@@ -76,7 +93,7 @@ class JoinReview:
         if is_complete and not self._is_redrawn:
             undisputed = self._attackers.intersection(records) - missing_attackers
             text += self._suggest_setting(byzantine | undisputed)
-        return Notice(ROLES_CODE, text, tuple(sorted(missing_attackers | extra_attackers)))
+        return Notice("roles-differ", text, tuple(sorted(missing_attackers | extra_attackers)))
 
     def _describe_setting(self, named: set[int]) -> str:
         """The clause about devices.byzantine, after one that has named some devices."""
@@ -100,6 +117,13 @@ class JoinReview:
         return f", or start a new run with {setting}"
 
     def _check_versions(self, records: _Records) -> Notice | None:
+        """Compare the stated versions with the server's.
+
+        Warns:
+            comlad-versions-differ: Devices run a different version of comlad than the server, so a
+                replay may give different results.
+                Fix: Install the same version on all hosts.
+        """
         # Each group has its own clause, so that no device is named with another device's claims.
         groups: dict[tuple[VersionMismatch, ...], list[int]] = defaultdict(list)
         for device, record in sorted(records.items()):
@@ -122,9 +146,15 @@ class JoinReview:
             "on all hosts"
         )
         devices = sorted(device for ids in groups.values() for device in ids)
-        return Notice(VERSIONS_CODE, text, tuple(devices))
+        return Notice("comlad-versions-differ", text, tuple(devices))
 
     def _check_duplicates(self, records: _Records) -> Notice | None:
+        """Name the devices that two processes have run.
+
+        Warns:
+            duplicate-processes: Two processes ran the same device at the same time.
+                Fix: Stop one of them, or give each its own --device and key.
+        """
         by_addresses: dict[tuple[str, ...], list[int]] = defaultdict(list)
         for device, record in sorted(records.items()):
             if record.duplicates:
@@ -141,10 +171,25 @@ class JoinReview:
             "one of them, or give each its own device IDs and key"
         )
         devices = sorted(device for ids in by_addresses.values() for device in ids)
-        return Notice(DUPLICATES_CODE, text, tuple(devices))
+        return Notice("duplicate-processes", text, tuple(devices))
 
     def _name(self, ids: Collection[int]) -> str:
         return name_devices(ids, self._devices)
+
+
+def unsaved_joins_warning(event: JoinsNotSaved) -> Notice:
+    """Warn that the join records would not survive a restart.
+
+    Warns:
+        joins-not-saved: The server could not save which devices have joined, so a resumed run may
+            not list all of them.
+            Fix: Free some disk space in the --out directory.
+    """
+    text = (
+        f"cannot write {event.file} ({event.error}), so a resumed run may not list all "
+        "devices that took part; free some disk space"
+    )
+    return Notice("joins-not-saved", text)
 
 
 def _describe_mismatches(mismatches: Collection[VersionMismatch]) -> str:

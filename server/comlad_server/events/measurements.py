@@ -1,0 +1,80 @@
+"""Events with the facts on which advice is based. They are neither logged nor printed.
+
+Some refer to objects that the run keeps changing. Observers must only read them.
+"""
+
+from collections.abc import Mapping
+
+from comlad.algorithms.aggregation import Weighting
+from comlad.rounds import Devices
+from comlad_server._event_base import Event
+from comlad_server.coordinator import Exchange
+from comlad_server.coordinator.events import Delayed
+from comlad_server.records import DeviceRecords, JoinRecord, MembershipChange
+
+
+class JoinsChanged(Event, frozen=True):
+    """A join or a duplicate process has changed the records of some devices."""
+
+    records: Mapping[int, JoinRecord]  # only the changed ones, by device ID
+
+
+class JoinsSettled(Event, frozen=True):
+    """The rounds begin with these devices. From now on, their records only grow."""
+
+    records: Mapping[int, JoinRecord]
+
+
+class JoinsNotSaved(Event, frozen=True):
+    """The file with the join records could not be written."""
+
+    file: str
+    error: str
+
+
+class MembershipChangeApplied(Event, frozen=True):
+    """The next round is the first one after devices were added or retired."""
+
+    change: MembershipChange
+    settings: Devices  # after the change
+
+
+class WeightsChanged(Event, frozen=True):
+    """The next round weights the devices by new sample counts."""
+
+    samples: Mapping[int, int]  # by device ID
+    weighting: Weighting
+
+
+class DeviceProblemsRecorded(Event, frozen=True):
+    """The last recorded round had identical updates, or failures of devices."""
+
+    records: DeviceRecords  # the totals of all devices, including that round
+
+
+class ReplyOverdue(Event, frozen=True):
+    """A process still owes its reply at the deadline."""
+
+    exchange: Exchange
+    down_bytes: int  # the size of its Round message
+
+
+class LateReplyArrived(Event, frozen=True):
+    """A process has finished its reply to a round that has already closed."""
+
+    exchange: Exchange
+    down_bytes: int
+    up_bytes: int
+
+
+class DelayMeasured(Event, frozen=True):
+    """The time that rounds have waited for some devices has grown considerably."""
+
+    delay: Delayed
+
+
+class FinalModelOffered(Event, frozen=True):
+    """Devices are about to download the final model."""
+
+    model_bytes: int
+    round_bytes: int  # the typical download of a device in the last round
