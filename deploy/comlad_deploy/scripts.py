@@ -123,8 +123,14 @@ def running_scripts(
             with _naming_device(device):
                 script.join_options()
                 key = device_key(experiment.seed, device)
-                script.notes = ScriptNotes(state, run.id, device)
-                script.welcome(stage, device, key, facts)
+                script.welcome(
+                    stage,
+                    device,
+                    key,
+                    facts,
+                    notes=ScriptNotes(state, run.id, device),
+                    evaluation_every=experiment.evaluation.every or 1,
+                )
         stage.scripts.update(scripts)
         if warning := describe_versions(stage.script_versions(), experiment.devices):
             log_notice(logger, replace(warning, devices=()))
@@ -193,7 +199,6 @@ class _Script(ScriptProcess):
             # In a new session, Ctrl-C reaches only the engine, which saves its results first.
             start_new_session=True,
         )
-        self.evaluation_every = prepared.experiment.evaluation.every or 1
 
     def _still_waiting(self) -> None:
         self._check_signals()

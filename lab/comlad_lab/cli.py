@@ -110,9 +110,11 @@ def _parser() -> argparse.ArgumentParser:
     subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
     for command in COMMANDS:
         subparser = subparsers.add_parser(
-            command.name, help=command.summary, description=command.description
+            command.name,
+            help=command.summary,
+            description=command.description,
+            settings=command.settings,
         )
-        subparser.settings = command.settings
         subparser.set_defaults(command=command)
         for add_option in command.options:
             add_option(subparser)

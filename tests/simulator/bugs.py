@@ -150,9 +150,11 @@ def _script_enters_next_run() -> _Patch:
     """A device recognizes its script's run by the settings, and ignores the id."""
     original = ScriptProcess.welcome
 
-    def welcome(script: ScriptProcess, stage: Any, device: int, key: bytes, facts: Any) -> None:
+    def welcome(
+        script: ScriptProcess, stage: Any, device: int, key: bytes, facts: Any, **options: Any
+    ) -> None:
         first_id = (script._welcome or {}).get("run_id", facts.id)
-        original(script, stage, device, key, replace(facts, id=first_id))
+        original(script, stage, device, key, replace(facts, id=first_id), **options)
 
     return patch.object(ScriptProcess, "welcome", welcome)
 

@@ -355,7 +355,7 @@ class _Connector(Connector):
         return await self.device.connect()
 
     @asynccontextmanager
-    async def _tuned(self, channel: Any) -> AsyncIterator[None]:
+    async def _tuned(self, channel: Any, is_downloading: Any) -> AsyncIterator[None]:
         yield
 
 

@@ -91,7 +91,9 @@ def unknown_name_error(
 class OptionParser(ArgumentParser):
     """An ArgumentParser that suggests a replacement for an unknown option or command."""
 
-    settings: SettableKeys = None
+    def __init__(self, *args: Any, settings: SettableKeys = None, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._settings = settings
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         args = sys.argv[1:] if args is None else list(args)
@@ -106,7 +108,7 @@ class OptionParser(ArgumentParser):
             is_known = any(name.startswith(option) for name in known)  # it may be abbreviated
             if re.fullmatch(r"--\S+", option) and not is_known:
                 self.error(
-                    str(unknown_name_error("option", option, known, settable_keys=self.settings))
+                    str(unknown_name_error("option", option, known, settable_keys=self._settings))
                 )
         return super().parse_known_args(args, namespace)
 

@@ -35,7 +35,7 @@ _OPTIONS_BY_ACTION = {
 }
 
 
-@dataclass
+@dataclass(frozen=True)
 class _KeyListing:
     """The keys and certificates that an action reports."""
 
@@ -118,31 +118,32 @@ def _run_action(directory: Path, action: str, passed: Mapping[str, Any]) -> _Key
     if action == "init":
         _authority.open_authority(directory, now)
 
-    listing = _KeyListing()
+    if action == "invite":
+        invitation = invite(directory, options.pop("invite"), **options)
+        return _KeyListing(
+            keys=invitation.operator_keys,
+            certificates=[invitation.certificate],
+            revoked=invitation.replaced,
+            invitation=invitation.file,
+        )
+    if action == "install":  # its directory has no CA key, so it lists no revocations
+        certificate = install_certificate(directory, options["install"], options.get("fingerprint"))
+        return _KeyListing(certificates=[certificate])
+
+    keys = []
+    certificates = []
     if action == "devices":
-        listing.keys = _authority.make_keys(directory, **options)
+        keys = _authority.make_keys(directory, **options)
     elif action == "renew":
         del options["renew"]
-        listing.keys = _authority.renew_operator_keys(directory, **options)
-    elif action == "invite":
-        invitation = invite(directory, options.pop("invite"), **options)
-        listing.keys = invitation.operator_keys
-        listing.certificates = [invitation.certificate]
-        listing.revoked = invitation.replaced
-        listing.invitation = invitation.file
-    elif action == "install":
-        certificate = install_certificate(directory, options["install"], options.get("fingerprint"))
-        listing.certificates = [certificate]
+        keys = _authority.renew_operator_keys(directory, **options)
     elif action == "sign":
         request_file = options.pop("sign")
         holder = options.pop("for", "")
-        listing.certificates = [sign_request(directory, request_file, holder, **options)]
+        certificates = [sign_request(directory, request_file, holder, **options)]
     elif action in ("init", "list"):
-        listing.certificates = valid(issued(directory), revocations(directory, now))
-
-    if action not in ("invite", "install"):  # the directory of --install has no CA key
-        listing.revoked = _authority.list_revoked_keys(directory)
-    return listing
+        certificates = valid(issued(directory), revocations(directory, now))
+    return _KeyListing(keys, certificates, revoked=_authority.list_revoked_keys(directory))
 
 
 def _to_json(directory: Path, listing: _KeyListing, ca_fingerprint: str) -> str:

@@ -95,7 +95,6 @@ class Connector:
     keepalive_s: float = grpc_settings.KEEPALIVE_S
     max_outage_s: float = grpc_settings.MAX_OUTAGE_S
     congestion: CongestionControl = field(default_factory=CongestionControl)
-    is_downloading: Callable[[], bool] = lambda: False  # see `recover_from_outages`
 
     def __post_init__(self) -> None:
         self._proxy = proxy_for(self.server)
@@ -118,8 +117,13 @@ class Connector:
         self._logged: dict[object, float] = {}  # when each kind of failure was last logged
 
     @asynccontextmanager
-    async def connected(self) -> AsyncIterator[grpc.aio.Channel]:
+    async def connected(
+        self, is_downloading: Callable[[], bool] = lambda: False
+    ) -> AsyncIterator[grpc.aio.Channel]:
         """Open a channel, waiting until the server is reachable.
+
+        Args:
+            is_downloading: Returns True if only a part of a message from the server has arrived.
 
         Raises:
             ServerRefusedError: A certificate was rejected, or only one side uses TLS.
@@ -136,7 +140,7 @@ class Connector:
         except TimeoutError as error:
             reason = f"no server at {self.server} for {limit:g} seconds: {self._reason}"
             raise NoServerError(reason) from error
-        async with channel, self._tuned(channel):
+        async with channel, self._tuned(channel, is_downloading):
             yield channel
 
     def call_once(self, method: str, request: bytes) -> None:
@@ -269,7 +273,9 @@ class Connector:
         self._pause_s = min(max(2 * self._pause_s, _FIRST_PAUSE_S), longest_s)
 
     @asynccontextmanager
-    async def _tuned(self, channel: grpc.aio.Channel) -> AsyncIterator[None]:
+    async def _tuned(
+        self, channel: grpc.aio.Channel, is_downloading: Callable[[], bool]
+    ) -> AsyncIterator[None]:
         """Tune the channel's TCP connection, watch for outages, and report retransmissions."""
         address = self._proxy.address if self._proxy else self.server
         _, port = split_address(address)
@@ -286,7 +292,7 @@ class Connector:
             if tcp.is_remote:
                 tasks.append(asyncio.create_task(self._report_retransmissions(channel, tcp)))
                 tasks.append(asyncio.create_task(keep_backoff_limited(tcp)))
-                tasks.append(asyncio.create_task(recover_from_outages(tcp, self.is_downloading)))
+                tasks.append(asyncio.create_task(recover_from_outages(tcp, is_downloading)))
             try:
                 yield
             finally:

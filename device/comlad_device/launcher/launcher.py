@@ -26,6 +26,8 @@ class ScriptLauncher:
         command: As in `ScriptProcess`.
         variables: As in `ScriptProcess`.
         in_new_session: Keep the scripts out of reach of signals to this process's group.
+        shares_errors: Whether the text of a script's failure may leave the site.
+        tell_server: Called, from any thread, with the failure that has ended a script.
 
     Attributes:
         is_closed: True once `close` has been called.
@@ -33,8 +35,6 @@ class ScriptLauncher:
         join_options: The arguments that the latest script passed to `comlad.join`.
         failure: Completes with the reason if the current script leaves its run. It stays the same
             when `start` replaces a script.
-        shares_errors: Whether the text of a script's failure may leave the site.
-        tell_server: Called, from any thread, with the failure that has ended a script.
     """
 
     def __init__(
@@ -43,18 +43,20 @@ class ScriptLauncher:
         variables: Mapping[str, str] = {},
         *,
         in_new_session: bool = False,
+        shares_errors: bool = False,
+        tell_server: Callable[[Failure], None] = lambda _: None,
     ) -> None:
         self._command = command
         self._variables = variables
         self._options = {"start_new_session": True} if in_new_session else {}
+        self._shares_errors = shares_errors
+        self._tell_server = tell_server
         self._starting = Lock()  # `close` is called from a different thread
         self.is_closed = False
         self.current: ScriptProcess | None = None
         self._watched: ScriptProcess | None = None  # the script whose exit completes `failure`
         self.join_options: dict[str, Any] = {}
         self.failure = _new_failure()
-        self.shares_errors = False
-        self.tell_server: Callable[[Failure], None] = lambda _: None
 
     def check_command(self) -> None:
         """Raise ConfigError now if a later `start` would not find the program."""
@@ -77,13 +79,13 @@ class ScriptLauncher:
             if self.is_closed:
                 raise ScriptError("the device is stopping")
             variables = {**self._variables, **identity}
-            script = ScriptProcess(self._command, variables, **self._options)
+            script = ScriptProcess(
+                self._command, variables, shares_errors=self._shares_errors, **self._options
+            )
             self.current = script
         self._watched = script
         script.failure.add_done_callback(partial(self._report_failure, script))
-        if self.shares_errors:
-            script.reports.shares_errors = True
-        script.reports.deliver_to(self._deliver)
+        script.reports.deliver_to(self._tell_server)
         self.join_options = script.join_options()
         return script
 
@@ -131,9 +133,6 @@ class ScriptLauncher:
         else:
             script.stop(reason)
         self.current = None
-
-    def _deliver(self, failure: Failure) -> None:
-        self.tell_server(failure)  # it may have changed since the script was started
 
     def _report_failure(self, script: ScriptProcess, failure: Future[str]) -> None:
         if script is self._watched:

@@ -73,6 +73,7 @@ class ScriptProcess:
         command: The script's command line. If it is empty, the script is the parent of this
             process, and reads the invitation from this process's standard output.
         variables: Additional environment variables for the script.
+        shares_errors: Whether the text of a script's failure may leave the site.
         options: Passed to `Popen`.
 
     Raises:
@@ -80,12 +81,17 @@ class ScriptProcess:
     """
 
     def __init__(
-        self, command: Sequence[str], variables: Mapping[str, str] = {}, **options: Any
+        self,
+        command: Sequence[str],
+        variables: Mapping[str, str] = {},
+        *,
+        shares_errors: bool = False,
+        **options: Any,
     ) -> None:
         # Completes with the reason if the script leaves before it has the final model.
         self.failure: Future[str] = Future()
         self.failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
-        self.reports = FailureReports()
+        self.reports = FailureReports(shares_errors=shares_errors)
         self.version = ""  # known after `join_options`
         self._listener, invitation = listen()
         self._can_pass_files = isinstance(self._listener.address, str)  # a TCP socket cannot
@@ -100,14 +106,14 @@ class ScriptProcess:
         # The number of the latest round, and the digests of the model and state that it began with.
         self._task: tuple[int, bytes, bytes] | None = None
         self.snapshots = SnapshotVersions()  # replaced in `welcome`
-        self.notes = ScriptNotes()  # to save them, replace this before `welcome`
+        self.notes = ScriptNotes()  # replaced in `welcome`
         self._result: ScriptResult | None = None  # None while the script is training
         self._has_replied = False  # false if the script left before it completed `_result`
         self.has_final_model = False  # true after `finish`, unless the script had left
         self.initial: Array | None = None  # the script's own weights, until the first round
         self.has_local_tensors = False  # known after `welcome`
         self.wants_best = False  # true while the script waits in `run.load_best`
-        self.evaluation_every = 1  # the rounds between two calls of the script's `evaluate`
+        self._evaluation_every = 1  # known after `welcome`
         self._evaluates = False  # true if the script has passed `evaluate=`
         self.has_answered = False  # true once the reply to the latest round has arrived
         self.may_be_saving = False  # if true, `stop` never kills a script that has left its loop
@@ -133,16 +139,32 @@ class ScriptProcess:
         options = self._expect().fields
         self.version = options.pop("version")
         if options.pop("share_errors"):
-            self.reports.shares_errors = True
+            self.reports.opt_in()
         return options
 
-    def welcome(self, stage: ScriptUpdate, device: int, key: bytes, facts: ScriptFacts) -> None:
+    def welcome(
+        self,
+        stage: ScriptUpdate,
+        device: int,
+        key: bytes,
+        facts: ScriptFacts,
+        *,
+        notes: ScriptNotes,
+        evaluation_every: int = 1,
+    ) -> None:
         """Let the script compare its model with the server's. Call this after each connection.
+
+        Args:
+            notes: The notes of earlier scripts in this run. The script adds its own to them.
+            evaluation_every: The rounds between two calls of the script's `evaluate`.
 
         Raises:
             RunReplacedError: The script has joined a different run.
             ScriptError: The models do not match.
         """
+        self.notes = notes
+        self._evaluation_every = evaluation_every
+
         objective = cast("ScriptObjective", stage.objective)
         fields = {
             "layout": objective.layout.to_json(),
@@ -252,7 +274,7 @@ class ScriptProcess:
             self._task = None  # a repeated round must start over, or it would evaluate twice
 
     def _is_evaluation_due(self, round: int) -> bool:
-        return self._evaluates and round % self.evaluation_every == 0
+        return self._evaluates and round % self._evaluation_every == 0
 
     def result(self) -> ScriptResult:
         """Wait for the script's reply; it is empty if the script has left.

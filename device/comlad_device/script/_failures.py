@@ -20,20 +20,24 @@ class FailureReports:
 
     Every failure passes through `outgoing`, which removes its text unless the site has opted in.
 
-    Attributes:
-        shares_errors: Whether the text of a failure may leave the site.
+    Args:
+        shares_errors: True if the site has opted in. The environment and the script can also do so.
     """
 
-    def __init__(self) -> None:
-        self.shares_errors = os.environ.get(SHARE_ERRORS) == "1"
+    def __init__(self, *, shares_errors: bool = False) -> None:
+        self._shares_errors = shares_errors or os.environ.get(SHARE_ERRORS) == "1"
         self._lock = Lock()
         self._fatal: Failure | None = None  # the failure that has ended the script
         self._deliver: Callable[[Failure], None] | None = None
         self._is_closed = False
         self._is_taken = False
 
+    def opt_in(self) -> None:
+        """Let the texts of later failures leave the site, because the script has asked for it."""
+        self._shares_errors = True
+
     def outgoing(self, failure: Failure) -> Failure:
-        return failure if self.shares_errors else Failure(failure.reason)
+        return failure if self._shares_errors else Failure(failure.reason)
 
     def of_message(self, fields: Mapping[str, Any]) -> Failure | None:
         """The failure in a message of the script, if it has one."""

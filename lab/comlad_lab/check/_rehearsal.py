@@ -117,7 +117,7 @@ class Rehearsal:
         with started_script(self._setup, verbose=self._verbose) as script:
             script.inspect(self._initial if self._setup.initial is None else None)
             prepared = self._prepare()
-            script.admit(prepared, self._facts)
+            script.admit(prepared, self._facts, ScriptNotes())
             self._train_without_interruption(script, prepared)
         observations.tensors = script.tensors
         observations.ranks = script.ranks
@@ -232,9 +232,8 @@ class Rehearsal:
         changes = []
         state = self._saved_state
         with started_script(self._setup, verbose=self._verbose) as script:
-            script.notes = self._saved_notes.in_memory()
             script.inspect(None)
-            script.admit(prepared, self._facts)
+            script.admit(prepared, self._facts, self._saved_notes.in_memory())
             for task in self._repeated_inputs:
                 result = script.train(task, state, varied)
                 changes.append(result.change)

@@ -20,7 +20,7 @@ from comlad.system.watchdog import watchdog
 from comlad_deploy.local import script_environment
 from comlad_deploy.scripts import STDERR, not_joined_notice
 from comlad_device.launcher.process import ScriptError, ScriptProcess
-from comlad_device.script import LoggedWarning, Message, ScriptFacts, TensorEntry
+from comlad_device.script import LoggedWarning, Message, ScriptFacts, ScriptNotes, TensorEntry
 from comlad_lab.check._setup import Setup
 from comlad_server.setup import PreparedRun
 
@@ -83,11 +83,11 @@ class InspectedScript(ScriptProcess):
         self.tensors = [TensorEntry(*entry) for entry in inventory["tensors"]]
         self.ranks = inventory["ranks"]
 
-    def admit(self, prepared: PreparedRun, facts: ScriptFacts) -> None:
+    def admit(self, prepared: PreparedRun, facts: ScriptFacts, notes: ScriptNotes) -> None:
         """Let `comlad.join` return; raises ScriptError if the model does not match."""
         device = self._setup.device
         key = device_key(prepared.experiment.seed, device)
-        self.welcome(cast("ScriptUpdate", prepared.method.local), device, key, facts)
+        self.welcome(cast("ScriptUpdate", prepared.method.local), device, key, facts, notes=notes)
 
     def train(
         self, task: RoundInput, state: StateVectors, varied: Sequence[str] = ()

@@ -66,12 +66,14 @@ _TITLE_GAP_INCHES = 0.04  # between the caption and the title
 class StyledFigure(Figure):
     """A figure that is saved without clipping labels, and renders in notebooks without pyplot."""
 
-    is_for_paper = False  # such a figure keeps its exact width
+    def __init__(self, width: float, height: float, *, for_paper: bool) -> None:
+        super().__init__(figsize=(width, height))
+        self._is_for_paper = for_paper  # such a figure keeps its exact width
 
     def savefig(self, fname: Any, **options: Any) -> None:
-        if not self.is_for_paper:
+        if not self._is_for_paper:
             options = {"bbox_inches": "tight", "pad_inches": _MARGIN_INCHES, **options}
-        with matplotlib.rc_context(_PAPER_STYLE if self.is_for_paper else _STYLE):
+        with matplotlib.rc_context(_PAPER_STYLE if self._is_for_paper else _STYLE):
             super().savefig(fname, **options)
 
     def save_reproducibly(self, path: Path) -> None:
@@ -118,8 +120,7 @@ def drawing(width: float, height: float, *, for_paper: bool = False) -> Iterator
     A figure for a paper has smaller fonts, and arranges its panels to fit its size.
     """
     with matplotlib.rc_context(_PAPER_STYLE if for_paper else _STYLE):
-        figure = StyledFigure(figsize=(width, height))
-        figure.is_for_paper = for_paper
+        figure = StyledFigure(width, height, for_paper=for_paper)
         FigureCanvasAgg(figure)
         yield figure
 
