@@ -5,7 +5,7 @@ import math
 import re
 import time
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -50,12 +50,20 @@ class Checkpoint:
 
 
 class ServerTotals:
-    """The time, the strangers and the restarts of a run, accumulated over all restarts."""
+    """The time, the strangers and the restarts of a run, accumulated over all restarts.
 
-    def __init__(self) -> None:
-        self.strangers = 0  # peers that were rejected before they joined
-        self.restarts: list[Mapping[str, int]] = []
-        self._seconds_before = 0.0
+    Args:
+        resumed: The checkpoint whose totals continue; None in a new run.
+        restarts: The restarts in run.json, which may be newer than those in the checkpoint.
+    """
+
+    def __init__(
+        self, resumed: Checkpoint | None = None, restarts: Sequence[Mapping[str, int]] = ()
+    ) -> None:
+        table = {} if resumed is None else resumed.totals
+        self.strangers: int = table.get("strangers", 0)  # peers rejected before they joined
+        self.restarts: list[Mapping[str, int]] = list(restarts or table.get("resumed", ()))
+        self._seconds_before: float = table.get("seconds", 0.0)
         self._started_at: float | None = None
 
     def add_stranger(self) -> None:
@@ -76,13 +84,6 @@ class ServerTotals:
             "seconds": self.seconds,
             "strangers": self.strangers,
         }
-
-    def restore(self, resumed: Checkpoint | None) -> None:
-        """Continue counting after a restart, from a checkpoint if there is one."""
-        table = {} if resumed is None else resumed.totals
-        self._seconds_before = table.get("seconds", 0.0)
-        self.strangers = table.get("strangers", 0)
-        self.restarts = list(table.get("resumed", ()))
 
     def add_restart(self, restart: Restart) -> None:
         self.restarts.append(restart.to_table())

@@ -131,8 +131,7 @@ def test_continues_the_totals_of_a_checkpoint(tmp_path: Path) -> None:
     checkpoint = find_checkpoint(tmp_path, PREPARED)
     assert checkpoint is not None
 
-    totals = ServerTotals()
-    totals.restore(checkpoint)
+    totals = ServerTotals(checkpoint)
     totals.add_restart(Restart(round=3, again=2))
 
     assert totals.strangers == 7

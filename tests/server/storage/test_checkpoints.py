@@ -182,8 +182,7 @@ def test_the_servers_totals_add_up_over_restarts() -> None:
     table: dict[str, Any] = {"seconds": 2.5}
 
     for _ in range(2):
-        totals = ServerTotals()
-        totals.restore(Checkpoint(snapshot, 0, table))
+        totals = ServerTotals(Checkpoint(snapshot, 0, table))
         totals.strangers += 3
         table = json.loads(json.dumps(totals.to_table()))
 
