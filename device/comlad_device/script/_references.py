@@ -6,7 +6,6 @@ during a restoration, and judged at the end of the next round. A script that has
 no longer uses them, passes. Rounds without a restoration cost nothing.
 """
 
-import gc
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -23,6 +22,7 @@ from comlad_device.script._anchors import (
     is_data_loader,
     is_writable_array,
 )
+from comlad_device.script._heap_search import find_iterators, is_inside_sequence
 
 # How deeply the search follows the attributes of an object. A wrapped optimizer needs four levels.
 _MAX_DEPTH = 4
@@ -85,7 +85,7 @@ class StaleReferences:
 
         aliased = {path for path, array in self._replaced_arrays if array() is not None}
         aliased.update(path for path, old, copy in self._replaced_containers if old != copy)
-        iterated = {path for path, generator in self._generators if _has_position(generator())}
+        iterated = {path for path, generator in self._generators if is_inside_sequence(generator())}
         iterated.update(
             path for path, each, start in self._iterators if _position_of(each) != start
         )
@@ -130,19 +130,11 @@ class StaleReferences:
             for path, anchor in self._anchors.by_path.items()
             if not has_state_dict(anchor) and not isinstance(anchor, Mapping)
         }
-        if not anchors:
-            return
-
-        paths = {id(anchor): path for path, anchor in anchors.items()}
-        for referrer in gc.get_referrers(*anchors.values()):
-            if not hasattr(type(referrer), "__next__"):
-                continue
-            for referent in gc.get_referents(referrer):
-                path = paths.get(id(referent))
-                if path is not None and isgenerator(referrer):
-                    self._generators.append((path, weakref.ref(referrer)))
-                elif path is not None:
-                    self._iterators.append((path, referrer, _position_of(referrer)))
+        for path, iterator in find_iterators(anchors):
+            if isgenerator(iterator):
+                self._generators.append((path, weakref.ref(iterator)))
+            else:
+                self._iterators.append((path, iterator, _position_of(iterator)))
 
 
 def _parts_of(anchor: Any, anchor_ids: set[int]) -> dict[int, Any]:
@@ -168,13 +160,6 @@ def _parts_of(anchor: Any, anchor_ids: set[int]) -> dict[int, Any]:
 def _position_of(iterator: Any) -> object:
     """A value that changes when PyTorch's iterators, or those over a sequence, advance."""
     return yielded_batches(iterator), length_hint(iterator)
-
-
-def _has_position(generator: Any) -> bool:
-    """Return True for a generator that is suspended in the middle of a sequence."""
-    if generator is None or not generator.gi_suspended:
-        return False
-    return any(hasattr(type(value), "__length_hint__") for value in gc.get_referents(generator))
 
 
 def _describe_old_iterator(path: str) -> str:

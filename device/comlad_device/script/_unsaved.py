@@ -4,7 +4,6 @@
 names of the usual causes. It also finds a scheduler that acts only after the checked rounds.
 """
 
-import gc
 import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -12,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 from comlad.arrays.tensors import is_torch
 from comlad_device.script._guards import fingerprint
+from comlad_device.script._heap_search import find_instances
 
 # How deeply the search follows containers and wrappers in `state`.
 _MAX_DEPTH = 6
@@ -38,9 +38,8 @@ class UnsavedObjects:
         if self._finished_rounds == 1:
             optim = sys.modules["torch"].optim
             types = (optim.Optimizer, optim.lr_scheduler.LRScheduler)
-            for candidate in gc.get_objects():
-                if issubclass(type(candidate), types):  # `isinstance` would wake lazy proxies
-                    self._first_progress[candidate] = _progress_of(candidate)
+            for candidate in find_instances(types):
+                self._first_progress[candidate] = _progress_of(candidate)
             return []
 
         saved_ids = _reachable_ids(self._state, _MAX_DEPTH)
