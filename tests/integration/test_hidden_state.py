@@ -13,7 +13,7 @@ from support.parity import run_simulated
 from support.samples import tables
 
 import comlad
-from comlad.config import fresh_copy, load_references
+from comlad.config import PrivateCopy, fresh_copy, temporary_copy
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import read_experiment
 from comlad_server.advice import before_run
@@ -98,6 +98,29 @@ class InArgument(Rule):
     def __call__(self, vectors, context, centers=[0]):
         centers.append(clipped(vectors, centers[-1]))
         return centers[-1]
+
+def tracker(center):
+    def track(vectors):
+        nonlocal center
+        center = clipped(vectors, center)
+        return center
+    return track
+
+track = tracker(0)
+
+@dataclass(frozen=True)
+class InClosure(Rule):
+    def __call__(self, vectors, context):
+        return track(vectors)
+
+def remember(vectors):
+    remember.center = clipped(vectors, getattr(remember, "center", 0))
+    return remember.center
+
+@dataclass(frozen=True)
+class InFunction(Rule):
+    def __call__(self, vectors, context):
+        return remember(vectors)
 
 SCALES = {"mean": 1.0}
 
@@ -265,6 +288,8 @@ def history_warnings(summary: dict[str, Any]) -> list[str]:
         ("InClass", "InClass.center"),
         ("InModule", "last_center"),
         ("InArgument", "an argument of __call__"),
+        ("InClosure", "a variable of tracker.<locals>.track"),
+        ("InFunction", "a variable of remember"),
     ],
 )
 def test_neither_a_search_nor_an_earlier_run_changes_an_aggregators_history(
@@ -327,7 +352,7 @@ def test_each_device_has_its_own_history(
 
 
 def test_copies_of_an_attack_share_a_cached_result() -> None:
-    # The table is a mutable global, so each attacker has its own copy of the class.
+    # Each attacker has its own copy of the class.
     with_table = simulated(attack=plugin("ColludingWithTable"))
 
     assert with_table["model_sha256"] == simulated(attack=plugin("Colluding"))["model_sha256"]
@@ -439,6 +464,23 @@ def test_says_that_a_notebooks_class_attribute_cannot_be_copied() -> None:
     assert "CountingInClass.history, which cannot be copied" in warning
 
 
+CALLS: list[int] = []
+
+
+@dataclass
+class CountingInGlobal(Counting):
+    def __call__(self, vectors: Any, context: Any) -> Any:
+        CALLS.append(len(vectors))
+        return np.median(vectors, axis=0)
+
+
+def test_says_that_a_notebooks_global_cannot_be_copied() -> None:
+    finished = comlad.run(experiment(aggregator=CountingInGlobal()), progress=False)
+
+    [warning] = history_warnings(finished.summary)
+    assert "CALLS, which cannot be copied" in warning
+
+
 def test_refuses_an_object_that_cannot_be_copied() -> None:
     @dataclass
     class NeedsArgument:
@@ -448,33 +490,37 @@ def test_refuses_an_object_that_cannot_be_copied() -> None:
         fresh_copy(NeedsArgument(1))
 
 
-WITH_TABLE = """
-from dataclasses import dataclass
-
-import numpy as np
-from numpy import sqrt
-
-TABLE = np.ones(3)
-TABLE.flags.writeable = {is_writeable}
-
-@dataclass(frozen=True)
-class Scaled:
-    def shortfall(self, n, f):
-        return None
-
-    def table(self):
-        return TABLE
-
-    def __call__(self, vectors, context):
-        return sqrt(TABLE[0]) * np.median(vectors, axis=0)
-"""
+def template_of(name: str) -> Any:
+    return read_experiment(experiment(aggregator=plugin(name)), Path.cwd()).aggregator.rule
 
 
-@pytest.mark.parametrize("is_writeable", [False, True])
-def test_copies_share_only_a_read_only_array(tmp_path: Path, is_writeable: bool) -> None:
-    file = tmp_path / "with_table.py"
-    file.write_text(WITH_TABLE.format(is_writeable=is_writeable))
-    settings = load_references(experiment(aggregator={"kind": f"{file}:Scaled"}))
-    template: Any = read_experiment(settings).aggregator.rule
+@pytest.mark.parametrize(("name", "is_reused"), [("InObject", True), ("InModule", False)])
+class TestExecutesAFileAgainOnlyIfItsVariablesHaveChanged:
+    def test_for_a_temporary_copy(self, name: str, is_reused: bool) -> None:
+        template = template_of(name)
+        with temporary_copy(template) as first:
+            expected = first(10 * np.eye(3), None)
 
-    assert (fresh_copy(template).table() is template.table()) == (not is_writeable)
+        with temporary_copy(template) as second:
+            assert np.array_equal(second(10 * np.eye(3), None), expected)
+            assert (type(second) is type(first)) == is_reused
+
+    def test_for_a_simulation(self, name: str, is_reused: bool) -> None:
+        copy = PrivateCopy(template_of(name))
+        first = copy.unused()
+        expected = first(10 * np.eye(3), None)
+
+        second = copy.unused()
+
+        assert np.array_equal(second(10 * np.eye(3), None), expected)
+        assert (type(second) is type(first)) == is_reused
+
+
+def test_temporary_and_live_copies_never_share_a_class() -> None:
+    template = template_of("Declared")
+
+    with temporary_copy(template) as first, temporary_copy(template) as second:
+        classes = {type(template), type(first), type(second)}
+    classes.add(type(PrivateCopy(template).component))
+
+    assert len(classes) == 4

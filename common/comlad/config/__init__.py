@@ -32,7 +32,13 @@ from comlad.config._checks import (
     require_packages,
     unreadable_file_error,
 )
-from comlad.config._copies import ComponentCopies, PrivateCopy, fresh_copy, plugins_in
+from comlad.config._copies import (
+    ComponentCopies,
+    PrivateCopy,
+    fresh_copy,
+    plugins_in,
+    temporary_copy,
+)
 from comlad.config._fields import (
     NOT_A_KEY,
     FiniteFloat,
@@ -142,6 +148,7 @@ __all__ = [
     "shortcut",
     "source_digests",
     "split_address",
+    "temporary_copy",
     "unknown_name_error",
     "unreadable_file_error",
     "was_edited",

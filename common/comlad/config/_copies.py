@@ -8,17 +8,14 @@ it. Built-in components have no state, and are never copied.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from typing import Any, Generic, TypeVar, cast
 
-from comlad.config._hidden_state import (
-    Variable,
-    is_plugin,
-    may_change_shared_variables,
-    state_checksums,
-)
+from comlad.config._class_pool import ClassPool
+from comlad.config._hidden_state import Variable, is_plugin, state_checksums
 from comlad.config._plugin_files import reference_of, reloaded_class
 from comlad.errors import ConfigError, Notice, describe_exception
 
@@ -38,20 +35,36 @@ _DECLARED_STATE = {
 # A variable that changes in only one round is probably a cache.
 _MIN_CHANGES_OF_HISTORY = 2
 
+_temporary_classes = ClassPool()  # no live copy ever gets one of these classes
+
 
 def fresh_copy(template: T) -> T:
     """Return a component in which every plug-in is new, or `template` if it contains none.
 
-    If a class from a plug-in file can change its class attributes or globals, the file is executed
-    again, so that the copy has its own.
+    A plug-in's file is executed again, so that the copy has its own class attributes and globals.
+    The modules that the file imports stay shared.
 
     Raises:
         ConfigError: A plug-in cannot be copied.
     """
+    return _copy(template, reloaded_class)
+
+
+@contextmanager
+def temporary_copy(template: T) -> Iterator[T]:
+    """Like `fresh_copy`, but fast enough for every round. Use the copy only inside the block."""
+    copy = _copy(template, _temporary_classes.take)
+    yield copy
+    if copy is not template:
+        for plugin in plugins_in(copy):
+            _temporary_classes.give_back(type(plugin))
+
+
+def _copy(template: T, copy_class: Callable[[type], type]) -> T:
     if not plugins_in(template):
         return template
     try:
-        return cast("T", _rebuilt(template))
+        return cast("T", _rebuilt(template, copy_class))
     except Exception as error:
         message = (
             f"{type(plugins_in(template)[0]).__name__} cannot be copied "
@@ -72,18 +85,19 @@ def plugins_in(component: object) -> list[object]:
     return plugins_in(tuple(_arguments(component).values()))
 
 
-def _rebuilt(value: Any) -> Any:
+def _rebuilt(value: Any, copy_class: Callable[[type], type]) -> Any:
     if type(value) is tuple:
-        return tuple(_rebuilt(item) for item in value)
+        return tuple(_rebuilt(item, copy_class) for item in value)
     if not is_dataclass(value):
         return deepcopy(value)
     if not plugins_in(value):
         return value
 
     cls: Any = type(value)
-    if reference_of(value) is not None and may_change_shared_variables(cls):
-        cls = reloaded_class(cls)
-    return cls(**{name: _rebuilt(argument) for name, argument in _arguments(value).items()})
+    if reference_of(value) is not None:
+        cls = copy_class(cls)
+    arguments = {name: _rebuilt(item, copy_class) for name, item in _arguments(value).items()}
+    return cls(**arguments)
 
 
 def _arguments(component: Any) -> dict[str, Any]:
@@ -102,10 +116,11 @@ class PrivateCopy(Generic[T]):
 
     def __init__(self, template: T) -> None:
         self._template = template
+        self._classes = ClassPool()
         self._renew()
 
     def _renew(self) -> None:
-        self.component = fresh_copy(self._template)
+        self.component = _copy(self._template, self._classes.take)
         self._plugins = plugins_in(self.component)
         self._initial = self._checksums()
         self._latest = self._initial
@@ -119,6 +134,8 @@ class PrivateCopy(Generic[T]):
     def unused(self) -> T:
         """Return the copy, after replacing it if an earlier call has changed it."""
         if self.has_changed:
+            for plugin in self._plugins:
+                self._classes.give_back(type(plugin))
             self._renew()
         return self.component
 

@@ -1,17 +1,17 @@
 """Find the *hidden state* of a plug-in: data that it keeps between calls without comlad's help.
 
 Such data is in the attributes of the object, or in *shared variables*: the attributes of its class,
-the globals that its code names, and the default arguments of its functions.
+the globals that its code names, and the default arguments and closures of its functions.
+
+This module does not predict what a plug-in will change. Callers compare checksums of the variables
+before and after a call.
 """
 
-import dis
 import pickle
 import zlib
-from collections.abc import Hashable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache
 from io import BytesIO
-from logging import Logger
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -33,20 +33,19 @@ def is_plugin(component: object) -> bool:
 
 def state_checksums(plugin: object) -> dict[Variable, int]:
     """A checksum of the current value of each of a plug-in's variables."""
-    values = _shared_values(type(plugin))
-    for variable, value in values.items():
-        if _is_read_only_array(value):  # it may be large, and can only be replaced
-            values[variable] = id(value)
+    checksums = shared_checksums(type(plugin))
     for name, value in _attributes(plugin).items():
-        values[Variable(f"self.{name}")] = value
-    return {variable: _checksum(value) for variable, value in values.items()}
+        checksums[Variable(f"self.{name}")] = _checksum(value)
+    return checksums
 
 
-def may_change_shared_variables(cls: type) -> bool:
-    """Return True if a class's code assigns to a shared variable, or can reach a mutable one."""
-    if _code_of(cls).assigns_shared:
-        return True
-    return not all(_is_constant(value) for value in _shared_values(cls).values())
+def shared_checksums(cls: type) -> dict[Variable, int]:
+    """A checksum of the current value of each shared variable of a plug-in's class."""
+    checksums = {}
+    for variable, value in _shared_values(cls).items():
+        # A read-only array may be large, and can only be replaced.
+        checksums[variable] = id(value) if _is_read_only_array(value) else _checksum(value)
+    return checksums
 
 
 class _Code(NamedTuple):
@@ -55,29 +54,23 @@ class _Code(NamedTuple):
     classes: list[type]
     functions: list[FunctionType]
     globals: list[tuple[dict[str, Any], str]]  # each with the namespace that holds it
-    assigns_shared: bool
 
 
-@lru_cache(64)
 def _code_of(cls: type) -> _Code:
     classes = [base for base in cls.__mro__ if _is_foreign(base)]
     modules = {base.__module__ for base in classes}
     functions = [function for base in classes for function in _methods(base)]
     global_names = []
-    assigns_shared = False
 
     for function in functions:  # the list grows while it is read
-        previous = None
-        for instruction in _instructions(function.__code__):
-            assigns_shared = assigns_shared or _assigns_shared(instruction, previous)
-            previous = instruction
-            if instruction.opname not in ("LOAD_GLOBAL", "STORE_GLOBAL"):
+        for name in _names_in(function.__code__):
+            if name not in function.__globals__:
                 continue
 
-            value: Any = function.__globals__.get(instruction.argval)
+            value: Any = function.__globals__[name]
             value = getattr(value, "__wrapped__", value)  # `functools.cache` is not state
             if not isinstance(value, type | FunctionType):
-                global_names.append((function.__globals__, instruction.argval))
+                global_names.append((function.__globals__, name))
             elif value.__module__ not in modules or value in classes or value in functions:
                 continue
             elif isinstance(value, type):
@@ -85,16 +78,7 @@ def _code_of(cls: type) -> _Code:
                 functions.extend(_methods(value))
             else:
                 functions.append(value)
-    return _Code(classes, functions, global_names, assigns_shared)
-
-
-def _assigns_shared(instruction: dis.Instruction, previous: dis.Instruction | None) -> bool:
-    """Return True for an assignment to a global, or to an attribute of anything except `self`."""
-    if instruction.opname != "STORE_ATTR" or previous is None:
-        return instruction.opname == "STORE_GLOBAL"
-    # Newer versions of Python load two local variables with one instruction.
-    target = previous.argval[-1] if isinstance(previous.argval, tuple) else previous.argval
-    return bool(target != "self")
+    return _Code(classes, functions, global_names)
 
 
 def _methods(cls: type) -> Iterator[FunctionType]:
@@ -109,18 +93,22 @@ def _methods(cls: type) -> Iterator[FunctionType]:
             yield function
 
 
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
+def _names_in(code: CodeType) -> Iterator[str]:
+    """The names of globals and attributes in a function.
+
+    Checking all globals instead would read all data of a notebook in every round.
+    """
+    yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, CodeType):  # a nested function
-            yield from _instructions(constant)
+            yield from _names_in(constant)
 
 
 def _shared_values(cls: type) -> dict[Variable, object]:
     code = _code_of(cls)
     values: dict[Variable, object] = {}
     for namespace, name in code.globals:
-        if name in namespace and not isinstance(namespace[name], ModuleType):
+        if not isinstance(namespace[name], ModuleType):
             values[Variable(name, namespace["__name__"])] = namespace[name]
     for owner in code.classes:
         for name, value in vars(owner).items():
@@ -130,7 +118,11 @@ def _shared_values(cls: type) -> dict[Variable, object]:
                 values[Variable(f"{owner.__name__}.{name}", owner.__module__)] = value
     for function in code.functions:
         defaults = (function.__defaults__, *(function.__kwdefaults__ or {}).values())
-        values[Variable(f"an argument of {function.__name__}", function.__module__)] = defaults
+        if function.__defaults__ or function.__kwdefaults__:
+            values[Variable(f"an argument of {function.__name__}", function.__module__)] = defaults
+        if function.__closure__ or vars(function):
+            variable = Variable(f"a variable of {function.__qualname__}", function.__module__)
+            values[variable] = (function, vars(function))  # its checksum covers its closure
     return values
 
 
@@ -143,21 +135,8 @@ def _attributes(plugin: object) -> dict[str, object]:
     return attributes
 
 
-def _is_constant(value: object) -> bool:
-    """Return True for a value that cannot hold a history, such as one with a hash of its value."""
-    import numpy as np  # `comlad --help` imports this module, and must stay quick
-
-    if isinstance(value, tuple):
-        return all(_is_constant(item) for item in value)
-    if value is None or isinstance(value, type | slice | Logger | np.ufunc):
-        return True
-    if _is_read_only_array(value):
-        return True
-    return isinstance(value, Hashable) and type(value).__hash__ is not object.__hash__
-
-
 def _is_read_only_array(value: object) -> bool:
-    import numpy as np
+    import numpy as np  # `comlad --help` imports this module, and must stay quick
 
     return isinstance(value, np.ndarray) and not value.flags.writeable
 

@@ -135,6 +135,11 @@ def _function_parts(function: FunctionType) -> Iterator[Any]:
 
 
 def _global_names(code: CodeType) -> Iterator[str]:
+    """The globals that a function reads.
+
+    `co_names` also lists attributes. With it, a function that uses `self.model` would count as
+    edited whenever a notebook assigns its own variable `model`, and its run could not resume.
+    """
     for instruction in get_instructions(code):
         if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
             yield instruction.argval

@@ -77,7 +77,7 @@ class VerdictReached(Event, frozen=True, tag="verdict"):
 
     @classmethod
     def of(cls, summary: Summary) -> Self:
-        """The event for a summary, which must have a verdict."""
+        """The event for the verdict in a summary."""
         verdict = summary.verdict
         text = printable(str(verdict), MAX_WARNING_LENGTH)
         return cls(kind=verdict.kind, text=text, exit_status=verdict.exit_status)

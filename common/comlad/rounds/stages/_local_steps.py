@@ -13,7 +13,7 @@ from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.algorithms.optimizers import LocalStep, Optimizer
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.arrays.tensors import Shapes
-from comlad.config import PositiveFloat, PositiveInt32, Validated, fresh_copy, require
+from comlad.config import PositiveFloat, PositiveInt32, Validated, require, temporary_copy
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rounds.stages._tasks import Samples, Steps
 
@@ -204,7 +204,19 @@ class LocalTraining(Objective):
         """
         assert self._local.optimizer is not None
         # A plug-in's attributes must not pass from one device or round to another.
-        optimizer = fresh_copy(self._local.optimizer)
+        with temporary_copy(self._local.optimizer) as optimizer:
+            return self._take_steps(optimizer, model, subsets, samples, state=state, steps=steps)
+
+    def _take_steps(
+        self,
+        optimizer: Optimizer,
+        model: Vector,
+        subsets: _Subsets,
+        samples: Samples | None,
+        *,
+        state: StateVectors,
+        steps: Steps | None,
+    ) -> StateVectors:
         tensors = optimizer_tensors(self.base)
         full_steps = self._local.steps
 
