@@ -26,4 +26,4 @@ def check_weights(run: LoadedRun) -> None:
     weighting = experiment.weighting(samples)
     check_remaining_weight(experiment, samples)
     with naming_default_defense(experiment.filled_in):
-        weighting.check(experiment.aggregator, "[devices] tolerate")
+        weighting.check(experiment.aggregator, "tolerate", table="devices")
