@@ -17,7 +17,6 @@ from comlad.experiment._descriptions import (
 from comlad.experiment._device_data import HeldOutEvaluator, can_evaluate, secrets_of
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._files import (
-    derived_settings_warnings,
     encode_chosen,
     encode_resolved,
     override_warnings,
@@ -52,7 +51,6 @@ __all__ = [
     "changed_tables",
     "check_compatibility",
     "code_directories",
-    "derived_settings_warnings",
     "describe_default_defense",
     "describe_filled_in",
     "describe_overridden",

@@ -9,7 +9,7 @@ has every setting that the run used. Reports, replays and resumed runs rely on i
 it is, even if defaults have changed since, but it accepts no changes.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -34,10 +34,6 @@ from comlad.experiment._toml_tables import changed_tables, read_experiment, writ
 from comlad.problems.datasets import is_table_file
 
 _RECORD_HEADER = "# The record of all settings of a run. To change one, use experiment.toml.\n"
-
-# `write_experiment` writes all of these, whereas a user's file has no reason to.
-_ALWAYS_WRITTEN = ("coding", "sampling", "local", "estimator", "step", "downlink", "evaluation")
-_ALWAYS_WRITTEN_DEVICE_KEYS = ("redraw", "too_few", "repeats", "missing", "max_skipped")
 
 
 def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Experiment:
@@ -102,19 +98,3 @@ def encode_resolved(experiment: Experiment) -> bytes:
     """The contents of resolved.toml."""
     record = {"resolved": write_experiment(experiment), "chosen": experiment.chosen}
     return (_RECORD_HEADER + tomli_w.dumps(record)).encode()
-
-
-def derived_settings_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn if the user's settings are the complete settings of a run, including derived ones."""
-    if _lists_derived_settings(experiment.chosen):
-        yield Notice(
-            "derived-settings-fixed",
-            "the experiment lists all settings of an earlier run, so derived settings (such as a "
-            "preset's values, the default defense, and an attack's aggregator and f) do not follow "
-            "your changes; to change a setting, start from the original experiment file",
-        )
-
-
-def _lists_derived_settings(tables: Mapping[str, Any]) -> bool:
-    has_all_tables = all(name in tables for name in _ALWAYS_WRITTEN)
-    return has_all_tables and all(key in tables["devices"] for key in _ALWAYS_WRITTEN_DEVICE_KEYS)

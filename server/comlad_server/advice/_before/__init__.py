@@ -5,14 +5,14 @@ topic needs a line in one of the two lists below, which set the order of the war
 """
 
 from comlad.errors import Notice
-from comlad.experiment import Experiment, derived_settings_warnings
+from comlad.experiment import Experiment
 from comlad_server.advice._before._attacks import attack_warnings, trigger_warnings
 from comlad_server.advice._before._audits import audit_warnings
 from comlad_server.advice._before._downlink import downlink_warnings
 from comlad_server.advice._before._evaluation import evaluation_warnings
 from comlad_server.advice._before._local_training import local_training_warnings
 from comlad_server.advice._before._membership import membership_warnings
-from comlad_server.advice._before._reruns import rerun_warnings
+from comlad_server.advice._before._reruns import derived_settings_warnings, rerun_warnings
 from comlad_server.advice._before._robustness import robustness_warnings
 from comlad_server.advice._before._sparse_updates import sparse_update_warnings
 from comlad_server.advice._before._split import split_warnings

@@ -1,4 +1,4 @@
-"""The warning about a saved experiment whose settings have changed since its run."""
+"""Warnings about an experiment that reuses the saved settings of an earlier run."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -7,6 +7,27 @@ from comlad.config import RESOLVED_FILE
 from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment, write_experiment
 from comlad.problems.datasets import SCALE_KEYS
+
+# `write_experiment` writes all of these, whereas a user's file has no reason to.
+_ALWAYS_WRITTEN = ("coding", "sampling", "local", "estimator", "step", "downlink", "evaluation")
+_ALWAYS_WRITTEN_DEVICE_KEYS = ("redraw", "too_few", "repeats", "missing", "max_skipped")
+
+
+def derived_settings_warnings(experiment: Experiment) -> Iterator[Notice]:
+    """Warn if the user's settings are the complete settings of a run, including derived ones.
+
+    Warns:
+        derived-settings-fixed: The experiment lists all settings of an earlier run, so derived
+            settings, such as a preset's values, do not follow your changes.
+            Fix: Start from the original experiment file, or from the run's experiment.toml.
+    """
+    if _lists_derived_settings(experiment.chosen):
+        yield Notice(
+            "derived-settings-fixed",
+            "the experiment lists all settings of an earlier run, so derived settings (such as a "
+            "preset's values, the default defense, and an attack's aggregator and f) do not follow "
+            "your changes; to change a setting, start from the original experiment file",
+        )
 
 
 def rerun_warnings(experiment: Experiment) -> Iterator[Notice]:
@@ -29,6 +50,11 @@ def rerun_warnings(experiment: Experiment) -> Iterator[Notice]:
             f"input file has changed since; to use the saved values, run its {RESOLVED_FILE} "
             "instead of experiment.toml",
         )
+
+
+def _lists_derived_settings(tables: Mapping[str, Any]) -> bool:
+    has_all_tables = all(name in tables for name in _ALWAYS_WRITTEN)
+    return has_all_tables and all(key in tables["devices"] for key in _ALWAYS_WRITTEN_DEVICE_KEYS)
 
 
 def _different_keys(recorded: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
