@@ -213,7 +213,7 @@ class _Endpoint:
         """Accept connections, and pass calls, revocations and the stop signal to a run."""
         run.service.add_to(self._server)
         certificate_monitor = self._peers.monitor(
-            self._operations.observe, on_revoked=run.membership.exclude_revoked
+            self._operations.observe, on_revoked=run.lifecycle.exclude_revoked
         )
         self._monitors.append(asyncio.create_task(certificate_monitor))
         self._monitors.append(asyncio.create_task(self._slots.monitor()))

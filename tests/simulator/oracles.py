@@ -30,7 +30,7 @@ from comlad.errors import RoundError
 from comlad.experiment import Experiment, write_experiment
 from comlad.rounds import Assignment, DeviceGroup, Devices
 from comlad_device.launcher.process import ScriptError
-from comlad_server.connections.membership import Membership
+from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, events
 from comlad_server.events import Event
 from comlad_server.events.defense import AuditFailed, DeviceReinstated, ReplyRejected
@@ -323,11 +323,11 @@ class Oracles:
             (Coordinator, "handle", self._handled),
             (Coordinator, "close", self._tallied),
             (Session, "finish_closing", self._closed),
-            (Membership, "join", self.traffic.admitted),
+            (StreamLifecycle, "join", self.traffic.admitted),
             (Session, "begin_closing", self.traffic.closing),
             (RunRecorder, "finish", self.traffic.summarized),
             (Session, "open_round", self._downloads.opened),
-            (Membership, "join", self._downloads.admitted),
+            (StreamLifecycle, "join", self._downloads.admitted),
             (DownloadLimit, "take_excess", self._downloads.limited),
         ]
         with ExitStack() as stack:

@@ -43,7 +43,7 @@ from comlad_device.training.pacing import Slowdown
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from comlad_server.advice import before_run
-from comlad_server.connections.membership import Membership
+from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.events import Event
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoint_files import checkpoint_path
@@ -172,17 +172,17 @@ class Server(Program):
         slots = SimpleNamespace(monitor=lambda: asyncio.sleep(0))
         no_server = ConnectionFailure(Cause.ABSENT, "nothing listens")
         may_replace = has_certificates(self._oracles.scenario)
-        real_join = Membership.join
+        real_join = StreamLifecycle.join
 
-        def join(membership: Membership, stream: Any, **_: bool) -> Any:
-            return real_join(membership, stream, replace=may_replace)
+        def join(lifecycle: StreamLifecycle, stream: Any, **_: bool) -> Any:
+            return real_join(lifecycle, stream, replace=may_replace)
 
         def find_counter(_: object, peer: str) -> KernelCounter | None:
             connection = self.listener.connection_of(peer)
             return None if connection is None else KernelCounter(connection)
 
         with (
-            patch.object(Membership, "join", join),
+            patch.object(StreamLifecycle, "join", join),
             patch("comlad.system.tcp.ConnectionIndex.find", find_counter),
             patch("comlad_server._server.listen", lambda *_: (self.listener, _ADDRESS)),
             patch("comlad_server._server.ConnectionSlots", lambda *_, **__: slots),

@@ -18,7 +18,7 @@ from comlad_server.connections._refusals import IGNORE_LOST_PEER, Context, Refus
 from comlad_server.connections._reports import ReportReceiver
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.ending import FinalModelSender, UnnotifiedDevices
-from comlad_server.connections.membership import Membership
+from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.connections.round_channel import RoundChannel
 from comlad_server.connections.uploads import StateUploads
 from comlad_server.ledger.traffic_counter import TrafficCounter
@@ -34,7 +34,7 @@ class TrainCall:
         *,
         peers: Peers,
         handshake: Handshake,
-        membership: Membership,
+        lifecycle: StreamLifecycle,
         channel: RoundChannel,
         reports: ReportReceiver,
         uploads: StateUploads,
@@ -49,7 +49,7 @@ class TrainCall:
     ) -> None:
         self._peers = peers
         self._handshake = handshake
-        self._membership = membership
+        self._lifecycle = lifecycle
         self._channel = channel
         self._reports = reports
         self._uploads = uploads
@@ -107,8 +107,8 @@ class TrainCall:
         self, stream: Stream, offer: DatasetOffer, context: Context, call: Call
     ) -> None:
         # The certificate's owner may have lost a connection that still looks open here.
-        resume = self._membership.join(stream, replace=call.identity is not None)
-        self._peers.add_stream(stream.devices, call, end=partial(self._membership.revoke, stream))
+        resume = self._lifecycle.join(stream, replace=call.identity is not None)
+        self._peers.add_stream(stream.devices, call, end=partial(self._lifecycle.revoke, stream))
         self._handshake.welcome(stream, call, offer, resume)
 
         reader = stream.start_reading(self._read_messages(stream, context))
@@ -118,7 +118,7 @@ class TrainCall:
         finally:
             reader.cancel()
             self._downloads.close(stream)
-            self._membership.leave(stream)
+            self._lifecycle.leave(stream)
 
         # The reader is cancelled if the server ends the stream.
         error = stream.end_reason if reader.cancelled() else reader.exception()
@@ -135,7 +135,7 @@ class TrainCall:
             if not isinstance(data, bytes):
                 return
             claims = await self._handshake.accept_ready(stream, data)
-            self._membership.set_ready(stream, claims.resume)
+            self._lifecycle.set_ready(stream, claims.resume)
 
             while True:
                 data = await context.read()
@@ -150,7 +150,7 @@ class TrainCall:
                     self._channel.receive(stream, data)
                 del data  # so that it is freed before the next message arrives
         except MessageError as error:
-            self._membership.cut_off(stream, str(error))
+            self._lifecycle.cut_off(stream, str(error))
             raise
 
     @contextmanager

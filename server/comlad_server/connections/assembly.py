@@ -19,7 +19,7 @@ from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender, UnnotifiedDevices
 from comlad_server.connections.hooks import ServerHook
 from comlad_server.connections.join_log import JoinLog
-from comlad_server.connections.membership import Membership
+from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.connections.round_channel import RoundChannel
 from comlad_server.connections.service import TrainingService
 from comlad_server.connections.stream_table import StreamTable
@@ -42,7 +42,7 @@ class ConnectionParts:
     coordinator: Coordinator
     control: RunControl
     streams: StreamTable
-    membership: Membership
+    lifecycle: StreamLifecycle
     dispatcher: Dispatcher
     channel: RoundChannel
     traffic: TrafficCounter
@@ -101,7 +101,7 @@ def create_parts(
     checkpoints = CheckpointList(streams, dispatcher)
     unused = UnusedUpdates(streams.stream_of)
     uploads = StateUploads(session.method, devices, streams.stream_of, traffic, wake=control.wake)
-    membership = Membership(
+    lifecycle = StreamLifecycle(
         streams=streams,
         gate=gate,
         dispatcher=dispatcher,
@@ -119,7 +119,7 @@ def create_parts(
         coordinator=coordinator,
         control=control,
         streams=streams,
-        membership=membership,
+        lifecycle=lifecycle,
         dispatcher=dispatcher,
         channel=channel,
         traffic=traffic,
@@ -173,7 +173,7 @@ def create_service(
     train_call = TrainCall(
         peers=peers,
         handshake=handshake,
-        membership=parts.membership,
+        lifecycle=parts.lifecycle,
         channel=parts.channel,
         reports=reports,
         uploads=parts.uploads,

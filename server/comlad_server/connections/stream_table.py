@@ -11,7 +11,7 @@ from comlad_server.session import OpenRound
 
 
 class StreamTable:
-    """The streams that have joined and not yet left. Only `Membership` adds and removes them."""
+    """The streams that have joined and not yet left. Only `StreamLifecycle` changes the table."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator

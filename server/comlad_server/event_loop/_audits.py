@@ -16,7 +16,7 @@ from comlad_server.audit import (
     why_tolerance_is_unsafe,
 )
 from comlad_server.connections.hooks import ServerHook
-from comlad_server.connections.membership import Membership
+from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.events import Observer
 from comlad_server.events.defense import AuditFailed
 from comlad_server.records import Finding, standing_bans
@@ -44,14 +44,14 @@ class AuditEnforcement(ServerHook):
         auditor: Auditor,
         directory: Path,
         *,
-        membership: Membership,
+        lifecycle: StreamLifecycle,
         peers: Peers,
         notices: RunNotices,
         observe: Observer,
     ) -> None:
         self._auditor = auditor
         self._method = auditor.method
-        self._membership = membership
+        self._lifecycle = lifecycle
         self._observe = observe
         self._peers = peers
         self._directory = directory
@@ -153,7 +153,7 @@ class AuditEnforcement(ServerHook):
     def _announce(self, finding: Finding) -> None:
         self._observe(AuditFailed.of(finding))
         if finding.is_ban:
-            self._membership.drop_if_banned(finding.device)
+            self._lifecycle.drop_if_banned(finding.device)
             if key := self._keys.get(finding.device):
                 self._revoke(finding, key)
 

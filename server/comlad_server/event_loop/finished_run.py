@@ -49,7 +49,7 @@ class FinishedRunResponder:
             observe=observe,
         )
         self._control = parts.control
-        self.membership = parts.membership
+        self.lifecycle = parts.lifecycle
         self.unnotified = parts.unnotified
 
         for ban in standing_bans(read_findings(out)):

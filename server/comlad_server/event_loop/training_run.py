@@ -41,7 +41,7 @@ class TrainingRun:
 
     Attributes:
         service: The gRPC service for the devices.
-        membership: Excludes the devices whose certificates are revoked.
+        lifecycle: Excludes the devices whose certificates are revoked.
         unnotified: The devices that have missed the end of the run.
 
     Raises:
@@ -87,19 +87,19 @@ class TrainingRun:
             attackers=fixed_attackers(experiment.devices, experiment.seed),
         )
         self._parts = parts
-        self.membership = parts.membership
+        self.lifecycle = parts.lifecycle
         self.unnotified = parts.unnotified
 
         hooks = server_hooks(
             session,
             results.directory,
-            membership=parts.membership,
+            lifecycle=parts.lifecycle,
             peers=peers,
             notices=notices,
             observe=observe,
         )
         for device in session.last_excluded:  # unless an audit banned it, it was revoked
-            parts.membership.exclude_revoked(device, "its certificate was revoked")
+            parts.lifecycle.exclude_revoked(device, "its certificate was revoked")
         self.service = create_service(
             prepared,
             parts,

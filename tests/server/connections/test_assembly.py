@@ -44,7 +44,7 @@ def connect(*groups: tuple[int, ...]) -> tuple[ConnectionParts, OpenRound, list[
     connections = parts_of(session)
     streams = [Stream(group, write, PEER) for group in groups]
     for stream in streams:
-        connections.membership.join(stream)
+        connections.lifecycle.join(stream)
     opened = session.open_round()
     opened.estimator_states = {3: STATE}
     connections.channel.open(opened)
@@ -97,7 +97,7 @@ def test_a_token_needs_a_certificate_for_all_of_its_devices(certified: list[int]
 def test_a_token_ends_with_its_stream() -> None:
     connections, _, (stream,) = connect((1, 3))
 
-    connections.membership.leave(stream)
+    connections.lifecycle.leave(stream)
 
     with raises("unknown-name", "token", error=MessageError):
         connections.streams.stream_for_token(stream.token, None)
@@ -121,20 +121,20 @@ def test_gives_the_state_once_to_each_stream() -> None:
 
     assert rejection(connections, stream, 3, 7).status is Status.ALREADY_EXISTS
 
-    connections.membership.leave(stream)
+    connections.lifecycle.leave(stream)
     assert rejection(connections, stream, 3, 7).status is Status.PERMISSION_DENIED
-    connections.membership.join(restarted := Stream((1, 3), write, PEER))
+    connections.lifecycle.join(restarted := Stream((1, 3), write, PEER))
 
     assert recovery_of(connections).recover_state(restarted, 3, 7) == STATE
 
 
 def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:
     connections, opened, (old,) = connect((1, 3))
-    connections.membership.join(new := Stream((3,), write, PEER), replace=True)
+    connections.lifecycle.join(new := Stream((3,), write, PEER), replace=True)
 
-    connections.membership.revoke(old, MessageError("revoked"))
-    connections.membership.cut_off(old, "too many stray messages")
-    connections.membership.leave(old)
+    connections.lifecycle.revoke(old, MessageError("revoked"))
+    connections.lifecycle.cut_off(old, "too many stray messages")
+    connections.lifecycle.leave(old)
 
     assert [*connections.streams.joined] == [new]
     assert recovery_of(connections).recover_state(new, 3, opened.plan.plan_id) == STATE
@@ -213,14 +213,14 @@ def test_awaits_devices_that_have_left_only_in_an_outage(
     monkeypatch.setattr(Stream, "send_round", lambda *_: None)
     streams = [Stream((device,), write, PEER) for device in range(5)]
     for stream in streams:
-        connections.membership.join(stream)
-        connections.membership.set_ready(stream)
+        connections.lifecycle.join(stream)
+        connections.lifecycle.set_ready(stream)
     connections.channel.open(session.open_round())
 
     for stream in streams[:2]:
         if is_cut_off:
-            connections.membership.cut_off(stream, "for a test")
-        connections.membership.leave(stream)
+            connections.lifecycle.cut_off(stream, "for a test")
+        connections.lifecycle.leave(stream)
         connections.dispatcher.handle(events.Tick())
 
     assert session.coordinator.awaited == awaited
@@ -230,7 +230,7 @@ def join_status(
     connections: ConnectionParts, stream: Stream, *, replace: bool = False
 ) -> Status | None:
     try:
-        connections.membership.join(stream, replace=replace)
+        connections.lifecycle.join(stream, replace=replace)
     except MessageError as error:
         return error.status
     return None
@@ -240,11 +240,11 @@ def test_a_process_is_refused_once_all_of_its_devices_are_banned() -> None:
     connections, _, (stream,) = connect((1, 3))
 
     connections.coordinator.handle(events.Banned(1, "caught", 0))
-    connections.membership.drop_if_banned(1)
+    connections.lifecycle.drop_if_banned(1)
     assert stream in connections.streams
 
     connections.coordinator.handle(events.Banned(3, "caught", 0))
-    connections.membership.drop_if_banned(3)
+    connections.lifecycle.drop_if_banned(3)
     assert not connections.streams.joined
     assert stream.end_reason is not None
     assert join_status(connections, Stream((3,), write), replace=True) is Status.PERMISSION_DENIED
@@ -252,8 +252,8 @@ def test_a_process_is_refused_once_all_of_its_devices_are_banned() -> None:
 
 def test_without_a_certificate_a_process_replaces_only_its_own_streams() -> None:
     connections, _, _ = connect((2,))
-    connections.membership.join(Stream((0,), write, process_key=b"own"))
-    connections.membership.join(Stream((1,), write, process_key=b"different"))
+    connections.lifecycle.join(Stream((0,), write, process_key=b"own"))
+    connections.lifecycle.join(Stream((1,), write, process_key=b"different"))
 
     def status(devices: tuple[int, ...], key: bytes) -> Status | None:
         return join_status(connections, Stream(devices, write, process_key=key))
@@ -269,7 +269,7 @@ def test_a_stream_that_was_cut_off_locks_out_only_its_own_devices(
     monkeypatch.setattr("comlad_server.connections._join_gate._FIRST_BACKOFF_S", 3600.0)
     connections, _, (stream,) = connect((1, 3))
 
-    connections.membership.cut_off(stream, "too many stray messages")
+    connections.lifecycle.cut_off(stream, "too many stray messages")
 
     assert join_status(connections, Stream((3,), write)) is Status.UNAVAILABLE
     assert join_status(connections, Stream((2,), write)) is None
@@ -278,7 +278,7 @@ def test_a_stream_that_was_cut_off_locks_out_only_its_own_devices(
 def test_a_device_without_a_script_cannot_decline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Stream, "send_round", lambda *_: None)
     connections, _, (stream,) = connect((1,))
-    connections.membership.set_ready(stream)
+    connections.lifecycle.set_ready(stream)
 
     with pytest.raises(MessageError, match="only a training script"):
         connections.channel.receive(stream, DECLINED)
@@ -301,7 +301,7 @@ def test_a_device_reports_once_and_only_on_rounds_that_have_started() -> None:
         with raises("unexpected", "round", error=MessageError):
             reports.receive(stream, encode_report(round, [{"loss": 2.0}]))
     newer = Stream((1,), write)
-    connections.membership.join(newer, replace=True)
+    connections.lifecycle.join(newer, replace=True)
     reports.receive(newer, encode_report(0, [{"loss": 3.0}]))
 
     assert connections.claims.take_reports()[1].metrics == {"loss": 1.0}

@@ -35,7 +35,7 @@ class Server:
     ) -> Stream:
         peer = f"ipv4:{host}:{next(self._ports)}"
         stream = Stream(devices or (0,), write, peer, process_key=key.encode())
-        self.connections.membership.join(stream, replace=has_certificate)
+        self.connections.lifecycle.join(stream, replace=has_certificate)
         return stream
 
     def duplicates(self) -> dict[tuple[int, ...], tuple[str, ...]]:
@@ -78,7 +78,7 @@ def test_an_evicted_process_cannot_evict_its_successor(server: Server, host: str
 
 def test_the_older_process_stands_in_only_while_the_newer_one_is_away(server: Server) -> None:
     server.join("a")
-    server.connections.membership.leave(server.join("b"))
+    server.connections.lifecycle.leave(server.join("b"))
 
     stand_in = server.join("a")
     server.join("b")
@@ -117,7 +117,7 @@ def test_a_copied_process_key_does_not_affect_other_devices(server: Server) -> N
 
 
 def test_without_certificates_the_connected_process_stays(server: Server) -> None:
-    server.connections.membership.leave(server.join("a", has_certificate=False))
+    server.connections.lifecycle.leave(server.join("a", has_certificate=False))
     server.join("b", has_certificate=False)
 
     with pytest.raises(MessageError) as refusal:

@@ -46,7 +46,7 @@ class Server:
         self.enforcement = AuditEnforcement(
             self.auditor,
             directory,
-            membership=parts_of(session).membership,
+            lifecycle=parts_of(session).lifecycle,
             peers=Peers(self._keys),
             notices=Mock(),
             observe=lambda _: None,

@@ -80,8 +80,8 @@ class Run:
     def finish(self) -> None:
         async def run() -> None:
             for stream in self._streams:
-                self._connections.membership.join(stream)
-                self._connections.membership.set_ready(stream)
+                self._connections.lifecycle.join(stream)
+                self._connections.lifecycle.set_ready(stream)
             await self.training.run("", max_connections=5)
 
         asyncio.run(run())

@@ -23,7 +23,7 @@ from comlad_server.events.devices import (
 from comlad_server.ledger.traffic_counter import TrafficCounter
 
 
-class Membership:
+class StreamLifecycle:
     """Adds and removes streams, and reports each change to the coordinator and the byte counts.
 
     `checkpoints`, `unused`, `uploads` and `final` may have messages for a newly ready stream.
