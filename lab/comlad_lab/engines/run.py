@@ -477,8 +477,8 @@ def _publish_round(
     for finding in recorder.add_findings(simulation.session):
         notices.report([AuditFailed.of(finding).message()])
     recorder.add_round(record)
-    if problems := simulation.session.records.device_problems(record):
-        advisor.observe(problems)
+    for problem in simulation.session.problems_after(record):
+        advisor.observe(problem)
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):
             notice = Notice(

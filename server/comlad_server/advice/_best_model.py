@@ -6,7 +6,8 @@ from comlad.config import format_ids
 from comlad.errors import Notice
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX
 from comlad.system.printable import printable
-from comlad_server.session import Selection, SelectionProgress, SessionResult
+from comlad_server.events.measurements import SelectionProblemsFound
+from comlad_server.session import Selection, SessionResult
 
 # The number of evaluations without the metric after which a run warns. Single evaluations may fail
 # because devices are late.
@@ -14,7 +15,7 @@ _EVALUATIONS_UNTIL_WARNING = 3
 _EVALUATE = "comlad.join(model, evaluate=function)"
 
 
-def selection_warnings(progress: SelectionProgress) -> Iterator[Notice]:
+def selection_warnings(problems: SelectionProblemsFound) -> Iterator[Notice]:
     """The problems of the selection so far. The log shows each kind once during a run.
 
     Warns:
@@ -23,13 +24,12 @@ def selection_warnings(progress: SelectionProgress) -> Iterator[Notice]:
             Fix: Check the metric's name in `[evaluation]`. Report it with `--report`, or with
             `comlad.join(model, evaluate=function)` in a script.
     """
-    selection = progress.selection
-    if progress.unscored_evaluations >= _EVALUATIONS_UNTIL_WARNING:
+    if problems.unscored >= _EVALUATIONS_UNTIL_WARNING:
         problem = "the run can neither select a best model nor stop early so far"
-        reason = _missing_metric(selection, progress.reported_names)
+        reason = _missing_metric(problems.metric, problems.reported_names)
         yield Notice("no-score-yet", f"{problem}, because {reason}")
-    if selection.ignored:
-        yield _describe_ignored(selection)
+    if problems.ignored:
+        yield _describe_ignored(problems.ignored, problems.last_absent)
 
 
 def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
@@ -48,7 +48,6 @@ def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
             `comlad.join(model, evaluate=function)` in a script.
     """
     selection = result.selection
-    during_rounds = result.selection_progress
     latest = result.totals.sites
 
     if selection.site_metric is None:
@@ -57,10 +56,10 @@ def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
             text = f"there is no best model, because {monitored} was never finite"
             yield Notice("monitored-metric-not-finite", text)
     elif selection.best is None:
-        reason = _missing_metric(selection, latest.get("metrics", ()))
+        reason = _missing_metric(selection.site_metric, latest.get("metrics", ()))
         yield Notice("monitored-metric-missing", f"there is no best model, because {reason}")
-    elif result.totals.rounds > 0 and during_rounds.selection.best is None:
-        reason = _missing_metric(selection, during_rounds.reported_names)
+    elif result.totals.rounds > 0 and not result.has_scored_rounds:
+        reason = _missing_metric(selection.site_metric, result.reported_names)
         text = f"best/ is simply the last model, because during the rounds {reason}"
         yield Notice("best-model-is-last", text)
     else:
@@ -78,7 +77,7 @@ def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> 
             Fix: To score it on all devices, start a run with `rounds = 0` from `best/`.
     """
     if selection.ignored:
-        yield _describe_ignored(selection)
+        yield _describe_ignored(selection.ignored, selection.last_absent)
 
     best = selection.best
     assert best is not None
@@ -94,9 +93,8 @@ def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> 
         )
 
 
-def _missing_metric(selection: Selection, names: Collection[str]) -> str:
+def _missing_metric(name: str, names: Collection[str]) -> str:
     """Explain why the monitored metric has not arrived, given the names that have."""
-    name = selection.site_metric
     if f"{LOCAL_PREFIX}{name}" in names:
         problem = f"the scripts measured {name} on their own weights instead of on the global model"
         return f"{problem}; return it from {_EVALUATE}"
@@ -108,7 +106,7 @@ def _missing_metric(selection: Selection, names: Collection[str]) -> str:
     return f"{problem}; use --report, or {_EVALUATE} in a script"
 
 
-def _describe_ignored(selection: Selection) -> Notice:
+def _describe_ignored(ignored: int, last_absent: Collection[int]) -> Notice:
     """Count the evaluations that were too incomplete to compare.
 
     Warns:
@@ -116,13 +114,13 @@ def _describe_ignored(selection: Selection) -> Notice:
             model nor count toward patience.
             Fix: If a device has left for good, resume with it in `devices.retired`.
     """
-    count = "1 evaluation" if selection.ignored == 1 else f"{selection.ignored} evaluations"
+    count = "1 evaluation" if ignored == 1 else f"{ignored} evaluations"
     return Notice(
         "evaluations-ignored",
         f"{count} could neither replace the best model nor count toward patience, because devices "
-        f"that scored other models were missing (last: {_name(selection.last_absent)}); if a "
+        f"that scored other models were missing (last: {_name(last_absent)}); if a "
         "device has left for good, resume with it in [devices] retired",
-        devices=tuple(sorted(selection.last_absent)),
+        devices=tuple(sorted(last_absent)),
     )
 
 

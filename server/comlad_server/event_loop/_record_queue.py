@@ -195,8 +195,8 @@ class RecordQueue:
             self._traffic.forget_round(record.round)
             self._files.add_round(record)
             self._observe(RoundRecorded(record=record))
-            if problems := self._session.records.device_problems(record):
-                self._observe(problems)
+            for problem in self._session.problems_after(record):
+                self._observe(problem)
             if not self._session.is_resumable:
                 return
         self._save_if_due()

@@ -46,6 +46,16 @@ class WeightsChanged(Event, frozen=True):
     weighting: Weighting
 
 
+class SelectionProblemsFound(Event, frozen=True):
+    """Some of the devices' evaluations so far could not be used to select the best model."""
+
+    metric: str  # the name under which devices should report the monitored metric
+    reported_names: frozenset[str]  # of the latest combined site metrics
+    unscored: int  # the number of evaluations after which there was no best model
+    ignored: int  # the number of evaluations that were ignored because they lacked devices
+    last_absent: frozenset[int]  # the devices that the last ignored evaluation lacked
+
+
 class DeviceProblemsRecorded(Event, frozen=True):
     """The last recorded round had identical updates, or failures of devices."""
 

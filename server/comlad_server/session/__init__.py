@@ -18,7 +18,6 @@ from comlad_server.session._judgment import FailureCause, Judgment
 from comlad_server.session._result import SessionResult
 from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundStep
 from comlad_server.session._run_facts import RunFacts, needed_witnesses
-from comlad_server.session._selection_observer import SelectionProgress
 from comlad_server.session._session import Session
 from comlad_server.session._snapshot import Snapshot
 from comlad_server.session._training_evidence import MetricEnds
@@ -34,7 +33,6 @@ __all__ = [
     "RoundStep",
     "RunFacts",
     "Selection",
-    "SelectionProgress",
     "Session",
     "SessionResult",
     "Snapshot",

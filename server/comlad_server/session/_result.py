@@ -11,7 +11,6 @@ from comlad_server.rounds import RoundHook
 from comlad_server.session._best_model import Selection
 from comlad_server.session._judgment import Judgment
 from comlad_server.session._run_facts import RunFacts
-from comlad_server.session._selection_observer import SelectionProgress
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -24,6 +23,8 @@ class SessionResult:
         model: The final model, shape (Q,).
         planned_rounds: The length of the complete run, after rollbacks and early stopping.
         selection: The selection after the reports on the final model.
+        has_scored_rounds: Whether there was a best model before these reports.
+        reported_names: The names of the last combined site metrics before these reports.
         samples: The sample count that each device had claimed by the last recorded round.
         weighting: The devices' sample weights; None if updates are unweighted.
         delay: The devices that have at least doubled the duration of the run, if any.
@@ -39,7 +40,8 @@ class SessionResult:
     totals: Totals
     review: DeviceReview
     selection: Selection
-    selection_progress: SelectionProgress
+    has_scored_rounds: bool
+    reported_names: frozenset[str]
     samples: Mapping[int, int]
     weighting: Weighting | None
     delay: Delayed | None

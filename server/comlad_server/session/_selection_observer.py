@@ -1,21 +1,12 @@
 """The observer that keeps the best model and stops a run early; `_best_model.py` has the rules."""
 
-from typing import NamedTuple
-
 from comlad.rounds import RoundPlan, ServerState
 from comlad_server.coordinator import Coordinator
+from comlad_server.events.measurements import SelectionProblemsFound
 from comlad_server.records import DeviceEvaluation, RoundRecord
 from comlad_server.session._best_model import Selection
 from comlad_server.session._device_evaluations import departed_devices, round_evaluation
 from comlad_server.session._round_phases import ClosedRound, DeviceIds, RoundObserver
-
-
-class SelectionProgress(NamedTuple):
-    """The selection after the closed rounds, before any reports on the final model."""
-
-    selection: Selection
-    reported_names: frozenset[str] = frozenset()  # of the latest combined site metrics
-    unscored_evaluations: int = 0  # the devices' evaluations after which there was no best model
 
 
 class SelectionObserver(RoundObserver):
@@ -24,18 +15,17 @@ class SelectionObserver(RoundObserver):
     Args:
         selection: The selection before the next round. The attribute follows the closed rounds.
         rounds: T, the configured number of rounds.
+
+    Attributes:
+        reported_names: The names of the latest combined site metrics of a round.
     """
 
     def __init__(self, selection: Selection, coordinator: Coordinator, rounds: int) -> None:
         self.selection = selection
         self._coordinator = coordinator
         self._rounds = rounds
-        self._reported_names: frozenset[str] = frozenset()
+        self.reported_names: frozenset[str] = frozenset()
         self._unscored_evaluations = 0
-
-    @property
-    def progress(self) -> SelectionProgress:
-        return SelectionProgress(self.selection, self._reported_names, self._unscored_evaluations)
 
     def after_round(self, closed: ClosedRound) -> None:
         if self.selection.site_metric is None:
@@ -44,7 +34,7 @@ class SelectionObserver(RoundObserver):
         evaluation = round_evaluation(opened, self._coordinator.devices)
         if evaluation is not None:
             self.selection = self._with_reports(opened.plan, evaluation, opened.cohort.excluded)
-            self._reported_names = frozenset(evaluation.combined()) or self._reported_names
+            self.reported_names = frozenset(evaluation.combined()) or self.reported_names
 
         is_due = self.selection.settings.is_due(opened.plan.round, self._rounds)
         if is_due and self.selection.best is None:
@@ -65,6 +55,19 @@ class SelectionObserver(RoundObserver):
     ) -> Selection:
         """Return the selection that also considers the devices' evaluation of the final model."""
         return self._with_reports(final, evaluation, excluded, is_final=True)
+
+    def problems(self) -> SelectionProblemsFound | None:
+        """The event about the unusable evaluations so far; None if there are none."""
+        selection = self.selection
+        if selection.site_metric is None or not (self._unscored_evaluations or selection.ignored):
+            return None
+        return SelectionProblemsFound(
+            metric=selection.site_metric,
+            reported_names=self.reported_names,
+            unscored=self._unscored_evaluations,
+            ignored=selection.ignored,
+            last_absent=selection.last_absent,
+        )
 
     def _with_reports(
         self,

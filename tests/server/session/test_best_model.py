@@ -1,9 +1,7 @@
 """The best model and early stopping."""
 
 import json
-import logging
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,13 +10,16 @@ from support.expected_errors import raises
 from support.notices import only_notice
 from support.samples import small
 
-from comlad.errors import ConfigError, Notice, log_notice
-from comlad.rounds import Evaluation, ServerState
-from comlad_server.advice._best_model import _coverage_warnings, selection_warnings
+from comlad.errors import ConfigError, Notice
+from comlad.experiment import read_experiment
+from comlad.rounds import Evaluation, MetricReport, ServerState
+from comlad_server.advice import RunAdvisor
+from comlad_server.advice._best_model import _coverage_warnings
 from comlad_server.records import BestModel, DeviceEvaluation
 from comlad_server.records.notices import RunNotices
-from comlad_server.session import SelectionProgress
+from comlad_server.session import Session
 from comlad_server.session._best_model import Selection
+from comlad_server.setup import prepare
 
 MODEL = np.zeros(1)
 Attack = Callable[[int], Mapping[str, float]]
@@ -151,13 +152,30 @@ def test_does_not_repeat_the_coverage_of_the_final_model() -> None:
 def test_warns_once_during_a_run_of_a_metric_that_never_arrives(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    selection = Selection(Evaluation(maximize="site_dise", patience=3))
-    notices = RunNotices(partial(log_notice, logging.getLogger()))
+    tables = {
+        "rounds": 10,
+        "devices": {"count": 3},
+        "problem": {
+            "kind": "softmax-regression",
+            "data": "devices",
+            "shape": [2],
+            "classes": 2,
+            "standardize": False,
+            "weights": "equal",
+        },
+        "step": {"learning_rate": 0.1},
+        "evaluation": {"maximize": "site_dise", "patience": 3, "every": 1},
+    }
+    prepared = prepare(read_experiment(tables))
+    session = Session(prepared)
+    advisor = RunAdvisor(prepared.experiment, RunNotices(lambda _: None))
 
-    for count in range(1, 11):
-        notices.report_first(
-            selection_warnings(SelectionProgress(selection, frozenset({"dice"}), count))
-        )
+    for round in range(10):
+        opened = session.open_round()
+        opened.reports = dict.fromkeys(range(3), MetricReport(round, {"dice": 0.5}))
+        record = session.record(session.close_round(opened))
+        for event in session.problems_after(record):
+            advisor.observe(event)
 
     (message,) = caplog.messages
     assert "too few devices reported site_dise; they reported site_dice" in message

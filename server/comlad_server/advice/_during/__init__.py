@@ -1,8 +1,12 @@
 """Advice during a run: an observer that turns events into warnings about devices and settings."""
 
-from comlad.errors import Notice
+import logging
+from functools import partial
+
+from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment
 from comlad.rounds import fixed_attackers
+from comlad_server.advice._best_model import selection_warnings
 from comlad_server.advice._during._joins import JoinReview, unsaved_joins_warning
 from comlad_server.advice._during._membership import membership_warnings
 from comlad_server.advice._during._slow_devices import SlowDevices
@@ -14,12 +18,16 @@ from comlad_server.records import joins_by_device
 from comlad_server.records.notices import RunNotices
 from comlad_server.session import SessionResult
 
+logger = logging.getLogger(__name__)
+
 
 class RunAdvisor:
     """Observes the events of one run, and reports its warnings to `notices` at once."""
 
     def __init__(self, experiment: Experiment, notices: RunNotices) -> None:
         self._notices = notices
+        # The dashboard keeps showing a warning, but a later evaluation can make these obsolete.
+        self._log_only = RunNotices(partial(log_notice, logger))
         self._devices = experiment.devices
         self._joins = JoinReview(experiment)
         self._weights = WeightReview(experiment.aggregator)
@@ -39,6 +47,8 @@ class RunAdvisor:
                 notices.report(membership_warnings(change, settings))
             case measurements.WeightsChanged():
                 notices.report_once(self._weights.new_warnings(event))
+            case measurements.SelectionProblemsFound():
+                self._log_only.report_first(selection_warnings(event))
             case measurements.DeviceProblemsRecorded(records):
                 notices.report_first(lasting_warnings(records, self._devices))
             case measurements.ReplyOverdue():
