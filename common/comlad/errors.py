@@ -124,7 +124,8 @@ class Notice:
 
     Attributes:
         code: The stable name of the problem, such as "undefended". It is a kebab-case literal at
-            the only place that creates the notice.
+            the only place that creates the notice, whose docstring describes it for
+            docs/reference/warnings.md.
         text: The problem and, if possible, the fix.
         devices: The IDs of the devices that the warning is about; empty if it names none.
     """

@@ -6,7 +6,7 @@ python -m docs.site.reference  (or make reference)
 import json
 from pathlib import Path
 
-from docs.site import commands, compatibility, configuration, python_api
+from docs.site import commands, compatibility, configuration, python_api, warnings_page
 from docs.site.schema import schema
 
 DIRECTORY = Path(__file__).parents[1] / "reference"
@@ -18,6 +18,7 @@ _INDEX = """\
 - [Commands](commands.md) lists the options of every program.
 - [Python API](python.md) describes `comlad.join`, `comlad.run` and the other functions.
 - [Result files](result-files.md) describes the output of a run, and its verdict.
+- [Warnings](warnings.md) lists the code, the meaning and the fix of every warning.
 - [Protocol](protocol.md) specifies a device, so that you can write one in any language.
 
 ## Experiment files
@@ -57,6 +58,7 @@ def files() -> dict[str, str]:
         "README.md": _INDEX.format(overview=configuration.overview()),
         "commands.md": commands.page(),
         "python.md": python_api.page(),
+        "warnings.md": warnings_page.page(),
         "compatibility.md": compatibility.page(),
         **configuration.pages(),
     }
