@@ -86,7 +86,12 @@ class WaitLog:
             self._log_if_due(notice, now)
 
     def _log_long_round(self, event: RoundStillOpen, now: float) -> None:
-        """Name the devices that keep the others waiting for much longer than ever before."""
+        """Name the devices that keep the others waiting for much longer than ever before.
+
+        Warns:
+            long-round: Some devices have kept a round waiting for much longer than before.
+                Fix: Check those devices, or limit the wait with `devices.deadline_s`.
+        """
         devices = tuple(event.devices)
         seconds = event.seconds
         is_explained = event.round == self._stuck_round
@@ -119,15 +124,19 @@ class WaitLog:
 
 
 def _describe_wait(event: Event) -> Notice | None:
+    """Return the warning for an event that explains a wait, or None.
+
+    Warns:
+        sending-dataset: The run is waiting while the devices download the dataset.
+            Fix: None is needed. The message shows the progress.
+    """
     match event:
         case DevicesAwaited(devices=devices) if devices:
             text = f"still waiting for {describe_devices(devices)} to connect"
-            return Notice("processes-not-connected", text, tuple(devices))
+            return replace(event.message(), text=text)
         # Once everything is sent, the devices are only loading their model.
         case DatasetDownloading(mb=sent, of_mb=total) if sent < total:
             return Notice("sending-dataset", f"sending the dataset: {sent:.2f} of {total:.2f} MB")
-        case RoundPaused():
-            return Notice("processes-paused", event.message().text, tuple(event.devices))
         case FinalModelPending(devices=devices):
             text = f"still waiting for {describe_devices(devices)} to confirm the final model"
             return Notice("final-model-unconfirmed", text, tuple(devices))
@@ -142,6 +151,6 @@ def _server_notice(event: Event) -> Notice | None:
         # A configured deadline needs no explanation.
         case RepliesLate() if event.waited_s is not None:
             return event.message()
-        case RoundExtended() | SearchStarted():
+        case RoundExtended() | RoundPaused() | SearchStarted():
             return event.message()
     return None

@@ -44,8 +44,8 @@ def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFix
     ("event", "code", "detail"),
     [
         (extended(), "round-extended", REASON),
-        (RoundPaused(round=2, devices=[3], reason=REASON, seconds=5), "processes-paused", REASON),
-        (DevicesAwaited(devices=[3]), "processes-not-connected", "to connect"),
+        (RoundPaused(round=2, devices=[3], reason=REASON, seconds=5), "round-paused", REASON),
+        (DevicesAwaited(devices=[3]), "waiting-for-devices", "to connect"),
         (long_round(2, 30), "long-round", "30 s"),
         (RepliesLate(round=2, devices=[3], waited_s=61), "deadline-missed", "always_await"),
         (SearchStarted(devices=[3]), "auditing-earlier-updates", "recomputing"),

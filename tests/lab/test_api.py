@@ -190,7 +190,7 @@ class TestStartFrom:
         summary = command("--start-from", "clean")
 
         assert summary["loss"]["initial"] == clean.metrics["loss"]
-        assert "start-has-different-split" not in codes(caplog)
+        assert "start-trained-on-held-out" not in codes(caplog)
 
     def test_holds_out_the_same_samples_with_other_devices(self) -> None:
         clean = comlad.run(

@@ -473,7 +473,13 @@ def _publish_round(
     notices: RunNotices,
     watch: Observer,
 ) -> None:
-    """Write a round and its audit findings to the run's directory, and send its events."""
+    """Write a round and its audit findings to the run's directory, and send its events.
+
+    Warns:
+        simulated-script-state-lost: The in-process engine cannot restore a script's state, so the
+            script continues from a fresh state.
+            Fix: Resume with the same --engine, `state=` and `keep_local`.
+    """
     for finding in recorder.add_findings(simulation.session):
         notices.report([AuditFailed.of(finding).message()])
     recorder.add_round(record)

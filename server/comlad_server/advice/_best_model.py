@@ -16,18 +16,11 @@ _EVALUATE = "comlad.join(model, evaluate=function)"
 
 
 def selection_warnings(problems: SelectionProblemsFound) -> Iterator[Notice]:
-    """The problems of the selection so far. The log shows each kind once during a run.
-
-    Warns:
-        no-score-yet: Three evaluations have passed without the monitored site metric, so the run
-            cannot select a model or stop early yet.
-            Fix: Check the metric's name in `[evaluation]`. Report it with `--report`, or with
-            `comlad.join(model, evaluate=function)` in a script.
-    """
+    """The problems of the selection so far. The log shows each kind once during a run."""
     if problems.unscored >= _EVALUATIONS_UNTIL_WARNING:
         problem = "the run can neither select a best model nor stop early so far"
         reason = _missing_metric(problems.metric, problems.reported_names)
-        yield Notice("no-score-yet", f"{problem}, because {reason}")
+        yield _missing_metric_notice(f"{problem}, because {reason}")
     if problems.ignored:
         yield _describe_ignored(problems.ignored, problems.last_absent)
 
@@ -39,13 +32,6 @@ def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
         monitored-metric-not-finite: There is no best model, because the monitored metric was always
             NaN or infinite.
             Fix: Check how the metric is computed, or monitor a different one in `[evaluation]`.
-        monitored-metric-missing: There is no best model, because too few devices have reported the
-            monitored metric.
-            Fix: Check the metric's name in `[evaluation]`. Report it with `--report`, or with
-            `comlad.join(model, evaluate=function)` in a script.
-        best-model-is-last: Only the final model has a score, so `best/` is simply that model.
-            Fix: Check the metric's name in `[evaluation]`. Report it with `--report`, or with
-            `comlad.join(model, evaluate=function)` in a script.
     """
     selection = result.selection
     latest = result.totals.sites
@@ -57,11 +43,11 @@ def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
             yield Notice("monitored-metric-not-finite", text)
     elif selection.best is None:
         reason = _missing_metric(selection.site_metric, latest.get("metrics", ()))
-        yield Notice("monitored-metric-missing", f"there is no best model, because {reason}")
+        yield _missing_metric_notice(f"there is no best model, because {reason}")
     elif result.totals.rounds > 0 and not result.has_scored_rounds:
         reason = _missing_metric(selection.site_metric, result.reported_names)
         text = f"best/ is simply the last model, because during the rounds {reason}"
-        yield Notice("best-model-is-last", text)
+        yield _missing_metric_notice(text)
     else:
         is_best_latest = selection.best.rounds == latest.get("rounds")
         already_named = result.review.uncovered() if is_best_latest else ()
@@ -91,6 +77,18 @@ def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> 
             "from best/",
             devices=tuple(sorted(absent)),
         )
+
+
+def _missing_metric_notice(text: str) -> Notice:
+    """The warning about rounds without a score, during a run or after it.
+
+    Warns:
+        monitored-metric-missing: Too few devices report the monitored metric, so the run cannot
+            compare models or stop early.
+            Fix: Check the metric's name in [evaluation]. Report it with --report, or with
+            `comlad.join(model, evaluate=function)` in a script.
+    """
+    return Notice("monitored-metric-missing", text)
 
 
 def _missing_metric(name: str, names: Collection[str]) -> str:

@@ -74,7 +74,13 @@ class Downloads:
 
     @asynccontextmanager
     async def while_progressing(self, stream: Stream) -> AsyncIterator[_Progress]:
-        """Run the block; raises MessageError if the stream stops making progress or is closed."""
+        """Run the block; raises MessageError if the stream stops making progress or is closed.
+
+        Warns:
+            download-too-slow: The server has ended a download that stalled or was too slow. The
+                device may reconnect and continue.
+                Fix: Check the device's link, or lower `devices.min_bytes_per_s`.
+        """
         doublings = min(self._timeout_counts[stream.devices[0]], _MAX_DOUBLINGS)
         timer = ProgressTimer(_now(), _SILENCE_S * 2**doublings, self._min_rate)
         progress = self._streams.setdefault(stream, _Progress(timer))

@@ -28,12 +28,7 @@ class ReplyRejected(Event, frozen=True, tag="rejected"):
 
 
 class StrayReply(Event, frozen=True, tag="stray"):
-    """A device has sent a reply that the open round does not expect.
-
-    Warns:
-        stray-reply: The server ignored an unexpected reply, such as one to an earlier round.
-            Fix: If the device is only slow, raise `devices.deadline_s`.
-    """
+    """A device has sent a reply that the open round does not expect."""
 
     round: int
     device: int
@@ -41,20 +36,14 @@ class StrayReply(Event, frozen=True, tag="stray"):
 
     def message(self) -> Notice:
         text = f"stray reply of device {self.device}: {self.reason}"
-        return Notice("stray-reply", text, (self.device,))
+        return _stray_notice(text, self.device)
 
     def rate_limit_key(self) -> Hashable:
         return self.device  # a straggler sends a stray reply in every round
 
 
 class StrayRepliesCounted(Event, frozen=True, tag="stray"):
-    """The log's total of a device's stray replies in a round, of which it shows only the first.
-
-    Warns:
-        repeated-stray-replies: A device sent several unexpected replies in one round, which the
-            server ignored.
-            Fix: Check the device's program. The server cuts off a device that sends too many.
-    """
+    """The total of a device's stray replies in a round. The log shows only the first reply."""
 
     round: int
     device: int
@@ -62,7 +51,18 @@ class StrayRepliesCounted(Event, frozen=True, tag="stray"):
 
     def message(self) -> Notice:
         text = f"{self.times} stray replies of device {self.device} in round {self.round}"
-        return Notice("repeated-stray-replies", text, (self.device,))
+        return _stray_notice(text, self.device)
+
+
+def _stray_notice(text: str, device: int) -> Notice:
+    """The warning about one stray reply, or about their total.
+
+    Warns:
+        stray-reply: The server ignored an unexpected reply, such as one to an earlier round.
+            Fix: If the device is only slow, raise `devices.deadline_s`. If it sends many per round,
+            check its program.
+    """
+    return Notice("stray-reply", text, (device,))
 
 
 class DevicesCutOff(Event, frozen=True, tag="cut_off"):

@@ -101,12 +101,7 @@ class RunAlreadyFinished(Event, frozen=True, tag="already_finished"):
 
 
 class DevicesAwaited(Event, frozen=True, tag="waiting"):
-    """The run cannot start or continue without more of these devices.
-
-    Warns:
-        waiting-for-devices: Too few devices are available to start or continue the run.
-            Fix: Start the named devices, or set `devices.quorum` to train without them.
-    """
+    """The run cannot start or continue without more of these devices."""
 
     devices: list[int]
     advice: str = ""
@@ -115,26 +110,31 @@ class DevicesAwaited(Event, frozen=True, tag="waiting"):
 
     def message(self) -> Notice:
         text = with_advice(f"waiting for {format_devices(self.devices)}", self.advice)
-        return Notice("waiting-for-devices", text, tuple(self.devices))
+        return _waiting_notice(text, tuple(self.devices))
 
     def stdout_text(self) -> str:
         return f"still waiting for {format_devices(self.devices)}"
 
 
 class AllDevicesAwaited(Event, frozen=True, tag="waiting"):
-    """The log's replacement for a `DevicesAwaited` that names every device.
-
-    Warns:
-        no-device-connected: The server is running, but no device is connected.
-            Fix: Start the devices, and check that their --server address reaches the --listen
-            address.
-    """
+    """The log's replacement for a `DevicesAwaited` that names every device."""
 
     devices: list[int]
     advice: str = ""
 
     def message(self) -> Notice:
-        return Notice("no-device-connected", "no device is connected; waiting")
+        return _waiting_notice("no device is connected; waiting")
+
+
+def _waiting_notice(text: str, devices: tuple[int, ...] = ()) -> Notice:
+    """The warning about a wait for some devices, or for all.
+
+    Warns:
+        waiting-for-devices: Too few devices are available to start or continue the run.
+            Fix: Start the missing devices, and check their --server address. To train without
+            them, set `devices.quorum`.
+    """
+    return Notice("waiting-for-devices", text, devices)
 
 
 class DatasetDownloading(Event, frozen=True, tag="downloading"):

@@ -30,40 +30,27 @@ def leakage_warnings(experiment: Experiment) -> Iterator[Notice]:
 
 
 def _server_sample_warnings(start_from: str, problem: object, seed: int) -> Iterator[Notice]:
-    """Warn if the saved model may have been trained on samples that the server now holds out.
-
-    Warns:
-        start-had-test-set: The run in `start_from` had a separate test set, so it may have trained
-            on the samples that are now held out.
-            Fix: Set `problem.test` to that run's test set.
-        start-has-different-split: The run in `start_from` split its data with a different seed, so
-            it may have trained on samples that are now held out.
-            Fix: Set `problem.data_seed` to that run's seed.
-        start-held-out-less: The run in `start_from` held out fewer samples, so it trained on some
-            that are now held out.
-            Fix: Set `problem.held_out` to that run's value.
-    """
+    """Warn if the saved model may have been trained on samples that the server now holds out."""
     if isinstance(problem, SampleData) and problem.test is not None:  # nothing is held out
         return
     data_seed = getattr(problem, "data_seed", None)
     if data_seed is None:
         data_seed = seed
 
-    prefix = f"start_from = {start_from!r}: that run"
     with suppress(KeyError):  # the model is a standalone file
         tables = start_tables(start_from)
         earlier_seed = tables["problem"].get("data_seed", tables["seed"])
         earlier_test = tables["problem"].get("test")
         if earlier_test is not None and tables["problem"].get("data") != "devices":
-            yield Notice(
-                "start-had-test-set",
-                f"{prefix} held out no samples, so it may have trained on those that are now held "
+            yield _leakage_notice(
+                start_from,
+                "held out no samples, so it may have trained on those that are now held "
                 f"out; set problem.test = {earlier_test!r}",
             )
         elif earlier_seed != data_seed:
-            yield Notice(
-                "start-has-different-split",
-                f"{prefix} split its data with seed {earlier_seed}, so it may have trained on "
+            yield _leakage_notice(
+                start_from,
+                f"split its data with seed {earlier_seed}, so it may have trained on "
                 "samples that are now held out; unless the data has a separate test set, "
                 f"set problem.data_seed = {earlier_seed}",
             )
@@ -72,21 +59,14 @@ def _server_sample_warnings(start_from: str, problem: object, seed: int) -> Iter
             earlier_fraction = earlier_split.held_out_fraction
             if earlier_fraction < problem.held_out_fraction:
                 fix = f"set problem.held_out = {earlier_fraction}"
-                yield Notice(
-                    "start-held-out-less",
-                    f"{prefix} trained on samples that are now held out; {fix}",
+                yield _leakage_notice(
+                    start_from,
+                    f"trained on samples that are now held out; {fix}",
                 )
 
 
 def _device_sample_warnings(start_from: str, problem: SampleData, seed: int) -> Iterator[Notice]:
-    """Warn if the saved model was trained on samples that the devices now hold out themselves.
-
-    Warns:
-        start-trained-on-device-samples: The devices may evaluate the model in `start_from` on its
-            training samples, so their metrics may be too good.
-            Fix: Train with `--report` and keep that run's `seed` and `problem.held_out`, or pass
-            different samples with `--data`.
-    """
+    """Warn if the saved model was trained on samples that the devices now hold out themselves."""
     summary = None
     with suppress(ConfigError):
         summary = read_summary(model_file(start_from).parent)
@@ -104,11 +84,24 @@ def _device_sample_warnings(start_from: str, problem: SampleData, seed: int) -> 
         fix = f"set problem.held_out = {earlier_fraction}"
     else:
         return
-    yield Notice(
-        "start-trained-on-device-samples",
-        f"start_from = {start_from!r}: that run may have trained on samples that the devices "
+    yield _leakage_notice(
+        start_from,
+        "may have trained on samples that the devices "
         f"now hold out, so their metrics may be too good; {fix}",
     )
+
+
+def _leakage_notice(start_from: str, explanation: str) -> Notice:
+    """The warning about leaked samples. `explanation` continues the words "that run".
+
+    Warns:
+        start-trained-on-held-out: The model in `start_from` may have been trained on samples that
+            are now held out, so its metrics may be too good.
+            Fix: Split the data as that run did. The message names the setting, such as
+            `problem.data_seed`.
+    """
+    text = f"start_from = {start_from!r}: that run {explanation}"
+    return Notice("start-trained-on-held-out", text)
 
 
 def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list[Notice]:

@@ -52,16 +52,7 @@ def _group_warning(concerns: Concerns) -> Notice | None:
 
 
 def _broken_device_warnings(review: DeviceReview, concerns: Concerns) -> Iterator[Notice]:
-    """Ask the user to check each device whose updates or loss stand out.
-
-    Warns:
-        device-may-be-broken: A device's updates or loss differ strongly from those of the other
-            devices.
-            Fix: Check the device's learning rate, input normalization and labels.
-        more-devices-may-be-broken: Further devices stand out, in addition to those with their own
-            warning.
-            Fix: Run `comlad report`, and check each device that its table flags.
-    """
+    """Ask the user to check each device whose updates or loss stand out."""
     devices = [
         device
         for device, concern in concerns.by_device.items()
@@ -70,10 +61,22 @@ def _broken_device_warnings(review: DeviceReview, concerns: Concerns) -> Iterato
     for device in devices[:MAX_DESCRIBED]:
         kind, evidence, _ = concerns.by_device[device]
         text = f"check {name_devices([device], review.devices)}: {evidence}; {_CAUSES[kind]}"
-        yield Notice("device-may-be-broken", text, devices=(device,))
+        yield _broken_device_notice(text, devices=(device,))
     if others := devices[MAX_DESCRIBED:]:
         text = f"also check {name_devices(others, review.devices)}; see comlad report"
-        yield Notice("more-devices-may-be-broken", text, devices=tuple(others))
+        yield _broken_device_notice(text, devices=tuple(others))
+
+
+def _broken_device_notice(text: str, devices: tuple[int, ...]) -> Notice:
+    """The warning about one device with its evidence, or about all remaining devices.
+
+    Warns:
+        device-may-be-broken: A device's updates or loss differ strongly from those of the other
+            devices.
+            Fix: Check its learning rate, input normalization and labels. `comlad report` compares
+            the devices.
+    """
+    return Notice("device-may-be-broken", text, devices)
 
 
 def _ignored_device_warning(review: DeviceReview, concerns: Concerns) -> Notice | None:
