@@ -45,9 +45,6 @@ TOPICS = {
         "comlad_server/advice/_before/_attacks",
         "comlad_lab/engines/inprocess/_idle_attack",
     ],
-    "Audits": [
-        "comlad_server/advice/_before/_audits",
-    ],
     "Training scripts": [
         "comlad_device/script/",
         "comlad_device/launcher/",
@@ -67,7 +64,7 @@ TOPICS = {
         "comlad_server/advice/_lasting_problems",
         "comlad_server/advice/_after/_unused_updates",
     ],
-    "Security": [
+    "Security and audits": [
         "comlad_server/security/",
         "comlad_server/events/defense",
         "comlad_device/connection/diagnosis",
@@ -98,6 +95,12 @@ TOPICS = {
     "Studies and measurements": ["comlad_lab/", "comlad_server/ledger/"],
     "Flower and NVFlare": ["comlad/adapters/"],
 }
+# These prefixes of a code decide its heading, whichever module creates it.
+_HEADINGS_BY_CODE = {
+    "attack": "Attacks",
+    "audit": "Security and audits",
+    "script-": "Training scripts",
+}
 
 
 def page() -> str:
@@ -114,6 +117,10 @@ def page() -> str:
 
 
 def _heading_of(entry: Entry) -> str:
+    for prefix, heading in _HEADINGS_BY_CODE.items():
+        if entry.code.startswith(prefix):
+            return heading
+
     _, _, module = entry.path.partition("/")
     headings = {
         prefix: heading

@@ -119,7 +119,7 @@ class ServerStaying(Event, frozen=True, tag="staying"):
     Warns:
         waiting-to-tell-devices: The results are complete, but some devices do not know yet that the
             run is over.
-            Fix: Wait for them to reconnect, or pass --stay 0 and stop them yourself.
+            Fix: Wait for them to reconnect, or pass `--stay 0` and stop them yourself.
     """
 
     devices: list[int]

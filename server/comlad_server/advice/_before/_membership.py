@@ -15,8 +15,8 @@ def membership_warnings(experiment: Experiment) -> Iterator[Notice]:
             replying.
             Fix: Increase `devices.count` until at least 3f + 1 devices remain.
         attackers-retired: Some of the configured attackers are retired, so they no longer attack.
-            Fix: None is needed if you retired them on purpose. Otherwise, list different devices in
-            `devices.byzantine` in a new run.
+            Fix: Nothing is needed if you retired them on purpose. Otherwise, list different devices
+            in `devices.byzantine` in a new run.
     """
     if not experiment.has_device_data:  # only such runs can retire devices
         return
