@@ -135,6 +135,9 @@ class Waiter:
     def _report_missed_deadline(self, missed: events.DeadlineMissed) -> None:
         for process in missed.overdue:
             if (traffic := self._dispatcher.owed_by(process)) is not None:
-                self._observe(ReplyOverdue(traffic.exchange, down_bytes=traffic.down_bytes))
+                overdue = ReplyOverdue(
+                    traffic.exchange, down_bytes=traffic.down_bytes, missed_at=time.monotonic()
+                )
+                self._observe(overdue)
         waited_s = None if self._coordinator.devices.deadline_s else missed.seconds
         self._observe(RepliesLate(round=missed.round, devices=missed.devices, waited_s=waited_s))

@@ -283,5 +283,6 @@ class TrainingRun:
             joined=self._join_log.summary(),
             absent_at_end=self._session.coordinator.absent(),
             strangers=totals.strangers,
+            collected_at=time.monotonic(),
             warnings=self._congestion.warnings,
         )

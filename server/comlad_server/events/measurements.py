@@ -67,6 +67,7 @@ class ReplyOverdue(Event, frozen=True):
 
     exchange: Exchange
     down_bytes: int  # the size of its Round message
+    missed_at: float  # in monotonic seconds, like the times of the exchange
 
 
 class LateReplyArrived(Event, frozen=True):

@@ -64,7 +64,7 @@ class RunAdvisor:
         """The warnings about joins and slow devices, for the summary of a networked run."""
         records = joins_by_device(result.engine.joined)
         warnings = self._joins.warnings(records, is_complete=True)
-        warnings += self._slow.warnings(result.totals)
+        warnings += self._slow.warnings(result.totals, now=result.engine.collected_at)
         if result.delay is not None:
             warnings.append(self._slow.describe_delay(result.delay))
         return warnings

@@ -1,7 +1,6 @@
 """Warn about devices whose updates rarely reach the model, and name the setting to change."""
 
 import math
-import time
 from collections import Counter
 from collections.abc import Set
 
@@ -30,7 +29,6 @@ class SlowDevices:
         self._overdue: dict[int, ReplyOverdue] = {}
         # Each device's latest exchange that missed the deadline, but did end with a reply.
         self._answered_late: dict[int, LateReplyArrived] = {}
-        self._missed_at: dict[int, float] = {}  # the time of each device's last missed deadline
         self._has_budget = devices.wait_budget is not None
         self._late_reply_counts: Counter[int] = Counter()  # by the first device of a process
 
@@ -38,7 +36,6 @@ class SlowDevices:
         """Record that an exchange has missed its deadline."""
         process = reply.exchange.process
         self._overdue.update(dict.fromkeys(process, reply))
-        self._missed_at.update(dict.fromkeys(process, time.monotonic()))
 
     def review_late_reply(self, reply: LateReplyArrived) -> list[Notice]:
         """Warn about a process's first late reply, and then the second, fourth, eighth and so on.
@@ -84,7 +81,7 @@ class SlowDevices:
             )
         return Notice("devices-delay-run", f"{problem}; {advice}", devices=tuple(delayed.devices))
 
-    def warnings(self, totals: Totals) -> list[Notice]:
+    def warnings(self, totals: Totals, now: float) -> list[Notice]:
         """Explain why devices were missing in most of their rounds, with one line per cause.
 
         Warns:
@@ -124,7 +121,7 @@ class SlowDevices:
                 )
             )
         if unfinished:
-            cause = self._unfinished_advice([self._overdue[device] for device in unfinished])
+            cause = self._unfinished_advice([self._overdue[device] for device in unfinished], now)
             lines.append(
                 Notice(
                     "devices-mostly-unfinished",
@@ -144,13 +141,12 @@ class SlowDevices:
             )
         return lines
 
-    def _unfinished_advice(self, overdue: list[ReplyOverdue]) -> str:
-        now = time.monotonic()
+    def _unfinished_advice(self, overdue: list[ReplyOverdue], now: float) -> str:
         waits_s = []
         for reply in overdue:
             exchange = reply.exchange
             # An abandoned reply was awaited only until the deadline.
-            awaited_until = now if exchange.is_owed else self._missed_at[exchange.process[0]]
+            awaited_until = now if exchange.is_owed else reply.missed_at
             waits_s.append(awaited_until - exchange.sent_at)
         size = readable_bytes(max(reply.down_bytes for reply in overdue))
 

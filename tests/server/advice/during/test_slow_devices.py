@@ -1,11 +1,8 @@
-from types import SimpleNamespace
-
 import pytest
 from support.notices import codes
 
 from comlad.errors import Notice
 from comlad.rounds import Devices
-from comlad_server.advice._during import _slow_devices
 from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.coordinator import Exchange
 from comlad_server.coordinator._exchanges import Progress
@@ -16,7 +13,7 @@ from comlad_server.records import Totals
 def overdue_reply(device: int, sent_at: float = 0.0) -> ReplyOverdue:
     """An exchange of round 3 with 4 MB down."""
     exchange = Exchange((device,), (device,), 3, sent_at, Progress(sent_at, min_rate=1000))
-    return ReplyOverdue(exchange, down_bytes=4_000_000)
+    return ReplyOverdue(exchange, down_bytes=4_000_000, missed_at=sent_at + 10)
 
 
 def miss(hook: SlowDevices, device: int, seconds: float | None) -> list[Notice]:
@@ -44,7 +41,7 @@ def test_states_the_measured_time_and_the_setting(deadline_s: float | None, advi
     hook = SlowDevices(Devices(2, deadline_s=deadline_s))
     logged += miss(hook, 1, 20.3)
 
-    (warning,) = hook.warnings(totals_of(12, 0))
+    (warning,) = hook.warnings(totals_of(12, 0), now=100.0)
 
     assert codes([*logged, warning]) == ["reply-after-deadline", "devices-mostly-late"]
     for notice in (*logged, warning):
@@ -60,7 +57,7 @@ def test_does_not_advise_waiting_for_a_configured_attacker() -> None:
     logged += miss(hook, 1, 20.0)
     logged += miss(hook, 2, 20.0)
 
-    warnings = hook.warnings(totals_of(12, 0, 0))
+    warnings = hook.warnings(totals_of(12, 0, 0), now=100.0)
 
     assert [notice.devices for notice in (*logged, *warnings)] == [(1,), (1,)]
 
@@ -70,7 +67,7 @@ def test_has_one_warning_for_each_cause() -> None:
     for device, seconds in ((0, 11.0), (2, None), (3, 20.0), (4, 40.0)):
         miss(hook, device, seconds)
 
-    warnings = hook.warnings(totals_of(11, 0, 0, 5, 2, 12))
+    warnings = hook.warnings(totals_of(11, 0, 0, 5, 2, 12), now=100.0)
 
     assert [(each.code, each.devices) for each in warnings] == [
         ("devices-mostly-absent", (1,)),
@@ -92,16 +89,12 @@ def test_logs_late_replies_ever_more_rarely() -> None:
 
 
 @pytest.mark.parametrize(("is_owed", "waited"), [(True, "95.0 s"), (False, "10.0 s")])
-def test_states_how_long_it_waited_for_a_reply_that_never_came(
-    monkeypatch: pytest.MonkeyPatch, is_owed: bool, waited: str
-) -> None:
-    clock = SimpleNamespace(monotonic=iter([15.0, 100.0]).__next__)
-    monkeypatch.setattr(_slow_devices, "time", clock)
+def test_states_how_long_it_waited_for_a_reply_that_never_came(is_owed: bool, waited: str) -> None:
     hook = SlowDevices(Devices(2, deadline_s=10.0))
     overdue = overdue_reply(1, sent_at=5.0)
     hook.note_overdue(overdue)
     overdue.exchange.is_owed = is_owed
 
-    (warning,) = hook.warnings(totals_of(12, 0))
+    (warning,) = hook.warnings(totals_of(12, 0), now=100.0)
 
     assert f"after {waited}" in warning.text
