@@ -34,7 +34,9 @@ from comlad.config._checks import (
 )
 from comlad.config._copies import (
     ComponentCopies,
+    HiddenState,
     PrivateCopy,
+    describe_hidden_state,
     fresh_copy,
     plugins_in,
     temporary_copy,
@@ -95,6 +97,7 @@ __all__ = [
     "ErrorCollector",
     "FiniteFloat",
     "Fraction",
+    "HiddenState",
     "MomentumFactor",
     "NonNegativeFloat",
     "NonNegativeInt",
@@ -110,6 +113,7 @@ __all__ = [
     "add_change_options",
     "check_address",
     "combined_error",
+    "describe_hidden_state",
     "error_context",
     "format_ids",
     "format_ranges",

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from comlad.config._class_pool import ClassPool
 from comlad.config._hidden_state import Variable, is_plugin, state_checksums
@@ -157,6 +157,15 @@ class PrivateCopy(Generic[T]):
         return checksums
 
 
+class HiddenState(NamedTuple):
+    """A variable in which a plug-in keeps a history."""
+
+    table: str  # the table that configures the plug-in, such as "compressor"
+    plugin_name: str
+    variable_name: str
+    is_copied: bool  # each copy of the plug-in has its own variable
+
+
 class ComponentCopies:
     """The copies of the components that some owners, such as the devices of a process, call.
 
@@ -170,7 +179,7 @@ class ComponentCopies:
         self._templates: dict[int, object] = {}
         self._with_plugins: set[int] = set()
         self._copies: dict[tuple[str, int, int], PrivateCopy[Any]] = {}
-        self._warned: set[str] = set()
+        self._reported_tables: set[str] = set()
 
     def of(self, table: str, template: T, owner: int = 0) -> T:
         """Return one owner's copy; see `of_each`."""
@@ -203,18 +212,28 @@ class ComponentCopies:
         """The owners whose copies may no longer behave like new ones."""
         return {owner for (_, _, owner), copy in self._copies.items() if copy.has_changed}
 
-    def warnings_after_round(self) -> list[Notice]:
-        """Warn about live copies that keep a history, once per table. Call it in every round."""
-        warnings = []
+    def hidden_states_after_round(self) -> list[HiddenState]:
+        """Find live copies that keep a history, once per table. Call it in every round."""
+        found = []
         for (table, _, _), copy in self._copies.items():
-            history = [] if table in self._warned else list(copy.history_after_round())
+            history = [] if table in self._reported_tables else list(copy.history_after_round())
             if history:
-                self._warned.add(table)
-                warnings.append(_history_warning(table, *history[0]))
-        return warnings
+                self._reported_tables.add(table)
+                found.append(_hidden_state(table, *history[0]))
+        return found
 
 
-def _history_warning(table: str, plugin: object, variable: Variable) -> Notice:
+def _hidden_state(table: str, plugin: object, variable: Variable) -> HiddenState:
+    is_in_own_file = reference_of(plugin) is not None and variable.module == type(plugin).__module__
+    return HiddenState(
+        table=table,
+        plugin_name=type(plugin).__name__,
+        variable_name=variable.name,
+        is_copied=variable.module is None or is_in_own_file,
+    )
+
+
+def describe_hidden_state(state: HiddenState) -> Notice:
     """Describe a variable in which a plugin keeps a history.
 
     Warns:
@@ -223,13 +242,12 @@ def _history_warning(table: str, plugin: object, variable: Variable) -> Notice:
             Fix: Keep the history in the state that comlad passes to the plugin, as the message
             describes.
     """
-    is_in_own_file = reference_of(plugin) is not None and variable.module == type(plugin).__module__
-    if variable.module is None or is_in_own_file:
+    if state.is_copied:
         problem = "which a resume loses, a rollback keeps, and an attacker's simulation lacks"
     else:
         problem = "which cannot be copied, so simulations, devices and later runs corrupt it"
     return Notice(
         "hidden-state",
-        f"[{table}] {type(plugin).__name__} keeps a history in {variable.name}, {problem}; "
-        f"{_DECLARED_STATE[table]}",
+        f"[{state.table}] {state.plugin_name} keeps a history in {state.variable_name}, "
+        f"{problem}; {_DECLARED_STATE[state.table]}",
     )

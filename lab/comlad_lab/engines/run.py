@@ -440,6 +440,7 @@ def run_inprocess(
             facts = EngineFacts(
                 engine="inprocess",
                 wall_seconds=time.perf_counter() - started,
+                idle_attack_updates=simulation.idle_attack_updates,
                 simulated_setup_seconds=setup_s,
                 warnings=aggregation_warnings(prepared, simulation),
             )

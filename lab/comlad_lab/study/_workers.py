@@ -242,7 +242,9 @@ def _simulate(prepared: PreparedRun) -> RunResult:
         simulation.finish()
     except RoundError as error:
         session.fail(error)
-    engine = EngineFacts(engine="inprocess", wall_seconds=0.0)
+    engine = EngineFacts(
+        engine="inprocess", wall_seconds=0.0, idle_attack_updates=simulation.idle_attack_updates
+    )
     result = session.result(engine, RecorderFacts(versions()))
     summary = result.summary.with_advice(after_run(prepared, result))
     return evaluations.result(summary)

@@ -21,10 +21,11 @@ from comlad_server.audit._comparison import (
     why_honest_hosts_may_fail,
     why_tolerance_is_unsafe,
 )
+from comlad_server.audit._confirmation import describe_miscomputations
 from comlad_server.audit._debts import Debt
 from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.audit._kept_replies import KeptReplies
-from comlad_server.audit._lookback import Lookback
+from comlad_server.audit._lookback import Lookback, describe_disabled_lookback
 from comlad_server.audit._reassignment import Reassignment
 from comlad_server.audit._rollback import Rollback
 from comlad_server.audit._verifier import AuditVerdict, Verifier
@@ -40,6 +41,8 @@ __all__ = [
     "Rollback",
     "SentReply",
     "Verifier",
+    "describe_disabled_lookback",
+    "describe_miscomputations",
     "has_negligible_tolerance",
     "has_same_arithmetic",
     "why_honest_hosts_may_fail",

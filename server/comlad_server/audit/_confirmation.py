@@ -23,7 +23,6 @@ from comlad.errors import Notice, RoundError, log_notice
 from comlad.rounds import ArithmeticProbe, Devices
 from comlad_server.audit._evidence import Case
 from comlad_server.audit._verifier import AuditVerdict, Verifier
-from comlad_server.records import Finding
 
 logger = logging.getLogger(__name__)
 
@@ -102,21 +101,22 @@ class Confirmation:
         self.miscomputations += 1
         if self.miscomputations >= self._stops_at:
             raise _faulty_server(f"its recomputations disagreed {_MAX_MISCOMPUTATIONS} times")
-        for notice in self.warnings():
-            log_notice(logger, notice)
+        log_notice(logger, describe_miscomputations(self.miscomputations))
 
-    def warnings(self) -> list[Notice]:
-        """The warning about the server's miscomputations, if there were any."""
-        if not self.miscomputations:
-            return []
-        times = "once" if self.miscomputations == 1 else f"{self.miscomputations} times"
-        return [
-            Notice(
-                "audit-miscomputed",
-                f"the server's own recomputations disagreed {times}, for which no device was "
-                "banned; check the server's hardware, which also computes the model",
-            )
-        ]
+
+def describe_miscomputations(count: int) -> Notice:
+    """The log's warning that the server has contradicted itself, which the summary repeats.
+
+    Warns:
+        audit-miscomputed: The server got different results when it recomputed the same update.
+            Fix: Check the server's hardware, and run `comlad verify` on a different machine.
+    """
+    times = "once" if count == 1 else f"{count} times"
+    return Notice(
+        "audit-miscomputed",
+        f"the server's own recomputations disagreed {times}, for which no device was "
+        "banned; check the server's hardware, which also computes the model",
+    )
 
 
 def _reference_gradients(probe: ArithmeticProbe) -> dict[int, bytes]:
@@ -141,21 +141,6 @@ def blames_server(failed: Collection[int], lost: Collection[int], devices: Devic
         devices: The [devices] table.
     """
     return len(failed) > devices.tolerated and 2 * len(lost) > devices.member_count
-
-
-def excess_warnings(bans: Iterable[Finding], devices: Devices) -> list[Notice]:
-    """Warn if audits have caught more than f devices, but too few for `blames_server`."""
-    caught = sorted(ban.device for ban in bans if ban.kind != "key")
-    if len(caught) <= devices.tolerated:
-        return []
-    return [
-        Notice(
-            "audit-caught-more-than-f",
-            f"audits caught more devices than f = {devices.tolerated}: {format_ids(caught)}; to "
-            "rule out a faulty server, run comlad verify on a different machine",
-            devices=tuple(caught),
-        )
-    ]
 
 
 def suspected_server(

@@ -48,6 +48,9 @@ class Lookback(RoundHook):
         auditor: The run's auditor. It must precede this hook in the list of hooks.
         rollback: The hook that keeps the history.
         saved: This hook's state from a checkpoint; None for a new run.
+
+    Attributes:
+        is_enabled: False once the run has resumed with different software.
     """
 
     name = "lookback"
@@ -61,16 +64,16 @@ class Lookback(RoundHook):
         rounds_alike = has_same_arithmetic(
             auditor.method, Arithmetic(build=earlier["build"]), build
         )
-        self._is_enabled = rounds_alike and earlier["version"] == __version__
-        self._build = build if self._is_enabled else _MIXED_BUILDS
+        self.is_enabled = rounds_alike and earlier["version"] == __version__
+        self._build = build if self.is_enabled else _MIXED_BUILDS
         self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
 
-        for notice in self.warnings():
-            log_notice(logger, notice)
+        if not self.is_enabled:
+            log_notice(logger, describe_disabled_lookback())
 
     def closing(self) -> bool:
         """Return True if distances are needed to find outliers."""
-        return self._is_enabled
+        return self.is_enabled
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         """Add a lookback for each suspicious device to the auditor's audit of this round.
@@ -84,7 +87,7 @@ class Lookback(RoundHook):
             # round's updates.
             self._verified = {}
             distances = {}
-        if not self._is_enabled:
+        if not self.is_enabled:
             return
 
         auditor = self._auditor
@@ -105,18 +108,6 @@ class Lookback(RoundHook):
 
     def state(self) -> HookState:
         return HookState({"build": self._build, "version": __version__}, {})
-
-    def warnings(self) -> list[Notice]:
-        if self._is_enabled:
-            return []
-        return [
-            Notice(
-                "audit-lookback-off",
-                "audits can no longer detect a forged device state, because the run has resumed "
-                "with a different version of comlad or of its numerical libraries; for full "
-                "protection, start a new run with start_from set to this run's directory",
-            )
-        ]
 
     def _look_back(self, device: int) -> int | None:
         """Return the first round in which a device's reply was wrong; None if all were correct.
@@ -147,3 +138,19 @@ class Lookback(RoundHook):
             self._auditor.confirmation.note_miscomputation()
             return None
         return search.wrong.round
+
+
+def describe_disabled_lookback() -> Notice:
+    """The log's warning that a resumed run has no lookbacks, which the summary repeats.
+
+    Warns:
+        audit-lookback-off: The run has resumed with different software, so the server cannot
+            reproduce earlier updates, and audits cannot detect a forged device state.
+            Fix: Start a new run with `start_from` set to this run's directory.
+    """
+    return Notice(
+        "audit-lookback-off",
+        "audits can no longer detect a forged device state, because the run has resumed "
+        "with a different version of comlad or of its numerical libraries; for full "
+        "protection, start a new run with start_from set to this run's directory",
+    )

@@ -71,16 +71,7 @@ class AuditEnforcement(ServerHook):
                 auditor.sanctions.ban_with(finding, key.devices)
                 self._revoke(finding, key)
         for device, debt in auditor.sanctions.debts.open.items():
-            owed = f"it has owed an audit its estimator state since round {debt.round}"
-            notices.report(
-                [
-                    Notice(
-                        "device-still-suspended",
-                        f"device {device} remains suspended: {owed}",
-                        devices=(device,),
-                    )
-                ]
-            )
+            notices.report([_describe_suspension(device, debt.round)])
 
     def joined(self, devices: Iterable[int], call: Call) -> None:
         """Remember the devices' certificate: all devices that it names are banned together."""
@@ -161,3 +152,16 @@ class AuditEnforcement(ServerHook):
         """Revoke the certificate of a device that has provably sent a wrong reply."""
         if self._auditor.settings.revoke and finding.kind in ("wrong", "earlier"):
             self._peers.revoke_caught(key.serial_number, finding)
+
+
+def _describe_suspension(device: int, round: int) -> Notice:
+    """The reminder of a suspension that has outlasted a restart of the server.
+
+    Warns:
+        device-still-suspended: A device still owes the state that an audit needs, so its updates do
+            not count in the resumed run either.
+            Fix: Restart the device with its `--state` directory, so that it can send the state.
+    """
+    owed = f"it has owed an audit its estimator state since round {round}"
+    text = f"device {device} remains suspended: {owed}"
+    return Notice("device-still-suspended", text, devices=(device,))

@@ -1,12 +1,11 @@
-"""A hook that warns about plug-ins that keep a history in their own variables."""
+"""A hook that finds plug-ins that keep a history in their own variables."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 
 from comlad.algorithms.compression import MASK_KEY_BYTES, Draws
 from comlad.algorithms.estimators import LocalGradient, StateVectors
-from comlad.config import ComponentCopies, plugins_in
-from comlad.errors import Notice
+from comlad.config import ComponentCopies, HiddenState, plugins_in
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import ServerState
 from comlad.rounds.stages import DeviceMethod
@@ -16,27 +15,25 @@ _TRIAL_ROUNDS = 2
 
 
 class HiddenStateWatch(RoundHook):
-    """Examines live copies of components after each round, and adds warnings to the summary.
+    """Examines live copies of components after each round.
 
     A server cannot see the copies of remote devices, so it tries their components on test vectors.
 
     Attributes:
         watched: The copies of the server, and those of any devices in this process.
+        found: The hidden states so far, possibly with duplicates.
     """
 
     def __init__(self, method: DeviceMethod, copies: ComponentCopies) -> None:
         self.watched = [copies]
-        self._warnings = _warnings_of_trial(method)
+        self.found = _hidden_states_in_trial(method)
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         for copies in self.watched:
-            self._warnings += copies.warnings_after_round()
-
-    def warnings(self) -> Iterable[Notice]:
-        return dict.fromkeys(self._warnings)  # the trial and the devices may find the same
+            self.found += copies.hidden_states_after_round()
 
 
-def _warnings_of_trial(method: DeviceMethod) -> list[Notice]:
+def _hidden_states_in_trial(method: DeviceMethod) -> list[HiddenState]:
     """Run a device's estimator and compressor on random gradients, and watch their variables."""
     if not plugins_in((method.estimator, method.compressor)):
         return []
@@ -45,7 +42,7 @@ def _warnings_of_trial(method: DeviceMethod) -> list[Notice]:
     compressor = copies.of("compressor", method.compressor)
     rng = server_generator(0, RandomStream.DATA)
 
-    warnings = []
+    found = []
     state: StateVectors = {}
     with suppress(Exception):  # they may need real updates; the run reports any other failure
         for _ in range(_TRIAL_ROUNDS):
@@ -55,5 +52,5 @@ def _warnings_of_trial(method: DeviceMethod) -> list[Notice]:
             residual, state = estimator.residual(update, state)
             compressor.compress(residual, Draws(lambda: rng, bytes(MASK_KEY_BYTES)))
             state = estimator.commit(residual, residual, state)
-            warnings += copies.warnings_after_round()
-    return warnings
+            found += copies.hidden_states_after_round()
+    return found

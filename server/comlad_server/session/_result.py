@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from comlad.algorithms.aggregation import Weighting
 from comlad.algorithms.estimators import Vector
+from comlad.config import HiddenState
 from comlad_server.coordinator.events import Delayed
 from comlad_server.records import DeviceReview, EngineFacts, Summary, Totals
 from comlad_server.rounds import RoundHook
@@ -46,5 +47,6 @@ class SessionResult:
     weighting: Weighting | None
     delay: Delayed | None
     with_local_tensors: frozenset[int]
+    hidden_states: Sequence[HiddenState]
     hooks: Sequence[RoundHook]
     engine: EngineFacts

@@ -19,7 +19,7 @@ from comlad_lab.commands.verify import VerificationError, verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.audit import Auditor, AuditVerdict, Verifier
-from comlad_server.audit._confirmation import Confirmation, blames_server, excess_warnings
+from comlad_server.audit._confirmation import Confirmation, blames_server
 from comlad_server.records import Finding, standing_bans
 from comlad_server.rounds import Workload
 from comlad_server.setup import PreparedRun
@@ -246,14 +246,6 @@ def test_blames_the_server_beyond_f_and_beyond_half_of_the_devices(
     devices = Devices(count=8, tolerate=2, retired=retired)
 
     assert blames_server(range(failed), range(lost), devices) == is_blamed
-
-
-@pytest.mark.parametrize(("caught", "warns"), [(2, False), (3, True)])
-def test_warns_beyond_f_bans_without_counting_shared_keys(caught: int, warns: bool) -> None:
-    bans = [Finding(device, round=0, kind="wrong", reason="") for device in range(caught)]
-    bans.append(Finding(7, round=0, kind="key", reason=""))
-
-    assert bool(excess_warnings(bans, Devices(count=8, tolerate=2))) == warns
 
 
 @pytest.mark.parametrize("before_resume", [0, 3])

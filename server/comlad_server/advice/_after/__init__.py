@@ -8,13 +8,16 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from comlad.config import describe_hidden_state
 from comlad.errors import Notice
+from comlad_server.advice._after._audits import audit_warnings
 from comlad_server.advice._after._evaluation import local_tensor_warnings, untested_class_warnings
 from comlad_server.advice._after._fixes import suggest_fix
 from comlad_server.advice._after._lost_states import lost_state_warnings
 from comlad_server.advice._after._model_facts import model_facts
 from comlad_server.advice._after._unused_updates import (
     attack_warnings,
+    idle_attack_warnings,
     skipped_round_warnings,
     straggler_warnings,
 )
@@ -58,8 +61,10 @@ def after_run(
     ]
     if result.weighting is not None:
         notices += result.weighting.distortion_warnings()
-    for hook in result.hooks:
-        notices += hook.warnings()
+    notices += audit_warnings(result)
+    # The server's trial and the devices may have found the same variable.
+    notices += dict.fromkeys(describe_hidden_state(found) for found in result.hidden_states)
+    notices += idle_attack_warnings(result.engine.idle_attack_updates)
     if result.facts.failure is None:
         notices += short_run_warnings(prepared, result.planned_rounds)
         notices += best_model_warnings(result)

@@ -1,4 +1,4 @@
-"""Warnings about updates that never reached the model: stragglers, attacks and skipped rounds."""
+"""Warnings about updates without an effect on the model: stragglers, attacks and skipped rounds."""
 
 from collections.abc import Iterator
 
@@ -71,6 +71,26 @@ def _describe_usage(devices: list[int], totals: Totals) -> str:
     if len(devices) == 1:
         return f"device {devices[0]} counted in {highest_count} of {steps} rounds"
     return f"devices {format_ids(devices)} counted in at most {highest_count} of {steps} rounds"
+
+
+def idle_attack_warnings(count: int) -> list[Notice]:
+    """Warn if the attack has returned `count` updates, and all were honest.
+
+    An attack may wait on purpose, so only a whole run shows this.
+
+    Warns:
+        attack-changed-nothing: Every update of the attack was equal to the honest one, so the
+            result says nothing about the defense.
+            Fix: Check the keys of [attack], and any condition under which the attack stays honest.
+    """
+    if not count:
+        return []
+    text = (
+        f"all {count} updates of the attack were equal to the honest ones, so the result "
+        "says nothing about the defense; check the attack's parameters, and any "
+        "condition under which it stays honest"
+    )
+    return [Notice("attack-changed-nothing", text)]
 
 
 def attack_warnings(run: PreparedRun, replies: AttackReplies | None) -> list[Notice]:
