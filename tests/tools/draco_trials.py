@@ -133,7 +133,7 @@ class Trial:
         return np.hstack([rows.real, rows.imag])
 
 
-def relative_error(mean: NDArray[np.float64], expected: NDArray[np.float64]) -> float:
+def relative_error(mean: NDArray[np.floating], expected: NDArray[np.float64]) -> float:
     return float(np.linalg.norm(mean - expected) / np.linalg.norm(expected))
 
 
