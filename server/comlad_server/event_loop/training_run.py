@@ -98,7 +98,7 @@ class TrainingRun:
             notices=notices,
             observe=observe,
         )
-        for device in session.last_excluded:  # unless an audit banned it, it was revoked
+        for device in session.totals.excluded:  # unless an audit banned it, it was revoked
             parts.lifecycle.exclude_revoked(device, "its certificate was revoked")
         self.service = create_service(
             prepared,

@@ -1,6 +1,6 @@
 """A hook that finds plug-ins that keep a history in their own variables."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from comlad.algorithms.compression import MASK_KEY_BYTES, Draws
@@ -19,17 +19,19 @@ class HiddenStateWatch(RoundHook):
 
     A server cannot see the copies of remote devices, so it tries their components on test vectors.
 
-    Attributes:
+    Args:
         watched: The copies of the server, and those of any devices in this process.
+
+    Attributes:
         found: The hidden states so far, possibly with duplicates.
     """
 
-    def __init__(self, method: DeviceMethod, copies: ComponentCopies) -> None:
-        self.watched = [copies]
+    def __init__(self, method: DeviceMethod, watched: Sequence[ComponentCopies]) -> None:
+        self._watched = watched
         self.found = _hidden_states_in_trial(method)
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        for copies in self.watched:
+        for copies in self._watched:
             self.found += copies.hidden_states_after_round()
 
 

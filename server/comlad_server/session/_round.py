@@ -10,8 +10,8 @@ Hooks, such as audits, may change a round. Observers only see it. Records, model
 verdict are observers, so this module knows nothing of them.
 """
 
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
@@ -47,8 +47,8 @@ class RoundRunner:
     coordinator: Coordinator
     state: ServerState
     initial_model: Callable[[], Vector]
-    hooks: list[RoundHook] = field(default_factory=list)
-    observers: list[RoundObserver] = field(default_factory=list)
+    hooks: Sequence[RoundHook] = ()
+    observers: Sequence[RoundObserver] = ()
     delta_base: RoundPlan | None = None
     excluded: DeviceIds = ()
 

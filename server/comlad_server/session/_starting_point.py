@@ -1,0 +1,83 @@
+"""The state with which a session begins: that of a new run, or that of a snapshot."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from comlad.arrays.memory import pooled
+from comlad.rounds import RoundPlan, ServerState
+from comlad_server.coordinator import Coordinator, Membership
+from comlad_server.records import AttackReplies, Metrics, Totals, from_json_values
+from comlad_server.rounds import RoundHook
+from comlad_server.session._best_model import Selection
+from comlad_server.session._job import Job
+from comlad_server.session._round_phases import DeviceIds
+from comlad_server.session._snapshot import Snapshot
+from comlad_server.session._training_evidence import TrainingEvidence
+from comlad_server.stages import Method
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class StartingPoint:
+    """The parts of a session before it opens its first round.
+
+    Attributes:
+        initial_metrics: The server's metrics of the model before round 0.
+        delta_base: The plan of the last closed round, if a broadcast may refer to its model.
+        absent: The devices that were absent when the snapshot was taken, or were added since.
+    """
+
+    coordinator: Coordinator
+    state: ServerState
+    hooks: Sequence[RoundHook]
+    totals: Totals
+    attack: AttackReplies
+    initial_metrics: Metrics
+    selection: Selection
+    evidence: TrainingEvidence
+    delta_base: RoundPlan | None = None
+    absent: DeviceIds = ()
+
+
+def new_run(job: Job, method: Method) -> StartingPoint:
+    """Create and evaluate the initial model. `method` has the session's live components."""
+    coordinator = job.coordinator()
+    model = pooled(job.initial_model())
+    sent = method.downlink.start(model, saved={})
+    state = ServerState(round=0, model=model, sent=sent, buffers=job.initial_buffers())
+    hooks = job.hooks(coordinator, state, {})
+    metrics = job.evaluate(state.model, buffers=state.buffers)
+    return StartingPoint(
+        coordinator=coordinator,
+        state=state,
+        hooks=hooks,
+        totals=Totals(method.device_count),
+        attack=AttackReplies(),
+        initial_metrics=metrics,
+        selection=Selection(job.evaluation).after_server_evaluation(state, metrics),
+        evidence=TrainingEvidence(),
+    )
+
+
+def resumed_run(job: Job, method: Method, snapshot: Snapshot) -> StartingPoint:
+    """Restore a snapshot; raises ConfigError if it does not fit the job."""
+    state = snapshot.server_state(method)
+    totals = snapshot.totals()
+    added = range(totals.devices, method.device_count)
+    absent = snapshot.absent().union(added)
+    coordinator = job.coordinator(snapshot.samples(), absent)
+    if totals.id_count is not None or added:
+        totals.set_membership(Membership.of(coordinator.devices))
+
+    saved = snapshot.hook_states()
+    return StartingPoint(
+        coordinator=coordinator,
+        state=state,
+        hooks=job.hooks(coordinator, state, saved),
+        totals=totals,
+        attack=from_json_values(snapshot.values["attack"], AttackReplies),
+        initial_metrics=snapshot.values["initial"],
+        selection=Selection(job.evaluation).restored(saved.get("selection")),
+        evidence=from_json_values(snapshot.values["evidence"], TrainingEvidence),
+        delta_base=snapshot.delta_base(method, state),
+        absent=absent,
+    )
