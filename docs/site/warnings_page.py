@@ -11,6 +11,7 @@ scripts and alerts should match its `code`. The terminal shows only the text. Th
 
 - the log of the server or a device, with [`--log-format json`](../guides/monitoring.md#logs)
 - the list `notices` of [`summary.json`](result-files.md), and of `comlad run --json`
+- the attribute `code` of the `logging` record, in Python
 
 Below, f is the number of Byzantine devices that the run tolerates. For errors, see
 [Troubleshooting](../guides/troubleshooting.md).
@@ -67,6 +68,7 @@ TOPICS = {
     "Security and audits": [
         "comlad_server/security/",
         "comlad_server/events/defense",
+        "comlad_server/event_loop/_audits",
         "comlad_device/connection/diagnosis",
         "comlad_device/storage/invitations",
         "comlad_deploy/keys/",
