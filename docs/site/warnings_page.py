@@ -44,7 +44,6 @@ TOPICS = {
     ],
     "Attacks": [
         "comlad_server/advice/_before/_attacks",
-        "comlad_lab/engines/inprocess/_idle_attack",
     ],
     "Training scripts": [
         "comlad_device/script/",

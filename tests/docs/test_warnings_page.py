@@ -143,4 +143,5 @@ def test_topics_name_only_modules_with_warnings(entries: list[Entry]) -> None:
     """The codes of a renamed module would otherwise move to a different heading unnoticed."""
     for prefixes in warnings_page.TOPICS.values():
         for prefix in prefixes:
-            assert any(f"/{prefix}" in entry.path for entry in entries), prefix
+            is_used = any(f"/{prefix}" in entry.path for entry in entries)
+            assert is_used, f"update or remove {prefix} in docs/site/warnings_page.py"
