@@ -489,7 +489,7 @@ class TestEnding:
     @pytest.mark.parametrize(
         ("ending", "status", "outcome"),
         [
-            ("""echo '{"event": "finished"}'""", 0, ""),
+            ("""echo '{"event": "finished", "directory": "out"}'""", 0, ""),
             ("exit 1", 0, "the run has failed; see the server's log"),
             ("kill -9 $$", 137, None),
         ],
