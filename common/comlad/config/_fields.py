@@ -28,7 +28,7 @@ from typing import (
 )
 
 from comlad.config._checks import ErrorCollector, combined_error, error_context, invalid_value_error
-from comlad.config._names import unknown_name_error
+from comlad.config._names import suggested_key, unknown_name_error
 from comlad.errors import ConfigError
 
 T = TypeVar("T")
@@ -76,14 +76,15 @@ def read_fields(
     hints = _type_hints(cast("type", cls))
     schema = {field.name: field for field in key_fields(cls)}
     collector = ErrorCollector()
-    for key in table:
-        if key not in schema:
-            collector.add(unknown_name_error("key", key, known=[*schema, *also], table=name))
+    known = [*schema, *also]
+    unknown = [key for key in table if key not in schema]
+    for key in unknown:
+        collector.add(unknown_name_error("key", key, known=known, table=name))
 
-    suggestions = " ".join(str(error) for error in collector.errors)
+    suggestions = {suggested_key(key, known=known, table=name) for key in unknown}
     missing = [key for key, field in schema.items() if _is_required(field) and key not in table]
     for key in missing:
-        if repr(key) not in suggestions:  # a misspelled key is one problem, and not two
+        if key not in suggestions:  # a misspelled key is one problem, and not two
             message = f"{key} is missing; set it to {_describe(hints[key])}"
             collector.add(ConfigError(message, key=key, code="missing"))
 

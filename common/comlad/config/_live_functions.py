@@ -27,6 +27,7 @@ _IGNORED_ATTRIBUTES = ("_abc_impl", "__slotnames__", "__firstlineno__", "__annot
 class _LiveFunction(NamedTuple):
     function: Callable[..., Any]
     definition: object
+    digest: str  # of the definition at the time of its registration
 
 
 _functions: dict[str, _LiveFunction] = {}
@@ -34,8 +35,9 @@ _functions: dict[str, _LiveFunction] = {}
 
 def register_function(name: str, function: Callable[..., Any], definition: object) -> str:
     """Return a reference to `function`, which is or wraps the user's object `definition`."""
-    reference = f"<python-{_digest(definition)}>:{name}"
-    _functions[reference] = _LiveFunction(function, definition)
+    digest = _digest(definition)
+    reference = f"<python-{digest}>:{name}"
+    _functions[reference] = _LiveFunction(function, definition, digest)
     return reference
 
 
@@ -52,7 +54,7 @@ def live_function(reference: str) -> Callable[..., Any] | None:
 def check_live_reference(key: str, reference: str) -> None:
     """Raise ConfigError unless this process has the function, and it is still unchanged."""
     entry = _functions.get(reference)
-    if entry is not None and _digest(entry.definition) in reference:
+    if entry is not None and _digest(entry.definition) == entry.digest:
         return
 
     state = "is not defined in this process" if entry is None else "has changed since"

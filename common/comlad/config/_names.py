@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from comlad.config._toml import read_toml
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, ErrorCode
 
 # Some commands take no experiment file, but accept a few of its keys through --set. This maps each
 # of those experiment keys to its name in --set. It is None for all other commands.
@@ -32,6 +32,13 @@ _PRIVACY_ADVICE = (
     "comlad has no built-in differential privacy. Train with a script that uses Opacus, and pass "
     "its privacy accountant to comlad.join in never_undo (see docs/guides/federation.md)"
 )
+
+
+class _Hint(NamedTuple):
+    """The advice that ends the error about an unknown name."""
+
+    text: str
+    replacement: str | None = None  # the known name that the text suggests
 
 
 def unknown_name_error(
@@ -54,25 +61,36 @@ def unknown_name_error(
         table: The table that contains an unknown key.
         settable_keys: The experiment keys of a command that takes no experiment file.
     """
-    names = sorted(known)
-    normalized = _normalized(name)
+    code, hint = _diagnose(category, name, sorted(known), table=table, settable_keys=settable_keys)
     key = name if category in ("key", "option") else "kind"
-    problem = f"unknown {category} {name!r}"
+    return ConfigError(f"unknown {category} {name!r}; {hint.text}", key=key, code=code)
 
+
+def suggested_key(key: str, known: Iterable[str], table: str) -> str | None:
+    """The known key that `unknown_name_error` suggests for an unknown key, if any."""
+    _, hint = _diagnose("key", key, sorted(known), table=table, settable_keys=None)
+    return hint.replacement
+
+
+def _diagnose(
+    category: str, name: str, names: Sequence[str], *, table: str, settable_keys: SettableKeys
+) -> tuple[ErrorCode, _Hint]:
+    """The code and the hint of `unknown_name_error`, given the sorted known names."""
+    normalized = _normalized(name)
     spellings = {_normalized(known_name): known_name for known_name in names}
     advice = _advice_by_alias(category, name, known=names, table=table, settable_keys=settable_keys)
     for spelling, known_name in spellings.items():
         # An alias such as "MultiKrum" differs from its kind in more than the spelling.
-        is_alias_of_kind = key == "kind" and spelling in advice
+        is_alias_of_kind = category not in ("key", "option") and spelling in advice
         if not is_alias_of_kind:
-            advice[spelling] = f"use {known_name!r}"
+            advice[spelling] = _Hint(f"use {known_name!r}", replacement=known_name)
     if normalized in advice:
-        return ConfigError(f"{problem}; {advice[normalized]}", key=key, code="renamed")
+        return "renamed", advice[normalized]
 
     privacy_names = _privacy_names(category, table)
     if normalized in privacy_names:
-        return ConfigError(f"{problem}; {_PRIVACY_ADVICE}", key=key, code="removed")
-    advice = dict.fromkeys(privacy_names, _PRIVACY_ADVICE) | advice
+        return "removed", _Hint(_PRIVACY_ADVICE)
+    advice = dict.fromkeys(privacy_names, _Hint(_PRIVACY_ADVICE)) | advice
 
     # Treat the name as a misspelled alias only if no known name is a closer match.
     closest_known = get_close_matches(normalized, spellings, n=1)
@@ -80,12 +98,14 @@ def unknown_name_error(
     if closest_name_or_alias and closest_name_or_alias != closest_known:
         hint = advice[closest_name_or_alias[0]]
     elif closest_known:
-        hint = f"did you mean {spellings[closest_known[0]]!r}? Choose from {', '.join(names)}"
+        closest = spellings[closest_known[0]]
+        text = f"did you mean {closest!r}? Choose from {', '.join(names)}"
+        hint = _Hint(text, replacement=closest)
     elif names:
-        hint = f"choose from {', '.join(names)}"
+        hint = _Hint(f"choose from {', '.join(names)}")
     else:
-        hint = "there are none"
-    return ConfigError(f"{problem}; {hint}", key=key, code="unknown-name")
+        hint = _Hint("there are none")
+    return "unknown-name", hint
 
 
 class OptionParser(ArgumentParser):
@@ -140,13 +160,13 @@ def _privacy_names(category: str, table: str) -> list[str]:
 
 def _advice_by_alias(
     category: str, name: str, known: Collection[str], table: str, settable_keys: SettableKeys
-) -> dict[str, str]:
+) -> dict[str, _Hint]:
     """Map each normalized alias to the advice that ends its error message.
 
     `unknown_name_error` documents the arguments.
     """
     aliases = _read_aliases()
-    advice: dict[str, str] = {}
+    advice: dict[str, _Hint] = {}
     if category in ("key", "option"):
         advice = _key_advice(
             aliases["key"],
@@ -162,13 +182,13 @@ def _advice_by_alias(
     for alias in aliases.get(category, ()):
         replacements = [new for new in alias.get("new", ()) if new in known]
         if "set" in alias:
-            text = f"set {alias['set']}"
+            hint = _Hint(f"set {alias['set']}{_note_suffix(alias)}")
         elif replacements:
-            text = f"use {replacements[0]!r}"
+            hint = _replacement_hint(replacements[0], alias)
         else:
             continue
         for old in alias["old"]:
-            advice[_normalized(old)] = text + _note_suffix(alias)
+            advice[_normalized(old)] = hint
     return advice
 
 
@@ -180,13 +200,13 @@ def _key_advice(
     known: Collection[str],
     table: str,
     settable_keys: SettableKeys,
-) -> dict[str, str]:
+) -> dict[str, _Hint]:
     """Map each normalized alias of an experiment key to the advice that ends its error message.
 
     A replacement that is valid at the place of the error takes precedence over a replacement in a
     different table. `unknown_name_error` documents the keyword arguments.
     """
-    advice: dict[str, str] = {}
+    advice: dict[str, _Hint] = {}
     for alias in aliases:
         target = alias["new"][0]
         target_table, _, target_key = target.rpartition(".")
@@ -202,14 +222,19 @@ def _key_advice(
         points_elsewhere = not alias.get("here") and not is_same_table
         for old in old_names:
             if local_keys and "text" in alias:
-                advice[old] = alias["text"]
+                advice[old] = _Hint(alias["text"])
             elif local_keys:
-                advice[old] = f"use {local_keys[0]!r}{_note_suffix(alias)}"
+                advice[old] = _replacement_hint(local_keys[0], alias)
             elif settable_keys and target in settable_keys:
-                advice[old] = f"use --set {settable_keys[target]}=VALUE"
+                advice[old] = _Hint(f"use --set {settable_keys[target]}=VALUE")
             elif settable_keys is None and points_elsewhere:
-                advice.setdefault(old, _how_to_set(target, category, known) + _note_suffix(alias))
+                text = _how_to_set(target, category, known) + _note_suffix(alias)
+                advice.setdefault(old, _Hint(text))
     return advice
+
+
+def _replacement_hint(replacement: str, alias: _Alias) -> _Hint:
+    return _Hint(f"use {replacement!r}{_note_suffix(alias)}", replacement)
 
 
 def _how_to_set(dotted_key: str, category: str, known: Collection[str]) -> str:
