@@ -235,8 +235,8 @@ def _type_name(value: Schema) -> str:
         choices = value.get("enum") or [value["const"]]
         return ", ".join(f"`{json.dumps(choice)}`" for choice in choices)
     if value["type"] == "array":
-        item_types = _type_name(value["items"]).split(" or ")
-        return "list of " + " or ".join(f"{item_type}s" for item_type in item_types)
+        item_types = value["items"].get("anyOf", [value["items"]])
+        return "list of " + " or ".join(f"{_type_name(item_type)}s" for item_type in item_types)
     return str(value["type"])
 
 

@@ -123,10 +123,11 @@ def _signature(name: str, function: Callable[..., Any]) -> str:
     types = {node.arg: _type_name(node.annotation) for node in arguments if node.annotation}
 
     parts: list[str] = []
+    has_star = False
     for parameter in inspect.signature(function).parameters.values():
-        has_star = any(part.startswith("*") for part in parts)
         if parameter.kind is parameter.KEYWORD_ONLY and not has_star:
             parts.append("*")
+        has_star = parameter.kind in (parameter.VAR_POSITIONAL, parameter.KEYWORD_ONLY)
         if parameter.name != "self":
             parts.append(_declaration(parameter, types[parameter.name]))
 

@@ -1,5 +1,6 @@
 """The speed of every aggregator and pre-aggregator, compared with ByzFL's numpy versions."""
 
+from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
 from typing import Any
@@ -10,38 +11,60 @@ from threadpoolctl import threadpool_limits
 from bench.byzfl import load_byzfl
 from bench.harness import Rows, median_seconds
 from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS, Context
-from comlad.config import parse_overrides, with_overrides
 
 _COUNT = 20
 _F = 4
 _DIMENSION = 10**5
-_WEISZFELD = "iterations = 3, smoothing = 0.1, start = zero"
-# Each aggregator's kind and settings, and ByzFL's equivalent class and parameters, if any.
-_CASES: dict[str, tuple[str, dict[str, Any]] | None] = {
-    "mean": ("Average", {}),
-    "median": ("Median", {}),
-    "trimmed-mean": ("TrMean", {"f": _F}),
-    "meamed": ("Meamed", {"f": _F}),
-    "phocas": None,
-    f"geometric-median, {_WEISZFELD}": ("GeometricMedian", {"nu": 0.1, "T": 3}),
-    "geometric-median": None,
-    "krum, neighbors = n-f-1": ("Krum", {"f": _F}),
-    "multi-krum, neighbors = n-f-1": ("MultiKrum", {"f": _F}),
-    "bulyan": None,
-    "mda": ("MDA", {"f": _F}),
-    "mda, exact = false": None,
-    "smea": None,  # ByzFL's is too slow: it copies each of 4845 subsets
-    "caf": ("CAF", {"f": _F}),
-    "monna, trusted = 0": ("MoNNA", {"f": _F, "idx": 0}),
-    "centered-clipping, radius = 100.0, iterations = 1": ("CenteredClipping", {"L": 1, "tau": 1e2}),
-    "faba": None,
-    "maximum-correntropy": None,
-    "norm-thresholding": None,
-    "nnm": ("NNM", {"f": _F}),
-    "bucketing, size = 2": ("Bucketing", {"s": 2}),
-    "clipping, limit = 2.0": ("Clipping", {"c": 2.0}),
-    "arc": ("ARC", {"f": _F}),
-}
+
+
+@dataclass(frozen=True)
+class _Case:
+    """An aggregator or pre-aggregator, and ByzFL's equivalent class and parameters, if any."""
+
+    kind: str
+    settings: dict[str, Any] = field(default_factory=dict)
+    byzfl: tuple[str, dict[str, Any]] | None = None
+
+    @property
+    def label(self) -> str:
+        # TOML writes booleans in lowercase.
+        settings = [f"{key} = {str(value).lower()}" for key, value in self.settings.items()]
+        return ", ".join([f"`{self.kind}`", *settings])
+
+
+_CASES = (
+    _Case("mean", byzfl=("Average", {})),
+    _Case("median", byzfl=("Median", {})),
+    _Case("trimmed-mean", byzfl=("TrMean", {"f": _F})),
+    _Case("meamed", byzfl=("Meamed", {"f": _F})),
+    _Case("phocas"),
+    _Case(
+        "geometric-median",
+        {"iterations": 3, "smoothing": 0.1, "start": "zero"},
+        byzfl=("GeometricMedian", {"nu": 0.1, "T": 3}),
+    ),
+    _Case("geometric-median"),
+    _Case("krum", {"neighbors": "n-f-1"}, byzfl=("Krum", {"f": _F})),
+    _Case("multi-krum", {"neighbors": "n-f-1"}, byzfl=("MultiKrum", {"f": _F})),
+    _Case("bulyan"),
+    _Case("mda", byzfl=("MDA", {"f": _F})),
+    _Case("mda", {"exact": False}),
+    _Case("smea"),  # ByzFL's is too slow: it copies each of 4845 subsets
+    _Case("caf", byzfl=("CAF", {"f": _F})),
+    _Case("monna", {"trusted": 0}, byzfl=("MoNNA", {"f": _F, "idx": 0})),
+    _Case(
+        "centered-clipping",
+        {"radius": 100.0, "iterations": 1},
+        byzfl=("CenteredClipping", {"L": 1, "tau": 100.0}),
+    ),
+    _Case("faba"),
+    _Case("maximum-correntropy"),
+    _Case("norm-thresholding"),
+    _Case("nnm", byzfl=("NNM", {"f": _F})),
+    _Case("bucketing", {"size": 2}, byzfl=("Bucketing", {"s": 2})),
+    _Case("clipping", {"limit": 2.0}, byzfl=("Clipping", {"c": 2.0})),
+    _Case("arc", byzfl=("ARC", {"f": _F})),
+)
 # These ByzFL classes overwrite their input. Their time includes a copy, because comlad does not.
 _OVERWRITE = {"Clipping", "ARC"}
 
@@ -64,15 +87,14 @@ def measure() -> Rows:
         component(vectors.copy() if name in _OVERWRITE else vectors)
 
     yield "", "ms", "speedup vs. ByzFL"
-    for label, equivalent in _CASES.items():
-        kind, *settings = label.replace(" ", "").split(",")
-        registry = AGGREGATORS if kind in AGGREGATORS.builtin else PREAGGREGATORS
-        component = registry.read(with_overrides({"kind": kind}, parse_overrides(settings)))
+    for case in _CASES:
+        registry = AGGREGATORS if case.kind in AGGREGATORS.builtin else PREAGGREGATORS
+        component = registry.read({"kind": case.kind, **case.settings})
         functions = [partial(run_comlad, component)]
-        if equivalent and byzfl_classes:
-            name, parameters = equivalent
+        if case.byzfl and byzfl_classes:
+            name, parameters = case.byzfl
             functions.append(partial(run_byzfl, name, parameters))
 
         seconds = median_seconds(functions, repeat=7)
         speedup = seconds[1] / seconds[0] if len(seconds) > 1 else ""
-        yield label.replace(kind, f"`{kind}`"), 1e3 * seconds[0], speedup
+        yield case.label, 1e3 * seconds[0], speedup

@@ -75,7 +75,8 @@ class Case:
         if self.preset == "fedavg":  # it has no default defense
             tables["aggregator"] = {"kind": "mean"}
         if self.preset == "validated-fedavg":
-            problem["validation"] = problem["data"].replace("_data", "_validation")
+            function = "digits_validation" if self.problem in NETWORKS else "regression_validation"
+            problem["validation"] = f"{_CODE}:{function}"
         if self.is_attacked:
             tables["devices"]["byzantine"] = 1
             tables["attack"] = {"kind": "sign-flip", "factor": -4.0}

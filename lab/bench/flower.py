@@ -11,6 +11,7 @@ import socket
 import sys
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -29,14 +30,6 @@ APP = Path(__file__).with_name("flower_app")
 SITES = 3
 _ACCURACIES = (0.84, 0.87)
 _SEED = 0
-_DOWNLOAD = "-with-download"
-# The rounds of each system: "flower" or a preset.
-_ROUNDS = {
-    "flower": 11,
-    "fedavg": 11,
-    "robust-fine-tuning": 24,
-    f"robust-fine-tuning{_DOWNLOAD}": 24,
-}
 _EXPERIMENT = f"""
 devices = {{ count = {SITES}, deadline_s = 600 }}
 problem = {{ kind = "script", initial = "initial.safetensors" }}
@@ -44,15 +37,37 @@ problem = {{ kind = "script", initial = "initial.safetensors" }}
 Traffic = list[tuple[float, int]]  # the time of each relayed chunk, and its size
 
 
+@dataclass(frozen=True)
+class _System:
+    """Flower, or comlad with a preset."""
+
+    preset: str | None  # None for Flower
+    rounds: int
+    downloads_model: bool = False
+
+    @property
+    def label(self) -> str:
+        name = self.preset or "flower"
+        return f"{name}-with-download" if self.downloads_model else name
+
+
+_SYSTEMS = (
+    _System(preset=None, rounds=11),
+    _System(preset="fedavg", rounds=11),
+    _System(preset="robust-fine-tuning", rounds=24),
+    _System(preset="robust-fine-tuning", rounds=24, downloads_model=True),
+)
+
+
 def measure() -> Rows:
     threadpool_limits(1)  # as on the sites; otherwise the same seed gives a slightly different x_0
     headings = [f"to {accuracy:.0%}: rounds, MB" for accuracy in _ACCURACIES]
     yield "", "overhead per round (s)", "MB per round", *headings
-    for system, rounds in _ROUNDS.items():
+    for system in _SYSTEMS:
         with TemporaryDirectory() as name:
             directory = Path(name)
             _write_data(directory)
-            traffic = asyncio.run(_train(system, rounds, directory))
+            traffic = asyncio.run(_train(system, directory))
             logs = np.array([_read_log(directory, site) for site in range(SITES)])
         start, end, accuracy = logs.transpose(2, 0, 1)  # each of shape (sites, rounds)
 
@@ -64,7 +79,7 @@ def measure() -> Rows:
 
         megabytes = [_megabytes_until(traffic, round_start) for round_start in round_starts]
         costs = [_cost_to_reach(target, accuracy[0], megabytes) for target in _ACCURACIES]
-        yield system, float(np.median(overhead)), float(np.median(np.diff(megabytes))), *costs
+        yield system.label, float(np.median(overhead)), float(np.median(np.diff(megabytes))), *costs
 
 
 def _read_log(directory: Path, site: int) -> list[list[float]]:
@@ -85,7 +100,7 @@ def _cost_to_reach(target: float, accuracies: NDArray[Any], megabytes: list[floa
     return f"{rounds[0]}, {megabytes[rounds[0]]:.2f}"
 
 
-async def _train(system: str, rounds: int, directory: Path) -> Traffic:
+async def _train(system: _System, directory: Path) -> Traffic:
     """Run the server and the sites of a system, and return the traffic between them."""
     os.environ.update(BENCH_DIRECTORY=str(directory), OMP_NUM_THREADS="1", COMLAD_CACHE="none")
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -95,10 +110,10 @@ async def _train(system: str, rounds: int, directory: Path) -> Traffic:
     relay = await _start_relay(port, traffic)
     _, relay_port = relay.sockets[0].getsockname()
     address = f"127.0.0.1:{relay_port}"
-    if system == "flower":
-        commands = _flower_commands(rounds, directory, port=port, relay=address)
+    if system.preset is None:
+        commands = _flower_commands(system.rounds, directory, port=port, relay=address)
     else:
-        commands = _comlad_commands(system, rounds, directory, port=port, relay=address)
+        commands = _comlad_commands(system, directory, port=port, relay=address)
 
     # The first command is the server, and the last one ends when the training does.
     processes = []
@@ -120,18 +135,17 @@ async def _train(system: str, rounds: int, directory: Path) -> Traffic:
     return traffic
 
 
-def _comlad_commands(system: str, rounds: int, directory: Path, port: int, relay: str) -> list[str]:
+def _comlad_commands(system: _System, directory: Path, port: int, relay: str) -> list[str]:
     """Write the experiment and its initial model; return the commands of server and sites."""
     _, arrays = build_model(_SEED)
     comlad.save_initial(arrays, directory / "initial.safetensors")
-    preset = system.removesuffix(_DOWNLOAD)
-    text = f'rounds = {rounds}\nseed = {_SEED}\npreset = "{preset}"{_EXPERIMENT}'
-    if preset == "robust-fine-tuning":
+    text = f'rounds = {system.rounds}\nseed = {_SEED}\npreset = "{system.preset}"{_EXPERIMENT}'
+    if system.preset == "robust-fine-tuning":
         text += "step = { learning_rate = 2.8 }\n"
     (directory / "experiment.toml").write_text(text)
 
     # With a different seed, the sites must download x_0.
-    site_seed = _SEED + 1 if system.endswith(_DOWNLOAD) else _SEED
+    site_seed = _SEED + 1 if system.downloads_model else _SEED
     commands = [f"comlad-server --experiment experiment.toml --listen 127.0.0.1:{port}"]
     for site in range(SITES):
         device = f"comlad-device --server {relay} --state state --device {site}"

@@ -24,8 +24,12 @@ wide = partial(Network, width=256, normalized=True)
 
 def example_tables() -> dict:
     """The example's experiment. Its files are named relative to this directory."""
-    text = (EXAMPLE / "experiment.toml").read_text()
-    return tomllib.loads(text.replace("characters.py:", "task.py:").replace("muon.py:", "task.py:"))
+    tables = tomllib.loads((EXAMPLE / "experiment.toml").read_text())
+    tables["problem"]["model"] = "task.py:Network"
+    tables["problem"]["data"] = "task.py:training_text"
+    tables["problem"]["test"] = "task.py:test_text"
+    tables["local"]["optimizer"]["kind"] = "task.py:Muon"
+    return tables
 
 
 def tuning_text() -> Tokens:
