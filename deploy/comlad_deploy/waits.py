@@ -128,7 +128,7 @@ def _describe_wait(event: Event) -> Notice | None:
 
     Warns:
         sending-dataset: The run is waiting while the devices download the dataset.
-            Fix: Nothing is needed. The message shows the progress.
+            Fix: No action is needed. The message shows the progress.
     """
     match event:
         case DevicesAwaited(devices=devices) if devices:

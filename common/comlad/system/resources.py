@@ -45,7 +45,7 @@ def memory_warnings(
 
     Warns:
         low-memory: A process may need more memory than is available.
-            Fix: Provide more memory, or reduce the need as the message describes.
+            Fix: Provide more memory, or reduce memory use as the message describes.
     """
     available = available_memory()
     if available is None or needed + disk <= available:

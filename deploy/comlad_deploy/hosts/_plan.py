@@ -153,7 +153,8 @@ def tolerance_warning(experiment: Experiment, plans: Sequence[HostPlan]) -> Noti
     Warns:
         host-exceeds-tolerance: One host runs more than f devices, so it could control the model if
             it were malicious.
-            Fix: Use more --hosts, or raise `devices.tolerate`.
+            Fix: Set `devices.tolerate` to at least the number of devices on any one host. More
+            `--hosts` lower that number.
     """
     f = experiment.devices.tolerated
     names = [plan.destination.name for plan in plans if len(plan.devices) > f]

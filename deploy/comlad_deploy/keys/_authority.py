@@ -119,7 +119,7 @@ def _warn_about_signed_key(identity: PeerIdentity) -> None:
     Warns:
         key-already-signed: `comlad keys` skipped a participant that already has an invitation or a
             signed key of its own.
-            Fix: Nothing is needed. To renew such a key, use --invite or --sign.
+            Fix: No action is needed. To renew such a key, use --invite or --sign.
     """
     text = f"skipping {identity}, which has an invitation or a signed key of its own"
     log_notice(logger, Notice("key-already-signed", text))

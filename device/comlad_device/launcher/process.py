@@ -529,7 +529,7 @@ def log_late_attacker_failure(reason: str) -> None:
 
     Warns:
         attacker-failed-after-run: An attacker's process failed after it had completed the run.
-            Fix: Nothing is needed, because the results are not affected.
+            Fix: No action is needed, because the results are not affected.
     """
     text = f"{reason}; this attacker had completed the run, so the results are not affected"
     log_notice(logger, Notice("attacker-failed-after-run", text))

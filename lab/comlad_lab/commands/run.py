@@ -57,8 +57,8 @@ def run_file(
         options: Fields of `RunSettings`.
 
     Warns:
-        replay-decodes-differently: The gradient code was decoded in different rounds in the replay
-            than in the original run.
+        replay-decodes-differently: The replay and the original run failed to decode the gradient
+            code in different rounds.
             Fix: Replay with the settings and the attack of the original run.
     """
     settings = RunSettings(**options)

@@ -130,7 +130,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     Warns:
         experiment-edited: A run's `experiment.toml` was edited afterwards, and the replay ignores
             the edits.
-            Fix: Nothing is needed. To try the edits, pass the file to `comlad run`.
+            Fix: No action is needed. To try the edits, pass the file to `comlad run`.
     """
     totals = run.totals
     file = run.directory / "rounds.jsonl"

@@ -84,7 +84,8 @@ def federation_warnings(experiment: Experiment) -> list[Notice]:
     Warns:
         variants-may-lack-devices: Runs on a federation continue without absent devices, so the
             variants may train on different data.
-            Fix: Set `devices.quorum` to the number of devices, and `devices.too_few = "wait"`.
+            Fix: Set `devices.quorum` to the number of devices per round, and
+            `devices.too_few = "wait"`.
     """
     devices = experiment.devices
     awaits_every_device = devices.quorum == devices.participants

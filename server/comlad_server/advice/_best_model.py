@@ -58,9 +58,10 @@ def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> 
     """Warn about scores that lack devices, unless another warning has `already_named` them.
 
     Warns:
-        best-score-lacks-devices: The score of the best model lacks some devices that have scored
-            other models.
-            Fix: To score it on all devices, start a run with `rounds = 0` from `best/`.
+        best-score-lacks-devices: Some devices evaluated other models but not the best model, so its
+            score does not cover their data.
+            Fix: To evaluate it on all devices, start a run with `rounds = 0` and `start_from` set
+            to the `best/` directory.
     """
     if selection.ignored:
         yield _describe_ignored(selection.ignored, selection.last_absent)
@@ -108,9 +109,9 @@ def _describe_ignored(ignored: int, last_absent: Collection[int]) -> Notice:
     """Count the evaluations that were too incomplete to compare.
 
     Warns:
-        evaluations-ignored: Some evaluations lacked devices, so they could neither replace the best
-            model nor count toward patience.
-            Fix: If a device has left for good, resume with it in `devices.retired`.
+        evaluations-ignored: Devices were missing from some evaluations, which could therefore
+            neither select the best model nor count toward `evaluation.patience`.
+            Fix: If a device has left for good, add it to `devices.retired`, and resume the run.
     """
     count = "1 evaluation" if ignored == 1 else f"{ignored} evaluations"
     return Notice(

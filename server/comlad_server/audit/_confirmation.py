@@ -108,7 +108,8 @@ def describe_miscomputations(count: int) -> Notice:
     """The log's warning that the server has contradicted itself, which the summary repeats.
 
     Warns:
-        audit-miscomputed: The server got different results when it recomputed the same update.
+        audit-miscomputed: The server recomputed an update several times, and its own results
+            disagreed.
             Fix: Check the server's hardware, and run `comlad verify` on a different machine.
     """
     times = "once" if count == 1 else f"{count} times"

@@ -158,8 +158,8 @@ def _describe_suspension(device: int, round: int) -> Notice:
     """The reminder of a suspension that has outlasted a restart of the server.
 
     Warns:
-        device-still-suspended: A device still owes the state that an audit needs, so its updates do
-            not count in the resumed run either.
+        device-still-suspended: A device has not yet sent the state that an audit requested, so it
+            stays suspended in the resumed run.
             Fix: Restart the device with its `--state` directory, so that it can send the state.
     """
     owed = f"it has owed an audit its estimator state since round {round}"

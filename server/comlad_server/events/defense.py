@@ -14,7 +14,7 @@ class ReplyRejected(Event, frozen=True, tag="rejected"):
 
     Warns:
         reply-rejected: A reply was invalid, so its round does not use it.
-            Fix: Nothing is needed if the device is an attacker. Otherwise, check its log and its
+            Fix: No action is needed if the device is an attacker. Otherwise, check its log and its
             version.
     """
 
@@ -70,8 +70,8 @@ class DevicesCutOff(Event, frozen=True, tag="cut_off"):
 
     Warns:
         device-cut-off: A device violated the protocol. It may rejoin after a delay.
-            Fix: Nothing is needed if the device is an attacker. Otherwise, correct the stated fault
-            in its program.
+            Fix: No action is needed if the device is an attacker. Otherwise, correct the stated
+            fault in its program.
     """
 
     devices: list[int]
@@ -109,7 +109,7 @@ class CertificateRevoked(Event, frozen=True, tag="revoked"):
     Warns:
         revoked-device-disconnected: A connected device's certificate was revoked, so the server
             closed its connection.
-            Fix: Nothing is needed if the revocation was intended. Otherwise, issue a new
+            Fix: No action is needed if the revocation was intended. Otherwise, issue a new
             certificate with `comlad keys`.
     """
 
@@ -155,8 +155,8 @@ class AuditFailed(Event, frozen=True, tag="caught"):
     Warns:
         audit-failed: A device's update differs from the recomputed one, or the device did not send
             the state that an audit needs.
-            Fix: Nothing is needed if the device is an attacker. Otherwise, compare its data, code
-            and hardware with the server's.
+            Fix: No action is needed if the device is an attacker. Otherwise, compare its data, code
+            and hardware with the server's, and check its `--state` directory.
     """
 
     round: int
@@ -180,8 +180,9 @@ class DeviceReinstated(Event, frozen=True, tag="reinstated"):
     """A suspended device has passed its overdue audit.
 
     Warns:
-        device-reinstated: A suspended device sent the state that it owed, and passed the audit.
-            Fix: Nothing is needed, because its updates count again.
+        device-reinstated: A suspended device has sent the state that an audit requested, and passed
+            the audit.
+            Fix: No action is needed, because its updates count again.
     """
 
     device: int
@@ -219,9 +220,10 @@ class RollbackDecided(Event, frozen=True, tag="rollback"):
     """The search for wrong updates has ended, with or without a rollback.
 
     Warns:
-        rollback: The server has searched the updates of excluded devices, and has undone any rounds
-            that it cannot trust.
-            Fix: Nothing is needed, because the run repeats the discarded rounds.
+        rollback: The server has checked the earlier updates of excluded devices. The message says
+            whether it has rolled back any rounds.
+            Fix: No action is needed, because the run repeats the discarded rounds. If
+            `audit.search_rounds` left rounds unchecked, wrong updates may remain in the model.
     """
 
     record: RollbackRecord

@@ -57,7 +57,7 @@ class RunResumed(Event, frozen=True, tag="resumed"):
     Warns:
         rounds-repeated: The checkpoint is older than the last finished round, so the resumed run
             repeats the rounds in between.
-            Fix: Nothing is needed for this run. To lose fewer rounds in a crash, lower
+            Fix: No action is needed for this run. To lose fewer rounds in a crash, lower
             --checkpoint-every.
     """
 
@@ -131,8 +131,8 @@ def _waiting_notice(text: str, devices: tuple[int, ...] = ()) -> Notice:
 
     Warns:
         waiting-for-devices: Too few devices are available to start or continue the run.
-            Fix: Start the missing devices, and check their --server address. To train without
-            them, set `devices.quorum`.
+            Fix: Start the missing devices, and check their `--server` address. To train without
+            them, set or lower `devices.quorum`.
     """
     return Notice("waiting-for-devices", text, devices)
 

@@ -101,7 +101,8 @@ class RoundSkipped(Event, frozen=True, tag="skipped"):
     Warns:
         round-skipped: A round left the model unchanged, for example because it had too few valid
             replies.
-            Fix: If this recurs, restart the missing devices, or raise `devices.deadline_s`.
+            Fix: See the reason in the message. If replies are often missing, restart those devices,
+            or raise `devices.deadline_s`.
     """
 
     round: int
@@ -134,7 +135,7 @@ class RepliesLate(Event, frozen=True, tag="late"):
     Warns:
         deadline-missed: Devices did not reply in time. The round continues without them if it has
             enough replies.
-            Fix: To wait longer, raise `devices.deadline_s`, or list the devices in
+            Fix: To wait longer, set or raise `devices.deadline_s`, or list the devices in
             `devices.always_await`.
     """
 

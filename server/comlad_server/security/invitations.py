@@ -79,16 +79,16 @@ class Invitations:
                 Fix: Start the device with `--invitation FILE`.
             invitation-record-damaged: A device was refused, because the server's record of its
                 invitation is damaged.
-                Fix: Restore that file from a backup, or send a new invitation with --invite and
-                --replace.
+                Fix: Restore the file in the message from a backup, or send a new invitation with
+                `comlad keys DIR --invite ID --replace`.
             invitation-not-saved: A device was refused, because the server cannot record its
                 invitation.
                 Fix: Make the directory in the message writable, or set `XDG_STATE_HOME` to a
                 persistent, writable directory.
             invitation-copied: A device was refused, because a different machine has already
                 accepted its invitation.
-                Fix: If that machine is lost or unknown, send a new invitation with --invite and
-                --replace.
+                Fix: If that machine is lost or unknown, send a new invitation with
+                `comlad keys DIR --invite ID --replace`.
         """
         name = f"the invitation of {guest.identity}"
         if not guest.secret:
@@ -144,7 +144,7 @@ class Invitations:
         Warns:
             invitation-expired: A device was refused, because its invitation expired before it was
                 accepted.
-                Fix: Send a new invitation with --invite and --replace.
+                Fix: Send a new invitation with `comlad keys DIR --invite ID --replace`.
         """
         name = f"the invitation of {guest.identity}"
         if time.time() > guest.deadline:

@@ -206,7 +206,8 @@ def connection_limit(prepared: PreparedRun) -> int:
     Warns:
         connections-limited: The limit on open files restricts the server's connections, so some
             devices may not get one.
-            Fix: Raise the limit with `ulimit -n`.
+            Fix: Raise the hard limit on open files (`ulimit -Hn`) to the number in the message.
+            This usually requires an administrator.
     """
     wanted_connections = prepared.experiment.devices.count + SPARE_CONNECTIONS
     try:

@@ -287,8 +287,9 @@ class Weighting:
         others must get a third of the weight, or one of the two would have too much.
 
         Warns:
-            small-counts-distort-weights: Some devices report so few samples that the cap on the
-                larger devices multiplies their weight.
+            small-counts-distort-weights: Some devices report so few samples that the larger devices
+                are capped. The small devices then get at least five times their share of the
+                weight.
                 Fix: Set `devices.samples` to verified counts, and remove any `devices.cap`.
         """
         # As many devices may have inflated their counts, and lowering these is the cap's purpose.

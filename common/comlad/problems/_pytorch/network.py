@@ -393,7 +393,7 @@ def _warnings(module: Any, mutable_buffers: FlatBuffers) -> Iterator[Notice]:
         slow-bfloat16: This CPU can be ten times slower with bfloat16 than with float32.
             Fix: Set `problem.dtype = "float32"`.
         untrained-batch-norm: The BatchNorm statistics are frozen at their initial values.
-            Fix: Use a pretrained model, or let the statistics train.
+            Fix: Use a pretrained model, or keep the BatchNorm layers in training mode.
     """
     is_old_cpu = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
     cpu_dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_cpu}

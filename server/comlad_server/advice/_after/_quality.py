@@ -89,8 +89,8 @@ def _find_decline(
     """Find the metric that makes the model "worse"; None if there is none.
 
     Warns:
-        worse-than-at-start: A deciding metric of the final model is clearly worse than that of the
-            initial model.
+        worse-than-at-start: The final model is clearly worse than the initial model on the metric
+            that the message names.
             Fix: Follow the suggestion in the warning: usually a smaller `step.learning_rate`, or a
             stronger defense under an attack.
         model-collapsed: The main metric has ended far worse than its best value during the run.

@@ -70,10 +70,11 @@ def _upload_warnings(audit: Audit, experiment: Experiment, method: Method) -> It
     """Warn if the device states that audits need are larger than all updates together.
 
     Warns:
-        audit-uploads-large: The optimizer states that devices upload for audits take more bytes
-            than all updates together.
-            Fix: On slow links, reduce `audit.per_round`, `audit.alert` and `audit.closing`, or set
-            `local.optimizer.stateless = true`.
+        audit-uploads-large: The optimizer and estimator states that devices upload for audits take
+            more bytes than all updates together.
+            Fix: On slow links, reduce `audit.per_round`, `audit.alert` and `audit.closing`. To
+            upload no state, remove `[estimator]`, and set `local.optimizer.stateless = true` and
+            `preset = { kind = "diloco", bits = 4 }`.
     """
     rounds = experiment.rounds
     participants = experiment.devices.participants

@@ -11,7 +11,7 @@ def evaluation_warnings(experiment: Experiment) -> Iterator[Notice]:
 
     Warns:
         validation-unused: The aggregator does not use the validation samples.
-            Fix: Set `aggregator.kind = "validated-weights"`, or remove `problem.validation`.
+            Fix: Set `aggregator = { kind = "validated-weights" }`, or remove `problem.validation`.
         backdoor-not-measured: The server has no samples on which to measure the success of the
             backdoor.
             Fix: Set `problem.test`.

@@ -27,8 +27,8 @@ def _learning_rate_warnings(experiment: Experiment) -> Iterator[Notice]:
     Warns:
         server-step-far-from-average: The server's step is much longer or shorter than the local
             steps, so training may diverge or barely progress.
-            Fix: Set `step.learning_rate` near the rate in the warning, which averages the local
-            models.
+            Fix: Set `step.learning_rate` near the rate that averages the local models:
+            `local.learning_rate` if it is set, and otherwise 1.
     """
     local = experiment.local
     step = sgd_step(experiment)
@@ -59,7 +59,8 @@ def _compression_warnings(experiment: Experiment) -> Iterator[Notice]:
     Warns:
         error-feedback-with-common-mask: With local steps and a common mask, `ef14` accumulates the
             same change in every round until a coordinate is sent.
-            Fix: Use `preset = "robust-fine-tuning"`.
+            Fix: Set `local.optimizer` instead of `local.learning_rate`, and replace `[compressor]`,
+            `[estimator]` and `[aggregator]` with `preset = "robust-fine-tuning"`.
         momentum-with-error-feedback: With sparse model differences, server momentum multiplies the
             learning rate and makes the downlink dense.
             Fix: Set `step.momentum = 0`.

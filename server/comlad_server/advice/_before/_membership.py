@@ -13,10 +13,11 @@ def membership_warnings(experiment: Experiment) -> Iterator[Notice]:
     Warns:
         too-few-members: So many devices are retired that f attackers can stop the run by not
             replying.
-            Fix: Increase `devices.count` until at least 3f + 1 devices remain.
+            Fix: Add devices, and raise `devices.count` until at least 3f + 1 devices are not
+            retired.
         attackers-retired: Some of the configured attackers are retired, so they no longer attack.
-            Fix: Nothing is needed if you retired them on purpose. Otherwise, list different devices
-            in `devices.byzantine` in a new run.
+            Fix: No action is needed if you retired them on purpose. Otherwise, list different
+            devices in `devices.byzantine` in a new run.
     """
     if not experiment.has_device_data:  # only such runs can retire devices
         return

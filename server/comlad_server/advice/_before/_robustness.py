@@ -78,8 +78,8 @@ def _silence_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn about settings with which f attackers can hold up the run by not replying.
 
     Warns:
-        silence-skips-rounds: So few devices are sampled that attackers can have a round skipped by
-            not replying.
+        silence-skips-rounds: So few devices are sampled that attackers can force the server to skip
+            a round by not replying.
             Fix: Increase `devices.per_round` until it exceeds three times the attackers tolerated
             per round.
         silence-stalls-aggregator: The aggregator needs more updates than the honest devices send,

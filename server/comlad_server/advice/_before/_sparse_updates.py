@@ -133,11 +133,12 @@ def _top_k_warning(experiment: Experiment) -> Notice | None:
     Warns:
         nnm-with-top-k: Top-k model differences barely overlap, so nearest-neighbor mixing cannot
             find the honest neighbors.
-            Fix: Use the aggregator `mean-of-senders` after clipping, or `preset =
-            "robust-fine-tuning"`.
+            Fix: Use the aggregator `mean-of-senders` after clipping, or replace `[compressor]`,
+            `[estimator]` and `[aggregator]` with `preset = "robust-fine-tuning"`.
         top-k-unprotected: With top-k, attackers control every coordinate that no honest device
             sends.
-            Fix: Add `[audit]`, or use `preset = "robust-fine-tuning"`.
+            Fix: Add `[audit]`, or replace `[compressor]`, `[estimator]` and `[aggregator]` with
+            `preset = "robust-fine-tuning"`.
     """
     if not _sends_top_k_of_model_changes(experiment):
         return None

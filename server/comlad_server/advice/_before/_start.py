@@ -110,8 +110,8 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
     Warns:
         start-has-different-encoding: The model in `start_from` was trained with different columns,
             classes or feature scales, so it does not match this data.
-            Fix: Use the `[problem]` settings of that run, or expect to train as long as from
-            scratch.
+            Fix: Set `columns`, `classes`, `means` and `deviations` in `[problem]` to the values in
+            that run's `model.json`. Otherwise, expect training to take as long as from scratch.
     """
     if start_from is None or encoding is None:
         return []

@@ -51,10 +51,10 @@ def _non_iid_warnings(prepared: PreparedRun) -> Iterator[Notice]:
     Warns:
         vote-with-fixed-data: Each device keeps its own data. If that data is non-IID, the honest
             devices disagree, and a majority vote fails.
-            Fix: Set `coding.tasks = "rotating"` if the devices can share their data, and otherwise
-            `preset = "validated-fedavg"`.
-        vote-without-momentum: A majority vote on non-IID subsets needs momentum, which averages the
-            subsets of each device.
+            Fix: If the devices can share their data, set `coding.tasks = "rotating"`. Otherwise,
+            set `problem.validation`, and replace `[aggregator]` with `preset = "validated-fedavg"`.
+        vote-without-momentum: A majority vote on non-IID subsets needs momentum, which averages a
+            device's gradients over its changing subsets.
             Fix: Set `estimator = { kind = "momentum", biased = true }`.
     """
     experiment = prepared.experiment
@@ -115,7 +115,8 @@ def _short_run_warnings(experiment: Experiment, method: Method) -> Iterator[Noti
     """Warn if each parameter moves only a few times.
 
     Warns:
-        too-few-votes: The run has too few majority votes per parameter to train well.
+        too-few-votes: The majority vote updates each parameter fewer than 20 times, which is too
+            few to train well.
             Fix: Increase `rounds`, or compress less.
     """
     per_round = method.expected_changes(experiment.devices.participants)
@@ -182,6 +183,7 @@ def _defense_warnings(experiment: Experiment, width: int) -> Iterator[Notice]:
         vote-with-sparse-updates: Few devices vote on each coordinate, so a few attackers can win
             the vote.
             Fix: Use the compressor `round-robin`, which gives all devices the same coordinates.
+            Without error feedback, also set `estimator.biased = true`.
     """
     before = experiment.aggregator.before
     only_rescales = all(PreAggregatorCapabilities.of(each).sparse for each in before)

@@ -129,7 +129,7 @@ def _retirement_warning(review: DeviceReview) -> Notice | None:
     Warns:
         metrics-span-retirement: Site metrics from before and after a device's retirement cover
             different data.
-            Fix: Compare only values from the same side of the retirement.
+            Fix: Do not compare values from before the retirement with later values.
     """
     totals = review.totals
     former = [device for device in review.retired if "metrics" in review.records[device].claimed]

@@ -10,7 +10,7 @@ def membership_warnings(change: MembershipChange, devices: Devices) -> list[Noti
 
     Warns:
         membership-changed: The resumed run has added or retired devices.
-            Fix: Nothing is needed if the change is intended. Check that `devices.tolerate` suits
+            Fix: No action is needed if the change is intended. Check that `devices.tolerate` suits
             the new number of devices.
         quorum-no-longer-all: The quorum used to require every device, but devices have been added.
             Fix: To keep requiring all devices, raise `devices.quorum`.

@@ -66,7 +66,8 @@ class SlowDevices:
         Warns:
             devices-delay-run: Waiting for a few slow devices has at least doubled the duration of
                 the run.
-                Fix: Set `devices.wait_budget`, which leaves the slowest devices out of most rounds.
+                Fix: Set or lower `devices.wait_budget`, which leaves the slowest devices out of
+                most rounds.
         """
         problem = (
             f"rounds have waited {delayed.seconds:,.0f} s for {format_devices(delayed.devices)}, "
@@ -87,8 +88,8 @@ class SlowDevices:
         Warns:
             devices-mostly-absent: Devices sent no update in most of their rounds.
                 Fix: Check their logs. If `devices.wait_budget` is set, raise it.
-            devices-mostly-unfinished: Devices missed most rounds, and never finished a reply that
-                was overdue.
+            devices-mostly-unfinished: Devices missed most rounds, and their overdue replies never
+                arrived.
                 Fix: Check the devices and their links, or raise `devices.deadline_s`.
             devices-mostly-late: Devices missed most rounds, because their replies arrived after the
                 deadline.
