@@ -206,7 +206,7 @@ def simulate(schedule: Schedule) -> list[RoundRecord]:
     """Run a schedule on the simulated clock, without writing any results."""
     simulation = Simulation(prepare(read_experiment(schedule.tables())))
     records = []
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         records.append(simulation.record(simulation.run_round()))
     return records
 

@@ -91,7 +91,7 @@ def test_has_the_same_results_if_rounds_close_during_an_evaluation(
     monkeypatch.undo()
     simulation = Simulation(prepared)
     lines = []
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         lines.append(simulation.record(simulation.run_round()).to_json())
     expected = session_summary(simulation.session)
     summary = summary_in(tmp_path)

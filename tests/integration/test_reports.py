@@ -216,10 +216,10 @@ def test_a_report_cannot_fail_a_run_whose_devices_have_nothing_to_evaluate(round
         return close_round(opened)
 
     with patch.object(session, "close_round", close_with_lie):
-        while not session.is_over:
+        while not session.progress.is_over:
             simulation.record(simulation.run_round())
-    if round == session.rounds:
-        session.add_final_reports(lie)
+    if round == session.progress.rounds:
+        session.recording.add_final_reports(lie)
 
     assert session_summary(session)["verdict"]["kind"] == "trained"
 

@@ -16,6 +16,6 @@ def simulate(
 ) -> Iterator[tuple[ServerState, RoundOutcome]]:
     """Yield the server's state and the outcome after each round, without recording anything."""
     simulation = Simulation(job, observe=observe)
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         closed = simulation.run_round()
         yield closed.state, closed.outcome

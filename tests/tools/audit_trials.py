@@ -181,7 +181,7 @@ def _emit(prepared: PreparedRun) -> None:
     pickle.dump(_arithmetic(prepared), sys.stdout.buffer)
     simulation = Simulation(prepared)
     auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         simulation.run_round()
         audit = auditor.audit
         cases = [

@@ -402,7 +402,7 @@ def run_inprocess(
         )
         del snapshot  # it would keep its models in memory
         session = simulation.session
-        if change := session.records.membership_change():
+        if change := session.recording.membership_change():
             advisor.observe(change)
         setup_s = setup_seconds(prepared, simulation)
         started = time.perf_counter() - earlier_seconds
@@ -416,7 +416,7 @@ def run_inprocess(
             notices.report(recorder.take_warnings())
 
         try:
-            while not session.is_over:
+            while not session.progress.is_over:
                 before_round()
                 round_started = time.perf_counter()
                 closed = simulation.run_round()
@@ -430,10 +430,10 @@ def run_inprocess(
             save_checkpoint(at_the_end=True)
             simulation.finish()
         except RoundError as error:
-            session.fail(error)
+            session.progress.fail(error)
         except BaseException as error:
             interrupted = isinstance(error, KeyboardInterrupt)
-            session.fail(RoundError("interrupted" if interrupted else f"failed: {error}"))
+            session.progress.fail(RoundError("interrupted" if interrupted else f"failed: {error}"))
             raise
         finally:
             save_checkpoint(at_the_end=True)
@@ -446,8 +446,8 @@ def run_inprocess(
             )
             summary = recorder.finish(session, facts)
 
-    if session.failure is not None and not summary.has_judged_model:
-        raise session.failure
+    if session.progress.failure is not None and not summary.has_judged_model:
+        raise session.progress.failure
     return summary
 
 
@@ -456,8 +456,8 @@ def _save_checkpoint(
 ) -> None:
     """Write a checkpoint of a run that has lasted `seconds` so far, or log why that failed."""
     session = simulation.session
-    omits_devices = recorder.rounds == session.rounds and _has_large_states(prepared)
-    snapshot = session.snapshot() if omits_devices else simulation.snapshot()
+    omits_devices = recorder.rounds == session.progress.rounds and _has_large_states(prepared)
+    snapshot = session.recording.snapshot() if omits_devices else simulation.snapshot()
     checkpoint = recorder.checkpoint(snapshot, totals={"seconds": seconds})
     try:
         recorder.save(checkpoint)
@@ -484,7 +484,7 @@ def _publish_round(
     for finding in recorder.add_findings(simulation.session):
         notices.report([AuditFailed.of(finding).message()])
     recorder.add_round(record)
-    for problem in simulation.session.problems_after(record):
+    for problem in simulation.session.recording.problems_after(record):
         advisor.observe(problem)
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):

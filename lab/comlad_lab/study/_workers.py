@@ -234,14 +234,14 @@ def _simulate(prepared: PreparedRun) -> RunResult:
     session = simulation.session
     evaluations = Evaluations()
     try:
-        while not session.is_over:
+        while not session.progress.is_over:
             started = time.perf_counter()
             closed_round = simulation.run_round()
             record = simulation.record(closed_round, time.perf_counter() - started)
             evaluations.add(record, session.totals)
         simulation.finish()
     except RoundError as error:
-        session.fail(error)
+        session.progress.fail(error)
     engine = EngineFacts(
         engine="inprocess", wall_seconds=0.0, idle_attack_updates=simulation.idle_attack_updates
     )

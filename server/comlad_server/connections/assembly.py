@@ -82,7 +82,7 @@ def create_parts(
     )
 
     call_limit = CallLimit()
-    scripts = ScriptReports(session.records.device_notes, devices, observe, attackers)
+    scripts = ScriptReports(session.device_notes, devices, observe, attackers)
     final = FinalModelSender(coordinator)
     channel = RoundChannel(
         streams=streams,

@@ -51,7 +51,7 @@ class ScriptReports:
         if not version or not new:
             return
         previous = self.notes.versions.get(new[0], version)
-        self.notes.versions.update(dict.fromkeys(new, version))
+        self.notes.add_version(new, version)
         self._current_versions.update(dict.fromkeys(new, version))
 
         sites = name_devices(new, self._devices)

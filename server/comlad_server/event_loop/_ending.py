@@ -45,14 +45,14 @@ class RunEnding:
     def publish_final_model(self, prepared: PreparedRun) -> bool:
         """Publish the model of a successful run; return True if any device has asked for it."""
         session = self._session
-        if session.failure is not None:
+        if session.progress.failure is not None:
             return False
-        recorded = session.recorded_state
+        recorded = session.recording.last.state
         final = TrainedModel(session.state.round, recorded.model, recorded.buffers)
         self._final.publish(
             prepared,
             final,
-            session.best,
+            session.recording.best,
             recorded.last_accepted,
             round_bytes=self._dispatcher.round_bytes,
         )
@@ -76,8 +76,8 @@ class RunEnding:
 
         if missing := sorted(coordinator.final_missing):
             self._observe(FinalModelUndelivered(devices=missing))
-        self._session.records.add_final_lost_states(self._final.lost_states)
-        self._session.add_final_reports(
+        self._session.add_final_lost_states(self._final.lost_states)
+        self._session.recording.add_final_reports(
             self._final.reports,
             missing=missing + coordinator.absent(),
             with_local_tensors=self._claims.with_local_tensors,

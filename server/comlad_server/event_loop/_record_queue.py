@@ -57,6 +57,8 @@ class RecordQueue:
         observe: Observer,
     ) -> None:
         self._session = session
+        self._recording = session.recording
+        self._progress = session.progress
         self._files = files
         self._worker = worker
         self._checkpoints = checkpoints
@@ -93,16 +95,16 @@ class RecordQueue:
         closed, reply_seconds, close_seconds = self._unrecorded
         self._unrecorded = None
 
-        is_evaluation_due = self._session.is_evaluation_due(closed)
+        is_evaluation_due = self._recording.is_evaluation_due(closed)
         if self._evaluation_task is not None and (
             is_evaluation_due or self._evaluation_task.done()
         ):
             await self._finish_evaluation()
-        if not self._session.is_resumable:  # the run has diverged
+        if not self._progress.is_resumable:  # the run has diverged
             return
 
         started = time.perf_counter()
-        record = self._session.new_record(closed, reply_seconds + close_seconds)
+        record = self._recording.new_record(closed, reply_seconds + close_seconds)
         record_seconds = time.perf_counter() - started
         phases = {"replies": reply_seconds, "close": close_seconds, "record": record_seconds}
         mismatched_builds = self._claims.take_mismatched()
@@ -114,11 +116,13 @@ class RecordQueue:
             del closed  # a checkpoint builds the new model, which can then reuse the old memory
             self._write([record])
         elif self._evaluation_seconds > _LONG_EVALUATION_S:
-            in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
+            in_thread = asyncio.to_thread(
+                self._evaluate, record, self._recording.evaluation(closed)
+            )
             self._evaluation_task = asyncio.create_task(in_thread)
             self._evaluation_task.add_done_callback(lambda _: self._wake())
         else:
-            self._write([self._evaluate(record, self._session.evaluation(closed))])
+            self._write([self._evaluate(record, self._recording.evaluation(closed))])
 
     async def record_all(self) -> None:
         """Write the records of all closed rounds, waiting for an evaluation if necessary."""
@@ -132,7 +136,7 @@ class RecordQueue:
 
     @property
     def is_run_over(self) -> bool:
-        return self._session.is_over
+        return self._progress.is_over
 
     @property
     def _is_lagging(self) -> bool:
@@ -191,27 +195,27 @@ class RecordQueue:
 
     def _write(self, records: list[RoundRecord]) -> None:
         for new_record in records:
-            record = self._session.add(new_record)
+            record = self._recording.add(new_record)
             self._traffic.forget_round(record.round)
             self._files.add_round(record)
             self._observe(RoundRecorded(record=record))
-            for problem in self._session.problems_after(record):
+            for problem in self._recording.problems_after(record):
                 self._observe(problem)
-            if not self._session.is_resumable:
+            if not self._progress.is_resumable:
                 return
         self._save_if_due()
 
     def _save_if_due(self, *, at_the_end: bool = False) -> None:
         if self._save_task is not None and not self._save_task.done():
             return
-        if not self._session.is_resumable:
+        if not self._progress.is_resumable:
             return
         if not self._files.is_checkpoint_due(self._session, at_the_end=at_the_end):
             for warning in self._files.take_warnings():
                 self._observe(WarningIssued(warning))
             return
 
-        snapshot = self._session.snapshot()
+        snapshot = self._recording.snapshot()
         self._checkpoints.announce({*self._files.saved_rounds(), snapshot.round})
         checkpoint = self._files.checkpoint(snapshot, self._totals.to_table())
         self._save_task = asyncio.create_task(self._save(checkpoint))

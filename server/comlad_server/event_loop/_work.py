@@ -92,7 +92,7 @@ class HookWorker:
             return
         self._unfinished = None
 
-        is_last_round = closed.state.round == self._session.rounds
+        is_last_round = closed.state.round == self._session.progress.rounds
         may_upload = bool(self._wanted_states())
         for hook in self._hooks:
             await self._perform(hook, hook.work_after_close())

@@ -139,15 +139,15 @@ class TrainingRun:
             if self._prepared.needs_metric_reports:
                 await self._start(max_connections)
                 await self._evaluate_on_devices()
-            elif not session.is_over or session.rounds == 0:
+            elif not session.progress.is_over or session.progress.rounds == 0:
                 await self._start(max_connections)
                 await self._loop.rounds.run()
-            elif session.has_reported_metrics:
+            elif session.recording.has_reported_metrics:
                 await self._wait_for_reporters(max_connections)
         except RoundError as error:
-            session.fail(error)
+            session.progress.fail(error)
         except BaseException as error:
-            session.fail(RoundError(f"failed: {error}"))
+            session.progress.fail(RoundError(f"failed: {error}"))
             self._loop.ending.interrupt()
             raise
         finally:
@@ -157,15 +157,19 @@ class TrainingRun:
         self._observe(VerdictReached.of(summary))
         self._notices.report_once(summary.notices)
 
-        if session.failure is None or not session.is_resumable:
-            best_rounds = None if session.best is None else session.best.rounds
+        if session.progress.failure is None or not session.progress.is_resumable:
+            best_rounds = None if session.recording.best is None else session.recording.best.rounds
             await self._loop.ending.finish(session.state.round, best_rounds)
         else:
             self._loop.ending.interrupt()
-        if session.failure is not None:
+        if session.progress.failure is not None:
             assert summary.stopped is not None  # the failure, with any suggested fix
-            self._observe(RunStopped(reason=summary.stopped, resumable=session.is_resumable))
-            raise RoundError(summary.stopped, code=session.failure.code) from session.failure
+            self._observe(
+                RunStopped(reason=summary.stopped, resumable=session.progress.is_resumable)
+            )
+            raise RoundError(
+                summary.stopped, code=session.progress.failure.code
+            ) from session.progress.failure
         return summary
 
     def stop(self, reason: str) -> None:
@@ -180,7 +184,7 @@ class TrainingRun:
         restart = self._results.restart
         if restart is not None:
             self._observe(RunResumed(restart))
-        if change := self._session.records.membership_change():
+        if change := self._session.recording.membership_change():
             self._observe(change)
         self._parts.traffic.save()
 
@@ -251,14 +255,15 @@ class TrainingRun:
         try:
             await self._loop.record_queue.finish_hook_work()
         except RoundError as error:
-            self._session.fail(error)
+            self._session.progress.fail(error)
         await self._loop.record_queue.record_all()
 
     async def _settle_traffic(self, ended_at: float) -> None:
         """Stop the transfers of the last round, so that the summary has all of their bytes."""
         for stream in self._parts.streams.ready:
             stream.drop_round()
-        is_interrupted = self._session.failure is not None and self._session.is_resumable
+        progress = self._session.progress
+        is_interrupted = progress.failure is not None and progress.is_resumable
         if is_interrupted:
             self._loop.ending.interrupt()
         await self._parts.traffic.settle(ended_at, is_interrupted=is_interrupted)

@@ -7,7 +7,9 @@ Three observers see each closed round, and `_session.py`, which both engines dri
 - `_selection_observer.py` keeps the best model, and stops the run early.
 - `_verdict_observer.py` collects the evidence on whether the run has trained its model.
 
-`_judgment.py` turns that evidence into the exit status. A session ends with the facts in
+`_recording.py` evaluates the closed rounds and adds them up. `_progress.py` ends the run.
+
+`_judgment.py` turns the evidence into the exit status. A session ends with the facts in
 `_result.py`, and neither warns nor grades the model.
 """
 

@@ -23,12 +23,14 @@ class DeviceNotes:
 
     Args:
         recorded: The records after the rounds that were recorded before this process started.
+        versions: The script versions that are known before any device joins, by device id.
     """
 
-    def __init__(self, recorded: DeviceRecords) -> None:
-        # The latest version of each device.
-        self.versions = {record.device: record.version for record in recorded if record.version}
-        self._recorded_versions = dict(self.versions)
+    def __init__(self, recorded: DeviceRecords, versions: Mapping[int, str]) -> None:
+        self._recorded_versions = {
+            record.device: record.version for record in recorded if record.version
+        }
+        self._versions = {**self._recorded_versions, **versions}
         self._recorded_weights: Mapping[int, int] = {
             record.device: record.sums.weight
             for record in recorded
@@ -38,6 +40,15 @@ class DeviceNotes:
         self._utilization: dict[int, Utilization] = {}
         self._unsaved: set[int] = set()  # the devices that cannot save their state
         self._digests: dict[int, int] = {}
+
+    @property
+    def versions(self) -> Mapping[int, str]:
+        """The latest script version of each device."""
+        return self._versions
+
+    def add_version(self, devices: Collection[int], version: str) -> None:
+        """Note the script version with which some devices have joined."""
+        self._versions.update(dict.fromkeys(devices, version))
 
     def add_failures(self, failures: Mapping[int, Failure]) -> None:
         """Note the failures of some devices. Only a device's latest failure in a round is kept."""
@@ -98,7 +109,7 @@ class DeviceNotes:
                 records[device].set_version(version, round)
 
     def _new_versions(self) -> dict[int, str]:
-        return dict(self.versions.items() - self._recorded_versions.items())
+        return dict(self._versions.items() - self._recorded_versions.items())
 
     def _take_new_weights(self, coordinator: Coordinator) -> Mapping[int, int]:
         weighting = coordinator.weighting()

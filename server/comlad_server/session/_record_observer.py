@@ -1,17 +1,15 @@
-"""The observer that turns closed rounds into the lines of rounds.jsonl, and adds them up."""
+"""The observer that turns closed rounds into the lines of rounds.jsonl."""
 
 from collections.abc import Mapping, Sequence
 
 from comlad.rounds import RoundPlan
-from comlad.rounds.stages import Failure, FailureReason, compares_updates
+from comlad.rounds.stages import compares_updates
 from comlad_server.coordinator import Coordinator
-from comlad_server.events.measurements import DeviceProblemsRecorded, MembershipChangeApplied
 from comlad_server.ledger import Purpose, total_of
 from comlad_server.records import (
     AssignmentRecord,
     Participation,
     RoundRecord,
-    Totals,
     finite,
     hook_numbers,
     measure_replies,
@@ -23,7 +21,6 @@ from comlad_server.session._device_notes import DeviceNotes, RoundNotes
 from comlad_server.session._job import Job
 from comlad_server.session._round_phases import (
     ClosedRound,
-    DeviceIds,
     Measurement,
     OpenRound,
     RoundObserver,
@@ -31,16 +28,10 @@ from comlad_server.session._round_phases import (
 
 
 class RecordObserver(RoundObserver):
-    """Builds each round's record. A round must be recorded before the next one closes.
+    """Builds each round's record. A round must be recorded before the next one closes."""
 
-    Attributes:
-        totals: The sums over the records that have been added.
-        device_notes: The devices' statements about themselves, which the engine passes on.
-    """
-
-    def __init__(self, job: Job, coordinator: Coordinator, totals: Totals) -> None:
-        self.totals = totals
-        self.device_notes = DeviceNotes(totals.by_device)
+    def __init__(self, job: Job, coordinator: Coordinator, device_notes: DeviceNotes) -> None:
+        self._device_notes = device_notes
         self._method = job.method
         self._evaluation = job.evaluation
         self._rounds = job.rounds
@@ -69,8 +60,8 @@ class RecordObserver(RoundObserver):
     def after_round(self, closed: ClosedRound) -> None:
         opened = closed.opened
         lost_state = () if self._method.state.is_recoverable else opened.cohort.recovered
-        self._notes = self.device_notes.take(opened.cohort, self._coordinator, lost_state)
-        self._identical = opened.replies.identical_devices(self.device_notes.take_digests())
+        self._notes = self._device_notes.take(opened.cohort, self._coordinator, lost_state)
+        self._identical = opened.replies.identical_devices(self._device_notes.take_digests())
 
         evaluation = round_evaluation(opened, self._coordinator.devices)
         self._sites = {} if evaluation is None else evaluation.combined()
@@ -95,7 +86,7 @@ class RecordObserver(RoundObserver):
         if opened.is_measured:
             assignment = AssignmentRecord.of_plan(opened.plan, self._method)
             measurements = measure_replies(
-                self.totals.devices, opened.cohort.accepted, outcome, opened.reply_seconds
+                self._method.device_count, opened.cohort.accepted, outcome, opened.reply_seconds
             )
 
         return RoundRecord(
@@ -123,24 +114,6 @@ class RecordObserver(RoundObserver):
             identical=self._identical,
             hooks=hook_numbers(hooks),
         )
-
-    def add_final_lost_states(self, devices: DeviceIds) -> None:
-        """Record that these devices have evaluated the final model without their state."""
-        self.totals.by_device.add_lost_states(devices)
-        self.device_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
-
-    def device_problems(self, record: RoundRecord) -> DeviceProblemsRecorded | None:
-        """The event for a record that has just been added; None if its devices had no problem."""
-        if not record.identical and not record.failures:
-            return None
-        return DeviceProblemsRecorded(self.totals.by_device)
-
-    def membership_change(self) -> MembershipChangeApplied | None:
-        """The event for a change of membership that takes effect in the next round, if any."""
-        changes = self.totals.membership_changes
-        if not changes or changes[-1].round != self.totals.rounds:
-            return None
-        return MembershipChangeApplied(change=changes[-1], settings=self._coordinator.devices)
 
 
 def _participation(opened: OpenRound, hooks: Sequence[RoundHook]) -> Participation:

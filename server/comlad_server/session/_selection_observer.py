@@ -27,6 +27,10 @@ class SelectionObserver(RoundObserver):
         self.reported_names: frozenset[str] = frozenset()
         self._unscored_evaluations = 0
 
+    def restart(self, selection: Selection) -> None:
+        """Begin with a different selection. No round may have closed yet."""
+        self.selection = selection
+
     def after_round(self, closed: ClosedRound) -> None:
         if self.selection.site_metric is None:
             return

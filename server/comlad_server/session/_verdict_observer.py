@@ -50,6 +50,11 @@ class VerdictObserver(RoundObserver):
     def _examines_updates(self) -> bool:
         return not self.evidence.has_honest_update(self._coordinator.devices.tolerated)
 
+    def restart(self, *, has_server_loss: bool) -> None:
+        """Begin again after the server's evaluation has changed. No round may have closed yet."""
+        self.evidence = TrainingEvidence()
+        self._has_server_loss = has_server_loss
+
     def measurements(self, plan: RoundPlan) -> Measurement:
         return Measurement.NONZERO_UPDATES if self._examines_updates else Measurement.NONE
 

@@ -83,7 +83,7 @@ class RunRecorder:
         return write_audits(self._results.directory, session.hooks)
 
     def add_round(self, record: RoundRecord) -> None:
-        """Append a record that `Session.add` has returned."""
+        """Append a record that `Recording.add` has returned."""
         self._results.add_round(record)
 
     def is_checkpoint_due(self, session: Session, *, at_the_end: bool = False) -> bool:
@@ -91,8 +91,8 @@ class RunRecorder:
 
         With `at_the_end`, a checkpoint is due unless this process has already saved that round.
         """
-        is_written = session.recorded_state.round == self.rounds  # unless the disk was full
-        if not session.is_resumable or not is_written:
+        is_written = session.recording.last.state.round == self.rounds  # unless the disk was full
+        if not session.progress.is_resumable or not is_written:
             return False
         return self._checkpoints.due(self.rounds, at_the_end)
 

@@ -37,7 +37,7 @@ def with_marks(rounds: list[int], *assignments: str) -> Simulation:
 
 def finish(simulation: Simulation) -> list[RoundRecord]:
     records = []
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         records.append(simulation.record(simulation.run_round()))
     return records
 

@@ -34,7 +34,7 @@ def audited(*assignments: str, **changes: Any) -> PreparedRun:
 
 def finish(simulation: Simulation) -> list[RoundRecord]:
     records = []
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         records.append(simulation.record(simulation.run_round()))
     return records
 

@@ -32,7 +32,7 @@ def audited(*assignments: str) -> PreparedRun:
 
 def run(simulation: Simulation) -> tuple[list[RoundRecord], dict[str, Any]]:
     records = []
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         records.append(simulation.record(simulation.run_round()))
         assert len(records) < 10 * ROUNDS
     return records, session_summary(simulation.session)
@@ -103,7 +103,9 @@ def test_warns_of_wrong_updates_without_rollback(monkeypatch: pytest.MonkeyPatch
 
 def test_a_device_cannot_extend_the_run_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(audited(*HONEST, "audit.closing=4"))
-    withhold(monkeypatch, device=0, when=lambda round: round + 1 == simulation.session.rounds)
+    withhold(
+        monkeypatch, device=0, when=lambda round: round + 1 == simulation.session.progress.rounds
+    )
 
     _, summary = run(simulation)
 

@@ -51,7 +51,7 @@ def caught(summary: dict[str, Any]) -> list[tuple[int, str]]:
 
 
 def finish(simulation: Simulation) -> dict[str, Any]:
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         simulation.record(simulation.run_round())
     return session_summary(simulation.session)
 

@@ -52,7 +52,7 @@ def experiment(rounds: Sequence[int], *assignments: str) -> PreparedRun:
 
 def finish(simulation: Simulation, until: float = np.inf) -> list[RoundRecord]:
     lines = []
-    while not simulation.session.is_over and simulation.session.state.round < until:
+    while not simulation.session.progress.is_over and simulation.session.state.round < until:
         lines.append(json.dumps(simulation.record(simulation.run_round()).to_json()))
     return [RoundRecord.from_json(json.loads(line)) for line in lines]
 
@@ -238,8 +238,8 @@ def test_forgets_a_best_model_from_a_discarded_round() -> None:
 
     finish(simulation, 13)
 
-    assert simulation.session.best is not None
-    assert not simulation.session.best.model[MARKED].any()
+    assert simulation.session.recording.best is not None
+    assert not simulation.session.recording.best.model[MARKED].any()
 
 
 def test_forgets_a_best_model_that_the_devices_chose_in_a_discarded_round() -> None:
@@ -252,8 +252,8 @@ def test_forgets_a_best_model_that_the_devices_chose_in_a_discarded_round() -> N
 
     finish(simulation)
 
-    assert simulation.session.best is not None
-    assert not simulation.session.best.model[MARKED].any()
+    assert simulation.session.recording.best is not None
+    assert not simulation.session.recording.best.model[MARKED].any()
 
 
 def test_restores_the_scale_of_the_tolerance() -> None:

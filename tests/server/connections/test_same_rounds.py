@@ -36,7 +36,7 @@ class VirtualServer:
     def run(self) -> list[RoundRecord]:
         session = self._session
         records = []
-        while not session.is_over:
+        while not session.progress.is_over:
             assert events.MayOpen() in self._dispatcher.handle(events.Tick())
             opened = session.open_round()
             self._dispatcher.open(opened)
@@ -45,7 +45,7 @@ class VirtualServer:
 
             closed = session.close_round(opened)
             self._dispatcher.close()
-            records.append(session.record(closed, simulated_seconds=self._now))
+            records.append(session.recording.record(closed, simulated_seconds=self._now))
         return records
 
     def _stream(self, device: int) -> Any:

@@ -50,7 +50,7 @@ async def run_rounds(
         files = RunRecorder(PREPARED, results, checkpoints, after_run)
         recorder = queue_of(session, files, totals, events, announced)
         for round in range(rounds):
-            record = session.record(session.close_round(session.open_round()))
+            record = session.recording.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:
                 break
             results.add_round(record)
@@ -112,7 +112,7 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
         checkpoints = Checkpoints(tmp_path, prepared, 50)
         files = RunRecorder(prepared, results, checkpoints, after_run)
         recorder = queue_of(session, files, ServerTotals(), events, announced=[])
-        results.add_round(session.record(session.close_round(session.open_round())))
+        results.add_round(session.recording.record(session.close_round(session.open_round())))
         for _ in range(unrecorded):
             session.close_round(session.open_round())
         recorder._evaluation_task = Mock()

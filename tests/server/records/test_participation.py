@@ -68,7 +68,7 @@ def test_is_read_from_the_record_of_a_round() -> None:
     session.coordinator.handle(events.Recovered(2))
     opened.samples = {0: 40, 2: 50}
     opened.held_out = {2: 10}
-    record = session.record(session.close_round(opened))
+    record = session.recording.record(session.close_round(opened))
 
     (participation,) = read_participation([json.dumps(record.to_json())], devices=5, rounds=1)
 

@@ -37,7 +37,9 @@ def record(model: float = 0.5) -> RoundRecord:
     session = Session(small())
     state = ServerState(1, np.full(6, model))
     outcome = RoundOutcome(update_norm=math.hypot(*state.model))  # from x_0 = 0
-    return session.record(ClosedRound(session.open_round(), state, outcome, samples={}, absent=[]))
+    return session.recording.record(
+        ClosedRound(session.open_round(), state, outcome, samples={}, absent=[])
+    )
 
 
 class TestRoundRecord:
@@ -159,7 +161,7 @@ def test_measures_accepted_replies_only() -> None:
 def summary_of(prepared: PreparedRun, *records: RoundRecord) -> dict[str, Any]:
     session = Session(prepared)
     for each in records:
-        session.add(each)
+        session.recording.add(each)
     return session_summary(session)
 
 

@@ -260,8 +260,8 @@ def test_a_diverging_run_skips_rounds_and_ends_as_diverged(aggregator: dict[str,
     assert records[0].skipped is None
     assert records[-1].skipped
     assert np.isfinite(simulation.session.state.model).all()
-    assert simulation.session.failure is not None
-    assert simulation.session.failure.code == "diverged"
+    assert simulation.session.progress.failure is not None
+    assert simulation.session.progress.failure.code == "diverged"
 
 
 def test_one_honest_straggler_does_not_reverse_the_step() -> None:

@@ -59,7 +59,7 @@ def test_writes_the_number_of_each_round_in_both_engines(tmp_path: Path) -> None
     simulation = Simulation(with_hooks(Drift()))
     expected = []
     simulated = []
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         record = simulation.record(simulation.run_round())
         expected.append({"drift": np.linalg.norm(simulation.session.state.model)})
         simulated.append(record.to_json()["hooks"])

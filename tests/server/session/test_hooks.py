@@ -91,7 +91,7 @@ def run(*, resumes: bool) -> tuple[list[RoundRecord], list[float], bytes]:
     """The records, the hook's sums and the model of a run that may resume after every round."""
     (simulation, hook) = start()
     records = []
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         records.append(simulation.record(simulation.run_round()))
         if resumes:
             saved = simulation.snapshot()

@@ -37,7 +37,7 @@ def run(
     group = prepared.device_group()
     states: DeviceStates = {}
     records = []
-    while not session.is_over:
+    while not session.progress.is_over:
         opened = session.open_round()
         assignment = opened.plan.assignment_for(group.devices)
         payloads, states = device_messages(group, assignment, states)
@@ -46,7 +46,7 @@ def run(
             if not set(devices) & set(missing):
                 reply = reply_to(assignment, [payloads[device] for device in devices])
                 assert opened.inbox.receive(devices, reply) == []
-        records.append(session.record(session.close_round(opened)))
+        records.append(session.recording.record(session.close_round(opened)))
     return session_summary(session), records
 
 
@@ -148,7 +148,7 @@ def test_reports_the_round_of_the_last_evaluation() -> None:
     session = Session(small("rounds=8", "evaluation.every=3"))
 
     for _ in range(5):
-        record = session.record(session.close_round(session.open_round()))
+        record = session.recording.record(session.close_round(session.open_round()))
         if record.metrics:
             loss = record.metrics["loss"]
 
@@ -173,11 +173,11 @@ def test_learns() -> None:
 
 def test_summarizes_a_run_that_was_stopped_early() -> None:
     session = Session(small())
-    session.fail(RoundError("stopped by hand", code="stopped"))
+    session.progress.fail(RoundError("stopped by hand", code="stopped"))
 
     engine = EngineFacts("processes", 2.5, strangers=1)
     summary = session.result(engine, RecorderFacts(VERSIONS)).summary.to_json()
 
-    assert session.is_over
+    assert session.progress.is_over
     assert summary["stopped"] == "stopped by hand"
     assert summary["rounds"] == 0

@@ -43,7 +43,7 @@ def run(prepared: PreparedRun, resume: bool) -> tuple[dict[str, Any], list[dict[
     """The summary and the records of a run, which is stopped and resumed after every round."""
     simulation = Simulation(prepared, participation=PARTICIPATION)
     lines = []
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         lines.append(simulation.record(simulation.run_round()).to_json())
         if resume:
             snapshot = through_a_file(simulation.snapshot())

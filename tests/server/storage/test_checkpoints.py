@@ -28,7 +28,7 @@ PREPARED = small("rounds=100")
 def session_after(rounds: int, prepared: PreparedRun = PREPARED) -> Session:
     session = Session(prepared)
     for _ in range(rounds):
-        session.record(session.close_round(session.open_round()))
+        session.recording.record(session.close_round(session.open_round()))
     return session
 
 
@@ -37,7 +37,9 @@ def save(out: Path, *rounds: int, prepared: PreparedRun = PREPARED) -> list[Path
     out.mkdir(exist_ok=True)
     checkpoints = Checkpoints(out, prepared, 1)
     return [
-        checkpoints.save(Checkpoint(session_after(count, prepared).snapshot(), 0, {"seconds": 2}))
+        checkpoints.save(
+            Checkpoint(session_after(count, prepared).recording.snapshot(), 0, {"seconds": 2})
+        )
         for count in rounds
     ]
 
@@ -66,7 +68,7 @@ class TestCheckpoints:
 
         found = find(tmp_path)
 
-        saved = session_after(3).snapshot()
+        saved = session_after(3).recording.snapshot()
         assert found.path == path
         assert found.totals == {"seconds": 2}
         assert found.snapshot.round == 3
@@ -112,7 +114,7 @@ class TestCheckpoints:
 
         assert [checkpoints.due(rounds) for rounds in range(5)] == [False] * 3 + [True] * 2
         assert not checkpoints.due(0, at_the_end=True)
-        checkpoints.save(Checkpoint(session_after(4).snapshot(), 0))
+        checkpoints.save(Checkpoint(session_after(4).recording.snapshot(), 0))
         assert [checkpoints.due(rounds) for rounds in (4, 5, 6)] == [False, False, True]
         assert not checkpoints.due(4, at_the_end=True)
         assert checkpoints.due(5, at_the_end=True)
@@ -128,7 +130,7 @@ class TestCheckpoints:
 def test_restores_every_field_of_a_checkpoint(tmp_path: Path) -> None:
     period = ScriptPeriod(from_round=1, rounds=100, device_count=5, config={"rate": 0.5})
     values: dict[str, Any] = {
-        "snapshot": session_after(2).snapshot(),
+        "snapshot": session_after(2).recording.snapshot(),
         "rounds_bytes": 1234,
         "totals": {"seconds": 2.5},
         "path": tmp_path / "checkpoints/round-0000000002.npz",

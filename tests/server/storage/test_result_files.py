@@ -33,9 +33,9 @@ def interrupted_run(out: Path, *saved: int, rounds: int) -> None:
     checkpoints = Checkpoints(out, PREPARED, 1)
     with Results(out, EXPERIMENT) as results:
         for _ in range(rounds):
-            results.add_round(session.record(session.close_round(session.open_round())))
+            results.add_round(session.recording.record(session.close_round(session.open_round())))
             if results.rounds in saved:
-                checkpoints.save(Checkpoint(session.snapshot(), results.rounds_bytes()))
+                checkpoints.save(Checkpoint(session.recording.snapshot(), results.rounds_bytes()))
 
 
 def resume(out: Path, path: Path | None = None) -> Results:

@@ -60,7 +60,7 @@ def messages(
 
 
 def finish(simulation: Simulation) -> dict[str, Any]:
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         simulation.record(simulation.run_round())
     return session_summary(simulation.session)
 

@@ -35,7 +35,7 @@ def updates(tables: dict[str, Any]) -> Any:
     simulation = Simulation(
         prepare(read_experiment(tables)), observe=lambda _, payloads: seen.append(payloads[0])
     )
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         simulation.record(simulation.run_round())
     return np.array([payload.values for payload in seen if payload is not None])
 

@@ -31,7 +31,7 @@ def prepared(*settings: str) -> PreparedRun:
 
 
 def finish(simulation: Simulation) -> Simulation:
-    while not simulation.session.is_over:
+    while not simulation.session.progress.is_over:
         simulation.record(simulation.run_round())
     return simulation
 

@@ -38,7 +38,7 @@ def experiment(*assignments: str) -> PreparedRun:
 def records(simulation: Simulation, rounds: float = inf) -> list[RoundRecord]:
     """Run rounds, and return their records as they are read from rounds.jsonl."""
     lines = []
-    while not simulation.session.is_over and simulation.session.state.round < rounds:
+    while not simulation.session.progress.is_over and simulation.session.state.round < rounds:
         lines.append(json.dumps(simulation.record(simulation.run_round()).to_json()))
     return [RoundRecord.from_json(json.loads(line)) for line in lines]
 

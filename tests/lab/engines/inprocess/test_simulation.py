@@ -127,7 +127,7 @@ def run_round(
         else:
             assert not opened.inbox.receive(stream, data)
     closed = session.close_round(opened)
-    session.record(closed)
+    session.recording.record(closed)
     return closed
 
 

@@ -36,10 +36,10 @@ def test_adds_the_fix_to_a_divergence_that_the_session_has_found(dtype: str) -> 
     simulation = Simulation(prepared)
     session = simulation.session
     try:
-        while not session.is_over:
+        while not session.progress.is_over:
             simulation.record(simulation.run_round())
     except RoundError as error:
-        session.fail(error)
+        session.progress.fail(error)
     result = session.result(EngineFacts("inprocess", 0.0), RecorderFacts(VERSIONS))
 
     advice = after_run(prepared, result)
@@ -47,5 +47,5 @@ def test_adds_the_fix_to_a_divergence_that_the_session_has_found(dtype: str) -> 
 
     assert result.summary.verdict.kind == advised.verdict.kind == "diverged"
     assert advice.fix.startswith("try a smaller learning rate")
-    assert advised.stopped == f"{session.failure}; {advice.fix}"
+    assert advised.stopped == f"{session.progress.failure}; {advice.fix}"
     assert advised.verdict.reason == f"{result.summary.verdict.reason}; {advice.fix}"

@@ -1,0 +1,282 @@
+"""Record the closed rounds of a session, and evaluate their models.
+
+Recording may lag behind the rounds, because a server evaluates a model while later rounds close.
+Snapshots and the result therefore describe the last *recorded* round.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from msgspec import structs
+
+from comlad.rounds import DeviceStates, MetricReport, ServerState
+from comlad.rounds.stages import TrainedModel
+from comlad_server.events import Event
+from comlad_server.events.measurements import DeviceProblemsRecorded, MembershipChangeApplied
+from comlad_server.ledger import ConfiguredAttackers
+from comlad_server.records import (
+    Metrics,
+    RoundRecord,
+    to_json_values,
+)
+from comlad_server.rounds import HookState
+from comlad_server.session._best_model import Selection
+from comlad_server.session._device_evaluations import final_evaluation
+from comlad_server.session._evaluation_only import evaluation_failure
+from comlad_server.session._job import Job
+from comlad_server.session._judgment import DivergenceError
+from comlad_server.session._progress import Progress
+from comlad_server.session._record_observer import RecordObserver
+from comlad_server.session._round import RoundRunner
+from comlad_server.session._round_phases import ClosedRound, DeviceIds
+from comlad_server.session._selection_observer import SelectionObserver
+from comlad_server.session._snapshot import Snapshot
+from comlad_server.session._starting_point import StartingPoint
+from comlad_server.session._training_evidence import TrainingEvidence
+from comlad_server.session._verdict_observer import VerdictObserver
+
+
+class ResumableState(NamedTuple):
+    """The resumable state of a run after one round."""
+
+    state: ServerState
+    samples: Mapping[int, int]
+    absent: DeviceIds
+    hooks: Mapping[str, HookState]
+    selection: Selection
+    evidence: TrainingEvidence
+
+
+class Recording:
+    """Adds one round after another to the totals, and ends the run if its model has diverged.
+
+    Attributes:
+        last: The state after the last recorded round.
+        initial_metrics: The server's metrics of the model before round 0.
+        attack: The counts of the attackers' replies in the recorded rounds.
+        with_local_tensors: The devices that have evaluated the final model, and whose scripts keep
+            tensors local.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        start: StartingPoint,
+        *,
+        runner: RoundRunner,
+        progress: Progress,
+        records: RecordObserver,
+        selector: SelectionObserver,
+        verdict: VerdictObserver,
+    ) -> None:
+        self._job = job
+        self._coordinator = start.coordinator
+        self._totals = start.totals
+        self._runner = runner
+        self._progress = progress
+        self._records = records
+        self._selector = selector
+        self._verdict = verdict
+        self._attackers = ConfiguredAttackers(start.coordinator.devices, job.method.seed)
+
+        self.initial_metrics = start.initial_metrics
+        self.attack = start.attack
+        self.with_local_tensors: frozenset[int] = frozenset()
+        self.last = self._capture(start.state, start.coordinator.roster.samples, start.absent)
+        self._latest = self.last  # ahead of `last` while a new record waits for its evaluation
+        self._state_in_evaluation: ServerState | None = None  # the model whose metrics are pending
+
+    def restart(self, job: Job) -> None:
+        """Evaluate the initial model again, for `Session.replace_job`."""
+        state = self._runner.state
+        metrics = job.evaluate(state.model, buffers=state.buffers)
+        self._job = job
+        self.initial_metrics = metrics
+
+        self._selector.restart(Selection(job.evaluation).after_server_evaluation(state, metrics))
+        self._verdict.restart(has_server_loss="loss" in metrics)
+        self.last = self._capture(state, self._coordinator.roster.samples)
+        self._latest = self.last
+
+    @property
+    def best(self) -> TrainedModel | None:
+        """The best model of the recorded rounds; None unless [evaluation] selects one."""
+        best = self.last.selection.best
+        return None if best is None else TrainedModel(best.rounds, best.model, best.buffers)
+
+    @property
+    def has_reported_metrics(self) -> bool:
+        """True if devices report metrics, so that the verdict needs those of the final model."""
+        return self._verdict.has_reported_metrics
+
+    def record(
+        self, closed: ClosedRound, seconds: float = 0.0, simulated_seconds: float | None = None
+    ) -> RoundRecord:
+        """Create a round's record, evaluate the model if that is due, and update the totals.
+
+        Call this once for each round, in order. A server calls `new_record`, `evaluation` and `add`
+        separately instead, so that further rounds can close during an evaluation.
+        """
+        record = self.new_record(closed, seconds, simulated_seconds)
+        if self.is_evaluation_due(closed):
+            evaluate = self.evaluation(closed)
+            record = structs.replace(record, metrics=evaluate())
+        return self.add(record)
+
+    def is_evaluation_due(self, closed: ClosedRound) -> bool:
+        """Return True if the model after this round is due for evaluation."""
+        if not self._job.evaluates_on_server:
+            return False
+        rounds = closed.state.round
+        ends_early = self._progress.stops_early or self._verdict.has_diverged_on_devices
+        is_last = rounds == self._progress.rounds or ends_early
+        is_rolled_back = closed.rolled_back > 0
+        return is_last or is_rolled_back or self._job.evaluation.is_due(rounds, self._job.rounds)
+
+    def may_stop_after(self, closed: ClosedRound) -> bool:
+        """Return True if the evaluation of this round may stop the run early.
+
+        Such a round must be recorded before the next one opens.
+        """
+        evaluation = self._job.evaluation
+        stops_by_server = (
+            evaluation.patience is not None and evaluation.monitored in self.initial_metrics
+        )
+        return stops_by_server and self.is_evaluation_due(closed)
+
+    def new_record(
+        self, closed: ClosedRound, seconds: float, now: float | None = None
+    ) -> RoundRecord:
+        """Create a round's record without metrics or models; `now` is the simulated time."""
+        record = self._records.new_record(
+            closed, self._runner.hooks, seconds=seconds, simulated_seconds=now
+        )
+        for hook in self._runner.hooks:
+            if hook.failure is not None and self._progress.failure is None:
+                self._progress.fail(hook.failure)
+        self._selector.after_new_record(record)
+        self._latest = self._capture(closed.state, closed.samples, closed.absent)
+        return record
+
+    def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:
+        """Return a function that evaluates the model after a round. It may run in any thread.
+
+        The session remembers this model until `add` receives the record with its metrics. That must
+        happen before the next call of this method.
+        """
+        state = closed.state
+        self._state_in_evaluation = ServerState(state.round, state.model, buffers=state.buffers)
+        estimates = self._job.evaluation.estimates(closed.opened.plan, state)
+        return partial(self._job.evaluate, state.model, estimates, state.buffers)
+
+    def add(self, record: RoundRecord) -> RoundRecord:
+        """Add the next round's complete record to the totals, and return it for writing.
+
+        If the model has diverged, the run ends with this round even if later rounds have closed.
+        """
+        evaluated = self._state_in_evaluation
+        self._state_in_evaluation = None
+
+        if evaluated is not None and self._job.evaluation.monitored in record.metrics:
+            self._selector.after_evaluation(evaluated, record)
+            self._latest = self._latest._replace(selection=self._selector.selection)
+        if self._latest.state.round == record.round + 1:
+            self.last = self._latest
+
+        is_last_closed_round = self._runner.state.round == record.round + 1
+        if record.metrics.get("loss", 0.0) is None:  # not finite
+            assert evaluated is not None
+            self._runner.end_at(evaluated)
+            self.last = self._capture(evaluated, self._latest.samples)
+            error = DivergenceError(f"the loss is not finite after round {record.round}")
+            self._progress.fail_permanently(error)
+        elif is_last_closed_round and (reason := self._verdict.reported_divergence(record)):
+            self._progress.fail_permanently(DivergenceError(reason))
+        if self._progress.failure is None and self._progress.stops_early and is_last_closed_round:
+            record = structs.replace(record, stops_early=True)
+        attackers = self._attackers.in_round(record.round)
+        self._totals.add(record, attackers, self._coordinator.devices.per_round)
+        self.attack.add(record, self._totals.devices, self._job.attacking_devices(record.round))
+        return record
+
+    def problems_after(self, record: RoundRecord) -> list[Event]:
+        """The events about the selection and the devices, for a record that has just been added."""
+        events: list[Event] = []
+        if (selection_problems := self._selector.problems()) is not None:
+            events.append(selection_problems)
+        if record.identical or record.failures:
+            events.append(DeviceProblemsRecorded(self._totals.by_device))
+        return events
+
+    def membership_change(self) -> MembershipChangeApplied | None:
+        """The event for a change of membership that takes effect in the next round, if any."""
+        changes = self._totals.membership_changes
+        if not changes or changes[-1].round != self._totals.rounds:
+            return None
+        return MembershipChangeApplied(change=changes[-1], settings=self._coordinator.devices)
+
+    def add_final_reports(
+        self,
+        reports: Mapping[int, MetricReport],
+        missing: DeviceIds = (),
+        with_local_tensors: DeviceIds = (),
+    ) -> None:
+        """Add the reports on the final model to the summary.
+
+        If the job needs these reports and they do not suffice, the run fails.
+
+        Args:
+            reports: The reports by device id.
+            missing: The devices whose reports may be absent because they are late.
+            with_local_tensors: The devices whose scripts keep tensors local.
+        """
+        devices = self._coordinator.devices
+        final = self.last.state
+        evaluation = final_evaluation(
+            final.round, reports, devices, excluded=self._runner.excluded, missing=missing
+        )
+        self._totals.add_reports(final.round, reports, evaluation.combined())
+        self.last = self.last._replace(
+            selection=self._selector.with_final_reports(final, evaluation, self._runner.excluded),
+            evidence=self._verdict.with_final_reports(self.last.evidence, reports),
+        )
+        self.with_local_tensors = frozenset(with_local_tensors).intersection(evaluation.reports)
+
+        if self._job.needs_metric_reports and (failure := evaluation_failure(evaluation, devices)):
+            self._progress.fail_permanently(failure)  # devices would send the same reports again
+
+    def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
+        """The run's state after the last recorded round, including in-process devices' states."""
+        values: dict[str, Any] = {
+            "initial": self.initial_metrics,
+            "totals": self._totals.to_json(),
+            "evidence": to_json_values(self.last.evidence),
+            "attack": to_json_values(self.attack),
+        }
+        recorded = self.last
+        if recorded.absent:
+            values["absent"] = list(recorded.absent)
+        hooks = dict(recorded.hooks)
+        if recorded.selection.best is not None:
+            hooks["selection"] = recorded.selection.state()
+        return Snapshot.from_states(
+            state=recorded.state,
+            samples=recorded.samples,
+            hooks=hooks,
+            values=values,
+            device_states=device_states or {},
+        )
+
+    def _capture(
+        self, state: ServerState, samples: Mapping[int, int], absent: DeviceIds = ()
+    ) -> ResumableState:
+        hooks = {hook.name: hook.state() for hook in self._runner.hooks if hook.name}
+        return ResumableState(
+            state=state,
+            samples=samples,
+            absent=absent,
+            hooks=hooks,
+            selection=self._selector.selection,
+            evidence=self._verdict.evidence,
+        )
