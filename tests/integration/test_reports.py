@@ -29,7 +29,7 @@ from comlad.rounds import MetricReport
 from comlad.wire import encode_report
 from comlad_lab.cli import main as comlad
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.session import ClosedRound, OpenRound
+from comlad_server.session import ClosedRound, OpenRound, RoundClaims
 from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
@@ -210,10 +210,10 @@ def test_a_report_cannot_fail_a_run_whose_devices_have_nothing_to_evaluate(round
     lie = {0: MetricReport(round, {}, not_finite=("loss",))}
     close_round = session.close_round
 
-    def close_with_lie(opened: OpenRound) -> ClosedRound:
+    def close_with_lie(opened: OpenRound, claims: RoundClaims) -> ClosedRound:
         if opened.plan.round == round:
-            opened.reports = lie
-        return close_round(opened)
+            claims = claims._replace(reports=lie)
+        return close_round(opened, claims)
 
     with patch.object(session, "close_round", close_with_lie):
         while not session.progress.is_over:

@@ -18,7 +18,7 @@ from comlad_server.session._device_notes import DeviceNotes
 from comlad_server.session._job import Job
 from comlad_server.session._judgment import FailureCause, Judgment
 from comlad_server.session._result import SessionResult
-from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundStep
+from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundClaims, RoundStep
 from comlad_server.session._run_facts import RunFacts, needed_witnesses
 from comlad_server.session._session import Session
 from comlad_server.session._snapshot import Snapshot
@@ -32,6 +32,7 @@ __all__ = [
     "Judgment",
     "MetricEnds",
     "OpenRound",
+    "RoundClaims",
     "RoundStep",
     "RunFacts",
     "Selection",

@@ -4,17 +4,18 @@ from collections.abc import Mapping
 
 from comlad.rounds import Devices, MetricReport
 from comlad_server.records import DeviceEvaluation
-from comlad_server.session._round_phases import DeviceIds, OpenRound
+from comlad_server.session._round_phases import ClosedRound, DeviceIds
 
 
-def round_evaluation(opened: OpenRound, devices: Devices) -> DeviceEvaluation | None:
+def round_evaluation(closed: ClosedRound, devices: Devices) -> DeviceEvaluation | None:
     """The devices' evaluation of the model that a round started from; None if none reported."""
-    if not opened.reports:
+    if not closed.claims.reports:
         return None
+    opened = closed.opened
     cohort = opened.cohort
     asked = set(opened.plan.participants or cohort.devices)
     return DeviceEvaluation(
-        reports=_metrics_of(opened.plan.round, opened.reports, asked - cohort.excluded),
+        reports=_metrics_of(opened.plan.round, closed.claims.reports, asked - cohort.excluded),
         expected=_expected_reporters(asked, cohort.missing, devices),
         f=devices.tolerated_per_round,
     )

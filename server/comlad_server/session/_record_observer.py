@@ -22,7 +22,6 @@ from comlad_server.session._job import Job
 from comlad_server.session._round_phases import (
     ClosedRound,
     Measurement,
-    OpenRound,
     RoundObserver,
 )
 
@@ -63,7 +62,7 @@ class RecordObserver(RoundObserver):
         self._notes = self._device_notes.take(opened.cohort, self._coordinator, lost_state)
         self._identical = opened.replies.identical_devices(self._device_notes.take_digests())
 
-        evaluation = round_evaluation(opened, self._coordinator.devices)
+        evaluation = round_evaluation(closed, self._coordinator.devices)
         self._sites = {} if evaluation is None else evaluation.combined()
 
     def new_record(
@@ -92,7 +91,7 @@ class RecordObserver(RoundObserver):
         return RoundRecord(
             round=closed.state.round - 1,
             update_norm=finite(outcome.update_norm),
-            participation=_participation(opened, hooks),
+            participation=_participation(closed, hooks),
             bytes=total.bytes,
             device_bytes=total.devices,
             stream_bytes=total.streams,
@@ -116,20 +115,20 @@ class RecordObserver(RoundObserver):
         )
 
 
-def _participation(opened: OpenRound, hooks: Sequence[RoundHook]) -> Participation:
+def _participation(closed: ClosedRound, hooks: Sequence[RoundHook]) -> Participation:
     """The record of what each device did, including the fields that hooks set."""
-    cohort = opened.cohort
+    cohort = closed.opened.cohort
     participation = Participation(
         missing=frozenset(cohort.missing),
         rejected=dict(cohort.rejected),
         recovered=frozenset(cohort.recovered),
         participants=cohort.participants,
-        samples=opened.samples,
-        held_out=opened.held_out,
+        samples=closed.claims.samples,
+        held_out=closed.claims.held_out,
         excluded=frozenset(cohort.excluded),
         steps=cohort.steps,
         too_late=cohort.too_late,
-        reports=opened.reports,
+        reports=closed.claims.reports,
     )
     for hook in replayable(hooks):
         participation = hook.add_to(participation)

@@ -22,10 +22,12 @@ from comlad_server.coordinator import Coordinator
 from comlad_server.messages import Broadcast
 from comlad_server.rounds import Replies, RoundHook, RoundOutcome, close_round, plan_round
 from comlad_server.session._round_phases import (
+    NO_CLAIMS,
     ClosedRound,
     DeviceIds,
     Measurement,
     OpenRound,
+    RoundClaims,
     RoundObserver,
     RoundStep,
 )
@@ -96,7 +98,11 @@ class RoundRunner:
         )
 
     def finish_closing(
-        self, opened: OpenRound, stepped: ServerState, outcome: RoundOutcome
+        self,
+        opened: OpenRound,
+        stepped: ServerState,
+        outcome: RoundOutcome,
+        claims: RoundClaims = NO_CLAIMS,
     ) -> ClosedRound:
         """Continue from the result of the step, which hooks may revise, and tell the observers."""
         before = self.state
@@ -115,6 +121,7 @@ class RoundRunner:
             outcome=outcome,
             samples=self.coordinator.roster.samples,
             absent=self.coordinator.absent(),
+            claims=claims,
         )
         for observer in self.observers:
             observer.after_round(closed)

@@ -35,7 +35,7 @@ class SelectionObserver(RoundObserver):
         if self.selection.site_metric is None:
             return
         opened = closed.opened
-        evaluation = round_evaluation(opened, self._coordinator.devices)
+        evaluation = round_evaluation(closed, self._coordinator.devices)
         if evaluation is not None:
             self.selection = self._with_reports(opened.plan, evaluation, opened.cohort.excluded)
             self.reported_names = frozenset(evaluation.combined()) or self.reported_names

@@ -75,7 +75,7 @@ class VerdictObserver(RoundObserver):
                 changed_parameters=closed.outcome.update_norm > 0,
                 changed_buffers=not np.array_equal(state.buffers, opened.plan.buffers),
             )
-        reports = self._credible(opened.reports)
+        reports = self._credible(closed.claims.reports)
         if reports:
             self.evidence = self.evidence.after_reports(reports, trained=accepted)
 

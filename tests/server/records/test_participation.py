@@ -7,7 +7,7 @@ from support.samples import small
 from comlad.errors import ConfigError, MessageError
 from comlad_server.coordinator import events
 from comlad_server.records import Participation, read_participation
-from comlad_server.session import Session
+from comlad_server.session import RoundClaims, Session
 
 
 def line(number: int, missing: Any = (), **rejected: str) -> str:
@@ -66,9 +66,8 @@ def test_is_read_from_the_record_of_a_round() -> None:
     opened = session.open_round()
     opened.replies.reject(3, MessageError("malformed"))
     session.coordinator.handle(events.Recovered(2))
-    opened.samples = {0: 40, 2: 50}
-    opened.held_out = {2: 10}
-    record = session.recording.record(session.close_round(opened))
+    claims = RoundClaims(samples={0: 40, 2: 50}, held_out={2: 10})
+    record = session.recording.record(session.close_round(opened, claims))
 
     (participation,) = read_participation([json.dumps(record.to_json())], devices=5, rounds=1)
 

@@ -17,7 +17,7 @@ from comlad_server.advice import RunAdvisor
 from comlad_server.advice._best_model import _coverage_warnings
 from comlad_server.records import BestModel, DeviceEvaluation
 from comlad_server.records.notices import RunNotices
-from comlad_server.session import Session
+from comlad_server.session import RoundClaims, Session
 from comlad_server.session._best_model import Selection
 from comlad_server.setup import prepare
 
@@ -172,8 +172,8 @@ def test_warns_once_during_a_run_of_a_metric_that_never_arrives(
 
     for round in range(10):
         opened = session.open_round()
-        opened.reports = dict.fromkeys(range(3), MetricReport(round, {"dice": 0.5}))
-        record = session.recording.record(session.close_round(opened))
+        claims = RoundClaims(reports=dict.fromkeys(range(3), MetricReport(round, {"dice": 0.5})))
+        record = session.recording.record(session.close_round(opened, claims))
         for event in session.recording.problems_after(record):
             advisor.observe(event)
 

@@ -13,7 +13,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment
 from comlad.rounds import Devices, MetricReport
 from comlad_server.advice import experiment_warnings
-from comlad_server.session import Session
+from comlad_server.session import RoundClaims, Session
 from comlad_server.setup import prepare
 
 OWN_DATA = {
@@ -152,8 +152,8 @@ def reports_of(*losses: float, round: int = 0) -> Mapping[int, MetricReport]:
 
 def close_round(session: Session, reports: Mapping[int, MetricReport]) -> None:
     opened = session.open_round()
-    opened.reports = dict(reports)
-    session.recording.record(session.close_round(opened))
+    claims = RoundClaims(reports=reports)
+    session.recording.record(session.close_round(opened, claims))
 
 
 @pytest.mark.parametrize(("reporters", "is_trusted"), [(2, False), (3, True)])
@@ -182,9 +182,9 @@ def test_a_round_trims_its_own_f_but_the_final_reports_trim_that_of_the_run() ->
     # Four drawn devices can outvote only one attacker, so the f of a round is 1.
     session = Session(prepare(experiment("devices.per_round=4", problem=OWN_DATA)))
     opened = session.open_round(candidates=range(4))
-    opened.reports = dict(reports_of(0, 1, 3, 100))
+    claims = RoundClaims(reports=reports_of(0, 1, 3, 100))
 
-    session.recording.record(session.close_round(opened))
+    session.recording.record(session.close_round(opened, claims))
     assert session.totals.all_metrics["site_loss"] == pytest.approx(2)  # the mean of 1 and 3
 
     session.recording.add_final_reports(reports_of(0, 1, 2, 3, 7, 100, 1000, round=1))
