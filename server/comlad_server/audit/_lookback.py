@@ -13,6 +13,7 @@ reply differs, and two more searches from the first round confirm that.
 
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from statistics import median
 from typing import NamedTuple
@@ -23,7 +24,7 @@ from comlad.version import __version__
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import has_same_arithmetic
 from comlad_server.audit._rollback import HistorySearch, HonestStates, Rollback
-from comlad_server.rounds import HookState, RoundHook
+from comlad_server.rounds import HookFacts, HookState, RoundHook
 
 logger = logging.getLogger(__name__)
 
@@ -48,9 +49,6 @@ class Lookback(RoundHook):
         auditor: The run's auditor. It must precede this hook in the list of hooks.
         rollback: The hook that keeps the history.
         saved: This hook's state from a checkpoint; None for a new run.
-
-    Attributes:
-        is_enabled: False once the run has resumed with different software.
     """
 
     name = "lookback"
@@ -64,16 +62,16 @@ class Lookback(RoundHook):
         rounds_alike = has_same_arithmetic(
             auditor.method, Arithmetic(build=earlier["build"]), build
         )
-        self.is_enabled = rounds_alike and earlier["version"] == __version__
-        self._build = build if self.is_enabled else _MIXED_BUILDS
+        self._is_enabled = rounds_alike and earlier["version"] == __version__
+        self._build = build if self._is_enabled else _MIXED_BUILDS
         self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
 
-        if not self.is_enabled:
+        if not self._is_enabled:
             log_notice(logger, describe_disabled_lookback())
 
     def closing(self) -> bool:
         """Return True if distances are needed to find outliers."""
-        return self.is_enabled
+        return self._is_enabled
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         """Add a lookback for each suspicious device to the auditor's audit of this round.
@@ -87,7 +85,7 @@ class Lookback(RoundHook):
             # round's updates.
             self._verified = {}
             distances = {}
-        if not self.is_enabled:
+        if not self._is_enabled:
             return
 
         auditor = self._auditor
@@ -105,6 +103,9 @@ class Lookback(RoundHook):
 
         for device in suspects - auditor.heterogeneous_ids:
             auditor.audit.lookbacks[device] = partial(self._look_back, device)
+
+    def add_facts(self, facts: HookFacts) -> HookFacts:
+        return replace(facts, has_disabled_lookback=not self._is_enabled)
 
     def state(self) -> HookState:
         return HookState({"build": self._build, "version": __version__}, {})

@@ -1,10 +1,7 @@
 """The part of audits that only a server has: certificates, admission, and files."""
 
-import secrets
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-
-from numpy.random import default_rng
 
 from comlad.errors import MessageError, Notice, Status
 from comlad.rounds import describe_build
@@ -58,9 +55,6 @@ class AuditEnforcement(ServerHook):
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._debt_files = DebtFiles(directory, auditor.method)
         self._build = describe_build()
-
-        # Attackers may know the seed, so the random numbers come from the operating system.
-        auditor.generator = lambda _: default_rng(secrets.randbits(128))
 
         findings = read_findings(directory)
         auditor.resume(findings, self._debt_files.read())

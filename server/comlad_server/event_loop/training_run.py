@@ -1,6 +1,7 @@
 """A networked run from start to end: wait for the devices, run the rounds, write the results."""
 
 import asyncio
+import secrets
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -67,7 +68,9 @@ class TrainingRun:
         self._results = results
         self._files = RunRecorder(prepared, results, checkpoints, after_run)
         experiment = prepared.experiment
-        session = Session(prepared, self._files.start(start_notices))
+        snapshot = self._files.start(start_notices)
+        # Attackers may know the seed, so secret draws come from the operating system.
+        session = Session(prepared, snapshot, entropy=secrets.randbits)
         self._session = session
         self._observe = observe
         self._notices = notices

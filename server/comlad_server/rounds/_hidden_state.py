@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from comlad.algorithms.compression import MASK_KEY_BYTES, Draws
 from comlad.algorithms.estimators import LocalGradient, StateVectors
@@ -9,7 +10,7 @@ from comlad.config import ComponentCopies, HiddenState, plugins_in
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import ServerState
 from comlad.rounds.stages import DeviceMethod
-from comlad_server.rounds._hooks import RoundHook
+from comlad_server.rounds._hooks import HookFacts, RoundHook
 
 _TRIAL_ROUNDS = 2
 
@@ -21,18 +22,18 @@ class HiddenStateWatch(RoundHook):
 
     Args:
         watched: The copies of the server, and those of any devices in this process.
-
-    Attributes:
-        found: The hidden states so far, possibly with duplicates.
     """
 
     def __init__(self, method: DeviceMethod, watched: Sequence[ComponentCopies]) -> None:
         self._watched = watched
-        self.found = _hidden_states_in_trial(method)
+        self._found = _hidden_states_in_trial(method)
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         for copies in self._watched:
-            self.found += copies.hidden_states_after_round()
+            self._found += copies.hidden_states_after_round()
+
+    def add_facts(self, facts: HookFacts) -> HookFacts:
+        return replace(facts, hidden_states=tuple(self._found))
 
 
 def _hidden_states_in_trial(method: DeviceMethod) -> list[HiddenState]:

@@ -8,7 +8,7 @@ from comlad.experiment.network import Fleet
 from comlad.rounds import CommittedStates, DeviceGroup, Estimates, Evaluation, ServerState
 from comlad_server.coordinator import Coordinator
 from comlad_server.records import JobSummary, Metrics, Totals
-from comlad_server.rounds import HookState, RoundHook
+from comlad_server.rounds import HookContext, RoundHook
 from comlad_server.stages import Method, ValidationLoss
 
 
@@ -72,9 +72,7 @@ class Job(Protocol):
     ) -> Coordinator:
         """Create the coordinator. A resumed run passes the values of its checkpoint."""
 
-    def hooks(
-        self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
-    ) -> Sequence[RoundHook]:
+    def hooks(self, context: HookContext) -> Sequence[RoundHook]:
         """Create the hooks, from their saved states if the run is resumed."""
 
     def evaluate(

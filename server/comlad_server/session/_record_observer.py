@@ -19,11 +19,7 @@ from comlad_server.rounds import RoundHook
 from comlad_server.session._device_evaluations import round_evaluation
 from comlad_server.session._device_notes import DeviceNotes, RoundNotes
 from comlad_server.session._job import Job
-from comlad_server.session._round_phases import (
-    ClosedRound,
-    Measurement,
-    RoundObserver,
-)
+from comlad_server.session._round_phases import ClosedRound, Measurement, RoundObserver
 
 
 class RecordObserver(RoundObserver):

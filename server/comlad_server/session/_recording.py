@@ -15,11 +15,7 @@ from comlad.rounds.stages import TrainedModel
 from comlad_server.events import Event
 from comlad_server.events.measurements import DeviceProblemsRecorded, MembershipChangeApplied
 from comlad_server.ledger import ConfiguredAttackers
-from comlad_server.records import (
-    Metrics,
-    RoundRecord,
-    to_json_values,
-)
+from comlad_server.records import Metrics, RoundRecord, to_json_values
 from comlad_server.rounds import HookState
 from comlad_server.session._best_model import Selection
 from comlad_server.session._device_evaluations import final_evaluation

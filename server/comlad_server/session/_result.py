@@ -1,14 +1,13 @@
 """The facts with which a session ends."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from comlad.algorithms.aggregation import Weighting
 from comlad.algorithms.estimators import Vector
-from comlad.config import HiddenState
 from comlad_server.coordinator.events import Delayed
 from comlad_server.records import DeviceReview, EngineFacts, Summary, Totals
-from comlad_server.rounds import RoundHook
+from comlad_server.rounds import HookFacts
 from comlad_server.session._best_model import Selection
 from comlad_server.session._judgment import Judgment
 from comlad_server.session._run_facts import RunFacts
@@ -47,6 +46,5 @@ class SessionResult:
     weighting: Weighting | None
     delay: Delayed | None
     with_local_tensors: frozenset[int]
-    hidden_states: Sequence[HiddenState]
-    hooks: Sequence[RoundHook]
+    hook_facts: HookFacts
     engine: EngineFacts

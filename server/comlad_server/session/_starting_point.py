@@ -7,7 +7,7 @@ from comlad.arrays.memory import pooled
 from comlad.rounds import RoundPlan, ServerState
 from comlad_server.coordinator import Coordinator, Membership
 from comlad_server.records import AttackReplies, Metrics, Totals, from_json_values
-from comlad_server.rounds import RoundHook
+from comlad_server.rounds import Entropy, HookContext, RoundHook
 from comlad_server.session._best_model import Selection
 from comlad_server.session._job import Job
 from comlad_server.session._round_phases import DeviceIds
@@ -38,13 +38,14 @@ class StartingPoint:
     absent: DeviceIds = ()
 
 
-def new_run(job: Job, method: Method) -> StartingPoint:
+def new_run(job: Job, method: Method, entropy: Entropy | None) -> StartingPoint:
     """Create and evaluate the initial model. `method` has the session's live components."""
     coordinator = job.coordinator()
     model = pooled(job.initial_model())
     sent = method.downlink.start(model, saved={})
     state = ServerState(round=0, model=model, sent=sent, buffers=job.initial_buffers())
-    hooks = job.hooks(coordinator, state, {})
+    context = HookContext(coordinator=coordinator, start=state, saved={}, entropy=entropy)
+    hooks = job.hooks(context)
     metrics = job.evaluate(state.model, buffers=state.buffers)
     return StartingPoint(
         coordinator=coordinator,
@@ -58,7 +59,9 @@ def new_run(job: Job, method: Method) -> StartingPoint:
     )
 
 
-def resumed_run(job: Job, method: Method, snapshot: Snapshot) -> StartingPoint:
+def resumed_run(
+    job: Job, method: Method, snapshot: Snapshot, entropy: Entropy | None
+) -> StartingPoint:
     """Restore a snapshot; raises ConfigError if it does not fit the job."""
     state = snapshot.server_state(method)
     totals = snapshot.totals()
@@ -69,10 +72,11 @@ def resumed_run(job: Job, method: Method, snapshot: Snapshot) -> StartingPoint:
         totals.set_membership(Membership.of(coordinator.devices))
 
     saved = snapshot.hook_states()
+    context = HookContext(coordinator=coordinator, start=state, saved=saved, entropy=entropy)
     return StartingPoint(
         coordinator=coordinator,
         state=state,
-        hooks=job.hooks(coordinator, state, saved),
+        hooks=job.hooks(context),
         totals=totals,
         attack=from_json_values(snapshot.values["attack"], AttackReplies),
         initial_metrics=snapshot.values["initial"],

@@ -260,7 +260,7 @@ def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> Non
     auditor = session.hooks[0]
     opened = session.open_round()
     assert isinstance(auditor, Auditor)
-    auditor.generator = lambda _: rng
+    auditor._generator = lambda _: rng
 
     for round in range(28):
         auditor.replies.plan = replace(opened.plan, round=round)

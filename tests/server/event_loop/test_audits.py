@@ -16,10 +16,15 @@ from comlad_deploy.keys._authority import make_keys
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
 from comlad_server.event_loop._audits import AuditEnforcement
+from comlad_server.event_loop.training_run import TrainingRun
 from comlad_server.records import Finding, standing_bans, to_json_values
 from comlad_server.security.admission import Call, Peers
 from comlad_server.security.key_files import read_audit_revocations
+from comlad_server.session import Session
 from comlad_server.storage.audit_files import DeviceKey, read_findings, read_key
+from comlad_server.storage.checkpoints import Checkpoints
+from comlad_server.storage.recorder import RunRecorder
+from comlad_server.storage.result_files import Results
 
 SERIAL = 0xA10
 HONEST = "devices.byzantine=0"
@@ -67,10 +72,39 @@ class Server:
         return set(read_audit_revocations(self._keys))
 
 
-def test_the_seed_does_not_predict_the_audits(tmp_path: Path) -> None:
-    first, second = (Server(tmp_path).auditor.generator(0).bytes(16) for _ in range(2))
+def first_draw(session: Session) -> bytes:
+    (auditor,) = (hook for hook in session.hooks if isinstance(hook, Auditor))
+    return auditor._generator(0).bytes(16)
 
-    assert first != second
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_the_seed_does_not_predict_the_audits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_resumed: bool
+) -> None:
+    """An attacker that could predict the audits would be honest in exactly those rounds."""
+    prepared = small(audit={})
+    if is_resumed:
+        simulation = Simulation(prepared)
+        simulation.record(simulation.run_round())
+        monkeypatch.setattr(
+            RunRecorder, "start", lambda *_: simulation.session.recording.snapshot()
+        )
+
+    def draw_of_server(directory: Path) -> bytes:
+        with Results(directory, prepared.experiment) as results:
+            checkpoints = Checkpoints(directory, prepared, 0)
+            run = TrainingRun(
+                prepared, results, checkpoints, Mock(), Peers(), after_run=Mock(), notices=Mock()
+            )
+            return first_draw(run._session)
+
+    assert draw_of_server(tmp_path / "first") != draw_of_server(tmp_path / "second")
+
+
+def test_the_seed_determines_the_audits_of_a_simulation() -> None:
+    prepared = small(audit={})
+
+    assert first_draw(Simulation(prepared).session) == first_draw(Simulation(prepared).session)
 
 
 @pytest.mark.parametrize(("revoke", "revoked"), [("true", {SERIAL}), ("false", set())])

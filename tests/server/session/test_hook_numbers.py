@@ -14,9 +14,8 @@ from support.samples import small
 
 from comlad.rounds import ServerState
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.coordinator import Coordinator
 from comlad_server.records import RoundRecord, RunReader
-from comlad_server.rounds import HookState, RoundHook
+from comlad_server.rounds import HookContext, RoundHook
 from comlad_server.setup import PreparedRun
 
 
@@ -41,9 +40,7 @@ class Constant(RoundHook):
 def with_hooks(*hooks: RoundHook) -> PreparedRun:
     @dataclass(frozen=True)
     class Hooked(PreparedRun):
-        def hooks(
-            self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
-        ) -> list[RoundHook]:
+        def hooks(self, context: HookContext) -> list[RoundHook]:
             return list(hooks)
 
     run = small()

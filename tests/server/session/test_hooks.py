@@ -14,7 +14,7 @@ from comlad.rounds import RoundPlan, ServerState
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.coordinator import Cohort, Coordinator, events
 from comlad_server.records import RoundRecord
-from comlad_server.rounds import HookState, RoundHook
+from comlad_server.rounds import HookContext, HookState, RoundHook
 from comlad_server.session import Snapshot
 from comlad_server.setup import PreparedRun
 
@@ -70,10 +70,8 @@ class Watchdog(RoundHook):
 
 @dataclass(frozen=True)
 class Watched(PreparedRun):
-    def hooks(
-        self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
-    ) -> list[RoundHook]:
-        return [Watchdog(coordinator, saved.get(Watchdog.name))]
+    def hooks(self, context: HookContext) -> list[RoundHook]:
+        return [Watchdog(context.coordinator, context.saved.get(Watchdog.name))]
 
 
 def start(snapshot: Snapshot | None = None) -> tuple[Simulation, Watchdog]:

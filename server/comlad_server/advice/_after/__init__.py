@@ -63,7 +63,7 @@ def after_run(
         notices += result.weighting.distortion_warnings()
     notices += audit_warnings(result)
     # The server's trial and the devices may have found the same variable.
-    notices += dict.fromkeys(describe_hidden_state(found) for found in result.hidden_states)
+    notices += dict.fromkeys(map(describe_hidden_state, result.hook_facts.hidden_states))
     notices += idle_attack_warnings(result.engine.idle_attack_updates)
     if result.facts.failure is None:
         notices += short_run_warnings(prepared, result.planned_rounds)

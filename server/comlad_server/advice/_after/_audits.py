@@ -1,33 +1,25 @@
 """Warnings about the results of audits, and about the server's ability to audit."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from comlad.config import format_ids
 from comlad.errors import Notice
 from comlad.rounds import Devices
-from comlad_server.audit import (
-    Auditor,
-    Lookback,
-    describe_disabled_lookback,
-    describe_miscomputations,
-)
-from comlad_server.records import Finding, standing_bans
+from comlad_server.audit import describe_disabled_lookback, describe_miscomputations
 from comlad_server.session import SessionResult
 
 
 def audit_warnings(result: SessionResult) -> Iterator[Notice]:
     """The warnings of an audited run, including the incidents that its log has already shown."""
-    for hook in result.hooks:
-        if isinstance(hook, Auditor):
-            if miscomputations := hook.confirmation.miscomputations:
-                yield describe_miscomputations(miscomputations)
-            bans = standing_bans(hook.sanctions.findings)
-            yield from _excess_ban_warnings(bans, result.review.devices)
-        elif isinstance(hook, Lookback) and not hook.is_enabled:
-            yield describe_disabled_lookback()
+    facts = result.hook_facts
+    if facts.miscomputations:
+        yield describe_miscomputations(facts.miscomputations)
+    yield from _excess_ban_warnings(facts.caught, result.review.devices)
+    if facts.has_disabled_lookback:
+        yield describe_disabled_lookback()
 
 
-def _excess_ban_warnings(bans: Iterable[Finding], devices: Devices) -> list[Notice]:
+def _excess_ban_warnings(caught: tuple[int, ...], devices: Devices) -> list[Notice]:
     """Warn if audits have caught more than f devices, but too few to stop the run.
 
     Warns:
@@ -36,7 +28,6 @@ def _excess_ban_warnings(bans: Iterable[Finding], devices: Devices) -> list[Noti
             Fix: Run `comlad verify` on a different machine. If it confirms the bans, raise
             `devices.tolerate`.
     """
-    caught = sorted(ban.device for ban in bans if ban.kind != "key")
     if len(caught) <= devices.tolerated:
         return []
     return [
@@ -44,6 +35,6 @@ def _excess_ban_warnings(bans: Iterable[Finding], devices: Devices) -> list[Noti
             "audit-caught-more-than-f",
             f"audits caught more devices than f = {devices.tolerated}: {format_ids(caught)}; to "
             "rule out a faulty server, run comlad verify on a different machine",
-            devices=tuple(caught),
+            devices=caught,
         )
     ]

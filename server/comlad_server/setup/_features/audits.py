@@ -11,11 +11,11 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.problems import PROBLEMS, rounding_bound
 from comlad.problems.datasets import weights_by_samples
-from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, ServerState, needs_commitments
+from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, needs_commitments
 from comlad_server.audit import Auditor, Lookback, Reassignment, Rollback, why_tolerance_is_unsafe
-from comlad_server.coordinator import Coordinator
 from comlad_server.records import JobSummary
-from comlad_server.setup._loaded import Feature, Hooks, HookStates, RunOutcome
+from comlad_server.rounds import HookContext
+from comlad_server.setup._loaded import Feature, Hooks, RunOutcome
 from comlad_server.stages import Method
 
 
@@ -51,31 +51,30 @@ class Audits(Feature):
         claim_bytes = COMMITMENT_BYTES if needs_commitments(method.state) else 0
         return replace(method, claim_bytes=claim_bytes)
 
-    def hooks(
-        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
-    ) -> Hooks:
+    def hooks(self, method: Method, context: HookContext) -> Hooks:
         if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
             yield Reassignment(
-                method.device_count, self.run.data.copies, saved.get(Reassignment.name)
+                method.device_count, self.run.data.copies, context.saved.get(Reassignment.name)
             )
 
         auditor = Auditor(
             self.settings,
             method,
-            coordinator,
+            context.coordinator,
             rounds=self.experiment.rounds,
-            start=start,
+            start=context.start,
             probe=ArithmeticProbe(self.experiment.problem, method.local),
+            entropy=context.entropy,
             hint=self._ban_hint(),
-            saved=saved.get(Auditor.name),
+            saved=context.saved.get(Auditor.name),
         )
         yield auditor
 
         if self.settings.rollback:
-            rollback = Rollback(auditor, saved.get(Rollback.name))
+            rollback = Rollback(auditor, context.saved.get(Rollback.name))
             yield rollback
             if auditor.known_states.has_commitments:
-                yield Lookback(auditor, rollback, saved.get(Lookback.name))
+                yield Lookback(auditor, rollback, context.saved.get(Lookback.name))
 
     def _ban_hint(self) -> str:
         """Point to the data digest if a host's outdated files could look like an attack."""

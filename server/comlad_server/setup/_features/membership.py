@@ -2,18 +2,16 @@
 
 from msgspec import structs
 
-from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator, Membership
 from comlad_server.records import JobSummary, Participation, ReplayableHook
-from comlad_server.setup._loaded import Feature, Hooks, HookStates, RunOutcome
+from comlad_server.rounds import HookContext
+from comlad_server.setup._loaded import Feature, Hooks, RunOutcome
 from comlad_server.stages import Method
 
 
 class ChangingMembership(Feature):
-    def hooks(
-        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
-    ) -> Hooks:
-        return [_MembershipRecorder(coordinator)]
+    def hooks(self, method: Method, context: HookContext) -> Hooks:
+        return [_MembershipRecorder(context.coordinator)]
 
     def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
         return structs.replace(summary, membership_changes=run.totals.membership_changes)

@@ -14,7 +14,8 @@ from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.records import Participation, ReplayableHook
-from comlad_server.setup._loaded import Feature, Hooks, HookStates
+from comlad_server.rounds import HookContext
+from comlad_server.setup._loaded import Feature, Hooks
 from comlad_server.stages import Method
 
 
@@ -49,10 +50,12 @@ class TrainingScripts(Feature):
         is_weighted = weights_by_samples(self.experiment.problem)
         return replace(method, claim_bytes=SAMPLES_BYTES) if is_weighted else method
 
-    def hooks(
-        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
-    ) -> Hooks:
-        return [_SampleCounts(coordinator)] if weights_by_samples(self.experiment.problem) else []
+    def hooks(self, method: Method, context: HookContext) -> Hooks:
+        return (
+            [_SampleCounts(context.coordinator)]
+            if weights_by_samples(self.experiment.problem)
+            else []
+        )
 
 
 class _SampleCounts(ReplayableHook):

@@ -1,15 +1,24 @@
 """Warnings about the results of audits."""
 
 import pytest
+from support.samples import small
 
 from comlad.rounds import Devices
 from comlad_server.advice._after._audits import _excess_ban_warnings
+from comlad_server.audit import Auditor
 from comlad_server.records import Finding
+from comlad_server.rounds import HookFacts
+from comlad_server.session import Session
 
 
 @pytest.mark.parametrize(("caught", "warns"), [(2, False), (3, True)])
 def test_warns_beyond_f_bans_without_counting_shared_keys(caught: int, warns: bool) -> None:
     bans = [Finding(device, round=0, kind="wrong", reason="") for device in range(caught)]
     bans.append(Finding(7, round=0, kind="key", reason=""))
+    session = Session(small("devices.count=8", audit={}))
+    (auditor,) = (hook for hook in session.hooks if isinstance(hook, Auditor))
+    auditor.sanctions.apply_findings(bans)
 
-    assert bool(_excess_ban_warnings(bans, Devices(count=8, tolerate=2))) == warns
+    facts = auditor.add_facts(HookFacts())
+
+    assert bool(_excess_ban_warnings(facts.caught, Devices(count=8, tolerate=2))) == warns
