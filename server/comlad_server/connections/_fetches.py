@@ -1,6 +1,8 @@
 """The calls with which a device downloads its dataset, the final model, or a lost state."""
 
+from collections import Counter
 from collections.abc import Iterator
+from weakref import WeakKeyDictionary
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError, Status
@@ -50,6 +52,8 @@ class FetchCalls:
         self._downloads = downloads
         self._traffic = traffic
         self._refusals = refusals
+        # The furthest position that each stream was sent of each download, by its digest.
+        self._fetched = WeakKeyDictionary[Stream, Counter[bytes]]()
 
     async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: Context) -> None:
         """Send a stream's dataset, its index or the final model, depending on the digest."""
@@ -95,25 +99,26 @@ class FetchCalls:
 
         peer = context.peer()
         position = offset
+        fetched = self._fetched.setdefault(stream, Counter())
         first_purpose = stream.join_purpose if final_model is None else Purpose.SETUP
 
         async def write(chunk: bytes, size: int) -> None:
             nonlocal position
-            furthest = stream.fetched[digest.sha256]
+            furthest = fetched[digest.sha256]
             purpose = Purpose.UNREQUESTED if position < furthest else first_purpose
             position += size
-            stream.fetched[digest.sha256] = max(furthest, position)
+            fetched[digest.sha256] = max(furthest, position)
 
             self._traffic.note(peer, Direction.DOWN, purpose, len(chunk))
             await context.write(chunk)
-            stream.count_sent(len(chunk))
+            stream.transfer.count_sent(len(chunk))
 
         async def chunks() -> Iterator[tuple[bytes, int]]:
             if final_model is None:
                 dataset = await self._datasets.download(stream.devices, digest)
             else:
                 dataset = final_model.dataset
-            return dataset.chunks(offset, stream.chunk_sizer.next_size)
+            return dataset.chunks(offset, stream.transfer.chunk_sizer.next_size)
 
         await self._downloads.send(stream, chunks, write, dataset=range(offset, digest.size))
 
@@ -157,6 +162,8 @@ class StateRecovery:
         self._dispatcher = dispatcher
         self._final = final
         self._observe = observe
+        # The devices that have fetched their state on each stream.
+        self._recovered = WeakKeyDictionary[Stream, set[int]]()
 
     def recover_state(self, stream: Stream, device: int, plan_id: int) -> StateVectors:
         """Return the server's copy of a device's estimator state, or raise MessageError."""
@@ -173,11 +180,12 @@ class StateRecovery:
             raise protocol_error(
                 f"plan {plan_id} is not open", Status.FAILED_PRECONDITION, "plan_id"
             )
-        if device in stream.recovered:
+        recovered = self._recovered.setdefault(stream, set())
+        if device in recovered:
             reason = f"this stream has already fetched the state of device {device}"
             raise protocol_error(reason, Status.ALREADY_EXISTS, "device_id")
 
-        stream.recovered.add(device)
+        recovered.add(device)
         self._dispatcher.handle(events.Recovered(device))
         is_recoverable = opened.replies.method.state.is_recoverable
         event_class = StateRestored if is_recoverable else StateLost

@@ -110,7 +110,7 @@ class Handshake:
             run_id=self._run_id,
             shared=self._welcome,
         )
-        stream.send(welcome)
+        stream.outbox.send(welcome)
         for hook in self._hooks:
             hook.joined(stream.devices, call)
 
@@ -143,7 +143,7 @@ class Handshake:
         self._welcome = shared_welcome(prepared)
         message = encode_scaled_problem(prepared.experiment.problem)
         for stream in self._streams.joined:
-            stream.send(message)
+            stream.outbox.send(message)
 
 
 def check_not_retired(devices: Sequence[int], retired: Sequence[int]) -> None:

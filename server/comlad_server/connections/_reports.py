@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from weakref import WeakKeyDictionary
 
 from comlad.errors import MessageError, Status
 from comlad.experiment import Experiment
@@ -48,21 +49,22 @@ class ReportReceiver:
         self._traffic = traffic
         self._call_limit = call_limit
         self._control = control
+        self._last_rounds = WeakKeyDictionary[Stream, int]()  # of each stream's last report
 
     def receive(self, stream: Stream, data: bytes) -> None:
         """Receive a Report; raises MessageError if it is invalid or out of order."""
         self._call_limit.count(stream.token, "Report", time.monotonic())
-        if (
-            not self._control.are_rounds_over
-        ):  # like the final model, its confirmation has only TCP bytes
+        # Like the final model, its confirmation has only TCP bytes.
+        if not self._control.are_rounds_over:
             self._traffic.counter(stream).add_message(Direction.UP, [stream.devices], len(data))
         round, reports = parse_report(data, stream.devices)
-        if round <= stream.last_reported_round:
-            reason = f"the Report for round {round} follows round {stream.last_reported_round}"
+        last_round = self._last_rounds.get(stream, -1)
+        if round <= last_round:
+            reason = f"the Report for round {round} follows round {last_round}"
             raise protocol_error(
                 f"{reason}; rounds must increase", Status.INVALID_ARGUMENT, "round"
             )
-        stream.last_reported_round = round
+        self._last_rounds[stream] = round
 
         if self._final.confirm(stream, round, reports):
             self._dispatcher.handle(events.Confirmed(stream.devices))

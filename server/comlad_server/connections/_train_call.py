@@ -141,7 +141,7 @@ class TrainCall:
                 data = await context.read()
                 if not isinstance(data, bytes):  # the end of the stream
                     return
-                stream.count_received(len(data))
+                stream.transfer.count_received(len(data))
                 if starts_with_event(data, "report"):
                     self._reports.receive(stream, data)
                 elif starts_with_event(data, "state_chunk"):
@@ -157,12 +157,13 @@ class TrainCall:
     def _tuned(self, stream: Stream) -> Iterator[None]:
         """Tune a stream's connection for a distant peer while the block runs."""
         _, _, address = unquote(stream.peer).partition(":")  # a peer looks like ipv4:HOST:PORT
-        if warning := self._congestion.apply(stream.tcp, address):
+        tcp = stream.transfer.tcp
+        if warning := self._congestion.apply(tcp, address):
             self._notices.report_once([warning])
 
         limiter = None
-        if stream.tcp is not None and stream.tcp.is_remote:
-            limiter = asyncio.create_task(keep_backoff_limited(stream.tcp))
+        if tcp is not None and tcp.is_remote:
+            limiter = asyncio.create_task(keep_backoff_limited(tcp))
         try:
             yield
         finally:

@@ -99,12 +99,12 @@ class CheckpointList:
         self._message = encode_checkpoints(rounds) if rounds else b""
         participating = self._streams.participating(self._dispatcher.opened)
         for stream in self._streams.ready:
-            stream.send_checkpoints(self._message, now=stream in participating)
+            stream.outbox.send_checkpoints(self._message, now=stream in participating)
 
     def send_to(self, stream: Stream) -> None:
         """Send the current list to a stream that has become ready."""
         if self._message:
-            stream.send_checkpoints(self._message)
+            stream.outbox.send_checkpoints(self._message)
 
 
 class UnusedUpdates:
@@ -137,7 +137,7 @@ class UnusedUpdates:
         for stream, notice in notices.items():
             if stream.wants_unused:
                 with suppress(ConnectionError):  # it does not read its messages
-                    stream.send(notice)
+                    stream.outbox.send(notice)
 
 
 def _unused_updates(closed: ClosedRound, seconds: float) -> Iterator[tuple[int, int, str]]:

@@ -197,7 +197,7 @@ class Dispatcher:
         for process, traffic in self._owed.items():
             if (stream := self._streams.get(process[0])) is not None:
                 transfers[process] = events.Transfer(
-                    stream.transferred(), traffic.max_bytes(method)
+                    stream.transfer.total_bytes(), traffic.max_bytes(method)
                 )
         self.handle(events.Measured(transfers))
 
@@ -207,7 +207,7 @@ class Dispatcher:
             return
 
         stream = self._streams[process[0]]
-        base = stream.base_id_for(opened.broadcast)
+        base = stream.outbox.base_id_for(opened.broadcast)
         self._owed[process] = ExchangeTraffic(
             exchange=self._coordinator.owed[process],
             process_key=stream.process_key,

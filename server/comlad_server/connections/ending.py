@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial
+from weakref import WeakSet
 
 from comlad.rounds import LastAccepted, MetricReport
 from comlad.rounds.stages import TrainedModel
@@ -57,6 +58,7 @@ class FinalModelSender:
         self._fetching: set[int] = set()  # the devices that have begun a download
         # Returns the downloads, with the final model first, or none if they are turned off. It is
         # None until `publish`.
+        self._confirmed = WeakSet[Stream]()
         self._encode: Callable[[], list[ModelDownload]] | None = None
 
     def publish(
@@ -84,7 +86,7 @@ class FinalModelSender:
 
     def begin_download(self, stream: Stream, sha256: bytes) -> ModelDownload | None:
         """The model with this digest; None if there is none, or the stream does not want it."""
-        if not stream.wants_model or self._encode is None:
+        if not self._wants_model(stream) or self._encode is None:
             return None
         for download in self._encode():
             if download.digest.sha256 == sha256:
@@ -94,13 +96,16 @@ class FinalModelSender:
 
     def is_due(self, stream: Stream) -> bool:
         """Return True if the model is published, and this stream has yet to confirm it."""
-        return stream.wants_model and self._encode is not None
+        return self._wants_model(stream) and self._encode is not None
+
+    def _wants_model(self, stream: Stream) -> bool:
+        return stream.wants_model and stream not in self._confirmed
 
     def offer(self, stream: Stream) -> None:
         """Announce the model, in place of any unsent round, if the stream wants it."""
-        if not stream.wants_model or self._encode is None:
+        if not self._wants_model(stream) or self._encode is None:
             return
-        stream.drop_round()
+        stream.outbox.drop_round()
         offers = [download.offer for download in self._encode()]
         if not offers:  # the download is turned off
             assert self._rounds is not None
@@ -110,7 +115,7 @@ class FinalModelSender:
             replies = [self._last_accepted.get(device, LastAccepted()) for device in stream.devices]
             announcement = with_last_accepted(announcement, replies)
         with suppress(ConnectionError):  # it does not read its messages
-            stream.send(announcement)
+            stream.outbox.send(announcement)
 
     def note_lost_state(self, device: int) -> int | None:
         """Record that a script lacks its state; return the model's round, or None if repeated."""
@@ -129,7 +134,7 @@ class FinalModelSender:
         transfers = {}
         for stream in filter(self.is_due, streams):
             # A proxy may route the download over a different connection than the stream.
-            total_bytes = max(stream.transferred(), stream.message_bytes)
+            total_bytes = max(stream.transfer.total_bytes(), stream.transfer.message_bytes)
             transfers[stream.devices] = events.Transfer(total_bytes, max_bytes=2 * size)
         return events.Measured(transfers)
 
@@ -138,7 +143,7 @@ class FinalModelSender:
         if not self.is_due(stream) or round != self._rounds:
             return False
 
-        stream.wants_model = False
+        self._confirmed.add(stream)
         self.reports = {**reports, **self.reports}  # a device's first report counts
         return True
 
@@ -205,7 +210,7 @@ class UnnotifiedDevices:
         assert self.finished is not None
         # gRPC considers a message sent once the kernel has it, even during an outage.
         tcp = None
-        if stream.tcp and stream.tcp.is_remote:
+        if stream.transfer.tcp and stream.transfer.tcp.is_remote:
             tcp = sockets.find(stream.peer)
 
         if tcp is None:

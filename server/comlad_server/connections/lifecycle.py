@@ -89,7 +89,7 @@ class StreamLifecycle:
         if stream in self._streams:  # otherwise the server has already removed it
             self._dispatcher.handle(events.Left(stream.devices))
             self._remove(stream)
-        stream.discard_unsent()
+        stream.outbox.discard_unsent()
 
     def cut_off(self, stream: Stream, reason: str) -> None:
         """Remove a stream that has violated the protocol, and delay its next join."""
@@ -145,5 +145,5 @@ class StreamLifecycle:
             self._observe(DevicesDisconnected(devices=list(stream.devices)))
         elif not self._control.are_rounds_over:
             self._observe(SetupAbandoned(devices=list(stream.devices), peer=stream.peer))
-        stream.discard_unsent()
+        stream.outbox.discard_unsent()
         self._control.wake()

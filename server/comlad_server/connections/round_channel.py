@@ -166,7 +166,7 @@ class RoundChannel:
         self._announce_faults(opened)
         try:
             for message in rejections:
-                stream.send(message)
+                stream.outbox.send(message)
         except ConnectionError as error:
             raise protocol_error(str(error), Status.RESOURCE_EXHAUSTED) from error
         may_reply_to_older_rounds = stream.rejections.expected_replies > 0

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError, Status
@@ -70,6 +71,8 @@ class StateUploads:
         self._traffic = traffic
         self._wake = wake
         self._uploads: dict[StateRequest, _Upload] = {}
+        # The number of chunks that each stream may still send. Each request raises it.
+        self._chunks_left = WeakKeyDictionary[Stream, int]()
         self._charged_to: ByteCount | None = None
         self._is_closed = False
 
@@ -117,8 +120,8 @@ class StateUploads:
     def _add_chunk(self, stream: Stream, data: bytes) -> None:
         chunk = parse_state_chunk(data)
         status = Status.RESOURCE_EXHAUSTED
-        stream.state_chunks_left -= 1
-        if stream.state_chunks_left < 0:
+        self._chunks_left[stream] = self._chunks_left.get(stream, 0) - 1
+        if self._chunks_left[stream] < 0:
             raise MessageError("no state was requested from this stream", status, code="unexpected")
         upload = self._uploads.get(StateRequest(chunk.device_id, chunk.sha256))
         if upload is None or not upload.is_expected_from(stream):
@@ -194,8 +197,9 @@ class StateUploads:
 
         message = encode_state_request(request, offset=len(upload.data))
         with suppress(ConnectionError):
-            stream.send(message)
-            stream.state_chunks_left += self._max_bytes // STATE_CHUNK_BYTES + 1
+            stream.outbox.send(message)
+            max_chunks = self._max_bytes // STATE_CHUNK_BYTES + 1
+            self._chunks_left[stream] = self._chunks_left.get(stream, 0) + max_chunks
             self._count(Direction.DOWN, stream, request.device, message)
 
     def _decode(self, upload: _Upload) -> None:

@@ -264,7 +264,7 @@ class TrainingRun:
     async def _settle_traffic(self, ended_at: float) -> None:
         """Stop the transfers of the last round, so that the summary has all of their bytes."""
         for stream in self._parts.streams.ready:
-            stream.drop_round()
+            stream.outbox.drop_round()
         progress = self._session.progress
         is_interrupted = progress.failure is not None and progress.is_resumable
         if is_interrupted:

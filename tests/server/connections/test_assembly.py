@@ -51,11 +51,9 @@ def connect(*groups: tuple[int, ...]) -> tuple[ConnectionParts, OpenRound, list[
     return connections, opened, streams
 
 
-def rejection(
-    connections: ConnectionParts, stream: Stream, device: int, plan_id: int
-) -> MessageError:
+def rejection(recovery: StateRecovery, stream: Stream, device: int, plan_id: int) -> MessageError:
     with pytest.raises(MessageError) as caught:
-        recovery_of(connections).recover_state(stream, device, plan_id)
+        recovery.recover_state(stream, device, plan_id)
     return caught.value
 
 
@@ -74,7 +72,7 @@ def test_gives_the_state_of_a_device_of_the_stream() -> None:
 def test_denies_the_state_of_a_device_elsewhere(device: int) -> None:
     connections, opened, (stream, _) = connect((1, 3), (0,))
 
-    error = rejection(connections, stream, device, opened.plan.plan_id)
+    error = rejection(recovery_of(connections), stream, device, opened.plan.plan_id)
 
     assert (error.key, error.status) == ("device_id", Status.PERMISSION_DENIED)
     assert not opened.cohort.recovered
@@ -107,25 +105,29 @@ def test_gives_the_state_for_the_open_plan_only() -> None:
     connections, opened, (stream, _) = connect((1, 3), (0,))
     other = opened.plan.plan_id ^ 1
 
-    assert rejection(connections, stream, 3, other).key == "plan_id"
+    assert rejection(recovery_of(connections), stream, 3, other).key == "plan_id"
 
     connections.channel.close()
 
-    assert rejection(connections, stream, 3, other ^ 1).status is Status.FAILED_PRECONDITION
+    assert (
+        rejection(recovery_of(connections), stream, 3, other ^ 1).status
+        is Status.FAILED_PRECONDITION
+    )
 
 
 def test_gives_the_state_once_to_each_stream() -> None:
     connections, opened, (stream,) = connect((1, 3))
-    recovery_of(connections).recover_state(stream, 3, opened.plan.plan_id)
+    recovery = recovery_of(connections)
+    recovery.recover_state(stream, 3, opened.plan.plan_id)
     opened.replies.plan = replace(opened.plan, plan_id=7)  # the next round changes nothing
 
-    assert rejection(connections, stream, 3, 7).status is Status.ALREADY_EXISTS
+    assert rejection(recovery, stream, 3, 7).status is Status.ALREADY_EXISTS
 
     connections.lifecycle.leave(stream)
-    assert rejection(connections, stream, 3, 7).status is Status.PERMISSION_DENIED
+    assert rejection(recovery, stream, 3, 7).status is Status.PERMISSION_DENIED
     connections.lifecycle.join(restarted := Stream((1, 3), write, PEER))
 
-    assert recovery_of(connections).recover_state(restarted, 3, 7) == STATE
+    assert recovery.recover_state(restarted, 3, 7) == STATE
 
 
 def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:

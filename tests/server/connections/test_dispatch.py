@@ -94,7 +94,7 @@ class Server:
         """Advance the clock while the device transfers; return the time when the round closes."""
         for _ in range(seconds):
             self.now += 1
-            self.streams[device].message_bytes += rate
+            self.streams[device].transfer.message_bytes += rate
             self.dispatcher.measure_progress()
             if events.MayClose() in self.dispatcher.handle(events.Tick()):
                 return self.now

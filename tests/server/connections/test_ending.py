@@ -30,7 +30,7 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
                     own.send(bytes(2**16), socket.MSG_DONTWAIT)
 
         stream = Stream((3,), fill_buffers, f"ipv4:127.0.0.1:{peer.getsockname()[1]}")
-        stream.tcp = MagicMock(is_remote=True)
+        stream.transfer.watch(MagicMock(is_remote=True))
         unnotified = ending.UnnotifiedDevices(events.append)
         unnotified.expect([], b"the end")
         await unnotified.notify_and_wait([stream])
@@ -59,7 +59,7 @@ def test_counts_up_to_twice_the_models_as_progress(best_round: int, model_count:
     best = final._replace(rounds=best_round)
     sender = ending.FinalModelSender(prepared.coordinator())
     sender.publish(prepared, final, best, last_accepted=None)
-    stream = MagicMock(devices=(0,), wants_model=True, message_bytes=0, transferred=lambda: 0)
+    stream = Stream((0,), MagicMock(), wants_model=True)
 
     transfer = sender.measure_progress([stream]).transfers[(0,)]
 
@@ -74,7 +74,7 @@ def test_limits_the_wait_for_a_device_that_does_not_read(reads_at: float, exits_
         await asyncio.sleep(reads_at)
 
     async def finish() -> None:
-        stream = MagicMock(devices=(0,), tcp=None, flush_and_end=deliver)
+        stream = MagicMock(devices=(0,), transfer=MagicMock(tcp=None), flush_and_end=deliver)
         unnotified = ending.UnnotifiedDevices(observe=MagicMock())
         unnotified.expect([], b"the end")
         await unnotified.notify_and_wait([stream])

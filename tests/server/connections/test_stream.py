@@ -62,7 +62,7 @@ def run(scene: Callable[[Stream, Peer], Awaitable[None]]) -> None:
         peer = Peer()
         stream = Stream((0,), peer.write)
         await scene(stream, peer)
-        stream.discard_unsent()
+        stream.outbox.discard_unsent()
 
     asyncio.run(play())
 
@@ -72,7 +72,7 @@ counted = ByteCount(1)
 
 
 def send(stream: Stream, round: Broadcast) -> None:
-    stream.send_round(round, lambda sent: sent.add_to(counted), stream.base_id_for(round))
+    stream.send_round(round, lambda sent: sent.add_to(counted), stream.outbox.base_id_for(round))
 
 
 def test_drops_a_half_sent_round_for_a_newer_one() -> None:
@@ -112,7 +112,7 @@ def test_sends_small_messages_between_chunks() -> None:
     async def scene(stream: Stream, peer: Peer) -> None:
         stream.send_round(broadcast(1), lambda sent: sent.add_to(counted))
         await peer.take(1)
-        stream.send(pb.TrainResponse(rejection=pb.Rejection(round=5)).SerializeToString())
+        stream.outbox.send(pb.TrainResponse(rejection=pb.Rejection(round=5)).SerializeToString())
         chunk, rejection, *rest = responses(await peer.take(MESSAGES))
 
         assert rejection.rejection.round == 5
@@ -126,7 +126,7 @@ def test_sends_the_newest_list_of_checkpoints_before_the_next_round() -> None:
         stream.send_round(broadcast(1, 10), lambda sent: sent.add_to(counted))
         await asyncio.sleep(0)  # lets the stream begin to write
         for round in (3, 6):
-            stream.send_checkpoints(encode_checkpoints([round]))
+            stream.outbox.send_checkpoints(encode_checkpoints([round]))
         stream.send_round(broadcast(2, 10), lambda sent: sent.add_to(counted))
         first, checkpoints, second = responses(await peer.take(3))
 

@@ -10,6 +10,7 @@ from comlad.errors import MessageError
 from comlad.rounds import StateRequest
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import estimator_state_bound
+from comlad_server.connections._outbox import Outbox
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.uploads import StateUploads
 from comlad_server.ledger.traffic_counter import TrafficCounter
@@ -49,7 +50,7 @@ class Devices:
 
 @pytest.fixture
 def devices(monkeypatch: pytest.MonkeyPatch) -> Devices:
-    monkeypatch.setattr(Stream, "send", lambda *_: None)  # it needs an event loop
+    monkeypatch.setattr(Outbox, "send", lambda *_: None)  # it needs an event loop
     return Devices()
 
 
