@@ -108,7 +108,11 @@ class RoundError(ComladError):
             model and the summary. Otherwise None.
     """
 
-    result: Any = None
+    def __init__(
+        self, message: str, *, key: str = "", code: ErrorCode | None = None, result: Any = None
+    ) -> None:
+        super().__init__(message, key=key, code=code)
+        self.result = result
 
 
 class AttackError(ComladError):

@@ -176,8 +176,7 @@ def _train(
         finished = FinishedRun(directory, describe_data(prepared), classes)
 
     if error := summary.error():
-        error.result = finished
-        raise error
+        raise RoundError(str(error), code=error.code, result=finished)
     for warning in summary.notices:
         log_notice(logger, warning)
     return finished
