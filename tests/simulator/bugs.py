@@ -11,6 +11,7 @@ from comlad.wire import parse_ready
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script import ScriptNotes
 from comlad_device.script._facts import FactReader
+from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
 from comlad_server.connections._refusals import Refusals
@@ -248,6 +249,11 @@ def _downloads_never_forgiven() -> _Patch:
     return patch.object(DownloadLimit, "begin_round", lambda _: None)
 
 
+def _advice_raises() -> _Patch:
+    """The advisor fails on a missed deadline, and the run continues without its warnings."""
+    return patch.object(SlowDevices, "note_overdue", side_effect=KeyError)
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -281,4 +287,5 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "padding-counts-as-round": _padding_counts_as_round,
     "unlimited-downloads": _unlimited_downloads,
     "downloads-never-forgiven": _downloads_never_forgiven,
+    "advice-raises": _advice_raises,
 }

@@ -6,6 +6,7 @@ they were at that moment, whatever the cleanup code of the killed process writes
 
 import asyncio
 import shutil
+import sys
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import Future
@@ -44,7 +45,7 @@ from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from comlad_server.advice import before_run
 from comlad_server.connections.lifecycle import StreamLifecycle
-from comlad_server.events import Event
+from comlad_server.events import Event, measurements
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoint_files import checkpoint_path
 from simulator.attackers import Attacker
@@ -181,7 +182,14 @@ class Server(Program):
             connection = self.listener.connection_of(peer)
             return None if connection is None else KernelCounter(connection)
 
+        def observer_failed(_: str) -> None:
+            error = sys.exception()
+            assert error is not None
+            self._oracles.crashed("an observer", error)
+
         with (
+            # A real server only logs the failure of an observer, such as the advisor.
+            patch("comlad_server.events._observers.logger.exception", observer_failed),
             patch.object(StreamLifecycle, "join", join),
             patch("comlad.system.tcp.ConnectionIndex.find", find_counter),
             patch("comlad_server._server.listen", lambda *_: (self.listener, _ADDRESS)),
@@ -232,7 +240,8 @@ class Server(Program):
         if is_alive():
             self._trace.add_event(event)
             self._oracles.server_logged(event)
-            self.after_event()
+            if type(event).__module__ != measurements.__name__:  # those only inform the advice
+                self.after_event()
 
     def _disconnect(self, peers_notice_s: float) -> None:
         self._oracles.traffic.server_killed()
