@@ -23,6 +23,8 @@ The other packages connect that logic to the outside:
     monitoring   health checks, metrics and the live status
     dashboard    the web page of a run
 
-Read `_server.py` first: `serve` assembles one run.
-The round loop is in `event_loop/round_loop.py`.
+The command starts in `cli.py`. `event_log.py` and `event_printer.py` show its events, and
+`closing.py` has its last lines. `side_process.py` runs helper processes, such as the dashboard.
+
+Read `_server.py` first: `serve` assembles one run. The round loop is in `event_loop/round_loop.py`.
 """

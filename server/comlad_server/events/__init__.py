@@ -10,6 +10,8 @@ one, write its class in the module of its topic, and pass an instance to `observ
     shutdown      the final model, the verdict, and the end of the run
     measurements  facts that only advice uses
 
+`script_versions` has the text of one event, which simulations and the summary also show.
+
 These events only report. Those in `coordinator.events` are the inputs that decide a round.
 """
 
