@@ -113,14 +113,16 @@ async def serve(
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
 
-    scaled, resumed, earlier_summary = _find_earlier_run(prepared, options)
-    if scaled is not prepared and earlier_summary is None:
-        start_notices = before_run(scaled)  # some warnings depend on the feature scales
-    prepared = scaled
+    with_scales, checkpoint, earlier_summary = _find_earlier_run(prepared, options)
+    if with_scales is not prepared and earlier_summary is None:
+        start_notices = before_run(with_scales)  # some warnings depend on the feature scales
+    prepared = with_scales
 
     experiment = prepared.experiment
-    tracker = StatusTracker(experiment, resumed, annotate=with_device_advice)
+    tracker = StatusTracker(experiment, checkpoint, annotate=with_device_advice)
     log = EventLog(experiment.devices.member_count)
+    # `observe` passes each event to `operations`, which forwards it to the log and to `observer`.
+    # The advisor sees the event last, and its warnings go to `operations` as new events.
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
     notices = RunNotices(lambda notice: operations.observe(WarningIssued(notice)))
     advisor = RunAdvisor(experiment, notices)
@@ -138,9 +140,9 @@ async def serve(
             return earlier_summary
 
         results = Results(
-            options.out, experiment, resumed, resume=options.resume, overwrite=options.overwrite
+            options.out, experiment, checkpoint, resume=options.resume, overwrite=options.overwrite
         )
-        del resumed  # the session frees its models
+        del checkpoint  # the session frees its models
         with results:  # unlocks the directory before --stay
             checkpoints = Checkpoints(
                 options.out, prepared, every=options.checkpoint_every, start=results.rounds

@@ -257,7 +257,7 @@ def close_with(
     for device in sorted(replies.cohort.missing)[:rejected]:
         replies.coordinator.handle(events.Rejected(device, "malformed"))
     replies.coordinator.handle(events.Claimed(samples or {}))
-    return close_round(state, replies, replies.coordinator.close(), measure=measure)
+    return close_round(state, replies, replies.coordinator.close(), measure_distances=measure)
 
 
 def name_of(table: Mapping[str, Any]) -> str:

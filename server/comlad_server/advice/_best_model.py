@@ -19,10 +19,10 @@ def selection_warnings(problems: SelectionProblemsFound) -> Iterator[Notice]:
     """The problems of the selection so far. The log shows each kind once during a run."""
     if problems.unscored >= _EVALUATIONS_UNTIL_WARNING:
         problem = "the run can neither select a best model nor stop early so far"
-        reason = _missing_metric(problems.metric, problems.reported_names)
+        reason = _why_metric_is_missing(problems.metric, problems.reported_names)
         yield _missing_metric_notice(f"{problem}, because {reason}")
     if problems.ignored:
-        yield _describe_ignored(problems.ignored, problems.last_absent)
+        yield _ignored_evaluations_notice(problems.ignored, problems.last_absent)
 
 
 def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
@@ -42,10 +42,10 @@ def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
             text = f"there is no best model, because {monitored} was never finite"
             yield Notice("monitored-metric-not-finite", text)
     elif selection.best is None:
-        reason = _missing_metric(selection.site_metric, latest.get("metrics", ()))
+        reason = _why_metric_is_missing(selection.site_metric, latest.get("metrics", ()))
         yield _missing_metric_notice(f"there is no best model, because {reason}")
     elif result.totals.rounds > 0 and not result.has_scored_rounds:
-        reason = _missing_metric(selection.site_metric, result.reported_names)
+        reason = _why_metric_is_missing(selection.site_metric, result.reported_names)
         text = f"best/ is simply the last model, because during the rounds {reason}"
         yield _missing_metric_notice(text)
     else:
@@ -64,7 +64,7 @@ def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> 
             to the `best/` directory.
     """
     if selection.ignored:
-        yield _describe_ignored(selection.ignored, selection.last_absent)
+        yield _ignored_evaluations_notice(selection.ignored, selection.last_absent)
 
     best = selection.best
     assert best is not None
@@ -74,7 +74,7 @@ def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> 
             "best-score-lacks-devices",
             f"the score of best/ covers {len(best.by_device)} of the "
             f"{len(selection.scorers)} devices that scored models, and lacks "
-            f"{_name(absent)}; to score it on all devices, start a run with rounds = 0 "
+            f"{_format_devices(absent)}; to score it on all devices, start a run with rounds = 0 "
             "from best/",
             devices=tuple(sorted(absent)),
         )
@@ -92,7 +92,7 @@ def _missing_metric_notice(text: str) -> Notice:
     return Notice("monitored-metric-missing", text)
 
 
-def _missing_metric(name: str, names: Collection[str]) -> str:
+def _why_metric_is_missing(name: str, names: Collection[str]) -> str:
     """Explain why the monitored metric has not arrived, given the names that have."""
     if f"{LOCAL_PREFIX}{name}" in names:
         problem = f"the scripts measured {name} on their own weights instead of on the global model"
@@ -105,8 +105,8 @@ def _missing_metric(name: str, names: Collection[str]) -> str:
     return f"{problem}; use --report, or {_EVALUATE} in a script"
 
 
-def _describe_ignored(ignored: int, last_absent: Collection[int]) -> Notice:
-    """Count the evaluations that were too incomplete to compare.
+def _ignored_evaluations_notice(ignored: int, last_absent: Collection[int]) -> Notice:
+    """The warning about evaluations that were too incomplete to compare.
 
     Warns:
         evaluations-ignored: Devices were missing from some evaluations, which could therefore
@@ -117,12 +117,12 @@ def _describe_ignored(ignored: int, last_absent: Collection[int]) -> Notice:
     return Notice(
         "evaluations-ignored",
         f"{count} could neither replace the best model nor count toward patience, because devices "
-        f"that scored other models were missing (last: {_name(last_absent)}); if a "
+        f"that scored other models were missing (last: {_format_devices(last_absent)}); if a "
         "device has left for good, resume with it in [devices] retired",
         devices=tuple(sorted(last_absent)),
     )
 
 
-def _name(devices: Collection[int]) -> str:
+def _format_devices(devices: Collection[int]) -> str:
     noun = "devices" if len(devices) > 1 else "device"
     return f"{noun} {format_ids(devices)}"

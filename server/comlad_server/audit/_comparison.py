@@ -22,12 +22,8 @@ from comlad.algorithms.aggregation import (
     AggregatorCapabilities,
     PreAggregatorCapabilities,
 )
-from comlad.algorithms.compression import (
-    CompressorCapabilities,
-    Payload,
-    chain_stages,
-)
-from comlad.algorithms.estimators import EstimatorCapabilities, Vector
+from comlad.algorithms.compression import CompressorCapabilities, chain_stages
+from comlad.algorithms.estimators import EstimatorCapabilities
 from comlad.algorithms.optimizers import StepCapabilities
 from comlad.rounds import Arithmetic
 from comlad_server.stages import Method
@@ -117,10 +113,3 @@ def _without_pytorch(build: str) -> str:
 def has_negligible_tolerance(method: Method) -> bool:
     """Return True if the tolerance is so small that any device may be granted it on request."""
     return method.local.objective.dtype == np.float64 and why_tolerance_is_unsafe(method) is None
-
-
-def to_dense(payload: Payload, like: Vector) -> Vector:
-    """Expand a payload to the shape and type of `like`."""
-    vector = np.empty_like(like)
-    payload.write_to(vector)
-    return vector

@@ -42,7 +42,6 @@ from comlad.rounds import (
     run_devices,
     state_digest,
 )
-from comlad_server.audit._comparison import to_dense
 from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.rounds import Workload, plan_round
 from comlad_server.stages import Method
@@ -130,7 +129,7 @@ class Verifier:
             if not committed or state_digest(honest.state_after(honest.payload)) == committed:
                 return AuditVerdict(scale, is_exact=True)
 
-        expected = to_dense(honest.payload, like=honest.residual)
+        expected = _to_dense(honest.payload, like=honest.residual)
         # An exact comparison applies even to huge vectors, which a forged state can cause.
         if self._is_exact or case.device not in self._heterogeneous:
             reason = self._describe_mismatch(case, honest.payload, expected)
@@ -225,7 +224,7 @@ class Verifier:
         if _has_bytes(honest, case.sent):
             return _WRONG_STATE
         try:
-            return _describe_difference(to_dense(self.read(case), expected), expected)
+            return _describe_difference(_to_dense(self.read(case), expected), expected)
         except MessageError as error:
             return f"its reply is invalid: {error}"
 
@@ -248,7 +247,7 @@ class Verifier:
         honest_vectors = _gradient_dependent_vectors(honest)
         summands = list(honest_vectors.values())
         if case.after is not None:
-            summands.append(to_dense(payload, like=expected))
+            summands.append(_to_dense(payload, like=expected))
         state_rounding = _state_rounding(summands, expected.dtype, scale)
 
         def draws() -> Draws:
@@ -259,7 +258,7 @@ class Verifier:
         while True:
             allowed = tolerance + state_rounding
             if not could_produce(compressor, honest.residual, allowed, sent=payload, draws=draws):
-                reason = _describe_difference(to_dense(payload, like=expected), expected)
+                reason = _describe_difference(_to_dense(payload, like=expected), expected)
             elif case.after is None:
                 committed = case.sent.after
                 needs_after = bool(committed) and state_digest(expected_state) != committed
@@ -396,3 +395,10 @@ def _describe_difference(sent: Vector, honest: Vector) -> str:
     if relative_distance > 9:  # a percentage would be hard to read
         return f"its reply has {norm(sent) / norm(honest):.3g} times the norm of the honest one"
     return f"its reply differs from the honest one by {100 * relative_distance:.3g}% in norm"
+
+
+def _to_dense(payload: Payload, like: Vector) -> Vector:
+    """Expand a payload to the shape and type of `like`."""
+    vector = np.empty_like(like)
+    payload.write_to(vector)
+    return vector

@@ -77,7 +77,7 @@ class Dispatcher:
         self.download_limit = DownloadLimit()
         self._coordinator = coordinator
         self._streams = streams
-        self._traffic = traffic
+        self._traffic_counter = traffic
         self._purposes = purposes or DownloadPurposes()
         self._wake = wake
         self._clock = clock
@@ -232,7 +232,7 @@ class Dispatcher:
             traffic.sent_bytes = max(traffic.sent_bytes, position)
 
             purpose = Purpose.RECOVERY if is_repeated else traffic.purpose
-            self._traffic.count_when_sent(stream.peer, message._replace(purpose=purpose))
+            self._traffic_counter.count_when_sent(stream.peer, message._replace(purpose=purpose))
             self.download_limit.add(stream.devices, message.size / broadcast.full_bytes)
 
         stream.send_round(broadcast, count, traffic.base, offset)

@@ -17,5 +17,8 @@ class ServerHook(RoundHook):
     def joined(self, devices: Iterable[int], call: Call) -> None:
         """Called when a stream joins, before it receives its Welcome."""
 
-    def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
-        """Raise MessageError to refuse a Ready; `is_match` if its fingerprint is the server's."""
+    def admit(self, devices: Sequence[int], claims: ReadyClaims, fingerprint_matches: bool) -> None:
+        """Raise MessageError to refuse a Ready.
+
+        `fingerprint_matches` is True if the process's arithmetic fingerprint is the server's.
+        """

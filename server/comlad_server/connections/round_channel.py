@@ -84,7 +84,7 @@ class RoundChannel:
         is_empty = owed is not None and is_empty_reply(data)
         if opened is not None and not is_empty:
             self._receive_reply(stream, opened, data)
-        else:
+        else:  # an empty reply, or a message between two rounds, is only counted
             purpose = Purpose.ROUNDS if is_empty else Purpose.UNREQUESTED
             counter = self._traffic.counter(stream)
             counter.add_message(Direction.UP, [stream.devices], counted_size(data), purpose=purpose)

@@ -32,7 +32,9 @@ from comlad_server.storage.audit_files import (
 class AuditEnforcement(ServerHook):
     """Saves the findings and debts of an `Auditor`, and enforces its bans on the connections.
 
-    It must follow the auditor in the list of hooks. The files in the run's `directory` are written
+    A *debt* is a state that an audit has requested, and that its device has not yet sent.
+
+    This hook must run after the auditor. The files in the run's `directory` are written
     at once, so bans and debts survive a restart even if they are newer than the checkpoint.
     """
 
@@ -55,13 +57,17 @@ class AuditEnforcement(ServerHook):
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._debt_files = DebtFiles(directory, auditor.method)
         self._build = describe_build()
+        self._resume(notices)
 
-        findings = read_findings(directory)
+    def _resume(self, notices: RunNotices) -> None:
+        """Restore the bans and debts that an earlier server has saved, if any."""
+        auditor = self._auditor
+        findings = read_findings(self._directory)
         auditor.resume(findings, self._debt_files.read())
         # The server may have died right after writing a finding.
         self._restore_certificates(findings)
         for finding in standing_bans(auditor.sanctions.findings):
-            if finding in findings and (key := read_key(directory, finding)):
+            if finding in findings and (key := read_key(self._directory, finding)):
                 auditor.sanctions.ban_with(finding, key.devices)
                 self._revoke(finding, key)
         for device, debt in auditor.sanctions.debts.open.items():
@@ -87,14 +93,14 @@ class AuditEnforcement(ServerHook):
             self._keys[device] = DeviceKey(call.serial_number, banned_together)
             self._auditor.sanctions.shared_certificates[device] = banned_together
 
-    def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
+    def admit(self, devices: Sequence[int], claims: ReadyClaims, fingerprint_matches: bool) -> None:
         """Refuse a process whose honest replies could fail an audit."""
         status = Status.FAILED_PRECONDITION
         if not claims.audited:
             reason = "this run is audited, but the device does not support audits"
             raise MessageError(reason, status, key="audited", code="missing")
         if has_same_arithmetic(
-            self._method, claims.arithmetic, self._build, fingerprint_matches=is_match
+            self._method, claims.arithmetic, self._build, fingerprint_matches=fingerprint_matches
         ):
             return
 

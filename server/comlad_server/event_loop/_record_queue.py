@@ -46,7 +46,7 @@ class RecordQueue:
     def __init__(
         self,
         session: Session,
-        files: RunRecorder,
+        recorder: RunRecorder,
         *,
         worker: HookWorker,
         checkpoints: CheckpointList,
@@ -59,7 +59,7 @@ class RecordQueue:
         self._session = session
         self._recording = session.recording
         self._progress = session.progress
-        self._files = files
+        self._recorder = recorder
         self._worker = worker
         self._checkpoints = checkpoints
         self._claims = claims
@@ -72,7 +72,7 @@ class RecordQueue:
         self._held_back_records: list[RoundRecord] = []  # until the evaluation has finished
         self._evaluation_seconds = math.inf  # duration of the last evaluation
         self._save_task: asyncio.Task[None] | None = None
-        self._checkpoints.announce(files.saved_rounds())
+        self._checkpoints.announce(recorder.saved_rounds())
 
     def add(self, timed_round: TimedRound) -> None:
         """Queue a round that has just closed. The previous round must have been recorded."""
@@ -145,7 +145,7 @@ class RecordQueue:
         They keep the states of only the last two rounds, unless a checkpoint is announced. During a
         long evaluation, the recorded rounds can lag further behind.
         """
-        unrecorded_count = self._session.state.round - self._files.rounds
+        unrecorded_count = self._session.state.round - self._recorder.rounds
         return unrecorded_count > 1
 
     def save_while_waiting(self) -> None:
@@ -197,7 +197,7 @@ class RecordQueue:
         for new_record in records:
             record = self._recording.add(new_record)
             self._traffic.forget_round(record.round)
-            self._files.add_round(record)
+            self._recorder.add_round(record)
             self._observe(RoundRecorded(record=record))
             for problem in self._recording.problems_after(record):
                 self._observe(problem)
@@ -210,21 +210,21 @@ class RecordQueue:
             return
         if not self._progress.is_resumable:
             return
-        if not self._files.is_checkpoint_due(self._session, at_the_end=at_the_end):
-            for warning in self._files.take_warnings():
+        if not self._recorder.is_checkpoint_due(self._session, at_the_end=at_the_end):
+            for warning in self._recorder.take_warnings():
                 self._observe(WarningIssued(warning))
             return
 
         snapshot = self._recording.snapshot()
-        self._checkpoints.announce({*self._files.saved_rounds(), snapshot.round})
-        checkpoint = self._files.checkpoint(snapshot, self._totals.to_table())
+        self._checkpoints.announce({*self._recorder.saved_rounds(), snapshot.round})
+        checkpoint = self._recorder.checkpoint(snapshot, self._totals.to_table())
         self._save_task = asyncio.create_task(self._save(checkpoint))
 
     async def _save(self, checkpoint: Checkpoint) -> None:
         started = time.perf_counter()
         rounds = checkpoint.snapshot.round
         try:
-            path = await asyncio.to_thread(self._files.save, checkpoint)
+            path = await asyncio.to_thread(self._recorder.save, checkpoint)
         except OSError as error:  # the run continues; the previous checkpoint is still there
             self._observe(CheckpointFailed(round=rounds, reason=str(error)))
         else:

@@ -66,9 +66,9 @@ class TrainingRun:
         self._congestion = congestion or CongestionControl()
         self._prepared = prepared
         self._results = results
-        self._files = RunRecorder(prepared, results, checkpoints, after_run)
+        self._recorder = RunRecorder(prepared, results, checkpoints, after_run)
         experiment = prepared.experiment
-        snapshot = self._files.start(start_notices)
+        snapshot = self._recorder.start(start_notices)
         # Attackers may know the seed, so secret draws come from the operating system.
         session = Session(prepared, snapshot, entropy=secrets.randbits)
         self._session = session
@@ -82,30 +82,31 @@ class TrainingRun:
         self._join_log = JoinLog(
             JoinFile(results.directory), observe, has_trained=results.rounds > 0
         )
-        parts = create_parts(
+        connections = create_parts(
             session,
             traffic=traffic,
             join_log=self._join_log,
             observe=observe,
             attackers=fixed_attackers(experiment.devices, experiment.seed),
         )
-        self._parts = parts
-        self.lifecycle = parts.lifecycle
-        self.unnotified = parts.unnotified
+        self._connections = connections
+        self.lifecycle = connections.lifecycle
+        self.unnotified = connections.unnotified
 
         hooks = server_hooks(
             session,
             results.directory,
-            lifecycle=parts.lifecycle,
+            lifecycle=connections.lifecycle,
             peers=peers,
             notices=notices,
             observe=observe,
         )
-        for device in session.totals.excluded:  # unless an audit banned it, it was revoked
-            parts.lifecycle.exclude_revoked(device, "its certificate was revoked")
+        # An excluded device that no audit has banned must have had its certificate revoked.
+        for device in session.totals.excluded:
+            connections.lifecycle.exclude_revoked(device, "its certificate was revoked")
         self.service = create_service(
             prepared,
-            parts,
+            connections,
             run_id=results.run.id,
             peers=peers,
             hooks=hooks,
@@ -115,11 +116,11 @@ class TrainingRun:
             observe=observe,
         )
 
-        self._loop = create_loop(
+        self._loop_parts = create_loop(
             session,
-            parts,
+            connections,
             hooks=[*session.hooks, *hooks],
-            files=self._files,
+            recorder=self._recorder,
             totals=results.totals,
             sample_counts=sample_counts,
             speed=EmulatedSpeed.of(prepared.fleet),
@@ -139,19 +140,12 @@ class TrainingRun:
         session = self._session
         self._announce_resumption()
         try:
-            if self._prepared.needs_metric_reports:
-                await self._start(max_connections)
-                await self._evaluate_on_devices()
-            elif not session.progress.is_over or session.progress.rounds == 0:
-                await self._start(max_connections)
-                await self._loop.rounds.run()
-            elif session.recording.has_reported_metrics:
-                await self._wait_for_reporters(max_connections)
+            await self._train_or_evaluate(max_connections)
         except RoundError as error:
             session.progress.fail(error)
         except BaseException as error:
             session.progress.fail(RoundError(f"failed: {error}"))
-            self._loop.ending.interrupt()
+            self._loop_parts.ending.interrupt()
             raise
         finally:
             summary = await self._write_results(transport)
@@ -160,28 +154,23 @@ class TrainingRun:
         self._observe(VerdictReached.of(summary))
         self._notices.report_once(summary.notices)
 
-        if session.progress.failure is None or not session.progress.is_resumable:
-            best_rounds = None if session.recording.best is None else session.recording.best.rounds
-            await self._loop.ending.finish(session.state.round, best_rounds)
-        else:
-            self._loop.ending.interrupt()
-        if session.progress.failure is not None:
-            assert summary.stopped is not None  # the failure, with any suggested fix
-            self._observe(
-                RunStopped(reason=summary.stopped, resumable=session.progress.is_resumable)
-            )
-            raise RoundError(
-                summary.stopped, code=session.progress.failure.code
-            ) from session.progress.failure
+        await self._notify_devices()
+
+        failure = session.progress.failure
+        if failure is not None:
+            reason = summary.stopped  # the failure, with any suggested fix
+            assert reason is not None
+            self._observe(RunStopped(reason=reason, resumable=session.progress.is_resumable))
+            raise RoundError(reason, code=failure.code) from failure
         return summary
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""
-        self._parts.control.stop(reason)
+        self._connections.control.stop(reason)
         self.unnotified.stop()
         self._observe(StopRequested(reason=reason))
-        self._loop.worker.stop()
-        self._loop.record_queue.save_during_evaluation()
+        self._loop_parts.worker.stop()
+        self._loop_parts.record_queue.save_during_evaluation()
 
     def _announce_resumption(self) -> None:
         restart = self._results.restart
@@ -189,27 +178,38 @@ class TrainingRun:
             self._observe(RunResumed(restart))
         if change := self._session.recording.membership_change():
             self._observe(change)
-        self._parts.traffic.save()
+        self._connections.traffic.save()
+
+    async def _train_or_evaluate(self, max_connections: int) -> None:
+        session = self._session
+        if self._prepared.needs_metric_reports:  # the run only evaluates a model
+            await self._start(max_connections)
+            await self._evaluate_on_devices()
+        elif not session.progress.is_over or session.progress.rounds == 0:
+            await self._start(max_connections)
+            await self._loop_parts.rounds.run()
+        elif session.recording.has_reported_metrics:  # the run has resumed after its last round
+            await self._wait_for_reporters(max_connections)
 
     async def _start(self, max_connections: int) -> None:
         """Wait for the devices, and prepare the first round."""
-        await self._loop.waiter.wait_for_start(max_connections)
+        await self._loop_parts.waiter.wait_for_start(max_connections)
         if columns_without_scales(self._prepared.experiment.problem):
             self._set_scales()
 
         self._join_log.start()
         self._observe(RunStarted(round=self._session.state.round))
-        self._parts.channel.count_traffic()
-        self._parts.traffic.save()
+        self._connections.channel.count_traffic()
+        self._connections.traffic.save()
         self._results.totals.start_clock()
-        self._loop.record_queue.save_after_resume()
+        self._loop_parts.record_queue.save_after_resume()
 
     def _set_scales(self) -> None:
         """Fix the run's feature scales from the statistics that devices have reported so far."""
-        self._prepared = with_reported_scales(self._prepared, self._parts.claims.scales)
+        self._prepared = with_reported_scales(self._prepared, self._connections.claims.scales)
         self._notices.report(self._prepared.data.warnings)
         self._session.replace_job(self._prepared)
-        self._files.set_scales(self._prepared)
+        self._recorder.set_scales(self._prepared)
         self.service.handshake.announce_scales(self._prepared)
 
     async def _evaluate_on_devices(self) -> None:
@@ -218,58 +218,72 @@ class TrainingRun:
         No result is written before the reports have arrived. A server that is killed in the
         meantime therefore repeats the evaluation when it resumes.
         """
-        self._parts.control.end_rounds()
-        self._loop.ending.publish_final_model(self._prepared)
-        await self._loop.ending.deliver_final_model(needs_reports=True)
+        self._connections.control.end_rounds()
+        self._loop_parts.ending.publish_final_model(self._prepared)
+        await self._loop_parts.ending.deliver_final_model(needs_reports=True)
 
     async def _wait_for_reporters(self, max_connections: int) -> None:
         """Let the devices reconnect, because the verdict needs their metrics of the final model."""
         with suppress(TimeoutError, RoundError):  # all rounds are done, so nothing can fail the run
             async with asyncio.timeout(_FINAL_REPORT_WAIT_S):
-                await self._loop.waiter.wait_for_start(max_connections)
+                await self._loop_parts.waiter.wait_for_start(max_connections)
 
     async def _write_results(self, transport: str) -> Summary:
         session = self._session
         totals = self._results.totals
         ended_at = time.monotonic()
-        self._loop.worker.stop()
-        self._parts.control.end_rounds()
-        self._parts.dispatcher.close()
+        self._loop_parts.worker.stop()
+        self._connections.control.end_rounds()
+        self._connections.dispatcher.close()
         try:
             await self._record_last_rounds()
             seconds = totals.seconds
-            await self._loop.record_queue.save_last()
+            await self._loop_parts.record_queue.save_last()
             is_delivered = self._prepared.needs_metric_reports  # by `_evaluate_on_devices`
-            if not is_delivered and self._loop.ending.publish_final_model(self._prepared):
-                self._parts.traffic.save()
+            if not is_delivered and self._loop_parts.ending.publish_final_model(self._prepared):
+                self._connections.traffic.save()
                 # Devices can prolong the delivery, so the results must not depend on its end.
-                self._files.finish(session, self._facts(transport, seconds, is_provisional=True))
-                await self._loop.ending.deliver_final_model(needs_reports=False)
+                self._recorder.finish(session, self._facts(transport, seconds, is_provisional=True))
+                await self._loop_parts.ending.deliver_final_model(needs_reports=False)
                 ended_at = time.monotonic()
             await self._settle_traffic(ended_at)
         finally:
-            self._parts.traffic.close()
+            self._connections.traffic.close()
             self._join_log.close()  # a different run may soon use the directory
 
-        return self._files.finish(session, self._facts(transport, seconds, is_provisional=False))
+        return self._recorder.finish(session, self._facts(transport, seconds, is_provisional=False))
 
     async def _record_last_rounds(self) -> None:
         """Record the closed rounds. If a hook stops the run now, the results are still written."""
         try:
-            await self._loop.record_queue.finish_hook_work()
+            await self._loop_parts.record_queue.finish_hook_work()
         except RoundError as error:
             self._session.progress.fail(error)
-        await self._loop.record_queue.record_all()
+        await self._loop_parts.record_queue.record_all()
 
     async def _settle_traffic(self, ended_at: float) -> None:
         """Stop the transfers of the last round, so that the summary has all of their bytes."""
-        for stream in self._parts.streams.ready:
+        for stream in self._connections.streams.ready:
             stream.outbox.drop_round()
-        progress = self._session.progress
-        is_interrupted = progress.failure is not None and progress.is_resumable
+        is_interrupted = self._is_interrupted
         if is_interrupted:
-            self._loop.ending.interrupt()
-        await self._parts.traffic.settle(ended_at, is_interrupted=is_interrupted)
+            self._loop_parts.ending.interrupt()
+        await self._connections.traffic.settle(ended_at, is_interrupted=is_interrupted)
+
+    async def _notify_devices(self) -> None:
+        """Tell the devices that the run is interrupted, or that it has finished."""
+        if self._is_interrupted:
+            self._loop_parts.ending.interrupt()
+            return
+        recording = self._session.recording
+        best_rounds = None if recording.best is None else recording.best.rounds
+        await self._loop_parts.ending.finish(self._session.state.round, best_rounds)
+
+    @property
+    def _is_interrupted(self) -> bool:
+        """True if the run has ended early, and can be resumed."""
+        progress = self._session.progress
+        return progress.failure is not None and progress.is_resumable
 
     def _save_traffic(self, unrecorded: Accounts) -> None:
         """Write the bytes that are in no round record, and pass them to the live status."""
@@ -286,7 +300,7 @@ class TrainingRun:
             engine="processes",
             wall_seconds=seconds,
             transport=transport,
-            final_model=self._parts.final.summary(),
+            final_model=self._connections.final.summary(),
             provisional=is_provisional,
             joined=self._join_log.summary(),
             absent_at_end=self._session.coordinator.absent(),

@@ -25,10 +25,12 @@ class _ReportedConnection:
 
 @dataclass(slots=True)
 class _Reporter:
+    """A device process, with the two connections whose losses it may still report."""
+
     current: _ReportedConnection
     previous: _ReportedConnection | None = None
     earlier_bytes: int = 0  # received on all connections before the current one
-    accepted_bytes: int = 0
+    accepted_bytes: int = 0  # the reported losses that the server has counted so far
 
 
 class LossReports:

@@ -92,7 +92,7 @@ class RoundRunner:
             self.state,
             opened.replies,
             tally,
-            measure=any(needs_distances),
+            measure_distances=any(needs_distances),
             measure_influence=opened.is_measured,
             validation_loss=validation_loss,
         )

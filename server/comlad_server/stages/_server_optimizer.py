@@ -33,14 +33,14 @@ class ServerOptimizer:
     step: Step
 
     @property
-    def is_plain(self) -> bool:
+    def accepts_columns(self) -> bool:
         """True if a step can skip the coordinates in which the aggregate is zero."""
         return StepCapabilities.of(self.step).skips_zeros
 
     @property
     def preserves_zeros(self) -> bool:
         """True if a step changes the model only where the aggregate is not zero."""
-        return StepCapabilities.of(self.step).preserves_zeros or self.is_plain
+        return StepCapabilities.of(self.step).preserves_zeros or self.accepts_columns
 
     def __call__(
         self,
@@ -108,7 +108,8 @@ class ServerOptimizer:
         Returns:
             The new model, in the shape and type of `model`; None if the step would be skipped.
         """
-        if columns is not None and not self.is_plain:  # momentum moves the other coordinates too
+        if columns is not None and not self.accepts_columns:
+            # Momentum moves the other coordinates too.
             dense = np.zeros_like(model)
             dense[columns] = aggregate
             return self.preview(model, dense, None, round=round, state=state)

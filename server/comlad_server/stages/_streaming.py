@@ -17,7 +17,7 @@ class StreamingOptimizer(ServerOptimizer):
     """Applies the step, and advances its state, only in the coordinates that devices have sent."""
 
     @property
-    def is_plain(self) -> bool:
+    def accepts_columns(self) -> bool:
         return True
 
     def __call__(

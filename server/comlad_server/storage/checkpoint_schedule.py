@@ -25,8 +25,8 @@ class CheckpointSchedule:
         start: The number of rounds that had finished before this process began.
 
     Attributes:
-        stretched_interval_s: The longest interval with which the limit of 5% has replaced the
-            minute; None if that limit has never delayed a checkpoint beyond the minute.
+        stretched_interval_s: The longest interval between checkpoints that the 5% limit has
+            required; None if that limit has never stretched an interval beyond a minute.
     """
 
     def __init__(self, every: int | None, start: int, now: float) -> None:
