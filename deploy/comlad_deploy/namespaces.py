@@ -80,11 +80,11 @@ def create_namespace(sibling: int | None = None) -> Iterator[int]:
     Raises:
         ConfigError: This machine does not allow the namespace to be created.
     """
-    unshare = (
-        _unshare_command()
-        if sibling is None
-        else command_in(sibling, [_find_program("unshare"), "--net"])
-    )
+    if sibling is None:
+        unshare = _unshare_command()
+    else:
+        unshare = command_in(sibling, [_find_program("unshare"), "--net"])
+
     with subprocess.Popen(
         [*unshare, "sh", "-c", _HOLDER_SCRIPT],
         stdin=subprocess.PIPE,
@@ -159,9 +159,8 @@ def _suggest_fix(stderr: bytes) -> str:
         file = _SYSCTLS / name.replace(".", "/")
         with suppress(OSError):
             if file.read_text("ascii").strip() == forbidding:
-                return (
-                    f"allow user namespaces with sudo sysctl -w {name}={allowing}, or run as root"
-                )
+                command = f"sudo sysctl -w {name}={allowing}"
+                return f"allow user namespaces with {command}, or run as root"
     return (
         "this system forbids user namespaces; run as root or, in Docker, start the container with "
         "--security-opt seccomp=unconfined --security-opt apparmor=unconfined"

@@ -101,7 +101,7 @@ class Capabilities:
 
     @classmethod
     def check(cls, component: object) -> None:
-        """Raise the errors of `of`, and refuse a declaration on the instance, which it ignores."""
+        """Raise ConfigError if a declaration is invalid, or is set on the instance."""
         cls.of(component)
 
         needs = {each.name for each in fields(cls) if each.name.startswith("uses_")}
@@ -115,10 +115,10 @@ class Capabilities:
             )
 
 
-def overrides_without(component: type, method: str, other: str) -> bool:
+def overrides_without(component_class: type, method: str, other: str) -> bool:
     """Return True if a subclass overrides `method` but inherits the related method `other`."""
     is_overridden = False
-    for base in component.__mro__:
+    for base in component_class.__mro__:
         if other in vars(base):
             return is_overridden
         if method in vars(base):
@@ -127,22 +127,22 @@ def overrides_without(component: type, method: str, other: str) -> bool:
 
 
 @lru_cache(_CACHED_CLASSES)  # the server reads the capabilities of the compressor for every reply
-def _constant_capabilities(family: Any, component: Any) -> Capabilities | None:
+def _constant_capabilities(family: Any, component_class: Any) -> Capabilities | None:
     """The capabilities of all instances of a class; None if a property computes some of them."""
     values = []
-    for owner, declared in _declarations(family, component):
+    for owner, declared in _declarations(family, component_class):
         if isinstance(declared, property):
             return None
         _check_family(family, owner, declared)
         values.append(declared)
-    return _resolved(family, component, tuple(values))
+    return _resolved(family, component_class, tuple(values))
 
 
 @lru_cache(_CACHED_CLASSES)
-def _declarations(family: type[Capabilities], component: type) -> list[tuple[type, object]]:
-    """Each class that has a declaration, together with it, starting with the most derived class."""
+def _declarations(family: type[Capabilities], component_class: type) -> list[tuple[type, object]]:
+    """The (owner, declaration) pairs of a class and its bases, most derived class first."""
     declarations = []
-    for base in component.__mro__:
+    for base in component_class.__mro__:
         _check_placement(family, base)
         if _ATTRIBUTE in vars(base):
             declarations.append((base, vars(base)[_ATTRIBUTE]))
@@ -150,9 +150,9 @@ def _declarations(family: type[Capabilities], component: type) -> list[tuple[typ
 
 
 @lru_cache(_CACHED_CLASSES)
-def _resolved(family: Any, component: Any, values: tuple[object, ...]) -> Capabilities:
+def _resolved(family: Any, component_class: Any, values: tuple[object, ...]) -> Capabilities:
     """Combine the values of the `_declarations` of a class by the rules of inheritance."""
-    owners = [owner for owner, _ in _declarations(family, component)]
+    owners = [owner for owner, _ in _declarations(family, component_class)]
     resolved = {}
     for capability in fields(family):
         name = capability.name
@@ -162,34 +162,34 @@ def _resolved(family: Any, component: Any, values: tuple[object, ...]) -> Capabi
             is_declared = vars(value)[name]
             if is_declared is _UNDECLARED:
                 continue
-            if is_declared and _is_inherited(rule, owner, component):
-                _check_members(name, rule, component)
+            if is_declared and _is_inherited(rule, owner, component_class):
+                _check_members(name, rule, component_class)
                 resolved[name] = True
             break
     return cast("Capabilities", family(**resolved))
 
 
-def _is_inherited(rule: _Rule, owner: type, component: type) -> bool:
-    """Return True if a capability that the class `owner` declares holds for `component`."""
+def _is_inherited(rule: _Rule, owner: type, component_class: type) -> bool:
+    """Return True if a capability that the class `owner` declares holds for `component_class`."""
     if not rule.is_inherited:
-        return owner is component
-    subclasses = component.__mro__[: component.__mro__.index(owner)]
+        return owner is component_class
+    subclasses = component_class.__mro__[: component_class.__mro__.index(owner)]
     return not any(name in vars(subclass) for subclass in subclasses for name in rule.lost_with)
 
 
-def _check_members(name: str, rule: _Rule, component: type) -> None:
+def _check_members(name: str, rule: _Rule, component_class: type) -> None:
     """Raise ConfigError unless a class has up-to-date versions of the members of a capability."""
     members: set[str] = set()
-    for base in component.__mro__:
+    for base in component_class.__mro__:
         members.update(vars(base), get_annotations(base))
 
-    declares = f"{component.__name__} declares {name}=True"
+    declares = f"{component_class.__name__} declares {name}=True"
     for member in rule.requires:
         if member not in members:
             message = f"{declares}, but lacks {member}; define it, or remove {name}"
             raise ConfigError(message, code="missing")
         for method in rule.bypasses:
-            if overrides_without(component, method, member):
+            if overrides_without(component_class, method, member):
                 problem = f"{declares}, but its inherited {member} would bypass its own {method}"
                 raise ConfigError(f"{problem}; override both, or remove {name}", code="missing")
 
@@ -216,7 +216,11 @@ def _check_placement(family: type[Capabilities], owner: type) -> None:
                 f"`{_ATTRIBUTE} = {family.__name__}({name}=True)`",
                 code="invalid-value",
             )
-        is_similar = isinstance(value, property) and get_close_matches(name, [_ATTRIBUTE], 1, 0.8)
+        is_similar = isinstance(value, property) and _resembles_attribute(name)
         if name != _ATTRIBUTE and (is_similar or isinstance(value, Capabilities)):
             message = f"{owner.__name__}.{name} has no effect; rename it to {_ATTRIBUTE}"
             raise ConfigError(message, code="invalid-value")
+
+
+def _resembles_attribute(name: str) -> bool:
+    return bool(get_close_matches(name, [_ATTRIBUTE], cutoff=0.8))

@@ -26,7 +26,7 @@ _CHUNK_BYTES = 2**17
 # This many chunks may be unacknowledged. That fills a link with 100 Mbit/s and a 160 ms round trip.
 _WINDOW_CHUNKS = 16
 # Unpacking or importing large packages on a network file system can take minutes.
-_SLOW_STEP_SILENCES = 5
+_SLOW_STEP_TIMEOUT_FACTOR = 5
 # A host that keeps asking for software would otherwise fill the server's link.
 _MAX_TRANSFERS_PER_BUNDLE = 3
 _PROGRESS_INTERVAL_S = 5.0
@@ -95,7 +95,11 @@ class HostSetup:
             self._show(f"packing the software for Python {target.python} on {target.platform}")
         archives = {bundle.name: await self.packer.archive(bundle) for bundle in missing}
 
-        files, *_ = bundles
+        contents = self._describe_contents(missing, files=bundles[0])
+        await self._send_archives(connection, archives, contents)
+
+    def _describe_contents(self, missing: Sequence[Bundle], *, files: Bundle) -> str:
+        """Name the contents of the missing bundles. `files` has the experiment's files."""
         contents = []
         if any(bundle is not files for bundle in missing):
             contents.append("software")
@@ -103,7 +107,7 @@ class HostSetup:
             contents += sorted(path.name for path in self.plan.files.paths)
             if self.plan.training_data is not None:
                 contents.append("the training data")
-        await self._send_archives(connection, archives, join_names(contents))
+        return join_names(contents)
 
     async def _send_archives(
         self, connection: Connection, archives: Mapping[str, Path], contents: str
@@ -119,6 +123,7 @@ class HostSetup:
         async def await_acknowledgement() -> None:
             nonlocal received, shown_at
             size = unacknowledged.pop(0)
+            # An empty chunk ends an archive, which the host must then unpack.
             timeout_s = _connection.SILENCE_S if size else _slow_step_s()
             await connection.receive(messages.Received, timeout_s)
             received += size
@@ -182,16 +187,16 @@ def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
                 problem = f"it has {module} {version}, but needs {module}{requirement.specifier}"
                 problems.append(f"{problem}; upgrade it, or {name_environment}")
 
-    if programs := _among(plan.programs, reply.missing_programs):
+    if programs := _join_reported(plan.programs, reply.missing_programs):
         problems.append(f"it has no program {programs}; install it there")
-    if data := _among(plan.data, reply.missing_data):
+    if data := _join_reported(plan.data, reply.missing_data):
         problems.append(f"it has no data at {data}; --data starts from its home directory")
     return problems
 
 
-def _among(own_names: Sequence[str], reported: Sequence[str]) -> str:
-    """List those of this machine's own strings that a host has reported."""
-    return join_names([name for name in own_names if name in reported])
+def _join_reported(requested: Sequence[str], reported: Sequence[str]) -> str:
+    """List the requested names that a host has reported. Any other text from a host is ignored."""
+    return join_names([name for name in requested if name in reported])
 
 
 def _chunks_of(archive: Path) -> Iterator[bytes]:
@@ -203,4 +208,4 @@ def _chunks_of(archive: Path) -> Iterator[bytes]:
 
 
 def _slow_step_s() -> float:
-    return _SLOW_STEP_SILENCES * _connection.SILENCE_S
+    return _SLOW_STEP_TIMEOUT_FACTOR * _connection.SILENCE_S

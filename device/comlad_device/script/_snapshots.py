@@ -1,4 +1,4 @@
-"""The device's end of a script's snapshots. `_undo.py` is the script's end.
+"""Keep snapshots of a script's state on its device. `_undo.py` is the script's side.
 
 The device keeps each snapshot as part of its own state, next to the estimator's vectors. Snapshots
 are therefore saved and rolled back by the same rule: a device continues from its state after the
@@ -28,7 +28,8 @@ class SnapshotVersions:
     "script-SIGNATURE-version" is a digest of all ranks' snapshots.
 
     Args:
-        signature: See `StateKeeper.welcome`.
+        signature: Tells which snapshots fit the script; empty if the script has no state. It comes
+            from `StateKeeper.welcome`.
 
     Attributes:
         wanted: The vectors of the snapshot to continue from; empty for the initial state.
@@ -61,7 +62,7 @@ class SnapshotVersions:
         if is_current or not self.signature:
             return None
 
-        ranks = range(len(wanted) - 1)
+        ranks = range(len(wanted) - 1)  # one of the vectors is the version
         snapshots = [wanted[f"{self._prefix}{rank}"] for rank in ranks]
         return Message("restore", {"initial": not wanted}, snapshots)
 

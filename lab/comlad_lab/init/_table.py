@@ -51,7 +51,7 @@ class ColumnPlan:
     Attributes:
         name: The name of the column.
         features: Its entries in [problem] columns; empty if it is left out.
-        note: Continues the name to a sentence; empty if the column is used as it is.
+        note: A phrase such as "is one-hot encoded"; empty if the column is used as it is.
     """
 
     name: str
@@ -165,7 +165,9 @@ def _plan_column(name: str, cells: Cells) -> ColumnPlan:
 
 def _are_placeholders(texts: Sequence[str], distinct_numbers: int) -> bool:
     are_words = all(not is_number(text) and "\n" not in text for text in texts)  # unlike "inf"
-    return are_words and len(texts) <= _MAX_PLACEHOLDERS < distinct_numbers
+    are_few = len(texts) <= _MAX_PLACEHOLDERS
+    is_numeric_column = distinct_numbers > _MAX_PLACEHOLDERS
+    return are_words and are_few and is_numeric_column
 
 
 def _plan_numbers(
@@ -209,11 +211,14 @@ def _count_classes(source: str, label: str, samples: Samples) -> int | None:
         problem = f"column {label!r} has only one value; choose a different --label"
         raise data_error(source, problem)
 
-    repeats = len(distinct) <= len(samples.labels) / 2
-    if distinct.dtype.kind != "U":
-        are_classes = repeats and len(distinct) <= _MAX_INTEGER_CLASSES and not (distinct % 1).any()
-        return len(distinct) if are_classes else None
-    if not repeats:
+    labels_repeat = len(distinct) <= len(samples.labels) / 2
+    is_text = distinct.dtype.kind == "U"
+    if not is_text:
+        if not labels_repeat or len(distinct) > _MAX_INTEGER_CLASSES:
+            return None
+        has_fractions = (distinct % 1).any()
+        return None if has_fractions else len(distinct)
+    if not labels_repeat:
         problem = f"column {label!r} has {len(distinct):,} different values, and some are text"
         raise data_error(source, f"{problem}; make them all numbers, or choose a different --label")
     return len(distinct)

@@ -100,10 +100,11 @@ def figure_text(label: str, width: int | None = None) -> str:
             for line in plain.splitlines()
         ]
         plain = "\n".join(lines)
-    remaining = iter(formulas)
-    return re.sub(
-        f"{_PADDING}*{_FORMULA_END}", lambda _: next(remaining), plain.replace("$", r"\$")
-    )
+
+    escaped = plain.replace("$", r"\$")
+    placeholder = f"{_PADDING}*{_FORMULA_END}"
+    remaining_formulas = iter(formulas)
+    return re.sub(placeholder, lambda _: next(remaining_formulas), escaped)
 
 
 def visible_length(text: str) -> int:
@@ -116,7 +117,8 @@ def _split(label: str) -> list[tuple[str, bool]]:
     """Split a label into its parts, and say for each whether it is valid math."""
     parts = []
     for index, text in enumerate(_MATH.split(label)):
-        formula = _checked_formula(text) if index % 2 else None
+        is_match = index % 2 == 1  # `split` alternates between plain text and matches
+        formula = _checked_formula(text) if is_match else None
         parts.append((text, False) if formula is None else (formula, True))
     return parts
 
@@ -131,7 +133,8 @@ def _checked_formula(source: str) -> str | None:
     # Older versions of matplotlib lack these abbreviations.
     formula = re.sub(r"\\(le|ge)(?![a-zA-Z])", r"\\\1q", formula)
 
-    has_plain_characters = formula.isascii() and formula.isprintable() and not {*"#&"} & {*formula}
+    has_reserved = "#" in formula or "&" in formula
+    has_plain_characters = formula.isascii() and formula.isprintable() and not has_reserved
     has_known_commands = _KNOWN_COMMANDS.issuperset(_COMMAND.findall(formula))
     has_math_in_text = re.search(r"\\text(?!\{[^\\^_{}]*\})", formula) is not None
     has_double_prime = re.search(r"\^(\{[^{}]*\}|[^{])'", formula) is not None

@@ -106,7 +106,7 @@ def test_gives_up_on_a_host_that_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
     monkeypatch.setattr(_connection, "SILENCE_S", 1)
-    monkeypatch.setattr(_setup, "_SLOW_STEP_SILENCES", 1)
+    monkeypatch.setattr(_setup, "_SLOW_STEP_TIMEOUT_FACTOR", 1)
 
     with pytest.raises(HostError, match="no answer for 1 s"):
         connect(mode, tmp_path)

@@ -12,7 +12,7 @@ from comlad.problems.datasets._samples import Array, check_data
 def flat_labels(
     source: str, labels: Array, *, is_regression: bool, classes: Sequence[str] | None
 ) -> Array:
-    """Return labels of shape (m,), given that shape, a column (m, 1), or one-hot rows (m, K).
+    """Convert a vector (m,), a column (m, 1) or one-hot rows (m, K) to labels of shape (m,).
 
     Args:
         source: The name of the data source, for error messages.

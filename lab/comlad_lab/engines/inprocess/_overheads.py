@@ -43,10 +43,12 @@ def setup_seconds(prepared: PreparedRun, simulation: Simulation) -> float | None
         link = links[process[0]]
         seconds = _SETUP_ROUND_TRIPS * (link.up.delay_s + link.down.delay_s)
         bytes_per_s = min(link.down.capacity.bytes_per_s, server_share)
-        if bytes_per_s < math.inf:  # otherwise compressing the samples would be in vain
+        if bytes_per_s < math.inf:  # avoids compressing the samples if their size does not matter
             seconds += dataset_bytes(subsets_for(prepared, process)) / bytes_per_s
         join_seconds.append(seconds + fleet.computers[process[0]].seconds)
-    return simulation.setup_gradients * (fleet.server_gradient_s or 0.0) + max(join_seconds)
+
+    reference_seconds = simulation.setup_gradients * (fleet.server_gradient_s or 0.0)
+    return reference_seconds + max(join_seconds)
 
 
 def aggregation_warnings(prepared: PreparedRun, simulation: Simulation) -> list[Notice]:
