@@ -524,3 +524,67 @@ def test_temporary_and_live_copies_never_share_a_class() -> None:
     classes.add(type(PrivateCopy(template).component))
 
     assert len(classes) == 4
+
+
+def template_with(definitions: str, result: str, field: str = "") -> Any:
+    """An aggregator that returns the expression `result`, in a file with these definitions."""
+    Path("own.py").write_text(f"""
+import enum, itertools, threading
+from dataclasses import dataclass
+{definitions}
+
+@dataclass(frozen=True)
+class Own:
+    {field}
+
+    def shortfall(self, n, f):
+        return None
+
+    def __call__(self, vectors, context):
+        return {result}
+""")
+    settings = experiment(aggregator={"kind": "./own.py:Own"})
+    return read_experiment(settings, Path.cwd()).aggregator.rule
+
+
+@pytest.mark.parametrize(
+    ("definitions", "result"),
+    [
+        ("NUMBERS = (number for number in itertools.count())", "next(NUMBERS)"),
+        ("LOCAL = threading.local()", "vars(LOCAL).setdefault('first', vectors)"),
+        ("CALLS = itertools.count()\nRULES = {'count': lambda: next(CALLS)}", "RULES['count']()"),
+    ],
+    ids=["generator", "thread-local", "function-in-a-dict"],
+)
+def test_state_that_no_checksum_shows_does_not_reach_the_next_copy(
+    definitions: str, result: str
+) -> None:
+    template = template_with(definitions, result)
+    with temporary_copy(template) as first:
+        first(1, None)
+
+    with temporary_copy(template) as second:
+        assert second(0, None) == 0  # each variant returns 1 if it remembers the first call
+
+
+def test_a_parameter_has_the_class_that_the_copys_own_code_sees() -> None:
+    definitions = "@dataclass(frozen=True)\nclass Limit:\n    size: float = 1.0"
+    template = template_with(definitions, "self.limit == Limit()", field="limit: Limit = Limit()")
+
+    assert fresh_copy(template)(None, None)
+
+
+def test_an_enum_parameter_is_the_member_that_the_copys_own_code_sees() -> None:
+    definitions = "class Mode(enum.StrEnum):\n    FAST = 'fast'"
+    template = template_with(definitions, "self.mode is Mode.FAST", field="mode: Mode = Mode.FAST")
+
+    assert fresh_copy(template)(None, None)
+
+
+def test_code_that_can_run_only_once_belongs_in_an_imported_module() -> None:
+    only_once = "import os\nos.mkdir({!r})"
+    with pytest.raises(ConfigError, match="only once to a module that this file imports"):
+        fresh_copy(template_with(only_once.format("first"), "1"))
+
+    Path("own_setup.py").write_text(only_once.format("second"))
+    assert fresh_copy(template_with("import own_setup", "1"))(None, None) == 1

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from comlad.config._hidden_state import Variable, shared_checksums
+from comlad.config._hidden_state import Variable, has_only_constants, shared_checksums
 from comlad.config._plugin_files import reloaded_class
 
 
@@ -16,7 +16,7 @@ class ClassPool:
     """Lends each copy of a class to one user at a time; safe to use from any thread.
 
     A new copy executes the plug-in's file, which is too slow for every round. The pool therefore
-    reuses the copies that come back unchanged.
+    reuses the copies that have no mutable shared variable, and come back unchanged.
     """
 
     def __init__(self) -> None:
@@ -29,11 +29,12 @@ class ClassPool:
             copy = self._idle[original].pop()
         except LookupError:
             copy = reloaded_class(original)
-        self._loans[copy] = _Loan(original, shared_checksums(copy))
+        if has_only_constants(copy):
+            self._loans[copy] = _Loan(original, shared_checksums(copy))
         return copy
 
     def give_back(self, copy: type) -> None:
-        """End the use of a class. It is dropped if it has changed, or is not from this pool."""
+        """End the use of a class. The pool keeps it only if it is certainly unchanged."""
         loan = self._loans.pop(copy, None)
         if loan is not None and shared_checksums(copy) == loan.checksums:
             self._idle.setdefault(loan.original, []).append(copy)

@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
+from enum import Enum
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from comlad.config._class_pool import ClassPool
 from comlad.config._hidden_state import Variable, is_plugin, state_checksums
-from comlad.config._plugin_files import reference_of, reloaded_class
+from comlad.config._plugin_files import class_seen_by, reference_of, reloaded_class
 from comlad.errors import ConfigError, Notice, describe_exception
 
 T = TypeVar("T")
@@ -65,6 +66,8 @@ def _copy(template: T, copy_class: Callable[[type], type]) -> T:
         return template
     try:
         return cast("T", _rebuilt(template, copy_class))
+    except ConfigError:
+        raise
     except Exception as error:
         message = (
             f"{type(plugins_in(template)[0]).__name__} cannot be copied "
@@ -85,18 +88,25 @@ def plugins_in(component: object) -> list[object]:
     return plugins_in(tuple(_arguments(component).values()))
 
 
-def _rebuilt(value: Any, copy_class: Callable[[type], type]) -> Any:
+def _rebuilt(value: Any, copy_class: Callable[[type], type], owner: type | None = None) -> Any:
+    """Copy a component or one of its parameters. `owner` is the copied class that contains it."""
     if type(value) is tuple:
-        return tuple(_rebuilt(item, copy_class) for item in value)
+        return tuple(_rebuilt(item, copy_class, owner) for item in value)
+    if isinstance(value, Enum):
+        return class_seen_by(owner, type(value))(value.value)
     if not is_dataclass(value):
         return deepcopy(value)
     if not plugins_in(value):
         return value
 
-    cls: Any = type(value)
-    if reference_of(value) is not None:
-        cls = copy_class(cls)
-    arguments = {name: _rebuilt(item, copy_class) for name, item in _arguments(value).items()}
+    if reference_of(value) is None:
+        cls = class_seen_by(owner, type(value))  # so that `isinstance` and `==` work in the owner
+    else:
+        cls = copy_class(type(value))
+        owner = cls
+    arguments = {
+        name: _rebuilt(item, copy_class, owner) for name, item in _arguments(value).items()
+    }
     return cls(**arguments)
 
 

@@ -9,9 +9,10 @@ before and after a call.
 
 import pickle
 import zlib
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from io import BytesIO
+from logging import Logger
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -46,6 +47,15 @@ def shared_checksums(cls: type) -> dict[Variable, int]:
         # A read-only array may be large, and can only be replaced.
         checksums[variable] = id(value) if _is_read_only_array(value) else _checksum(value)
     return checksums
+
+
+def has_only_constants(cls: type) -> bool:
+    """Return True if the shared variables of a class can change only by being assigned.
+
+    Only then are the checksums certain to show a change. They cannot see into a generator, for
+    example.
+    """
+    return all(_is_constant(value) for value in _shared_values(cls).values())
 
 
 class _Code(NamedTuple):
@@ -122,8 +132,14 @@ def _shared_values(cls: type) -> dict[Variable, object]:
             values[Variable(f"an argument of {function.__name__}", function.__module__)] = defaults
         if function.__closure__ or vars(function):
             variable = Variable(f"a variable of {function.__qualname__}", function.__module__)
-            values[variable] = (function, vars(function))  # its checksum covers its closure
+            values[variable] = (*_enclosed_values(function), *vars(function).values())
     return values
+
+
+def _enclosed_values(function: FunctionType) -> Iterator[object]:
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # the variable has no value yet
+            yield cell.cell_contents
 
 
 def _attributes(plugin: object) -> dict[str, object]:
@@ -135,8 +151,21 @@ def _attributes(plugin: object) -> dict[str, object]:
     return attributes
 
 
-def _is_read_only_array(value: object) -> bool:
+def _is_constant(value: object) -> bool:
+    """Return True for a value that cannot hold a history, such as one with a hash of its value."""
     import numpy as np  # `comlad --help` imports this module, and must stay quick
+
+    if isinstance(value, tuple):
+        return all(_is_constant(item) for item in value)
+    if value is None or isinstance(value, type | slice | Logger | np.ufunc):
+        return True
+    if _is_read_only_array(value):
+        return True
+    return isinstance(value, Hashable) and type(value).__hash__ is not object.__hash__
+
+
+def _is_read_only_array(value: object) -> bool:
+    import numpy as np
 
     return isinstance(value, np.ndarray) and not value.flags.writeable
 
@@ -166,8 +195,7 @@ class _StatePickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, FunctionType):
-            enclosed = [cell.cell_contents for cell in value.__closure__ or ()]
-            return int, (id(value),), enclosed
+            return int, (id(value),), list(_enclosed_values(value))
         try:
             return value.__reduce_ex__(_PICKLE_PROTOCOL)
         except Exception:  # for example a lock or an open file

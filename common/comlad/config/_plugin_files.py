@@ -39,7 +39,7 @@ from comlad.config._checks import (
 from comlad.config._installation import install_advice
 from comlad.config._live_functions import check_live_reference, is_live_reference, live_function
 from comlad.config._names import unknown_name_error
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, describe_exception
 
 
 class _LoadedFile(NamedTuple):
@@ -142,18 +142,42 @@ def reference_of(component: object) -> str | None:
 
 
 def reloaded_class(component: type[Any]) -> type[Any]:
-    """Execute the file of a loaded class again, and return the class of this separate module."""
+    """Execute the file of a loaded class again, and return the class of this separate module.
+
+    Raises:
+        ConfigError: The file cannot be executed twice.
+    """
     reference = _class_references[component]
     file = _class_files[component]
     module_attributes = ("__name__", "__file__", "__package__", "__spec__", "__loader__")
     namespace = {name: getattr(file.module, name, None) for name in module_attributes}
-    exec(file.code, namespace)
+    path, name = _split_reference("kind", reference)
+    try:
+        exec(file.code, namespace)
+    except Exception as error:
+        message = (
+            f"{path} failed when it was executed again for a copy of {name}: "
+            f"{describe_exception(error)}; move code that can run only once to a module that this "
+            "file imports"
+        )
+        raise ConfigError(message, code="unreadable") from error
 
-    _, name = _split_reference("kind", reference)
     reloaded: Any = namespace[name]
+    reloaded.__comlad_globals__ = namespace  # in a weak table, it would keep the class alive
     _class_references[reloaded] = reference
     _class_files[reloaded] = file
     return cast("type[Any]", reloaded)
+
+
+def class_seen_by(owner: type | None, cls: type) -> type:
+    """The version of `cls` that the methods of `owner` use, whose file may have been reloaded."""
+    if owner is None or owner.__module__ != cls.__module__:
+        return cls
+    outermost, *inner_names = cls.__qualname__.split(".")
+    found = getattr(owner, "__comlad_globals__", {}).get(outermost)
+    for name in inner_names:
+        found = getattr(found, name, None)
+    return found if isinstance(found, type) else cls
 
 
 def referenced_files(tables: Any) -> dict[Path, bytes]:
