@@ -30,6 +30,7 @@ def event_printer(as_json: bool, json_log: bool = False) -> Observer:
     is_terminal = sys.stdout.isatty() and sys.stderr.isatty()
     is_logged = is_terminal and logger.isEnabledFor(logging.INFO)
     prints_text = not (json_log or is_logged)
+    stdout = sys.stdout  # the program may redirect all other output
     next_progress_s = 0.0
     # The latest round with metrics. They are printed even if their own round was dropped.
     evaluated = RoundProgress(round=0)
@@ -48,9 +49,9 @@ def event_printer(as_json: bool, json_log: bool = False) -> Observer:
 
         if not as_json:
             if prints_text and (text := event.stdout_text()):
-                print(text, flush=True)
+                print(text, file=stdout, flush=True)
         elif event.in_json_output:
             with suppress(BrokenPipeError):  # the run continues without its reader
-                print(json.dumps(event.to_json()), flush=True)
+                print(json.dumps(event.to_json()), file=stdout, flush=True)
 
     return observe
