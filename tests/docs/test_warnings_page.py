@@ -5,6 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import fields
+from pathlib import Path
 
 import pytest
 from docs.site import notices, reference, warnings_page
@@ -145,3 +146,13 @@ def test_topics_name_only_modules_with_warnings(entries: list[Entry]) -> None:
         for prefix in prefixes:
             is_used = any(f"/{prefix}" in entry.path for entry in entries)
             assert is_used, f"update or remove {prefix} in docs/site/warnings_page.py"
+
+
+def test_no_published_code_disappears_unannounced(created: list[tuple[str, str]]) -> None:
+    """Users match codes in their alerts. A new code need not be listed before it is released."""
+    published = Path(__file__).with_name("published_codes.txt").read_text("utf-8").split()
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8")
+
+    gone = set(published).difference(code for code, _ in created)
+
+    assert [code for code in sorted(gone) if f"`{code}`" not in changelog] == []
