@@ -8,13 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from comlad.algorithms.attacks import ATTACKS, AttackCapabilities, runs_program
-from comlad.config import (
-    Override,
-    error_context,
-    load_references,
-    parse_overrides,
-    with_overrides,
-)
+from comlad.config import Override, error_context, load_references, parse_overrides, with_overrides
 from comlad.errors import ConfigError
 from comlad.experiment import (
     ExternalAttack,

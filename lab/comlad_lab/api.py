@@ -17,13 +17,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import (
-    is_reference,
-    read_toml,
-    require,
-    require_packages,
-    unknown_name_error,
-)
+from comlad.config import is_reference, read_toml, require, require_packages, unknown_name_error
 from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad.experiment import (
     changed_tables,

@@ -30,12 +30,7 @@ from types import CodeType, ModuleType
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
-from comlad.config._checks import (
-    error_context,
-    invalid_value_error,
-    read_file,
-    require,
-)
+from comlad.config._checks import error_context, invalid_value_error, read_file, require
 from comlad.config._installation import install_advice
 from comlad.config._live_functions import check_live_reference, is_live_reference, live_function
 from comlad.config._names import unknown_name_error

@@ -22,12 +22,7 @@ from comlad.config import split_address
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.addresses import is_accidental_loopback, wildcard_for
 from comlad.system.tcp import normalize_address
-from comlad.system.tls import (
-    EXPIRY_WARNING_S,
-    SERVER_NAME,
-    TlsCredentials,
-    read_keys,
-)
+from comlad.system.tls import EXPIRY_WARNING_S, SERVER_NAME, TlsCredentials, read_keys
 from comlad_device.connection._proxy import Proxy
 
 logger = logging.getLogger(__name__)

@@ -16,12 +16,7 @@ from typing import Any
 from comlad.arrays.tensors import is_torch
 from comlad.arrays.torch_internals import yielded_batches
 from comlad.errors import ComladError, Notice
-from comlad_device.script._anchors import (
-    Anchors,
-    has_state_dict,
-    is_data_loader,
-    is_writable_array,
-)
+from comlad_device.script._anchors import Anchors, has_state_dict, is_data_loader, is_writable_array
 from comlad_device.script._heap_search import find_iterators, is_inside_sequence
 
 # How deeply the search follows the attributes of an object. A wrapped optimizer needs four levels.

@@ -10,12 +10,7 @@ from typing import Any
 
 from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.experiment import (
-    Experiment,
-    describe_overridden,
-    read_experiment,
-    read_experiment_file,
-)
+from comlad.experiment import Experiment, describe_overridden, read_experiment, read_experiment_file
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad_deploy.local import check_can_run

@@ -12,12 +12,7 @@ from typing import NamedTuple
 
 from comlad.config import invalid_value_error, is_reference, require
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
-from comlad.experiment import (
-    Experiment,
-    ExternalAttack,
-    describe_overridden,
-    read_experiment,
-)
+from comlad.experiment import Experiment, ExternalAttack, describe_overridden, read_experiment
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad.system.files import writing

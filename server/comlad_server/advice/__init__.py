@@ -3,13 +3,20 @@
 Advice reads a run, and never changes it. The model, the bytes and the exit status do not depend on
 this package, and only the programs import it.
 
-`before_run` returns the warnings about the settings that apply to every engine. The functions named
-`*_warnings` return those that only some programs show.
+There is one entry point for each phase of a run:
 
-`RunAdvisor` observes the events of a run, and warns about its devices while it trains.
+    before_run   returns the warnings about the settings and the data
+    RunAdvisor   observes the events, and warns about the devices while they train
+    after_run    grades the model, suggests fixes, and returns the warnings of the summary
 
-`after_run` grades the model, suggests fixes, and returns the warnings of the summary.
-`with_device_advice` adds its checks of the devices to the status of a run at any time.
+Some programs need only a part of that advice, or have facts that the others lack:
+
+    experiment_warnings      a study checks its experiments before it loads any data
+    sample_weight_warnings   a local run knows the sample counts before its devices join
+    simulation_warnings      the in-process engine ignores some settings
+    resource_warnings        a server knows its memory and its disk
+    with_device_advice       a live status flags devices before the run has ended
+    skipped_round_warnings   the dashboard shows them before the run has ended
 """
 
 from comlad_server.advice._after import after_run, skipped_round_warnings

@@ -18,10 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from comlad.algorithms.aggregation import (
-    AggregatorCapabilities,
-    PreAggregatorCapabilities,
-)
+from comlad.algorithms.aggregation import AggregatorCapabilities, PreAggregatorCapabilities
 from comlad.algorithms.compression import CompressorCapabilities, chain_stages
 from comlad.algorithms.estimators import EstimatorCapabilities
 from comlad.algorithms.optimizers import StepCapabilities

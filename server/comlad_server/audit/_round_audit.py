@@ -4,20 +4,12 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from comlad.rounds import (
-    RoundPlan,
-    StateRequest,
-    array_digest,
-)
-from comlad_server.audit._confirmation import (
-    Confirmation,
-)
+from comlad.rounds import RoundPlan, StateRequest, array_digest
+from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._draw import likely_accomplices
 from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.audit._verifier import AuditVerdict, Verifier
-from comlad_server.records import (
-    AuditRecord,
-)
+from comlad_server.records import AuditRecord
 from comlad_server.rounds import Compute, FetchStates, Work
 
 

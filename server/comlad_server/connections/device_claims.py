@@ -7,10 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from comlad.algorithms.coding import DecodableCoding
-from comlad.algorithms.compression import (
-    CompressorCapabilities,
-    chain_stages,
-)
+from comlad.algorithms.compression import CompressorCapabilities, chain_stages
 from comlad.errors import MessageError, Status, join_names
 from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport

@@ -16,12 +16,7 @@ from comlad.rounds import LastAccepted, MetricReport
 from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    ModelDownload,
-    encode_final_model,
-    encode_final_offer,
-    with_last_accepted,
-)
+from comlad.wire import ModelDownload, encode_final_model, encode_final_offer, with_last_accepted
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.events import Observer
@@ -58,8 +53,8 @@ class FinalModelSender:
         self._fetching: set[int] = set()  # the devices that have begun a download
         # Returns the downloads, with the final model first, or none if they are turned off. It is
         # None until `publish`.
-        self._confirmed = WeakSet[Stream]()
         self._encode: Callable[[], list[ModelDownload]] | None = None
+        self._confirmed = WeakSet[Stream]()
 
     def publish(
         self,

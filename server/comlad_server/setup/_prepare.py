@@ -5,10 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from comlad.algorithms.aggregation import (
-    AGGREGATORS,
-    PREAGGREGATORS,
-)
+from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS
 from comlad.algorithms.attacks import AttackCapabilities
 from comlad.algorithms.coding import CodingCapabilities, DecodableCoding, coded_dtype
 from comlad.algorithms.compression import (

@@ -6,12 +6,7 @@ a selected best model, and the memory that an evaluation needs.
 
 from typing import NamedTuple, cast
 
-from comlad.algorithms.compression import (
-    Sparsifier,
-    chain_stages,
-    decodes_in_blocks,
-    is_identity,
-)
+from comlad.algorithms.compression import Sparsifier, chain_stages, decodes_in_blocks, is_identity
 from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
 from comlad.rounds.stages import MAX_UPDATES
 from comlad_server.setup._prepared import PreparedRun

@@ -8,15 +8,7 @@ from support.notices import codes
 from support.overrides import with_assignments
 from support.simulated_rounds import simulate
 
-from bench.defaults import (
-    LITTLE_TRAINING,
-    METHODS,
-    MUCH_TRAINING,
-    NETWORKS,
-    Case,
-    main,
-    train,
-)
+from bench.defaults import LITTLE_TRAINING, METHODS, MUCH_TRAINING, NETWORKS, Case, main, train
 from comlad.config import Override
 from comlad.experiment import read_experiment
 from comlad_server.advice import before_run

@@ -17,13 +17,7 @@ from support.study_samples import AXES, made_up, result, study_of
 from comlad.config import parse_overrides
 from comlad.errors import RoundError
 from comlad.experiment import read_experiment
-from comlad_lab.study import (
-    RunResult,
-    Study,
-    StudyReport,
-    StudyResults,
-    _runner,
-)
+from comlad_lab.study import RunResult, Study, StudyReport, StudyResults, _runner
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._command import compare_runs
 from comlad_lab.study._result_tables import to_latex

@@ -15,12 +15,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.compression import (
-    ChunkQuantization,
-    Compressor,
-    Identity,
-    TopK,
-)
+from comlad.algorithms.compression import ChunkQuantization, Compressor, Identity, TopK
 from comlad.algorithms.estimators import Vector
 from comlad.arrays.patches import BuiltOnRead, Patch
 from comlad.config import require

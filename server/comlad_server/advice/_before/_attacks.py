@@ -53,8 +53,7 @@ def trigger_warnings(prepared: PreparedRun) -> Iterator[Notice]:
         yield Notice(
             "trigger-invisible",
             "the trigger is nearly invisible, because its brightness is at most 1 and "
-            f"pixels reach {largest:.3g}; store the images as uint8, or scale them to [0, "
-            "1]",
+            f"pixels reach {largest:.3g}; store the images as uint8, or scale them to [0, 1]",
         )
 
 

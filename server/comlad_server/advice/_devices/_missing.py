@@ -3,12 +3,7 @@
 from collections.abc import Iterator
 
 from comlad.errors import Notice, join_names
-from comlad_server.records import (
-    MAX_DESCRIBED,
-    Coverage,
-    DeviceReview,
-    name_devices,
-)
+from comlad_server.records import MAX_DESCRIBED, Coverage, DeviceReview, name_devices
 
 # A connected device gets a warning if it has missed this many of the last steps, or this share of
 # a whole run. A straggler that misses the last of a thousand rounds is not worth one.

@@ -4,11 +4,7 @@ from collections.abc import Iterator
 
 from comlad.errors import Notice, join_names
 from comlad_server.advice._devices._checks import Concerns
-from comlad_server.records import (
-    MAX_DESCRIBED,
-    DeviceReview,
-    name_devices,
-)
+from comlad_server.records import MAX_DESCRIBED, DeviceReview, name_devices
 
 # The usual causes of each kind of concern about a device that may be broken.
 _CAUSES = {

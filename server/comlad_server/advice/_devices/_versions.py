@@ -5,11 +5,7 @@ from collections import defaultdict
 from comlad.errors import Notice, join_names
 from comlad.system.printable import printable
 from comlad_server.events.script_versions import describe_versions
-from comlad_server.records import (
-    MAX_DESCRIBED,
-    DeviceReview,
-    name_devices,
-)
+from comlad_server.records import MAX_DESCRIBED, DeviceReview, name_devices
 
 
 def version_warnings(review: DeviceReview) -> list[Notice]:

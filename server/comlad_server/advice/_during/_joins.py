@@ -9,11 +9,7 @@ from collections.abc import Collection, Mapping
 from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
 from comlad_server.events.measurements import JoinsNotSaved
-from comlad_server.records import (
-    JoinRecord,
-    VersionMismatch,
-    name_devices,
-)
+from comlad_server.records import JoinRecord, VersionMismatch, name_devices
 
 _Records = Mapping[int, JoinRecord]
 

@@ -51,11 +51,9 @@ class TrainingScripts(Feature):
         return replace(method, claim_bytes=SAMPLES_BYTES) if is_weighted else method
 
     def hooks(self, method: Method, context: HookContext) -> Hooks:
-        return (
-            [_SampleCounts(context.coordinator)]
-            if weights_by_samples(self.experiment.problem)
-            else []
-        )
+        if not weights_by_samples(self.experiment.problem):
+            return []
+        return [_SampleCounts(context.coordinator)]
 
 
 class _SampleCounts(ReplayableHook):

@@ -13,12 +13,7 @@ from comlad.errors import RoundError
 from comlad.rounds import Devices, Evaluation, MetricReport
 from comlad_server.advice._after._metric_changes import reported_changes
 from comlad_server.advice._after._model_facts import ModelFacts
-from comlad_server.records import (
-    BestModel,
-    SkippedRounds,
-    from_json_values,
-    to_json_values,
-)
+from comlad_server.records import BestModel, SkippedRounds, from_json_values, to_json_values
 from comlad_server.session._judgment import diverged_reported_loss
 from comlad_server.session._training_evidence import TrainingEvidence
 
