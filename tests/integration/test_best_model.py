@@ -37,7 +37,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
         "step": {"cosine": False},
     },
     "com-lad": {"preset": "com-lad", "coding": {"load": 1, "tasks": "fixed"}},
-    "byz-dm21": {"preset": "byz-dm21"},
+    # With its default rate, the model would not overfit within 15 rounds.
+    "byz-dm21": {"preset": "byz-dm21", "step": {"learning_rate": 4}},
     "fedavg": {"preset": "fedavg", "downlink": {"dtype": "float16"}},
     "validated-fedavg": {"preset": "validated-fedavg"},
     "diloco": {"preset": {"kind": "diloco", "bits": 4}},
