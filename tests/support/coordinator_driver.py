@@ -15,11 +15,10 @@ from support.samples import small
 
 ActionType = TypeVar("ActionType")
 
-_DECISIONS = (events.MayOpen, events.MayClose, events.MayFinish, events.Stop)
+_DECISIONS = (events.MayOpen, events.MayClose, events.MayAudit, events.MayFinish, events.Stop)
 
 DAY_S = 86_400.0
-# The number of bytes that may count as progress in an exchange.
-MAX_BYTES = 3_200_000
+_HEARTBEAT_S = 10
 
 # An aggregator that needs three replies, even if f is 0.
 TRIM_ONE = {"kind": "trimmed-mean", "trim": 1}
@@ -79,7 +78,6 @@ class Driver:
         self.now = 0.0
         self.round = 0  # the open round, or the next one
         self.log: list[tuple[float, Action]] = []
-        self._total_bytes = 0
         self._due: dict[Process, float] = {}  # the times of the replies that `play` has scheduled
         self.join(*(range(count) if connected is None else connected))
 
@@ -194,42 +192,40 @@ class Driver:
         assert isinstance(decision, events.Stop), decision
         return decision
 
-    def work(self, device: int, seconds: int, *, rate: int = 0, computes: bool = False) -> float:
-        """Let a device transfer `rate` bytes per second, or compute.
+    def work(self, devices: int | Collection[int], seconds: int) -> float:
+        """Let devices show a sign of life every 10 s, as they do while they compute.
 
         Returns:
-            The time at which the round closes or misses a deadline; infinite if it does neither.
+            The time at which the coordinator makes a decision; infinite if it makes none.
         """
-        process = (device,)
-        first = len(self.log)
-        self._measure(process)
-        for second in range(1, seconds + 1):
-            self.wait(1)
-            for time, action in self.log[first:]:
-                if isinstance(action, events.MayClose | events.DeadlineMissed):
-                    return time
-            self._total_bytes += rate
-            self._measure(process)
-            if computes and second % 10 == 0:
-                self.handle(events.Working(process))
+        ids = [devices] if isinstance(devices, int) else devices
+        end = self.now + seconds
+        while self.now < end:
+            if self.wait(min(_HEARTBEAT_S, end - self.now)) is not None:
+                return self.now
+            self.handle(events.Active(ids))
         return math.inf
 
-    def _measure(self, process: Process) -> None:
-        self.handle(events.Measured({process: events.Transfer(self._total_bytes, MAX_BYTES)}))
-
     def play(self, seconds: Sequence[float]) -> float:
-        """Run a round in which each device needs these seconds, and return its duration."""
+        """Run a round in which each device needs these seconds, and return its duration.
+
+        A device shows signs of life while it computes, unless its time is infinite.
+        """
         start = self.now
         self.open()
         while True:
             for process, exchange in self.coordinator.owed.items():
                 self._due.setdefault(process, exchange.sent_at + seconds[process[0]])
+            computing = [process[0] for process, time in self._due.items() if time < math.inf]
+            self.handle(events.Active(computing))
             next_reply = min(self._due.values(), default=math.inf)
-            if self.proceeds_at(min(next_reply - self.now, DAY_S)) < math.inf:
+            next_event = min(next_reply, self.now + _HEARTBEAT_S)
+            if self.proceeds_at(next_event - self.now) < math.inf:
                 self.close()
                 return self.now - start
+            assert self.now < start + DAY_S, "the round does not close"
 
-            self.now = next_reply
-            for process in [each for each, time in self._due.items() if time == next_reply]:
+            self.now = next_event
+            for process in [each for each, time in self._due.items() if time == next_event]:
                 del self._due[process]
                 self.reply(*process)

@@ -83,6 +83,7 @@ from comlad.config._saved import (
     read_saved_tables,
     refuse_outdated_run,
     was_edited,
+    without_removed_keys,
 )
 from comlad.config._toml import inline_toml, read_toml
 
@@ -158,5 +159,6 @@ __all__ = [
     "was_edited",
     "with_overrides",
     "without_directories",
+    "without_removed_keys",
     "write_fields",
 ]

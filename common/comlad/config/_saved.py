@@ -22,12 +22,14 @@ OUTDATED = (
     "was written by a version of comlad before 0.4.0, and can no longer be read; train again from "
     "the start, with a different --out"
 )
+# The keys of [devices] that only the runs of version 0.4.0 have. None of them affects a replay.
+_REMOVED_DEVICE_KEYS = ("final_wait_s", "min_bytes_per_s", "repeats")
 
 
 def read_saved_tables(directory: Path) -> dict[str, Any]:
     """Read all settings of a run or a saved model; raises ConfigError if they are unreadable."""
     if (directory / RESOLVED_FILE).exists():
-        return dict(_read_record(directory)["resolved"])
+        return without_removed_keys(_read_record(directory)["resolved"])
 
     refuse_outdated_run(directory)
     file = directory / "experiment.toml"
@@ -35,6 +37,15 @@ def read_saved_tables(directory: Path) -> dict[str, Any]:
         message = f"{directory / RESOLVED_FILE} is missing; copy it with the run's other files"
         raise ConfigError(message, code="unreadable")
     return read_toml(file)
+
+
+def without_removed_keys(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that a run has saved, without the keys that no longer exist."""
+    devices = tables.get("devices")
+    if not isinstance(devices, Mapping):
+        return dict(tables)
+    current = {key: value for key, value in devices.items() if key not in _REMOVED_DEVICE_KEYS}
+    return {**tables, "devices": current}
 
 
 def refuse_outdated_run(directory: Path) -> None:

@@ -27,6 +27,7 @@ from comlad.config import (
     read_toml,
     refuse_outdated_run,
     was_edited,
+    without_removed_keys,
 )
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
@@ -46,7 +47,7 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
     tables = read_toml(path)
     if is_record(tables) and not overrides:
         with error_context(f"{path}:"):
-            experiment = read_experiment(tables["resolved"], directory)
+            experiment = read_experiment(without_removed_keys(tables["resolved"]), directory)
         return replace(experiment, chosen=tables["chosen"])
 
     is_saved = is_saved_by_run(path)

@@ -133,7 +133,7 @@ class DeviceExitWait:
     def __init__(self, devices: Devices, now: float) -> None:
         self._devices = devices
         self._exits_by = now + _EXIT_WAIT_S
-        self._scripts_by = now + (devices.final_wait_s or _SCRIPT_WAIT_S)
+        self._scripts_by = now + _SCRIPT_WAIT_S
 
     def is_over(self, running: set[int], saving: set[int], now: float) -> bool:
         """Return True if the remaining processes should be stopped.
@@ -150,7 +150,7 @@ class DeviceExitWait:
             return now >= self._exits_by
 
         devices = self._devices
-        is_awaited = devices.final_wait_s is not None or not saving.isdisjoint(devices.always_await)
+        is_awaited = not saving.isdisjoint(devices.always_await)
         if len(saving) <= devices.tolerated and not is_awaited:
             self._scripts_by = min(self._scripts_by, now + _LAST_SCRIPTS_WAIT_S)
         return now >= self._scripts_by

@@ -104,7 +104,7 @@ class Debts:
         A wrong reply only sets `Debt.verdict`, because a ban must be recorded with a round.
 
         Args:
-            waits: Wait for the uploads for as long as they make progress.
+            waits: Wait for the unfinished uploads.
         """
         while requests := self.wanted_states():
             fetch = FetchStates(requests, waits=waits)

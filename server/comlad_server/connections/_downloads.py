@@ -22,6 +22,8 @@ from comlad_server.events.training import WarningIssued
 # each timeout, so that a slow host succeeds eventually.
 _SILENCE_S = 600.0
 _MAX_DOUBLINGS = 4
+# A slower download would occupy its call slot for too long.
+_MIN_BYTES_PER_S = 1000
 # A device must pause between fetches once it has been sent more than `_FREE_COPIES` copies of its
 # largest download plus `_SPARE_BYTES`.
 _FREE_COPIES = 4
@@ -55,12 +57,10 @@ class Downloads:
     """Sends the downloads of all streams, and ends those that stall.
 
     Args:
-        min_rate: The lowest accepted speed in bytes per second, `devices.min_bytes_per_s`.
         observe: Receives the "downloading" and "warning" events.
     """
 
-    def __init__(self, min_rate: float, observe: Observer) -> None:
-        self._min_rate = min_rate
+    def __init__(self, observe: Observer) -> None:
         self._observe = observe
         self._streams: dict[Stream, _Progress] = {}  # only while they download or are not ready
         self._active_transfers = 0  # the number of transfers in progress
@@ -79,10 +79,10 @@ class Downloads:
         Warns:
             download-too-slow: The server has ended a download that stalled or was too slow. The
                 device may reconnect and continue.
-                Fix: Check the device's link, or lower `devices.min_bytes_per_s`.
+                Fix: Check the device's link.
         """
         doublings = min(self._timeout_counts[stream.devices[0]], _MAX_DOUBLINGS)
-        timer = ProgressTimer(_now(), _SILENCE_S * 2**doublings, self._min_rate)
+        timer = ProgressTimer(_now(), _SILENCE_S * 2**doublings, _MIN_BYTES_PER_S)
         progress = self._streams.setdefault(stream, _Progress(timer))
         timeout = asyncio.timeout_at(progress.timer.expires_at)
 
@@ -92,8 +92,8 @@ class Downloads:
                 yield progress
         except TimeoutError as error:
             reason = (
-                "the device was silent for too long, or downloaded more slowly than [devices] "
-                f"min_bytes_per_s = {self._min_rate:g}; it may reconnect and continue"
+                "the device was silent for too long, or downloaded more slowly than "
+                f"{_MIN_BYTES_PER_S:,} bytes per second; it may reconnect and continue"
             )
             # Only the first of a stream's blocks reports the timeout, and none does after `close`.
             if self._streams.pop(stream, None):

@@ -100,7 +100,7 @@ def create_parts(
     )
     checkpoints = CheckpointList(streams, dispatcher)
     unused = UnusedUpdates(streams.stream_of)
-    uploads = StateUploads(session.method, devices, streams.stream_of, traffic, wake=control.wake)
+    uploads = StateUploads(session.method, streams.stream_of, traffic, wake=control.wake)
     lifecycle = StreamLifecycle(
         streams=streams,
         gate=gate,
@@ -148,7 +148,7 @@ def create_service(
 ) -> TrainingService:
     """Create the gRPC service; raises ConfigError if the training data cannot be sent."""
     datasets = DatasetCache(prepared)
-    downloads = Downloads(parts.coordinator.devices.min_bytes_per_s, observe)
+    downloads = Downloads(observe)
     refusals = Refusals(parts.traffic, totals, observe)
 
     handshake = Handshake(

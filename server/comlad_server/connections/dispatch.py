@@ -1,5 +1,6 @@
 """Connect the coordinator to the streams: pass events to it, and perform its actions."""
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -14,10 +15,12 @@ from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import Action, Coordinator, Exchange, Process, events
 from comlad_server.ledger import DownloadPurposes, OutgoingMessage, Purpose
 from comlad_server.ledger.traffic_counter import TrafficCounter
-from comlad_server.messages import Broadcast, reply_bound
+from comlad_server.messages import Broadcast
 from comlad_server.security.limits import DownloadLimit
 from comlad_server.session import OpenRound
-from comlad_server.stages import Method
+
+# The interval between measurements of the devices' traffic.
+MEASUREMENT_INTERVAL_S = 1.0
 
 
 @dataclass(eq=False, slots=True)
@@ -39,16 +42,6 @@ class ExchangeTraffic:
     working_messages: int = 0
     has_utilization: bool = False  # a process may report it once per exchange
     has_diagnostics: bool = False  # likewise
-
-    def max_bytes(self, method: Method) -> int:
-        """The number of bytes that may count as progress.
-
-        That is twice the total size of the Round, the reply, and the estimator states that an
-        audit or a recovery may transfer.
-        """
-        count = len(self.exchange.process)
-        state_bytes = count * method.state.vector_count * method.width * method.dtype.itemsize
-        return 2 * (self.down_bytes + reply_bound(method, count) + state_bytes)
 
 
 class Dispatcher:
@@ -82,6 +75,7 @@ class Dispatcher:
         self._wake = wake
         self._clock = clock
         self._opened_at = 0.0
+        self._measured_at = clock()
         self._uploads = Uploads()  # of the last round that was opened
         self._down_bytes: dict[Process, int] = {}  # the size of the last Round of each process
         self._owed: dict[Process, ExchangeTraffic] = {}  # has the keys of `Coordinator.owed`
@@ -99,6 +93,11 @@ class Dispatcher:
         if not isinstance(event, events.Tick):
             self.wake_if_due()
         return actions
+
+    def tick(self) -> list[Action]:
+        """Let the coordinator decide, based on the latest signs of life."""
+        self._measure_activity()
+        return self.handle(events.Tick())
 
     def wake_if_due(self) -> None:
         """Wake the round loop if an event, or a verdict on a reply, may end its wait."""
@@ -180,7 +179,7 @@ class Dispatcher:
         if traffic.working_messages > max_messages:
             reason = "too many Working messages; send one every 10 s"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
-        self.handle(events.Working(exchange.process))
+        self.handle(events.Active(exchange.process))
 
     def replied(self, process: Process) -> None:
         """Announce the last message of a reply."""
@@ -188,18 +187,20 @@ class Dispatcher:
         traffic.broadcast = None  # frees the model at once
         self.handle(events.Replied([process]))
 
-    def measure_progress(self) -> None:
-        """Read the byte counts of all unfinished exchanges; call this about once a second."""
-        if self.opened is None:
+    def _measure_activity(self) -> None:
+        """Tell the coordinator which devices have transferred data since the last measurement."""
+        now = self._clock()
+        elapsed_s = now - self._measured_at
+        deadline_s = self._coordinator.devices.deadline_s or math.inf
+        if elapsed_s < min(MEASUREMENT_INTERVAL_S, deadline_s):
             return
-        method = self.opened.replies.method
-        transfers = {}
-        for process, traffic in self._owed.items():
-            if (stream := self._streams.get(process[0])) is not None:
-                transfers[process] = events.Transfer(
-                    stream.transfer.total_bytes(), traffic.max_bytes(method)
-                )
-        self.handle(events.Measured(transfers))
+        self._measured_at = now
+
+        active: list[int] = []
+        for stream in dict.fromkeys(self._streams.values()):
+            if stream.transfer.was_active(elapsed_s):
+                active += stream.devices
+        self._coordinator.handle(events.Active(active), now)
 
     def _send(self, process: Process) -> None:
         opened = self.opened

@@ -18,7 +18,7 @@ from comlad.system.tcp import ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ModelDownload, encode_final_model, encode_final_offer, with_last_accepted
 from comlad_server.connections._stream import Stream
-from comlad_server.coordinator import Coordinator, events
+from comlad_server.coordinator import Coordinator
 from comlad_server.events import Observer
 from comlad_server.events.measurements import FinalModelOffered
 from comlad_server.events.shutdown import DevicesNotified, ServerStaying
@@ -118,20 +118,6 @@ class FinalModelSender:
             return None
         self.lost_states.add(device)
         return self._rounds
-
-    def measure_progress(self, streams: Collection[Stream]) -> events.Measured:
-        """Read the byte counts of the streams that have yet to confirm the model.
-
-        At most twice the models' size counts as progress, so a device cannot prolong the wait.
-        """
-        assert self._encode is not None
-        size = sum(download.offer.size for download in self._encode())
-        transfers = {}
-        for stream in filter(self.is_due, streams):
-            # A proxy may route the download over a different connection than the stream.
-            total_bytes = max(stream.transfer.total_bytes(), stream.transfer.message_bytes)
-            transfers[stream.devices] = events.Transfer(total_bytes, max_bytes=2 * size)
-        return events.Measured(transfers)
 
     def confirm(self, stream: Stream, round: int, reports: Mapping[int, MetricReport]) -> bool:
         """Receive a Report, and return True if it confirms the model."""

@@ -115,7 +115,7 @@ class RoundChannel:
     def _receive_after_rounds(self, stream: Stream, data: bytes) -> None:
         """Only count a message, unless it says that the process is evaluating the final model."""
         if data == WORKING and self._final.is_due(stream):
-            self._dispatcher.handle(events.Working(stream.devices))
+            self._dispatcher.handle(events.Active(stream.devices))
             return
         is_interrupted = self._control.is_stopped and self._dispatcher.owed_by(stream.devices)
         purpose = Purpose.RECOVERY if is_interrupted else Purpose.UNREQUESTED

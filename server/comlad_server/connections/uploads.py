@@ -1,7 +1,5 @@
 """Fetch private states from devices. An upload continues at its offset after a reconnect."""
 
-import math
-import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -9,7 +7,7 @@ from weakref import WeakKeyDictionary
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError, Status
-from comlad.rounds import Devices, StateRequest
+from comlad.rounds import StateRequest
 from comlad.wire import (
     STATE_CHUNK_BYTES,
     decode_estimator_state,
@@ -18,13 +16,9 @@ from comlad.wire import (
     parse_state_chunk,
 )
 from comlad_server.connections._stream import Stream
-from comlad_server.coordinator import ProgressTimer
 from comlad_server.ledger import ByteCount, Direction, Purpose, count_state_message
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.stages import Method
-
-# The longest wait for a disconnected device; comlad-device pauses for up to 8 s.
-_RECONNECT_S = 10.0
 
 
 @dataclass(eq=False, slots=True)
@@ -37,12 +31,12 @@ class _Upload:
     state: StateVectors | None = None  # once the upload is complete
     failure: str = ""  # set if that stream's response was useless; the next stream is asked again
 
-    timer: ProgressTimer | None = None  # shared by the uploads of a stream, which take turns
-    credited_bytes: int = 0  # the longest `data` so far; repeated bytes are not progress
-    awaited_until: float = math.inf  # set while the device is disconnected
+    @property
+    def is_unfinished(self) -> bool:
+        return self.state is None and not self.failure
 
     def is_expected_from(self, stream: Stream) -> bool:
-        return self.stream is stream and self.state is None and not self.failure
+        return self.stream is stream and self.is_unfinished
 
 
 class StateUploads:
@@ -50,7 +44,6 @@ class StateUploads:
 
     Args:
         method: The run's method, which determines the size of a state.
-        devices: The [devices] table.
         stream_of: Returns the stream of a device; None unless it is ready.
         traffic: Counts the messages, by default for the open round.
         wake: Called after each chunk, so that a wait for its state can end.
@@ -59,14 +52,12 @@ class StateUploads:
     def __init__(
         self,
         method: Method,
-        devices: Devices,
         stream_of: Callable[[int], Stream | None],
         traffic: TrafficCounter,
         *,
         wake: Callable[[], None],
     ) -> None:
         self._method = method
-        self._min_bytes_per_s = devices.min_bytes_per_s
         self._stream_of = stream_of
         self._traffic = traffic
         self._wake = wake
@@ -141,38 +132,12 @@ class StateUploads:
             raise MessageError(reason, status, code="wrong-size")
 
         upload.data += chunk.data
-        new_bytes = max(len(upload.data) - upload.credited_bytes, 0)
-        upload.credited_bytes += new_bytes
-        if upload.timer is not None:
-            upload.timer.advance(new_bytes, time.monotonic())
         if chunk.last:
             self._decode(upload)
 
-    def start_timers(self, requests: Iterable[StateRequest], silence_s: float) -> None:
-        """Begin to wait for uploads. The wait for each ends after `silence_s` without progress."""
-        now = time.monotonic()
-        timers: dict[Stream | None, ProgressTimer] = {}
-        for request in requests:
-            stream = self._stream_of(request.device)
-            if stream not in timers:
-                timers[stream] = ProgressTimer(now, silence_s, self._min_bytes_per_s)
-            self._uploads[request].timer = timers[stream]
-            self._uploads[request].awaited_until = math.inf
-
-    def seconds_left(self, requests: Iterable[StateRequest]) -> float:
-        """The time until the wait for the last of these uploads ends, if nothing else happens."""
-        now = time.monotonic()
-        wait_until = now
-        for request in requests:
-            upload = self._uploads[request]
-            assert upload.timer is not None
-            if upload.state is not None or upload.failure:
-                continue
-            if self._stream_of(request.device) is None:
-                upload.awaited_until = min(upload.awaited_until, now + _RECONNECT_S)
-            gives_up_at = min(upload.timer.expires_at, upload.awaited_until)
-            wait_until = max(wait_until, gives_up_at)
-        return wait_until - now
+    def unfinished(self) -> set[StateRequest]:
+        """The requests whose uploads have neither been completed nor failed."""
+        return {request for request, upload in self._uploads.items() if upload.is_unfinished}
 
     def take(self, request: StateRequest) -> StateVectors | None:
         """Remove and return a complete state; None if it has not arrived."""
@@ -187,13 +152,12 @@ class StateUploads:
             return failure
         if self._stream_of(request.device) is None:
             return "it is disconnected"
-        return "its upload makes no progress"
+        return "its upload is too slow"
 
     def _send_request(self, request: StateRequest, upload: _Upload, stream: Stream) -> None:
         upload.stream = stream
         upload.has_begun = False
         upload.failure = ""
-        upload.awaited_until = math.inf
 
         message = encode_state_request(request, offset=len(upload.data))
         with suppress(ConnectionError):

@@ -17,9 +17,9 @@ Other code may read the `Cohort` (the devices of one round) and the `Roster` (th
 a round), but can change them only by sending an event. Throughout this package, f is the number of
 Byzantine devices to tolerate, and a process is the tuple of the ids of the devices that it runs.
 
-Read `events.py` first, then `_coordinator.py`. The policies are in `_tally.py` (quorum, f and
-weights), `_round_closing.py` (deadlines), `_stragglers.py`, `_start.py`, `_final.py` and
-`_reminders.py`. They keep the promises in docs/concepts/threat-model.md.
+Read `events.py` first, then `_coordinator.py`. `_tally.py` decides whether updates suffice.
+`_account.py` has the rule that limits the four waits in `_start.py`, `_round_closing.py`,
+`_state_wait.py` and `_final.py`. They keep the promises in docs/concepts/threat-model.md.
 """
 
 from comlad_server.coordinator._cohort import Cohort, ReplyStatus

@@ -2,62 +2,61 @@
 
 A round that has enough updates closes at the first of these moments:
 
-- every awaited device has replied;
-- the grace period ends, if there is one (see `GracePeriod`);
-- the waiting budget is used up, if there is one (see `DelayAccount`);
-- the deadline passes.
+- no device is awaited any more;
+- the waiting account cannot pay for any of the last f devices (see `_account.py`);
+- the grace period or the deadline ends, if there is one.
 
-If a round has too few updates at its deadline, [devices] too_few decides whether to extend the
-round, pause it without limit, skip it, or end the run. A round is not skipped before its deadline,
-because attackers could otherwise use up all rounds with invalid replies. The exception is a round
-that the devices' training scripts have declined.
+The account is spent only on a device whose earlier reply times suggest that it can pay for the
+whole wait. Otherwise the round leaves the device out at once, and the account saves up.
 
-A device that declines may be an attacker, so it must not end the wait for a device that the round
-needs. That wait has no limit while the device works. The server cannot tell this case from an
-honest script that declines while an attacker pretends to work, so it waits in both cases.
+A round with too few updates waits while a missing device shows signs of life, and then follows
+[devices] too_few. It is not skipped at once, because attackers could otherwise use up all rounds
+with invalid replies. The exception is a round that the devices' training scripts have declined.
+
+If one script declines and another one claims to work, either may be the attacker. The round then
+waits for as long as the account would allow, but at least ten minutes, and is skipped.
 """
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 
 from comlad.errors import RoundError, join_names
 from comlad.rounds import SHORTEST_DEADLINE_S
-from comlad_server.coordinator._cohort import Cohort, ReplyStatus
-from comlad_server.coordinator._exchanges import SILENCE_S, Exchanges
+from comlad_server.coordinator._account import INITIAL_BALANCE_S
+from comlad_server.coordinator._awaited import AwaitedDevices
+from comlad_server.coordinator._cohort import MutableCohort, ReplyStatus
+from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S, SILENCE_S, Exchange, Exchanges
 from comlad_server.coordinator._stragglers import Stragglers
 from comlad_server.coordinator._tally import TallyPolicy, TooFew
 from comlad_server.coordinator.events import (
     Action,
     DeadlineMissed,
-    Delayed,
     Extended,
     MayClose,
     Paused,
     Process,
     StillWaiting,
     Stop,
-    Transfer,
 )
 
 # The interval between notices about a long round.
 _NOTICE_S = 30.0
-# After the deadline, a reply may lower the median reply time and thus the remaining timeouts.
-# Recomputing them visits every device, so it is done at most this often.
-_RECHECK_S = 1.0
+# The shortest interval between notices about a round that has too few updates.
+_EXTENSION_S = 60.0
 
 
 class RoundWait:
     """The wait for the replies of one round, from its broadcast at `now` on.
 
     Attributes:
-        awaited: The devices that the round waits for even if it has enough updates.
         wakeup: The time of the next `review`.
         pause: The latest notice while the round waits without limit for more replies.
+        is_paused: The round needs replies, but nobody is connected, so its deadline is suspended.
     """
 
     def __init__(
         self,
-        cohort: Cohort,
+        cohort: MutableCohort,
         exchanges: Exchanges,
         policy: TallyPolicy,
         stragglers: Stragglers,
@@ -67,42 +66,33 @@ class RoundWait:
         self._exchanges = exchanges
         self._policy = policy
         self._settings = policy.devices
-        self._stragglers = stragglers
-        self.opened_at = now
+        self._grace = stragglers.grace
+        self._account = stragglers.account
+        self._awaited = AwaitedDevices(cohort, exchanges, policy.devices, stragglers.reply_times)
+        self._opened_at = now
+        self._silent_count = 0  # of the awaited devices, at the last review
+
         self.wakeup = now
         self.pause: Paused | None = None
-
-        self.awaited = exchanges.connected.keys() & cohort.expected
-        self.awaited.difference_update(stragglers.excuses.excused(self.awaited, now))
-        for exchange in exchanges.owed.values():
-            if exchange.has_timed_out:
-                self.awaited.difference_update(exchange.process)
-        self._disconnected: set[int] = set()  # awaited devices that left during this round
-
-        # The time from the start of the round, or from its latest extension, to the deadline.
-        self._period_s = self._settings.deadline_s or SHORTEST_DEADLINE_S
-        self._deadline = now + self._period_s
-        self._repeats_left = self._settings.repeats
-        self._next_notice = now + _NOTICE_S
         # The deadline runs from the first review, because until then the driver may be too busy
         # with the previous round to read replies.
-        self._is_paused = True
+        self.is_paused = True
+        self._started_at = now  # the time of that review, or the end of the latest pause
 
-        self._delayed_since: float | None = None  # see `DelayAccount`
-        # The devices that were awaited since then, and the time at which each wait has ended.
-        self._delaying: dict[int, float] = {}
-        self._budget_end = math.inf
+        self._next_notice = now + _NOTICE_S
+        self._next_extension = -math.inf
+        self._doubtful_since = math.inf  # see `_is_doubtful`
+        self._account.earn(now)
 
     @property
-    def max_stragglers(self) -> int:
-        """The number of devices that may be attackers or stragglers: f, but at least one."""
-        return max(self._settings.tolerated_per_round, 1)
+    def awaited(self) -> Set[int]:
+        """The devices that the round may wait for even if it has enough updates."""
+        return self._awaited.devices
 
     @property
     def fixed_end(self) -> float:
-        """The time at which a round with enough updates closes even if devices make progress."""
-        deadline = math.inf if self._settings.deadline_s is None else self._deadline
-        return min(self._grace_end, self._budget_end, deadline)
+        """The time at which a round with enough updates closes at the latest, as far as known."""
+        return min(self._grace_end, self._deadline, self._budget_end)
 
     def review(self, samples: Mapping[int, int], now: float) -> list[Action]:
         """Decide whether the round closes now, and set `wakeup`.
@@ -110,233 +100,235 @@ class RoundWait:
         Args:
             samples: The sample count of each device; empty if updates are unweighted.
         """
-        self._give_up_disconnected(now)
+        live = self._awaited.live(now)
+        self._silent_count = len(self.awaited) - len(live)
         too_few = self._policy.shortfall(self._cohort, samples)
-        if too_few is None:
-            self.pause = None
-            self._note_delay(now)
-        may_close = self._may_close(too_few, now)
+        if self.is_paused:
+            self._started_at = now
 
-        # The deadline is suspended while the round needs replies and nobody is connected.
-        was_paused = self._is_paused
-        needs_replies = too_few is not None and not may_close
-        self._is_paused = needs_replies and not self._exchanges.connected
-        if may_close:
-            return [MayClose()]
-        if self._is_paused:
+        if too_few is None or self._is_lost_to_declines:
+            self.is_paused = False
+            self.pause = None
+            return self._review_stragglers(live, now)
+
+        self.is_paused = not self._exchanges.connected
+        if self.is_paused:
+            self._account.rest(now)
             self.wakeup = math.inf
             return []
-        if was_paused:
-            self._deadline = now + self._period_s
-
-        actions: list[Action] = []
-        deadline = self._effective_deadline(too_few, now)
-        if now >= deadline:
-            actions = self._handle_deadline(too_few, now)
-            deadline = self._deadline  # the round may have been extended
-        elif now >= self._next_notice:
-            if unanswered := sorted(self._cohort.unanswered):
-                actions = [StillWaiting(self._cohort.round, unanswered, now - self.opened_at)]
-            self._next_notice = now + _NOTICE_S
-
-        timers = [deadline, self._next_notice, self._grace_end, self._budget_end]
-        timers += self._reconnect_deadlines()
-        self.wakeup = min((time for time in timers if time > now), default=math.inf)
-        return actions
-
-    @property
-    def is_paused(self) -> bool:
-        return self._is_paused
+        return self._review_shortfall(too_few, live, now)
 
     def reschedule(self, now: float) -> None:
         """Bring `wakeup` forward if the latest event may have closed the round or ended a pause."""
-        only_stragglers_remain = len(self.awaited) <= self.max_stragglers
-        delay_may_begin = only_stragglers_remain and self._delayed_since is None
         has_grace = self._settings.grace is not None
-        may_close = not self.awaited or has_grace or now >= self._budget_end
-        if may_close or delay_may_begin or self._is_paused:
+        if self._may_be_last_devices or has_grace or self.is_paused or now >= self._deadline:
             self.wakeup = now
-        elif now >= self._deadline:
-            self.wakeup = min(self.wakeup, now + _RECHECK_S)
+
+    def stop_earning_if_due(self, samples: Mapping[int, int], now: float) -> None:
+        """Note the end of the necessary wait, even if the driver is too busy for a `review`."""
+        if not (self._account.is_earning and self._may_be_last_devices):
+            return
+        has_enough = self._policy.shortfall(self._cohort, samples) is None
+        if has_enough and not self.awaits_honest_device(now):
+            self._account.rest(now)
+
+    def awaits_honest_device(self, now: float) -> bool:
+        """Return True if a device that the round waits for must be honest, or is trusted."""
+        return self._includes_honest_device(self._awaited.live(now))
 
     def release(self, devices: Iterable[int]) -> None:
         """Stop awaiting devices that have a verdict, have declined or were dismissed."""
-        self.awaited.difference_update(devices)
+        self._awaited.release(devices)
 
-    def replied(self, devices: Iterable[int], now: float) -> None:
-        """Note the end of a reply. It ends no delay if the round still awaits an update."""
-        if self._delaying:
-            self._end_delays(set(devices) - self.awaited, now)
+    def replied(self, exchange: Exchange) -> None:
+        """Note the end of a reply to this round."""
+        self._awaited.replied(exchange)
 
     def await_ready_process(self, process: Process, now: float) -> None:
         """Await a process that has become ready during the round."""
-        if self._settings.deadline_s is not None:
-            return  # a fixed deadline would count against a process that had only part of the time
-        exchange = self._exchanges.owed.get(process)
-        if exchange is None:  # it has already replied, so it was not sent the round again
-            return
-        if not exchange.has_timed_out and not self._stragglers.excuses.is_excused(process, now):
-            self._await(self._cohort.expected & set(process))
+        self._exchanges.note_activity(process, now)
+        self._awaited.ready(process)
+        self.wakeup = now
 
     def left(self, process: Process, now: float) -> None:
         """Keep awaiting a process that has disconnected, but only for a short time."""
-        was_outage = self._is_outage
-        self._disconnected.update(self.awaited.intersection(process))
-        if self._is_outage and not was_outage:
-            self._await(self._disconnected & self._cohort.expected)
+        self._awaited.left(process, now)
         self.wakeup = now
 
-    def credit_transfers(self, transfers: Mapping[Process, Transfer], now: float) -> None:
-        """Postpone the progress timeouts of the processes whose replies are still expected."""
-        exchanges = self._exchanges.latest_for(self._cohort.expected)
-        unanswered = [exchange for exchange in exchanges if exchange.is_owed]
-        # Until half of the devices have replied, the server's own link may be the bottleneck.
-        half_have_replied = self._median_reply_s() < math.inf
-        sharing_count = 1 if half_have_replied else len(unanswered)
-        for exchange in unanswered:
-            transfer = transfers.get(exchange.process)
-            if transfer is not None:
-                exchange.progress.credit_transfer(transfer, now, sharing_count)
+    # A round that needs no further update.
 
-    def charge_delay(self, now: float) -> Delayed | None:
-        """Charge the round's delay to the devices that caused it."""
-        if self._delayed_since is None:
-            return None
-        delays_s = {}
-        for device, ended_at in sorted(self._delaying.items()):
-            delays_s[device] = max(min(ended_at, now) - self._delayed_since, 0.0)
-        self._delaying = {}
-        return self._stragglers.delays.add_delays(delays_s)
+    def _review_stragglers(self, live: set[int], now: float) -> list[Action]:
+        if self._includes_honest_device(live):
+            self._account.earn(now)
+            wait_until = math.inf
+        else:
+            wait_until = self._pay_for_stragglers(live, now)
 
-    def _await(self, devices: Set[int]) -> None:
-        """Await further devices. If the round is already delayed, they share the blame."""
-        self.awaited.update(devices)
-        if self._delayed_since is not None:
-            self._delaying.update(dict.fromkeys(devices, math.inf))
-
-    def _end_delays(self, devices: Iterable[int], now: float) -> None:
-        for device in devices:
-            if device in self._delaying:
-                self._delaying[device] = min(self._delaying[device], now)
-
-    @property
-    def _grace_end(self) -> float:
-        return self.opened_at + self._stragglers.grace.seconds
-
-    def _may_close(self, too_few: TooFew | None, now: float) -> bool:
-        """Return True if the round may close without waiting for its deadline."""
-        cohort = self._cohort
-        if too_few is not None:
-            return not self.awaited and self._is_lost_to_declines
-        if not self.awaited or now >= self._budget_end:
-            return True
-        if self._settings.grace is None:
-            return False
         # The grace period does not wait for devices that are busy with an earlier round.
-        all_recipients_replied = not cohort.with_status(ReplyStatus.BUSY)
-        return now >= self._grace_end or all_recipients_replied
+        has_grace = self._settings.grace is not None
+        if has_grace and not self._cohort.with_status(ReplyStatus.BUSY):
+            wait_until = now
+        wait_until = min(wait_until, self._grace_end, self._deadline)
+        if now < wait_until:
+            return self._keep_waiting(wait_until, now)
 
-    def _note_delay(self, now: float) -> None:
-        """Start counting the delay once only the slowest devices are awaited."""
-        if self._delayed_since is not None or len(self.awaited) > self.max_stragglers:
-            return
-        delays = self._stragglers.delays
-        delays.add_others(now - self.opened_at)
-        self._delayed_since = now
-        self._delaying = dict.fromkeys(self.awaited, math.inf)
-        self._budget_end = now + delays.budget_s
+        notices = self._report_stragglers(live, now)
+        self._account.rest(now)
+        return [*notices, MayClose()]
 
-    def _effective_deadline(self, too_few: TooFew | None, now: float) -> float:
-        """The deadline, postponed for as long as the round must wait for a particular device."""
-        cohort = self._cohort
-        if too_few is not None and not cohort.missing and not self._settings.skips_rounds:
-            return now  # waiting is futile, because rejected devices cannot reply again
-        if now < self._deadline:
-            return self._deadline
+    def _pay_for_stragglers(self, live: set[int], now: float) -> float:
+        """Choose the devices that are worth waiting for, and return the end of that wait."""
+        factor = self._settings.wait_budget
+        if factor is None:
+            return self._wait_without_budget(live, now)
 
-        needed = self.awaited if too_few is None else cohort.expected
-        if self._has_no_limit(needed):
-            return math.inf
+        self._account.spend(self.awaited, now)
+        spending_since = self._account.spending_since
+        end = min(self._budget_end, self._deadline)
+        # A device that is later than expected gets only what a new account could pay in this round.
+        # Otherwise, one script that hangs late in a run would use up the savings of hours.
+        allowance_s = INITIAL_BALANCE_S + factor * (spending_since - self._opened_at)
+
+        timeouts = {}
+        for device in self.awaited:
+            expected_at = self._awaited.expected_at(device, now)
+            timeout = min(max(expected_at, spending_since) + allowance_s, end)
+            if expected_at <= end and now < timeout:
+                timeouts[device] = timeout
+        self._account.spend(timeouts.keys(), now)
+        return max(timeouts.values(), default=now)
+
+    def _wait_without_budget(self, live: set[int], now: float) -> float:
+        """Wait for every live device. With a deadline, also wait for all that got this round."""
+        devices = live
         if self._settings.deadline_s is not None:
-            return self._deadline
-        median_reply_s = self._median_reply_s()
-        exchanges = self._exchanges.latest_for(needed)
-        timeouts = [exchange.times_out_at(median_reply_s) for exchange in exchanges]
-        return max([self._deadline, *timeouts])
+            devices = live | (self.awaited & self._cohort.sent)
+        self._account.spend(devices, now)  # only to measure the delay
+        return math.inf if devices else now
 
-    def _has_no_limit(self, needed: Collection[int]) -> bool:
-        """Return True if a needed device is exempt from deadlines and is working on its reply."""
-        exempt: Iterable[int] = self._settings.always_await
-        if self._settings.awaits_everybody:
-            exempt = needed
-        for device in exempt:
-            process = self._exchanges.connected.get(device)
-            if device in needed and process in self._exchanges.owed:
-                return True
-        return False
+    def _report_stragglers(self, live: set[int], now: float) -> list[Action]:
+        """Record or announce the reason why the closing round lacks some of its devices."""
+        if not self.awaited:
+            return []
+        if now >= self._deadline:
+            return self._report_missing(now)
+        if self._settings.grace is not None and self._budget_end > self._grace_end:
+            return []
 
-    def _handle_deadline(self, too_few: TooFew | None, now: float) -> list[Action]:
-        """Close, extend or fail a round whose time is up."""
+        if self._settings.wait_budget is not None:
+            self._cohort.note_left_out(self._unaffordable(now))
+            return []
+        silent = self.awaited - live
+        is_news = any(self._awaited.silent_at(device) > self._opened_at for device in silent)
+        return self._report_missing(now) if is_news else []
+
+    def _unaffordable(self, now: float) -> list[int]:
+        """The busy devices that a larger budget would have awaited, despite any deadline."""
+        busy = list(filter(self._awaited.is_busy, self.awaited))
+        if self._budget_end < self._deadline:
+            return busy
+        return [each for each in busy if self._awaited.expected_at(each, now) <= self._deadline]
+
+    # A round with too few updates.
+
+    def _review_shortfall(self, too_few: TooFew, live: set[int], now: float) -> list[Action]:
+        is_doubtful = self._is_doubtful(live)
+        self._doubtful_since = min(self._doubtful_since, now) if is_doubtful else math.inf
+        if live and not is_doubtful:
+            self._account.earn(now)
+        else:
+            self._account.rest(now)
+
+        if any(map(self._has_no_limit, self._cohort.expected)):
+            return self._keep_waiting(math.inf, now)
+        give_up_at = self._give_up_time()
+        if now >= give_up_at:
+            return [*self._report_missing(now), self._give_up(too_few)]
+
+        extend_at = max(self._overdue_time(live), self._next_extension)
+        if now < extend_at:
+            return self._keep_waiting(min(extend_at, give_up_at), now)
+        notices = self._extend(too_few, give_up_at, now)
+        return [*notices, *self._keep_waiting(min(self._next_extension, give_up_at), now)]
+
+    def _is_doubtful(self, live: set[int]) -> bool:
+        """Return True if the round may be given up, and may be waiting only for attackers."""
+        may_give_up = self._gives_up_early or self._policy.ends_in_skip(self._cohort)
+        may_be_attackers = 0 < len(live) <= self._settings.tolerated_per_round
+        is_trusted = not self._settings.exempt_from_budget.isdisjoint(live)
+        return may_give_up and may_be_attackers and not is_trusted
+
+    def _has_no_limit(self, device: int) -> bool:
+        """Return True if a device is exempt from deadlines, and is working on its reply."""
+        is_exempt = self._settings.awaits_everybody or device in self._settings.always_await
+        return is_exempt and self._awaited.is_busy(device)
+
+    def _give_up_time(self) -> float:
+        """Return the time at which the round is given up, unless a device shows a sign of life."""
         cohort = self._cohort
-        missing = sorted(cohort.missing)
-        if too_few is not None and missing and self._settings.waits_without_limit:
-            return [self._pause(too_few, missing, now)]
+        settings = self._settings
+        if not cohort.missing and not settings.skips_rounds:
+            return -math.inf  # waiting is futile, because rejected devices cannot reply again
+        if settings.waits_without_limit:
+            return math.inf
+        if self._gives_up_early and settings.deadline_s is not None:
+            return self._deadline
 
-        actions: list[Action] = []
-        if missing:
-            overdue = self._mark_late(now)
-            if late := sorted(cohort.unanswered):
-                actions.append(DeadlineMissed(cohort.round, late, now - self.opened_at, overdue))
-        if too_few is None:
-            return [*actions, MayClose()]
+        pending = cohort.unanswered - cohort.with_status(ReplyStatus.SILENT)
+        active_at = max(map(self._exchanges.active_at, pending), default=-math.inf)
+        if self._gives_up_early:
+            silent_at = active_at + SILENCE_S
+        else:
+            silent_at = max(active_at, self._started_at) + LONGEST_SILENCE_S
+        doubt_end = self._doubtful_since + max(self._account.unreserved_s, LONGEST_SILENCE_S)
+        earliest = self._started_at + (settings.deadline_s or SHORTEST_DEADLINE_S)
+        return max(min(silent_at, doubt_end), earliest)
 
-        if self._is_anyone_active(now) and not self._settings.skips_rounds:
-            self._repeats_left = self._settings.repeats  # only deadlines without progress count
-        if self._is_skipped(now):
-            return [*actions, MayClose()]
+    def _give_up(self, too_few: TooFew) -> Action:
+        """Skip the round, or end the run."""
+        cohort = self._cohort
+        if self._settings.skips_rounds or self._policy.ends_in_skip(cohort):
+            return MayClose()
 
         reason = f"round {cohort.round}: {too_few.reason}"
-        may_extend = self._settings.too_few != "stop" and self._repeats_left > 0
-        if not may_extend or not missing:
-            if missing:
-                reason += (
-                    f"; resume the run once the missing devices ({join_names(missing)}) are back"
-                )
-            return [*actions, Stop(RoundError(reason, code=too_few.code))]
+        if missing := sorted(cohort.missing):
+            reason += f"; resume the run once the missing devices ({join_names(missing)}) are back"
+        return Stop(RoundError(reason, code=too_few.code))
 
+    def _overdue_time(self, live: set[int]) -> float:
+        """Return the time from which the log explains that the round has too few updates."""
+        if self._settings.deadline_s is not None:
+            return self._deadline
+        if live or self._gives_up_early:
+            return math.inf
+        return self._started_at + SHORTEST_DEADLINE_S
+
+    def _extend(self, too_few: TooFew, give_up_at: float, now: float) -> list[Action]:
+        """Announce that the round stays open."""
+        cohort = self._cohort
+        period_s = max(self._settings.deadline_s or 0.0, _EXTENSION_S)
+        self._next_extension = now + period_s
+
+        if self._settings.waits_without_limit:
+            self._next_notice = math.inf  # `Paused` replaces `StillWaiting`
+            waited_s = now - self._opened_at
+            self.pause = Paused(cohort.round, sorted(cohort.missing), too_few.reason, waited_s)
+            return [self.pause]
+
+        self._next_notice = now + _NOTICE_S
+        reason = f"round {cohort.round}: {too_few.reason}"
         if declined := sorted(cohort.with_status(ReplyStatus.DECLINED)):
             reason += (
                 f"; some scripts ({join_names(declined)}) have skipped the round; to skip such "
-                'rounds without waiting, set [devices] too_few = "skip"'
+                'rounds sooner, set [devices] too_few = "skip"'
             )
-            missing = sorted(cohort.unanswered)
-        actions.append(Extended(cohort.round, missing, reason, self._repeats_left))
-        self._repeats_left -= 1
-        self._extend(now)
-        return actions
+        repeats_left = math.ceil((give_up_at - now) / period_s) - 1
+        extended = Extended(cohort.round, sorted(cohort.unanswered), reason, repeats_left)
+        return [*self._report_missing(now), extended]
 
-    def _pause(self, too_few: TooFew, missing: list[int], now: float) -> Paused:
-        """Keep the round open for another deadline, which counts against no device or limit."""
-        self._extend(now)
-        self._next_notice = math.inf  # `Paused` replaces `StillWaiting`
-        self.pause = Paused(self._cohort.round, missing, too_few.reason, now - self.opened_at)
-        return self.pause
-
-    def _is_skipped(self, now: float) -> bool:
-        """Return True if a round with too few updates closes at its deadline without a step.
-
-        With [devices] per_round, a round is first extended for devices that are still working.
-        Otherwise a silent attacker could waste every round that also draws a slow honest device.
-        """
-        settings = self._settings
-        if self._is_lost_to_declines:
-            return True
-        if not settings.skips_rounds:
-            return self._policy.ends_in_skip(self._cohort) and not self._repeats_left
-
-        allows_extension = settings.too_few == "repeat" and settings.deadline_s is None
-        is_extended = allows_extension and self._repeats_left > 0 and self._is_anyone_active(now)
-        return not is_extended
+    @property
+    def _gives_up_early(self) -> bool:
+        return self._settings.skips_rounds or self._settings.too_few == "stop"
 
     @property
     def _is_lost_to_declines(self) -> bool:
@@ -344,92 +336,48 @@ class RoundWait:
         cohort = self._cohort
         if not self._policy.is_declined(cohort):
             return False
-        exchanges = self._exchanges
-        owing = {
-            each for each in cohort.unanswered if exchanges.connected.get(each) in exchanges.owed
-        }
-        return not owing or not self._policy.would_suffice(cohort, owing)
+        busy = set(filter(self._awaited.is_busy, cohort.unanswered))
+        return not busy or not self._policy.would_suffice(cohort, busy)
 
-    def _mark_late(self, now: float) -> list[Process]:
-        """Note that the awaited devices missed the deadline, so later rounds need not await them.
+    # Both kinds of rounds.
 
-        Returns:
-            The awaited processes that still owe a reply.
-        """
-        self._stragglers.excuses.deadline_missed(self.awaited, now)
+    def _keep_waiting(self, until: float, now: float) -> list[Action]:
+        """Schedule the next review, and return a notice if the round has been open for long."""
+        actions: list[Action] = []
+        if now >= self._next_notice:
+            if unanswered := sorted(self._cohort.unanswered):
+                actions = [StillWaiting(self._cohort.round, unanswered, now - self._opened_at)]
+            self._next_notice = now + _NOTICE_S
+        self.wakeup = min(until, self._next_notice, self._awaited.next_change(now))
+        return actions
+
+    def _report_missing(self, now: float) -> list[Action]:
+        late = sorted(self._cohort.unanswered)
+        if not late:
+            return []
         exchanges = self._exchanges.latest_for(sorted(self.awaited))
-        overdue = [exchange for exchange in exchanges if exchange.is_owed]
-        uses_progress_timeouts = (
-            self._settings.deadline_s is None and not self._settings.awaits_everybody
-        )
-        if uses_progress_timeouts:
-            for exchange in overdue:
-                exchange.has_timed_out = True
-        return [exchange.process for exchange in overdue]
+        overdue = [exchange.process for exchange in exchanges if exchange.is_owed]
+        return [DeadlineMissed(self._cohort.round, late, now - self._opened_at, overdue)]
 
-    def _extend(self, now: float) -> None:
-        """Give the missing devices another deadline."""
-        self._period_s = self._settings.deadline_s or SILENCE_S
-        self._deadline = now + self._period_s
-        self._next_notice = now + _NOTICE_S
-        for exchange in self._exchanges.latest_for(self.awaited):
-            exchange.has_timed_out = False
-        if self._settings.deadline_s is not None:
-            # The configured deadline has passed, so close as soon as there are enough replies.
-            self.awaited = set()
-
-    def _is_anyone_active(self, now: float) -> bool:
-        """Return True if a missing device has recently transferred data, or is computing."""
-        for exchange in self._exchanges.latest_for(self._cohort.expected):
-            transferred_at = exchange.progress.transferred_at
-            working_at = exchange.progress.working_at
-            if transferred_at is not None and transferred_at > now - self._period_s:
-                return True
-            if exchange.is_owed and working_at is not None and working_at > now - SILENCE_S:
-                return True
-        return False
+    def _includes_honest_device(self, devices: Set[int]) -> bool:
+        settings = self._settings
+        is_trusted = not settings.exempt_from_budget.isdisjoint(devices)
+        return is_trusted or len(devices) > settings.spare_count
 
     @property
-    def _is_outage(self) -> bool:
-        """True if more devices have disconnected than attackers alone could account for.
+    def _may_be_last_devices(self) -> bool:
+        """True if at most f live devices may remain. This avoids visiting each device."""
+        return len(self.awaited) - self._silent_count <= self._settings.spare_count
 
-        This is never true with [devices] quorum, which states how many devices a round needs.
-        """
-        return self._settings.quorum is None and len(self._disconnected) > self.max_stragglers
+    @property
+    def _deadline(self) -> float:
+        return self._started_at + (self._settings.deadline_s or math.inf)
 
-    def _give_up_disconnected(self, now: float) -> None:
-        if self._is_outage:
-            return  # the round waits for all of them until its deadline
-        for device in self._disconnected & self.awaited:
-            if self._reconnect_deadline(device) <= now:
-                self.awaited.remove(device)
-                self._end_delays([device], now)
+    @property
+    def _grace_end(self) -> float:
+        return self._opened_at + self._grace.seconds
 
-    def _reconnect_deadlines(self) -> list[float]:
-        if self._is_outage:
-            return []
-        return [self._reconnect_deadline(device) for device in self._disconnected & self.awaited]
-
-    def _reconnect_deadline(self, device: int) -> float:
-        """Return the time until which the round awaits a device that has disconnected."""
-        exchange = self._exchanges.latest(device)
-        if exchange is None or not exchange.is_owed:
-            return -math.inf  # it has no work to continue, so stop waiting at once
-        if exchange.reconnect_deadline is None:
-            return math.inf  # it has already reconnected
-        return exchange.reconnect_deadline
-
-    def _median_reply_s(self) -> float:
-        """Return the median reply time. Awaited devices count as infinitely slow."""
-        cohort = self._cohort
-        times = []
-        for device in cohort.accepted | cohort.with_status(ReplyStatus.REJECTED):
-            exchange = self._exchanges.latest(device)
-            if exchange is not None and exchange.seconds < math.inf:
-                times.append(exchange.seconds)
-
-        device_count = len(times) + len(self.awaited)
-        median_index = (device_count - 1) // 2
-        if 0 <= median_index < len(times):
-            return sorted(times)[median_index]
-        return math.inf
+    @property
+    def _budget_end(self) -> float:
+        """The time at which the account is empty; infinite unless it is being spent."""
+        return self._account.spending_since + max(self._account.unreserved_s, 0.0)

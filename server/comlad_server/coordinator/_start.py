@@ -3,8 +3,9 @@
 import math
 from collections.abc import Set
 
-from comlad.rounds import SHORTEST_DEADLINE_S, Devices
-from comlad_server.coordinator._exchanges import SILENCE_S
+from comlad.rounds import SHORTEST_DEADLINE_S
+from comlad_server.coordinator._account import INITIAL_BALANCE_S, WaitAccount
+from comlad_server.coordinator._tally import TallyPolicy
 
 
 class StartPolicy:
@@ -14,10 +15,11 @@ class StartPolicy:
     that many devices have been connected for 10 s. Without a quorum, a resumed run also starts:
 
     - once all devices that were present at the checkpoint have been connected for 10 s;
-    - once all but max(f, 1) of these devices have been connected for 60 s.
+    - once enough devices for a round have been connected for 60 s.
 
     [devices] deadline_s replaces these durations. The last two rules always wait at least 10 s,
-    because a device that has lost its server pauses for seconds between attempts to reconnect.
+    because a device that has lost its server pauses for seconds between attempts to reconnect. In a
+    resumed run, all three waits are optional, so they also end when the waiting account is empty.
 
     With [devices] too_few = "wait", a first start also needs the devices in `always_await`. If
     every round needs all devices, a resumed run starts at once, because the round does the waiting.
@@ -30,8 +32,13 @@ class StartPolicy:
             for a first start.
     """
 
-    def __init__(self, settings: Devices, was_absent: Set[int] | None) -> None:
+    def __init__(
+        self, policy: TallyPolicy, account: WaitAccount, was_absent: Set[int] | None
+    ) -> None:
+        settings = policy.devices
+        self._policy = policy
         self._settings = settings
+        self._account = account
         self._was_absent = was_absent
         self._indispensable = settings.indispensable
         self._lacks_indispensable = False
@@ -56,24 +63,39 @@ class StartPolicy:
             self._start_times = {}
             return math.inf
 
-        waits_s = {}
-        if settings.quorum is not None and len(connected) >= settings.quorum:
-            waits_s["quorum"] = settings.deadline_s or SHORTEST_DEADLINE_S
-        if self._was_absent is not None and settings.quorum is None:
-            absent_before = self._was_absent - excluded
-            still_absent_count = sum(device not in connected for device in absent_before)
-            newly_absent_count = absent_count - still_absent_count
-            if newly_absent_count == 0:
-                waits_s["all are back"] = self._resume_wait_s(default=SHORTEST_DEADLINE_S)
-            if newly_absent_count <= max(settings.tolerated, 1):
-                waits_s["most are back"] = self._resume_wait_s(default=SILENCE_S)
-
         # A rule keeps its timer for as long as it holds.
         start_times = {}
-        for rule, wait_s in waits_s.items():
+        for rule, wait_s in self._rules_that_hold(connected, excluded, absent_count).items():
             start_times[rule] = self._start_times.get(rule, now + wait_s)
         self._start_times = start_times
-        return min(start_times.values(), default=math.inf)
+        if not start_times:
+            self._account.rest(now)
+            return math.inf
+
+        if self._was_absent is not None:
+            self._account.spend((), now)
+            start_times["account is empty"] = self._account.spending_since + self._account.balance_s
+        return min(start_times.values())
+
+    def _rules_that_hold(
+        self, connected: Set[int], excluded: Set[int], absent_count: int
+    ) -> dict[str, float]:
+        """Return the waiting time of each rule that currently allows a start, by its name."""
+        settings = self._settings
+        waits_s = {}
+        if settings.quorum is not None:
+            if len(connected) >= settings.quorum:
+                waits_s["quorum"] = settings.deadline_s or SHORTEST_DEADLINE_S
+        elif self._was_absent is not None:
+            absent_before = self._was_absent - excluded
+            still_absent_count = sum(device not in connected for device in absent_before)
+            if absent_count == still_absent_count:
+                waits_s["all are back"] = self._resume_wait_s(default=SHORTEST_DEADLINE_S)
+
+            usable_count = len(connected) - sum(device in connected for device in excluded)
+            if self._policy.can_draw(usable_count, len(excluded)):
+                waits_s["enough are back"] = self._resume_wait_s(default=INITIAL_BALANCE_S)
+        return waits_s
 
     def advice(self, now: float) -> str:
         """Return a sentence for the log that says when the run will start."""
@@ -87,7 +109,7 @@ class StartPolicy:
             return f"the run starts once {self._settings.quorum} devices are connected"
         if self._was_absent is None:
             return "a first start waits for all devices, unless [devices] quorum is set"
-        return "to resume with fewer devices, set [devices] quorum"
+        return "the run resumes once enough devices for a round are connected"
 
     def _resume_wait_s(self, default: float) -> float:
         wait_s = self._settings.deadline_s or default

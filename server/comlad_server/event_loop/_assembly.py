@@ -46,6 +46,7 @@ def create_loop(
         hooks,
         uploads=connections.uploads,
         channel=connections.channel,
+        dispatcher=connections.dispatcher,
         control=connections.control,
         speed=speed,
         observe=observe,

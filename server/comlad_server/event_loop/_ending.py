@@ -70,7 +70,7 @@ class RunEnding:
         for stream in self._streams.ready:
             self._final.offer(stream)
         self._dispatcher.handle(events.Published(needs_reports))
-        await self._waiter.wait_for_final_model(self._final)
+        await self._waiter.wait_for_final_model()
         if needs_reports:
             self._control.raise_if_stopped()
 

@@ -7,7 +7,6 @@ from contextlib import suppress
 from comlad.errors import RoundError
 from comlad_server.connections.control import RunControl
 from comlad_server.connections.dispatch import Dispatcher
-from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.stream_table import StreamTable
 from comlad_server.coordinator import Action, Coordinator, events
 from comlad_server.event_loop._record_queue import RecordQueue
@@ -18,7 +17,7 @@ from comlad_server.events.shutdown import FinalModelPending
 from comlad_server.events.startup import DevicesAwaited
 from comlad_server.events.training import RepliesLate, RoundExtended, RoundPaused, RoundStillOpen
 
-# The interval between measurements of the devices' progress.
+# The interval at which a waiting server looks for signs of life, and for a due checkpoint.
 _MEASUREMENT_INTERVAL_S = 1.0
 
 
@@ -49,7 +48,7 @@ class Waiter:
 
     def may_proceed(self) -> bool:
         """Send a `Tick`; return True if a round may now open or close, or the run may finish."""
-        actions = self._dispatcher.handle(events.Tick())
+        actions = self._dispatcher.tick()
         for action in actions:
             if isinstance(action, events.Stop):
                 raise action.error
@@ -59,8 +58,7 @@ class Waiter:
 
     async def wait(self) -> bool:
         """Wait until `may_proceed`. Return False if an evaluation ends the run in the meantime."""
-        interval_s = min(_MEASUREMENT_INTERVAL_S, self._coordinator.devices.deadline_s or math.inf)
-        next_measurement = time.monotonic() + interval_s
+        next_measurement = time.monotonic() + _MEASUREMENT_INTERVAL_S
         while not self.may_proceed():
             await self._wait_and_run_hooks(until=next_measurement)
             await self._record_queue.record_finished_evaluation()
@@ -68,8 +66,7 @@ class Waiter:
                 return False
             if time.monotonic() >= next_measurement:
                 self._record_queue.save_while_waiting()
-                self._dispatcher.measure_progress()
-                next_measurement = time.monotonic() + interval_s
+                next_measurement = time.monotonic() + _MEASUREMENT_INTERVAL_S
         return True
 
     async def wait_for_start(self, max_connections: int) -> None:
@@ -78,16 +75,11 @@ class Waiter:
             self._check_capacity(max_connections)
             await self._wait_and_run_hooks()
 
-    async def wait_for_final_model(self, final: FinalModelSender) -> None:
+    async def wait_for_final_model(self) -> None:
         """Wait for devices to confirm the final model. Stopping the server only ends this wait."""
-        next_measurement = time.monotonic()
         with suppress(RoundError):
             while not self._control.is_stopped and not self.may_proceed():
-                await self._wait_and_run_hooks(until=next_measurement)
-                if time.monotonic() >= next_measurement:
-                    measured = final.measure_progress(self._streams.joined)
-                    self._dispatcher.handle(measured)
-                    next_measurement = time.monotonic() + _MEASUREMENT_INTERVAL_S
+                await self._wait_and_run_hooks(until=time.monotonic() + _MEASUREMENT_INTERVAL_S)
 
     async def _wait_and_run_hooks(self, until: float = math.inf) -> None:
         """Wait for a change, and then let the hooks react to it.

@@ -9,9 +9,10 @@ from contextlib import suppress
 from comlad.errors import RoundError
 from comlad.rounds import StateRequest
 from comlad_server.connections.control import RunControl
+from comlad_server.connections.dispatch import MEASUREMENT_INTERVAL_S, Dispatcher
 from comlad_server.connections.round_channel import RoundChannel
 from comlad_server.connections.uploads import StateUploads
-from comlad_server.coordinator import SILENCE_S
+from comlad_server.coordinator import events
 from comlad_server.event_loop.emulated_speed import EmulatedSpeed
 from comlad_server.events import Observer
 from comlad_server.rounds import Announce, Compute, FetchStates, RoundHook, Work, Workload
@@ -31,6 +32,7 @@ class HookWorker:
         *,
         uploads: StateUploads,
         channel: RoundChannel,
+        dispatcher: Dispatcher,
         control: RunControl,
         speed: EmulatedSpeed,
         observe: Observer,
@@ -39,16 +41,14 @@ class HookWorker:
         self._hooks = hooks
         self._uploads = uploads
         self._channel = channel
+        self._dispatcher = dispatcher
         self._control = control
         self._speed = speed
         self._observe = observe
         self._unfinished: ClosedRound | None = None  # from `round_closed` until `after_close`
         self._computation_s = math.inf  # the duration of the last computation
         self._is_stopped = False
-
-        # The duration of a round excludes the work of hooks, which an attacker could prolong.
-        self._finished_at = -math.inf
-        self._longest_round_s = 0.0
+        self._is_last_round = False  # of the hooks' current work
         self._uploads.request(self._wanted_states())
 
     @property
@@ -75,12 +75,8 @@ class HookWorker:
                 await self._perform(hook, [item])
                 self._control.raise_if_stopped()
 
-    def round_closed(self, closed: ClosedRound, open_seconds: float) -> None:
+    def round_closed(self, closed: ClosedRound) -> None:
         """Request the states that hooks need, before the devices start the next round."""
-        since_work_s = time.monotonic() - self._finished_at
-        round_s = min(open_seconds, since_work_s)
-        self._longest_round_s = max(self._longest_round_s, round_s)
-
         self._unfinished = closed
         self._uploads.charge_to(closed.opened.byte_count)
         self._uploads.request(self._wanted_states())
@@ -92,14 +88,13 @@ class HookWorker:
             return
         self._unfinished = None
 
-        is_last_round = closed.state.round == self._session.progress.rounds
+        self._is_last_round = closed.state.round == self._session.progress.rounds
         may_upload = bool(self._wanted_states())
         for hook in self._hooks:
             await self._perform(hook, hook.work_after_close())
-        if may_upload and is_last_round:  # no open round would count this traffic
+        if may_upload and self._is_last_round:  # no open round would count this traffic
             self._channel.count_traffic(closed.opened.byte_count)
 
-        self._finished_at = time.monotonic()
         self._uploads.charge_to(None)
         self._uploads.keep_only(self._wanted_states())
 
@@ -150,17 +145,30 @@ class HookWorker:
             elif blames_devices:
                 fetch.failures[request.device] = self._uploads.describe_failure(request)
 
-    async def _wait_for_uploads(self, requests: Iterable[StateRequest]) -> None:
-        """Wait until every upload has ended or stopped making progress, or the run is stopped."""
-        # An honest device may first have to finish its next reply.
-        deadline_s = self._session.coordinator.devices.deadline_s
-        round_s = deadline_s or max(SILENCE_S / 2, self._longest_round_s)
-        self._uploads.start_timers(requests, silence_s=2 * round_s)
-
+    async def _wait_for_uploads(self, requests: Sequence[StateRequest]) -> None:
+        """Wait until every upload has ended, the coordinator gives up, or the run is stopped."""
+        dispatcher = self._dispatcher
+        reported = None
         with suppress(RoundError):
             while not self._is_stopped:
-                seconds = self._uploads.seconds_left(requests)
-                if seconds <= 0:
+                missing = self._missing_states(requests)
+                if not missing.awaited:
                     break
-                await self._control.wait_for_change(seconds)
+                if missing != reported:
+                    dispatcher.handle(missing)
+                    reported = missing
+                if events.MayAudit() in dispatcher.tick():
+                    break
+                timeout_s = self._session.coordinator.next_wakeup() - time.monotonic()
+                await self._control.wait_for_change(min(timeout_s, MEASUREMENT_INTERVAL_S))
+
+        dispatcher.handle(events.StatesMissing(awaited=frozenset()))
         self._control.wake()  # the round loop must see the changes too
+
+    def _missing_states(self, requests: Sequence[StateRequest]) -> events.StatesMissing:
+        unfinished = self._uploads.unfinished()
+        return events.StatesMissing(
+            awaited={request.device for request in requests if request in unfinished},
+            uploading={request.device for request in unfinished},
+            is_last_round=self._is_last_round,
+        )

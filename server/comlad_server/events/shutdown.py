@@ -44,7 +44,7 @@ class FinalModelUndelivered(Event, frozen=True, tag="undelivered"):
     Warns:
         final-model-undelivered: Devices asked for the final model, but did not confirm it in time.
             Fix: Start the server with --resume to offer it again. `devices.always_await` and
-            `devices.final_wait_s` allow more time.
+            `devices.wait_budget` allow more time.
     """
 
     devices: list[int]
@@ -52,7 +52,7 @@ class FinalModelUndelivered(Event, frozen=True, tag="undelivered"):
     def message(self) -> Notice:
         text = (
             f"{format_devices(self.devices)} did not confirm the final model; a slow device gets "
-            "more time with [devices] always_await and final_wait_s"
+            "more time with [devices] always_await or a larger wait_budget"
         )
         return Notice("final-model-undelivered", text, tuple(self.devices))
 

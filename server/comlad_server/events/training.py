@@ -151,11 +151,9 @@ class RepliesLate(Event, frozen=True, tag="late"):
             text = f"round {self.round}: {devices} missed the deadline"
         else:
             text = (
-                f"round {self.round}: no reply from {devices} after {self.waited_s:.0f} s. "
-                "Without [devices] deadline_s, a round stops waiting for a device that is "
-                "disconnected, makes no progress for about a minute, or computes much longer than "
-                "the median. If enough others reply, training continues without it until it "
-                "replies or reconnects; set always_await or deadline_s to wait longer"
+                f"round {self.round}: no reply from {devices} after {self.waited_s:.0f} s. If "
+                "enough others reply, training continues without a device that is disconnected or "
+                "shows no sign of life for a minute; to wait longer, set [devices] always_await"
             )
         return Notice("deadline-missed", text, tuple(self.devices))
 

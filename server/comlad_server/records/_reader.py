@@ -9,7 +9,13 @@ from typing import Any, BinaryIO
 
 from msgspec.structs import replace
 
-from comlad.config import read_fields, read_saved_tables, refuse_outdated_run, unreadable_file_error
+from comlad.config import (
+    read_fields,
+    read_saved_tables,
+    refuse_outdated_run,
+    unreadable_file_error,
+    without_removed_keys,
+)
 from comlad.errors import ConfigError
 from comlad.rounds import Devices
 from comlad.system.locks import is_locked
@@ -217,7 +223,8 @@ def parse_summary(directory: Path) -> Summary | None:
 def saved_devices(saved: Mapping[str, Any]) -> Devices:
     """Parse only [devices] of saved tables, for a report. Other tables may require PyTorch."""
     trusted = saved.get("aggregator", {}).get("trusted")
-    return dataclasses.replace(read_fields(Devices, saved["devices"]), trusted=trusted)
+    devices = read_fields(Devices, without_removed_keys(saved)["devices"])
+    return dataclasses.replace(devices, trusted=trusted)
 
 
 @contextmanager

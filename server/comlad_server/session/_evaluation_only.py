@@ -7,7 +7,7 @@ from comlad_server.records import DeviceEvaluation, name_devices
 _HOW_TO_REPORT = (
     "a script needs comlad.join(model, evaluate=function), and a device with --data needs "
     "--report; "
-    "if the devices need more time, raise [devices] final_wait_s"
+    "if the devices need more time, list them in [devices] always_await"
 )
 
 

@@ -116,6 +116,7 @@ def _participation(closed: ClosedRound, hooks: Sequence[RoundHook]) -> Participa
     cohort = closed.opened.cohort
     participation = Participation(
         missing=frozenset(cohort.missing),
+        left_out=frozenset(cohort.left_out),
         rejected=dict(cohort.rejected),
         recovered=frozenset(cohort.recovered),
         participants=cohort.participants,

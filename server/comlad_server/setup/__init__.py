@@ -7,7 +7,6 @@ feature has a module in `_features`.
 from comlad_server.setup._checks import check_device_data, check_weights
 from comlad_server.setup._description import describe_data, describe_run
 from comlad_server.setup._distribution import data_digests_for, subsets_for, training_data
-from comlad_server.setup._features.audits import reassigns_subsets
 from comlad_server.setup._features.local_training import (
     sends_model_changes,
     sgd_step,
@@ -37,7 +36,6 @@ __all__ = [
     "prepare",
     "read_start",
     "read_start_buffers",
-    "reassigns_subsets",
     "sends_model_changes",
     "sgd_step",
     "start_tables",

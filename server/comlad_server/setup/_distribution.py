@@ -8,14 +8,13 @@ import numpy as np
 from comlad.algorithms.coding import possible_subsets
 from comlad.problems import Arrays, ScaledObjective
 from comlad.problems.datasets import select_subsets
-from comlad_server.setup._features.audits import reassigns_subsets
 from comlad_server.setup._loaded import LoadedRun
 
 
 def subsets_for(run: LoadedRun, devices: Sequence[int]) -> tuple[int, ...] | range:
     """Return the indices of all data subsets that may be assigned to these devices."""
     count = run.experiment.devices.count
-    needs_all = reassigns_subsets(run.experiment) or not run.data.train
+    needs_all = run.experiment.reassigns_subsets or not run.data.train
     # Only a `ScaledObjective` can be split. `hasattr` is faster than a Protocol check.
     if needs_all or not hasattr(run.objective, "scales"):
         return range(count)
@@ -26,7 +25,7 @@ def subsets_for(run: LoadedRun, devices: Sequence[int]) -> tuple[int, ...] | ran
 def data_digests_for(run: LoadedRun, devices: Sequence[int]) -> Mapping[int, int]:
     """The `data_digests` of the subsets that may be assigned to these devices."""
     digests = run.data_digests
-    if not digests or reassigns_subsets(run.experiment):
+    if not digests or run.experiment.reassigns_subsets:
         return digests
     subsets = possible_subsets(run.experiment.coding, devices, run.experiment.devices.count)
     return {subset: digests[subset] for subset in subsets.tolist() if subset in digests}

@@ -365,8 +365,7 @@ def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
         return f"this run cannot go beyond rounds = {decay_rounds}, because {ENDED_DECAY}"
     return (
         "a resumed run may change only name, rounds, [script], [evaluation], [network], "
-        "count, retired, deadline_s, final_model, final_wait_s, min_bytes_per_s, "
-        "grace, wait_budget, too_few, repeats, max_skipped, names, samples, cap and (unless rounds "
-        "can be skipped) quorum and always_await; restore the old value, or choose a different "
-        "--out"
+        "count, retired, deadline_s, final_model, grace, wait_budget, too_few, max_skipped, names, "
+        "samples, cap and (unless rounds can be skipped) quorum and always_await; restore the old "
+        "value, or choose a different --out"
     )

@@ -247,21 +247,17 @@ def test_a_restored_coordinator_continues_as_if_it_had_never_stopped(keys: dict[
     assert run(restarts=True) == run(restarts=False)
 
 
-def test_a_restored_exchange_keeps_its_progress() -> None:
-    driver = without_device_4().open()
-    driver.work(4, 20, rate=2000, computes=True)
-    driver.leave(4)
+def test_a_restored_exchange_keeps_its_last_sign_of_life() -> None:
+    driver = Driver(tolerate=1).open()
+    driver.reply(0, 1, 2, 3)
+    driver.work(4, 20)
     driver.close()
-    before = driver.coordinator.owed[(4,)]
 
     driver.restart()
 
-    after = driver.coordinator.owed[(4,)]
-    # The device left after 20 s of work, and gets as much time again to reconnect.
-    assert after.reconnect_deadline == before.reconnect_deadline == 40
-    assert (after.progress.working_at, after.progress.transferred_at) == (20, 20)
-    for median_s in (0, math.inf):
-        assert after.times_out_at(median_s) == before.times_out_at(median_s)
+    # Device 4 falls silent 60 s after its last sign of life.
+    driver.open().reply(0, 1, 2, 3)
+    assert driver.proceeds_at() == 20 + 60
 
 
 def test_keeps_the_last_time_for_an_event_without_one() -> None:
@@ -284,7 +280,7 @@ def test_has_a_cohort_only_while_a_round_is_open() -> None:
 
     assert driver.coordinator.cohort is None
     assert not driver.coordinator.awaited
-    assert driver.handle(events.Measured({})) == driver.handle(events.Working((9,))) == []
+    assert driver.handle(events.Active((9,))) == []
 
 
 def test_a_restored_coordinator_does_not_wait_for_all_devices() -> None:

@@ -11,7 +11,6 @@ from comlad.experiment import read_experiment
 from comlad_server.coordinator import Action, events
 from comlad_server.setup import prepare
 
-MODEL_BYTES = 20_000
 Behavior = Callable[[int], Iterable[events.Event]]  # the events of each second
 
 
@@ -57,11 +56,7 @@ def confirm(second: int, *devices: int) -> Behavior:
 
 
 def work(*devices: int) -> Behavior:
-    return lambda now: [events.Working((device,)) for device in devices if now % 10 == 0]
-
-
-def download(device: int, rate: int, size: int = MODEL_BYTES) -> Behavior:
-    return lambda now: [events.Measured({(device,): events.Transfer(rate * now, 2 * size)})]
+    return lambda now: [events.Active(devices)] if now % 10 == 0 else []
 
 
 OTHERS = confirm(2, 0, 1, 2, 3)
@@ -84,67 +79,41 @@ def test_names_a_silent_device_and_gives_it_a_minute(tolerate: int) -> None:
     assert delivery.coordinator.final_missing == {4}
 
 
-@pytest.mark.parametrize(("rate", "seconds"), [(10, 61), (1000, 100)])
-def test_limits_trickling(rate: int, seconds: int) -> None:
-    assert Delivery().seconds(OTHERS, download(4, rate)) == seconds
-
-
-def test_awaits_a_long_download_unless_the_wait_has_an_explicit_limit() -> None:
-    slow = [OTHERS, download(4, rate=10**6, size=2 * 10**9), confirm(2000, 4)]
-
-    assert Delivery().seconds(*slow) == 2000
-    assert Delivery(final_wait_s=600.0).seconds(*slow) == 600
-    assert Delivery(wait_budget=1.0).seconds(*slow) == 2 + 1 + 2
-
-
-def test_an_endless_download_counts_only_up_to_twice_the_model() -> None:
-    trickle = download(4, rate=1000, size=500_000)
-
-    # Twice the model takes 1,000 s. Then a device may be silent for 60 s, or work for 600 s if f is
-    # 0.
-    assert Delivery().seconds(OTHERS, trickle) == 1000 + 60
-    assert Delivery(tolerate=0).seconds(OTHERS, trickle, work(4)) == 1000 + 600
+def test_awaits_a_working_device_without_limit_if_there_is_no_budget() -> None:
+    assert Delivery().seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
 
 
 def test_a_long_download_survives_a_disconnect() -> None:
     def until_100(now: int) -> Iterable[events.Event]:
-        return download(4, rate=10**6, size=10**9)(now) if now <= 100 else ()
+        return work(4)(now) if now <= 100 else ()
 
     # After a download of 100 s, only the limit of 60 s of silence ends the wait.
     assert Delivery().seconds(OTHERS, until_100, at(100, events.Left((4,)))) == 100 + 60
 
 
-def test_limits_claimed_computation_to_ten_times_the_median() -> None:
-    # A device may be silent for 60 s, and the median time to confirm is 2 s.
-    assert Delivery().seconds(OTHERS, work(4)) == 60 + 10 * 2
+def test_attackers_earn_nothing_if_only_they_want_the_model() -> None:
+    delivery = Delivery(wanting=[3, 4], tolerate=2, wait_budget=9.0)
 
-
-def test_attackers_do_not_set_the_median_if_only_they_want_the_model() -> None:
-    delivery = Delivery(wanting=[3, 4], tolerate=2)
-
-    # Without a trusted median, computation adds nothing to the 60 s of silence.
     assert delivery.seconds(work(3, 4), confirm(50, 3)) == 60
 
 
 def test_waits_if_most_devices_evaluate_slowly() -> None:
-    assert Delivery().seconds(confirm(0, 4), work(0, 1, 2, 3), confirm(300, 0, 1, 2, 3)) == 300
+    slow = [confirm(0, 4), work(0, 1, 2, 3), confirm(300, 0, 1, 2, 3)]
+
+    assert Delivery(wait_budget=0.0).seconds(*slow) == 300
 
 
-@pytest.mark.parametrize("devices", [{"tolerate": 0}, {"always_await": [4]}])
-def test_awaits_a_trusted_device_while_it_works(devices: dict[str, Any]) -> None:
-    # Without final_wait_s, the longest wait is 600 s.
-    assert Delivery(wait_budget=1.0, **devices).seconds(OTHERS, work(4)) == 600
-    assert Delivery(final_wait_s=200.0, **devices).seconds(OTHERS, work(4)) == 200
+def test_awaits_a_trusted_device_while_it_works() -> None:
+    delivery = Delivery(wait_budget=1.0, always_await=[4])
+
+    assert delivery.seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
 
 
-def test_keeps_to_the_waiting_budget() -> None:
-    assert Delivery(wait_budget=1.0).seconds(OTHERS, work(4)) == 2 + 1 + 2
+def test_spends_the_account_once_only_f_devices_remain() -> None:
+    seconds = Delivery(wait_budget=2.0).seconds(confirm(2, 0, 1, 2), confirm(10, 3), work(4))
 
-
-def test_the_waiting_budget_starts_once_only_f_devices_remain() -> None:
-    seconds = Delivery(wait_budget=1.0).seconds(confirm(2, 0, 1, 2), confirm(10, 3), work(4))
-
-    assert seconds == 10 + 1 + 10  # the budget is one second more than the others have needed
+    # The account has its initial 60 s, and twice the 10 s that the others have needed.
+    assert seconds == 10 + 60 + 2 * 10
 
 
 def test_awaits_a_disconnected_device_briefly() -> None:
@@ -209,28 +178,6 @@ def test_the_latest_stream_of_a_device_decides(wants_model: bool, seconds: int) 
     assert Delivery().seconds(OTHERS, at(10, events.Left((4,))), returns) == seconds
 
 
-def test_does_not_await_a_device_again_after_giving_it_up() -> None:
-    wakes_up = at(70, events.Working((4,)))
-    delivery = Delivery(tolerate=0)
-
-    assert delivery.seconds(confirm(2, 0, 1, 2), work(3), wakes_up, confirm(75, 3)) == 75
-
-
-@pytest.mark.parametrize(("count", "seconds"), [(5, 90), (4, 80), (2, 70)])
-def test_uses_the_lower_median(count: int, seconds: int) -> None:
-    others = [confirm(device + 1, device) for device in range(count - 1)]
-
-    assert Delivery(wanting=range(count)).seconds(*others, work(count - 1)) == seconds
-
-
-def test_lets_devices_share_a_slow_server_link() -> None:
-    def downloads(now: int) -> list[events.Event]:
-        transfer = events.Transfer(200 * now, 2 * MODEL_BYTES)
-        return [events.Measured({(device,): transfer for device in range(5)})]
-
-    assert Delivery().seconds(downloads, confirm(150, 0, 1, 2, 3, 4)) == 150
-
-
 def after_a_round(seconds: float, **devices: Any) -> Driver:
     """A run in which all five devices want the model, after one round of this duration."""
     driver = Driver(tolerate=1, **devices)
@@ -249,18 +196,6 @@ def publish(driver: Driver, others_s: float) -> None:
         driver.handle(events.Confirmed((device,)))
 
 
-@pytest.mark.parametrize(("round_s", "others_s"), [(4, 2), (2, 4)])
-def test_gives_a_straggler_time_to_finish_its_last_round(round_s: float, others_s: float) -> None:
-    driver = after_a_round(round_s)
-    publish(driver, others_s)
-
-    while driver.wait(10) is None:
-        driver.handle(events.Working((4,)))
-
-    # The straggler gets 60 s of silence, plus ten times the larger of round_s and others_s.
-    assert driver.now == round_s + 60 + 10 * 4
-
-
 def test_starts_the_time_for_a_return_with_the_wait() -> None:
     driver = after_a_round(20)
     driver.leave(4)
@@ -272,13 +207,22 @@ def test_starts_the_time_for_a_return_with_the_wait() -> None:
     assert driver.proceeds_at() == 105
 
 
-def test_adds_the_time_of_the_others_to_the_budget_of_the_run() -> None:
+def test_spends_the_savings_of_the_rounds() -> None:
     driver = after_a_round(10, wait_budget=1.0)
 
     publish(driver, others_s=2)
 
-    # The others need 10 + 2 s. The budget is the initial 1 s, plus that time again.
-    assert driver.proceeds_at() == 12 + 1 + 12
+    # The others need 10 + 2 s. The account has its initial 60 s, plus that time again.
+    assert driver.work(4, 1000) == 12 + 60 + 12
+
+
+def test_keeps_a_tenth_of_the_earnings_if_an_attacker_uses_up_the_account() -> None:
+    driver = after_a_round(0, wait_budget=1.0)
+    assert driver.play([100, 100, 100, 100, 10_000]) == 100 + 60 + 90
+
+    publish(driver, others_s=0)
+
+    assert driver.work(4, 1000) == 250 + 10
 
 
 @pytest.mark.parametrize(

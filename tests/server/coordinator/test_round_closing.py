@@ -32,7 +32,7 @@ class TestFixedDeadline:
     def test_closes_a_round_with_enough_replies_despite_progress(self) -> None:
         driver = waiting_for_device_0(deadline_s=25.0)
 
-        assert driver.work(0, 100, rate=5000, computes=True) == 25
+        assert driver.work(0, 100) == 25
         assert driver.coordinator.fixed_end == 25
         assert driver.actions(events.DeadlineMissed) == [events.DeadlineMissed(0, [0], 25, [(0,)])]
         assert driver.close() == Tally((1, 2, 3, 4), 1)
@@ -55,90 +55,43 @@ class TestFixedDeadline:
         assert driver.coordinator.awaited == {0, 1, 2, 3}
 
 
-class TestDefaultDeadline:
+class TestWithoutDeadlineOrBudget:
+    """The settings of a local run, which waits for its own processes."""
+
     def test_waits_a_minute_for_a_silent_device(self) -> None:
         driver = waiting_for_device_0()
 
         assert driver.proceeds_at() == SILENCE_S
         assert driver.coordinator.fixed_end == math.inf
+        assert driver.actions(events.DeadlineMissed) == [events.DeadlineMissed(0, [0], 60, [(0,)])]
 
-    def test_waits_for_a_whole_transfer_at_the_minimum_rate(self) -> None:
-        assert waiting_for_device_0().work(0, 300, rate=1000) == math.inf
-
-    def test_waits_while_all_devices_share_a_slow_server_link(self) -> None:
-        assert Driver(tolerate=1).open().work(0, 300, rate=200) == math.inf
-
-    def test_waits_through_repeated_outages(self) -> None:
+    def test_waits_for_as_long_as_a_device_shows_signs_of_life(self) -> None:
         driver = waiting_for_device_0()
-        for _ in range(5):
-            assert driver.work(0, 20, rate=4000) == math.inf
-            assert driver.work(0, 50) == math.inf
 
-    @pytest.mark.parametrize(("min_rate", "rate"), [(1000, 100), (50_000, 5000)])
-    def test_soon_drops_a_device_that_trickles(self, min_rate: float, rate: int) -> None:
-        driver = waiting_for_device_0(min_bytes_per_s=min_rate)
+        assert driver.work(0, 3600) == math.inf
+        assert driver.proceeds_at() == 3600 + SILENCE_S
 
-        assert driver.work(0, 1000, rate=rate) == pytest.approx(SILENCE_S / 0.9, abs=0.2)
+    def test_does_not_wait_for_more_than_f_silent_devices_either(self) -> None:
+        driver = Driver(7, tolerate=1)
 
-    def test_gives_no_credit_for_a_fast_start(self) -> None:
+        assert driver.play([math.inf, math.inf, 1, 1, 1, 1, 1]) == SILENCE_S
+
+    @pytest.mark.parametrize("keys", [{}, {"deadline_s": 100.0}])
+    def test_waits_for_a_silent_device_only_once(self, keys: dict[str, Any]) -> None:
+        driver = Driver(tolerate=1, **keys)
+
+        seconds = [driver.play([math.inf, 1, 1, 1, 1]) for _ in range(3)]
+
+        assert seconds == [keys.get("deadline_s", SILENCE_S), 1, 1]
+        assert len(driver.actions(events.DeadlineMissed)) == 1
+
+    def test_does_not_wait_after_a_reply_without_an_update(self) -> None:
         driver = waiting_for_device_0()
-        driver.work(0, 3, rate=400_000)
+        driver.wait(5)
 
-        assert driver.work(0, 1000) == 3 + SILENCE_S
+        driver.handle(events.Replied([(0,)]))
 
-    def test_ignores_bytes_beyond_those_that_a_round_needs(self) -> None:
-        assert waiting_for_device_0().work(0, 1000, rate=1_000_000) == 4 + SILENCE_S
-
-    def test_waits_for_any_computation_until_half_have_replied(self) -> None:
-        driver = Driver(tolerate=2).open()
-        driver.reply(1, 2)  # attackers
-
-        assert driver.work(0, 1000, computes=True) == math.inf
-
-    @pytest.mark.parametrize("rejected", [0, 2])
-    def test_limits_a_computation_to_ten_times_the_median(self, rejected: int) -> None:
-        driver = Driver(tolerate=1).open()
-        for device in (1, 2, 3, 4):
-            driver.work(0, 10, computes=True)
-            if device <= rejected:
-                driver.reject(device)
-            else:
-                driver.reply(device)
-
-        # The replies arrive after 10, 20, 30 and 40 s, so the median of the five devices is 30 s.
-        assert driver.work(0, 1000, computes=True) == 10 * 30 + SILENCE_S
-
-    def test_limits_a_computation_if_the_others_have_left(self) -> None:
-        driver = Driver(tolerate=2, quorum=2).open()
-        driver.reply(1)
-        driver.leave(2, 3, 4)
-
-        assert driver.work(0, 1000, computes=True) == SILENCE_S
-
-    def test_limits_a_computation_if_the_others_reconnect_and_reply(self) -> None:
-        driver = Driver(tolerate=2, quorum=3).open()
-        driver.leave(2, 3, 4)
-        driver.wait(0)
-        driver.rejoin(2, 3, 4)
-        driver.reply(2, 3, 4)
-
-        assert driver.work(0, 1000, computes=True) == SILENCE_S
-
-    def test_waits_for_any_computation_after_all_have_reconnected(self) -> None:
-        driver = Driver(tolerate=2, quorum=3).open()
-        driver.leave(*range(5))
-        driver.wait(0)
-        driver.rejoin(*range(5))
-
-        assert driver.work(0, 1000, computes=True) == math.inf
-
-    def test_gives_no_further_time_for_joining_again(self) -> None:
-        driver = waiting_for_device_0()
-        driver.wait(50)
-        driver.leave(0)
-        driver.join(0)
-
-        assert driver.proceeds_at() == SILENCE_S
+        assert driver.proceeds_at() == 5
 
     def test_awaits_a_device_that_joins_during_the_round(self) -> None:
         driver = Driver(tolerate=1, connected=range(4)).open()
@@ -170,31 +123,6 @@ class TestDefaultDeadline:
         assert driver.cohort.status(4) is ReplyStatus.SILENT
         assert driver.proceeds_at() == 15
 
-    def test_ends_soon_after_a_late_reply_has_fixed_the_median(self) -> None:
-        driver = Driver(9, tolerate=1).open()
-        driver.reply(1, 2, 3, 4)
-        driver.work(0, 70, computes=True)
-        driver.handle(events.Dismissed([8]))
-
-        # After the deadline, the timeouts are recomputed at most once per second.
-        assert driver.proceeds_at() == 71
-
-    def test_does_not_await_an_overdue_device_again_until_it_replies(self) -> None:
-        driver = waiting_for_device_0()
-        driver.wait()
-        driver.close()
-        driver.now += 10_000  # its excuse has ended
-
-        driver.open()
-        driver.leave(0)
-        driver.rejoin(1)
-        driver.handle(events.Ready([(0,)], resumes="reply"))
-        assert driver.coordinator.awaited == {1, 2, 3, 4}
-
-        driver.reply(0, 0, 1, 2, 3, 4)
-        driver.close()
-        assert 0 in driver.open().coordinator.awaited
-
 
 class TestWithoutToleratedAttackers:
     def test_waits_for_a_connected_device_and_reports_the_wait(self) -> None:
@@ -225,15 +153,21 @@ class TestWithoutToleratedAttackers:
 
 
 class TestAlwaysAwait:
-    @pytest.mark.parametrize(
-        "keys", [{}, {"deadline_s": 2.0}, {"grace": 1.5}, {"wait_budget": 0.0}]
-    )
+    @pytest.mark.parametrize("keys", [{}, {"deadline_s": 2.0}, {"grace": 1.5}])
     def test_overrides_every_limit_for_the_listed_device_only(self, keys: dict[str, Any]) -> None:
         driver = Driver(7, tolerate=1, always_await=[0], **keys)
 
         for _ in range(2):
             assert driver.play([900, math.inf, 1, 1, 1, 1, 1]) == 900
             assert driver.cohort.missing == {1}
+
+    def test_overrides_the_waiting_account_for_the_listed_device_only(self) -> None:
+        driver = Driver(7, tolerate=1, always_await=[0], wait_budget=0.0)
+
+        seconds = [driver.play([900, 1e9, 1, 1, 1, 1, 1]) for _ in range(2)]
+
+        assert seconds == [900 + 60, 900]
+        assert driver.cohort.missing == {1}
 
     def test_gives_a_round_too_few_replies_while_the_device_is_absent(self) -> None:
         driver = Driver(tolerate=1, always_await=[0], connected=[1, 2, 3, 4]).open()
@@ -272,7 +206,7 @@ class TestDisconnectedDevice:
         driver = Driver(tolerate=1)
         driver.now = 1000
         driver.open().reply(1, 2, 3, 4)
-        driver.work(0, worked_s, rate=2000)
+        driver.work(0, worked_s)
 
         driver.leave(0)
 
@@ -331,18 +265,17 @@ class TestTooFewReplies:
         driver.reply(0, 1)
         return driver
 
-    @pytest.mark.parametrize(
-        ("keys", "deadlines"), [({"deadline_s": 5.0}, [5, 10, 15]), ({}, [60, 120, 180])]
-    )
-    def test_extend_the_round_and_then_stop_the_run(
-        self, keys: dict[str, Any], deadlines: list[float]
+    @pytest.mark.parametrize(("keys", "first_s"), [({"deadline_s": 5.0}, 5), ({}, 60)])
+    def test_stop_the_run_after_ten_silent_minutes(
+        self, keys: dict[str, Any], first_s: int
     ) -> None:
-        driver = self.opened(repeats=2, **keys)
+        driver = self.opened(**keys)
 
         assert driver.error().error.code == "too-few-replies"
-        assert driver.times(events.DeadlineMissed) == deadlines
+        # The log names the devices at the deadline, or once they are silent, and then every minute.
+        assert driver.times(events.DeadlineMissed) == [*range(first_s, 600, 60), 600]
         extensions = driver.actions(events.Extended)
-        assert [each.repeats_left for each in extensions] == [2, 1]
+        assert [each.repeats_left for each in extensions[-3:]] == [2, 1, 0]
         assert extensions[0].devices == [2, 3, 4]
 
     def test_close_an_extended_round_as_soon_as_there_are_enough(self) -> None:
@@ -353,30 +286,24 @@ class TestTooFewReplies:
 
         assert driver.proceeds_at() == 7
 
-    def test_leave_the_late_devices_awaited_after_a_default_deadline(self) -> None:
+    def test_close_the_round_without_the_devices_that_are_still_silent(self) -> None:
         driver = self.opened()
         driver.wait(70)
 
         driver.reply(2)
 
-        assert not any(exchange.has_timed_out for exchange in driver.coordinator.owed.values())
-        # The round had too few replies at the default deadline of 60 s, and got another 60 s.
-        assert driver.proceeds_at() == 120
+        assert driver.proceeds_at() == 70
 
-    @pytest.mark.parametrize(
-        ("activity", "stops_at"), [({"rate": 1000}, 125), ({"computes": True}, 150)]
-    )
-    def test_use_up_no_repeats_while_a_missing_device_is_active(
-        self, activity: dict[str, Any], stops_at: float
+    @pytest.mark.parametrize("keys", [{}, {"deadline_s": 0.5}, {"wait_budget": 0.0}])
+    def test_do_not_stop_the_run_while_a_missing_device_is_active(
+        self, keys: dict[str, Any]
     ) -> None:
-        driver = self.opened(deadline_s=25.0, repeats=1)
-        for _ in range(10):
-            driver.work(2, 10, **activity)
-        assert not driver.actions(events.Stop)
+        driver = self.opened(**keys)
 
+        assert driver.work(2, 1000) == math.inf
         driver.error()
 
-        assert driver.now == stops_at
+        assert driver.now == 1000 + 600
 
     def test_stop_the_run_at_the_first_deadline_on_request(self) -> None:
         driver = self.opened(deadline_s=5.0, too_few="stop")
@@ -411,34 +338,31 @@ class TestTooFewReplies:
         driver = Driver(count=4, tolerate=1, per_round=4).open()
         driver.reply(0, 1)
 
-        driver.work(2, 200, computes=True)
+        driver.work(2, 200)
         assert not driver.actions(events.MayClose)
         driver.reply(2)
 
         driver.proceeds_at()
         assert driver.tally().devices == (0, 1, 2)
 
-    def test_skip_a_sampled_round_once_its_repeats_are_used_up(self) -> None:
-        driver = Driver(count=4, tolerate=1, per_round=4, repeats=2).open()
+    def test_skip_a_sampled_round_a_minute_after_the_last_sign_of_life(self) -> None:
+        driver = Driver(count=4, tolerate=1, per_round=4).open()
         driver.reply(0, 1)
 
-        for _ in range(3):
-            driver.work(2, 200, computes=True)
+        driver.work(2, 200)
 
-        assert driver.actions(events.MayClose)
-        assert len(driver.actions(events.Extended)) == 2
+        assert driver.proceeds_at() == 200 + SILENCE_S
         driver.too_few()
 
-    def test_a_silent_attacker_cannot_hold_up_a_round_that_a_script_declines(self) -> None:
-        driver = Driver(count=4, tolerate=1, repeats=2).open()
+    @pytest.mark.parametrize("feigns_work", [False, True])
+    def test_an_attacker_cannot_hold_up_a_round_that_a_script_declines(
+        self, feigns_work: bool
+    ) -> None:
+        driver = Driver(count=4, tolerate=1, wait_budget=9.0).open()
         driver.reply(0, 1)
         driver.decline(2)
 
-        for _ in range(3):
-            driver.work(3, 200)
-
-        assert driver.actions(events.MayClose)
-        assert len(driver.actions(events.Extended)) == 2
+        assert driver.work([3] if feigns_work else [], 5000) == 600
         driver.too_few()
 
     def test_skip_a_round_at_once_if_all_other_scripts_decline(self) -> None:
@@ -460,7 +384,7 @@ class TestTooFewReplies:
         driver.too_few()
 
     def test_pause_the_deadline_while_nobody_is_connected(self) -> None:
-        driver = self.opened(deadline_s=5.0, repeats=0)
+        driver = self.opened(deadline_s=5.0)
         driver.leave(*range(5))
 
         assert driver.wait(1000) is None
@@ -487,11 +411,7 @@ class TestTooFewReplies:
 
 def computes_undisturbed(driver: Driver, device: int, seconds: int) -> bool:
     """Let a device compute; return False if the round closes or the run stops in the meantime."""
-    for _ in range(seconds // 10):
-        if driver.wait(10) is not None:
-            return False
-        driver.handle(events.Working((device,)))
-    return True
+    return driver.work(device, seconds) == math.inf
 
 
 # Ways in which device 3 can withhold its update.
@@ -514,7 +434,7 @@ class TestNeededSlowDevice:
     @pytest.mark.parametrize("attack", WITHHOLDING)
     @pytest.mark.parametrize(
         ("keys", "seconds"),
-        [({}, 780), ({}, 3 * 3600), ({"repeats": 1}, 780), ({"deadline_s": 15.0}, 780)],
+        [({}, 780), ({}, 3 * 3600), ({"deadline_s": 0.5}, 780), ({"deadline_s": 15.0}, 780)],
     )
     def test_is_awaited_while_it_computes(
         self, attack: str, keys: dict[str, Any], seconds: int
@@ -527,6 +447,26 @@ class TestNeededSlowDevice:
 
         assert driver.proceeds_at() <= seconds + SILENCE_S
         assert driver.tally().devices == (0, 1, 2)
+
+    @pytest.mark.parametrize("attack", sorted(WITHHOLDING.keys() - {"declines"}))
+    def test_is_awaited_even_if_the_account_is_empty(self, attack: str) -> None:
+        driver = self.opened(wait_budget=0.0)
+        WITHHOLDING[attack](driver)
+
+        assert computes_undisturbed(driver, 2, 3 * 3600)
+
+    @pytest.mark.parametrize(("others_s", "closes_at"), [(10, 610), (1000, 1000 + 60 + 8100)])
+    def test_gets_ten_minutes_or_the_balance_if_the_attacker_declines(
+        self, others_s: int, closes_at: float
+    ) -> None:
+        driver = Driver(4, tolerate=1, wait_budget=9.0).open()
+        driver.decline(3)
+        driver.work([0, 1, 2], others_s)
+        driver.reply(0, 1)
+
+        # A round may spend nine tenths of the earnings: 0.9 * 9 * 1000 s in the second case.
+        assert driver.work(2, 10_000) == closes_at
+        driver.too_few()
 
     @pytest.mark.parametrize("keys", [{}, {"deadline_s": 4.0}])
     def test_is_awaited_even_if_an_honest_script_declines_too(self, keys: dict[str, Any]) -> None:
@@ -552,17 +492,14 @@ class TestNeededSlowDevice:
 
         assert driver.tally().devices == (0, 1, 2)
 
-    # The default deadline is 60 s, because the median reply time is 0.
+    # Device 3 falls silent after 60 s. Device 2 may then be the attacker, and gets ten minutes.
     @pytest.mark.parametrize(
         ("keys", "decision", "seconds"),
         [
-            ({"too_few": "skip"}, events.MayClose, 60),
-            ({"too_few": "stop"}, events.Stop, 60),
+            ({"too_few": "skip", "wait_budget": 1.0}, events.MayClose, 660),
+            ({"too_few": "stop", "wait_budget": 1.0}, events.Stop, 660),
+            ({"per_round": 4, "wait_budget": 1.0}, events.MayClose, 660),
             ({"per_round": 4, "deadline_s": 25.0}, events.MayClose, 25),
-            ({"per_round": 4, "repeats": 3}, events.MayClose, 60 + 3 * 60),
-            ({"repeats": 0}, events.Stop, 60),
-            # The deadline and its repeat end just before the first report of work, at 10 s.
-            ({"repeats": 1, "deadline_s": 4.9}, events.Stop, 9.8),
         ],
     )
     def test_is_given_up_if_a_setting_limits_the_wait(
@@ -575,13 +512,13 @@ class TestNeededSlowDevice:
         driver.too_few()
 
     @pytest.mark.parametrize(
-        "keys", [{"per_round": 4, "too_few": "wait"}, {"repeats": 1, "deadline_s": 5.1}]
+        "keys", [{"per_round": 4, "too_few": "wait", "wait_budget": 1.0}, {"per_round": 4}]
     )
     def test_is_awaited_if_the_limit_does_not_apply(self, keys: dict[str, Any]) -> None:
         assert computes_undisturbed(self.opened(**keys), 2, 780)
 
     def test_is_not_awaited_if_its_update_could_not_save_the_round(self) -> None:
-        driver = Driver(4, tolerate=1).open()
+        driver = Driver(4, tolerate=1, wait_budget=1.0).open()
         driver.reply(0)
         driver.decline(1, 3)
 
@@ -593,13 +530,13 @@ class TestNeededSlowDevice:
         driver.decline(3)
         computes_undisturbed(driver, 2, 780)
 
-        assert 780 + 600 <= driver.proceeds_at() <= 780 + 720
+        assert driver.proceeds_at() == 780 + 600
         driver.too_few()
 
     def test_is_named_with_a_setting_that_ends_the_wait(self) -> None:
         driver = self.opened()
         driver.decline(3)
-        computes_undisturbed(driver, 2, 100)
+        driver.wait(100)
         notice = driver.actions(events.Extended)[-1]
         assert notice.devices == [2]
         assert 'too_few = "skip"' in notice.reason
@@ -607,16 +544,16 @@ class TestNeededSlowDevice:
         driver = self.opened(too_few="skip")
         driver.decline(3)
 
-        assert not computes_undisturbed(driver, 2, 100)
+        assert driver.proceeds_at() == SILENCE_S
         driver.too_few()
 
 
 class TestSilentAttackers:
     """N = 9 and f = 2. Devices 7 and 8 are connected, but never reply."""
 
-    # The reserve is N − 3f − 1 = 2. Beyond it, ten repeats of 60 s follow the deadline of 60 s.
+    # The reserve is N − 3f − 1 = 2. Beyond it, the round waits through ten silent minutes.
     @pytest.mark.parametrize(
-        ("declined", "closes_at", "has_step"), [(2, 60, True), (3, 660, False)]
+        ("declined", "closes_at", "has_step"), [(2, 60, True), (3, 600, False)]
     )
     def test_cause_a_skip_only_if_declining_scripts_exceed_the_reserve(
         self, declined: int, closes_at: float, has_step: bool

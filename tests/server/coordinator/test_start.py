@@ -80,9 +80,11 @@ class TestResume:
             ({"tolerate": 2}, (0,), 6, 60),
             ({"tolerate": 2}, (), 5, 60),
             ({"tolerate": 2}, (), 4, math.inf),
-            ({"tolerate": 2}, (6,), 4, 60),
+            ({"tolerate": 2}, (6,), 4, math.inf),  # f = 2 requires five updates
+            ({"tolerate": 1}, (), 3, 60),  # more than f devices are absent, but a round could close
+            ({"tolerate": 1}, (), 2, math.inf),
             ({"tolerate": 0}, (), 6, 60),
-            ({"tolerate": 0}, (), 5, math.inf),
+            ({"tolerate": 2, "deadline_s": 500.0, "wait_budget": 1.0}, (), 5, 60),
             ({"tolerate": 2, "deadline_s": 20.0}, (), 5, 20),
             ({"tolerate": 2, "deadline_s": 4.0}, (), 5, 10),
             ({"tolerate": 2, "deadline_s": 4.0}, (6,), 6, 10),
@@ -112,11 +114,20 @@ class TestResume:
             else:
                 driver.join(5)
 
-        # A resumed run starts once all but f of its devices have been connected for 60 s.
+        # A resumed run starts once enough devices for a round have been connected for 60 s.
         assert driver.now == 60
 
-    def test_names_the_setting_that_ends_the_wait(self) -> None:
-        driver = Driver(tolerate=1, connected=range(3), was_absent=set())
+    def test_says_what_ends_the_wait(self) -> None:
+        driver = Driver(tolerate=1, connected=range(2), was_absent=set())
 
         assert driver.wait(100) is None
-        assert advice(driver) == "to resume with fewer devices, set [devices] quorum"
+        assert advice(driver) == "the run resumes once enough devices for a round are connected"
+
+    def test_is_paid_from_the_waiting_account(self) -> None:
+        driver = Driver(tolerate=1, wait_budget=1.0, connected=range(4), was_absent=set())
+        driver.wait(45)
+        driver.join(4)
+        driver.wait(0)
+
+        # The absent device has used 45 of the initial 60 s. The others reply at once.
+        assert driver.play([0, 0, 0, 0, 50]) == 15

@@ -27,7 +27,7 @@ def paused_round(**settings: Any) -> Driver:
 @pytest.mark.long
 @NEEDS_DEVICE_2
 def test_a_round_waits_for_days_and_then_counts_everybody(settings: dict[str, Any]) -> None:
-    driver = paused_round(repeats=0, **settings)
+    driver = paused_round(**settings)
 
     assert driver.wait(2 * DAY_S) is None
     driver.join(2)
@@ -159,10 +159,6 @@ def test_the_final_model_waits_for_the_device(settings: dict[str, Any]) -> None:
     assert driver.proceeds_at(0) == DAY_S
 
 
-def test_an_explicit_limit_ends_the_wait_for_the_final_model() -> None:
-    assert final_wait(quorum=3, final_wait_s=1000.0).proceeds_at() == 1000
-
-
 def test_the_final_model_does_not_wait_for_a_revoked_device() -> None:
     driver = final_wait(quorum=3)
 
@@ -176,20 +172,17 @@ def test_the_final_model_does_not_wait_for_a_revoked_device() -> None:
     ("settings", "is_awaited"),
     [
         ({"tolerate": 0}, True),
-        ({"tolerate": 1}, False),
-        ({"tolerate": 1, "always_await": [4]}, True),
+        ({"tolerate": 1, "wait_budget": 1.0}, False),
+        ({"tolerate": 1, "wait_budget": 1.0, "always_await": [4]}, True),
     ],
     ids=str,
 )
 def test_a_much_slower_device_is_awaited_or_reported(
     settings: dict[str, Any], is_awaited: bool
 ) -> None:
-    driver = Driver(5, **settings).open()
-    driver.wait(1)
-    driver.reply(0, 1, 2, 3)
+    driver = Driver(5, too_few="wait", **settings)
 
-    closed_at = driver.work(4, seconds=90, computes=True)
+    driver.play([1, 1, 1, 1, 90])
 
-    reported = [notice.devices for notice in driver.actions(events.DeadlineMissed)]
-    assert (closed_at == math.inf) == is_awaited
-    assert reported == ([] if is_awaited else [[4]])
+    assert (4 in driver.cohort.accepted) == is_awaited
+    assert driver.cohort.left_out == (set() if is_awaited else {4})

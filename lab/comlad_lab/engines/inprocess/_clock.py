@@ -28,8 +28,6 @@ _MARGIN_S = 1e-9
 _PROGRESS_INTERVAL_S = 10.0
 # A run fails if devices leave or return this many times while it waits for a single round.
 _MAX_ABSENCE_CHANGES = 10_000
-# Simulated devices do not inflate their transfers, so all of their bytes count as progress.
-_UNLIMITED_BYTES = 2**62
 
 
 class SimulatedClock(ArrivalSource):
@@ -50,6 +48,7 @@ class SimulatedClock(ArrivalSource):
         self._absence_change_count = 0  # since the current round began
         # The round that each process trains ahead once its latest reply is ready.
         self._rounds_ahead: dict[Process, int] = {}
+        self._remaining_bytes: dict[Process, float] = {}  # at the last report of progress
         self._withholding: list[Process] = []  # attackers that wait until the last moment to reply
 
     def begin(self, round: int, coordinator: Coordinator) -> Participation:
@@ -73,13 +72,13 @@ class SimulatedClock(ArrivalSource):
         self._start_exchanges(network, sent)
         while True:
             if self._withholding and self._withholding_end(coordinator) <= self.now:
-                arrival_times = dict.fromkeys(self._withholding, self.now)
-                self._withholding = []
-                self._deliver(network, arrival_times)
+                self._deliver_withheld(network)
             if may_proceed(coordinator, self.now):
                 break
             self._advance(network)
 
+        if self._withholding and network.opened.cohort.left_out:  # the waiting account ends now
+            self._deliver_withheld(network)
         # Attackers that are still withholding have missed the round, and send empty replies.
         coordinator.handle(events.Replied(self._withholding), self.now)
         self._withholding = []
@@ -120,6 +119,7 @@ class SimulatedClock(ArrivalSource):
             "server_busy_until": self._server_busy_until,
             "absent": sorted(self._absent),
             "rounds_ahead": list(self._rounds_ahead.items()),
+            "remaining_bytes": list(self._remaining_bytes.items()),
             **self._timeline.state(),
         }
 
@@ -128,6 +128,8 @@ class SimulatedClock(ArrivalSource):
         self._server_busy_until = state["server_busy_until"]
         self._absent = {tuple(process) for process in state["absent"]}
         self._rounds_ahead = {tuple(ids): round for ids, round in state["rounds_ahead"]}
+        remaining = state.get("remaining_bytes", ())  # version 0.4.0 has none
+        self._remaining_bytes = {tuple(ids): count for ids, count in remaining}
         self._timeline.restore(state)
 
     def _connect(self, coordinator: Coordinator) -> None:
@@ -204,6 +206,7 @@ class SimulatedClock(ArrivalSource):
             delivery = Delivery(self.now, compute_s, up_bytes)
             delivery = self._with_training_ahead(delivery, process, network)
             self._timeline.start(process, delivery, down_bytes)
+            self._remaining_bytes.pop(process, None)
         if instant_repliers:
             self._deliver(network, dict.fromkeys(instant_repliers, self.now))
 
@@ -270,7 +273,7 @@ class SimulatedClock(ArrivalSource):
                     network.count_expired(process, deliveries[process].reply_bytes)
 
             are_current = all(exchange.round == cohort.round for exchange in exchanges)
-            awaits_many = len(awaited) > max(devices.tolerated_per_round, 1)
+            awaits_many = len(awaited) > devices.spare_count
             round_stays_open = awaits_many and is_before_end and is_grace_known
             if not (processes and are_current and round_stays_open):
                 return arrivals
@@ -280,22 +283,22 @@ class SimulatedClock(ArrivalSource):
         recipients = network.deliver(arrivals)
         self._start_exchanges(network, recipients)
 
+    def _deliver_withheld(self, network: SimulatedProcesses) -> None:
+        arrivals = dict.fromkeys(self._withholding, self.now)
+        self._withholding = []
+        self._deliver(network, arrivals)
+
     def _report_progress(self, coordinator: Coordinator) -> None:
         """Send the signs of life that a server would see from the busy processes."""
-        transfers = {}
         for process, activity in self._timeline.activities(self.now).items():
             if activity.remaining_bytes == math.inf:  # its link has failed for good
                 self._timeline.cancel(process, self.now)
                 coordinator.handle(events.Left(process), self.now)
                 continue
-            # The coordinator reads only the growth of this count, so its offset is arbitrary.
-            total_bytes = _UNLIMITED_BYTES - round(activity.remaining_bytes)
-            transfers[process] = events.Transfer(total_bytes, _UNLIMITED_BYTES)
-            # A device sends its first Working message only after one interval.
-            busy_s = self.now - coordinator.owed[process].sent_at
-            if activity.is_computing and busy_s + _MARGIN_S >= _PROGRESS_INTERVAL_S:
-                coordinator.handle(events.Working(process), self.now)
-        coordinator.handle(events.Measured(transfers), self.now)
+            has_transferred = activity.remaining_bytes != self._remaining_bytes.get(process)
+            self._remaining_bytes[process] = activity.remaining_bytes
+            if activity.is_computing or has_transferred:
+                coordinator.handle(events.Active(process), self.now)
 
     def _update_absences(self, coordinator: Coordinator, round: int) -> list[events.Action]:
         """Let processes leave or return if that is due, and return the resulting actions."""

@@ -7,6 +7,7 @@ from comlad.algorithms.coding import task_mode
 from comlad.config import format_ids
 from comlad.errors import Notice
 from comlad.rounds import fixed_attackers
+from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.records import AttackReplies, Totals
 from comlad_server.setup import PreparedRun
 
@@ -16,25 +17,25 @@ _MIN_RELATIVE_SHARE = 0.8
 
 
 def straggler_warnings(run: PreparedRun, totals: Totals) -> list[Notice]:
-    """Warn about stragglers whose updates counted in fewer than half of the server's steps.
+    """Warn about stragglers that were left out, or counted in fewer than half of the steps.
 
     Warns:
         updates-mostly-stale: A device's replies mostly arrived after the grace period, so the model
             has seen little of its data.
             Fix: Raise or remove `devices.grace`.
         replies-mostly-missing: In simulated time, a device was too slow or absent in most rounds.
-            Fix: Raise `devices.deadline_s`, `devices.grace` or `devices.wait_budget`, or check the
-            speeds and absences in `[network]`.
+            Fix: Raise `devices.deadline_s` or `devices.grace`, or check the speeds and absences in
+            `[network]`.
     """
-    # Some codings assign the data to the devices anew in every round. Other devices then also train
-    # on a straggler's data, so no warning is needed.
-    if task_mode(run.experiment.coding) in ("redrawn", "rotating"):
-        return []
-
     devices = run.experiment.devices
-    rarely_counted = totals.rarely_counted(fixed_attackers(devices, run.experiment.seed))
-    warnings = []
+    attackers = fixed_attackers(devices, run.experiment.seed)
+    warnings = LeftOutDevices(devices, attackers).summary(totals)
+    # Some codings assign the data to the devices anew in every round. Other devices then also train
+    # on a straggler's data, so no further warning is needed.
+    if task_mode(run.experiment.coding) in ("redrawn", "rotating"):
+        return warnings
 
+    rarely_counted = totals.rarely_counted(attackers)
     late = [device for device in rarely_counted if totals.by_device[device].sums.late_replies]
     if late:
         warnings.append(
@@ -50,8 +51,6 @@ def straggler_warnings(run: PreparedRun, totals: Totals) -> list[Notice]:
     # This warning is only for simulated time. On a real network, the server logs missing replies.
     if silent and totals.simulated_seconds is not None:
         key = "deadline_s" if devices.grace is None else "grace"
-        if devices.wait_budget is not None:
-            key = f"wait_budget or {key}"
         warnings.append(
             Notice(
                 "replies-mostly-missing",

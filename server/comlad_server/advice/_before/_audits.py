@@ -8,7 +8,7 @@ from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rounds import Audit
 from comlad_server.audit import has_negligible_tolerance
-from comlad_server.setup import PreparedRun, reassigns_subsets
+from comlad_server.setup import PreparedRun
 from comlad_server.stages import Method
 
 
@@ -56,7 +56,7 @@ def _lost_data_warnings(prepared: PreparedRun) -> Iterator[Notice]:
             `downlink.permutation = "own"`.
     """
     experiment = prepared.experiment
-    keeps_all_data = reassigns_subsets(experiment) or prepared.data.copies
+    keeps_all_data = experiment.reassigns_subsets or prepared.data.copies
     if experiment.keeps_subsets and not keeps_all_data:
         yield Notice(
             "audit-loses-data",

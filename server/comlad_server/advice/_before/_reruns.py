@@ -10,7 +10,9 @@ from comlad.problems.datasets import SCALE_KEYS
 
 # `write_experiment` writes all of these, whereas a user's file has no reason to.
 _ALWAYS_WRITTEN = ("coding", "sampling", "local", "estimator", "step", "downlink", "evaluation")
-_ALWAYS_WRITTEN_DEVICE_KEYS = ("redraw", "too_few", "repeats", "missing", "max_skipped")
+_ALWAYS_WRITTEN_DEVICE_KEYS = ("redraw", "too_few", "missing", "max_skipped")
+# A server sets these keys when it starts, or once the devices have reported their scales.
+_FILLED_IN_BY_SERVER = ("wait_budget", *SCALE_KEYS)
 
 
 def derived_settings_warnings(experiment: Experiment) -> Iterator[Notice]:
@@ -64,7 +66,7 @@ def _different_keys(recorded: Mapping[str, Any], current: Mapping[str, Any]) -> 
         new = current.get(name)
         if isinstance(old, Mapping) and isinstance(new, Mapping):
             keys += [f"{name}.{key}" for key in _different_keys(old, new)]
-        elif new is None and name in SCALE_KEYS:  # the devices have yet to report them
+        elif new is None and name in _FILLED_IN_BY_SERVER:
             continue
         elif old != new:
             keys.append(name)

@@ -101,7 +101,7 @@ def _coverage_warning(review: DeviceReview) -> Notice | None:
         metrics-lack-devices: The latest site metrics do not cover all devices, so they may not be
             comparable with earlier values.
             Fix: Check that the named devices are connected and report metrics. If they need more
-            time for the final model, raise `devices.final_wait_s`.
+            time for the final model, raise `devices.wait_budget`.
     """
     missing = review.uncovered()
     if not missing:

@@ -13,7 +13,9 @@ from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.advice._during._weights import WeightReview
 from comlad_server.advice._final_model import download_cost_warnings
 from comlad_server.advice._lasting_problems import lasting_warnings
+from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.events import Event, measurements
+from comlad_server.events.training import RoundRecorded
 from comlad_server.records import joins_by_device
 from comlad_server.records.notices import RunNotices
 from comlad_server.session import SessionResult
@@ -33,10 +35,13 @@ class RunAdvisor:
         self._weights = WeightReview(experiment.aggregator)
         attackers = fixed_attackers(experiment.devices, experiment.seed)
         self._slow = SlowDevices(experiment.devices, attackers)
+        self._left_out = LeftOutDevices(experiment.devices, attackers)
 
     def observe(self, event: Event) -> None:
         notices = self._notices
         match event:
+            case RoundRecorded():
+                notices.report(self._left_out.new_warnings(event.record))
             case measurements.JoinsChanged(records):
                 notices.report_once(self._joins.new_warnings(records))
             case measurements.JoinsSettled(records):

@@ -74,7 +74,7 @@ class SlowDevices:
             f"while the other devices needed {delayed.others_s:,.1f} s"
         )
         if self._has_budget:
-            advice = "[devices] wait_budget limits this delay"
+            advice = "to shorten this delay, lower [devices] wait_budget"
         else:
             advice = (
                 "to limit the delay, set [devices] wait_budget = 1, "
@@ -87,7 +87,7 @@ class SlowDevices:
 
         Warns:
             devices-mostly-absent: Devices sent no update in most of their rounds.
-                Fix: Check their logs. If `devices.wait_budget` is set, raise it.
+                Fix: Check their logs.
             devices-mostly-unfinished: Devices missed most rounds, and their overdue replies never
                 arrived.
                 Fix: Check the devices and their links, or raise `devices.deadline_s`.
@@ -112,8 +112,6 @@ class SlowDevices:
         lines = []
         if absent:
             cause = "no update arrived in the other rounds; check the device log"
-            if self._has_budget:
-                cause += ", or raise [devices] wait_budget to wait longer for slow devices"
             lines.append(
                 Notice(
                     "devices-mostly-absent",
@@ -165,7 +163,7 @@ class SlowDevices:
         suggested_s = _round_up(_DEADLINE_FACTOR * max(exchange.seconds, self._deadline_s or 0))
         if self._deadline_s is None:
             return (
-                f"{measured}, with too little progress for the default deadline; "
+                f"{measured}, with no sign of life for a minute; "
                 f"set [devices] deadline_s = {suggested_s:g} to wait that long, "
                 f"or always_await = {list(exchange.devices)}"
             )

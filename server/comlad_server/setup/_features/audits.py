@@ -5,12 +5,9 @@ from typing import Any, cast
 
 from msgspec import structs
 
-from comlad.algorithms.coding import cyclic_load
 from comlad.config import error_context, require
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment
 from comlad.problems import PROBLEMS, rounding_bound
-from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, needs_commitments
 from comlad_server.audit import Auditor, Lookback, Reassignment, Rollback, why_tolerance_is_unsafe
 from comlad_server.records import JobSummary
@@ -52,7 +49,7 @@ class Audits(Feature):
         return replace(method, claim_bytes=claim_bytes)
 
     def hooks(self, method: Method, context: HookContext) -> Hooks:
-        if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
+        if self.experiment.reassigns_subsets:  # first, so that the auditor sees the final plan
             yield Reassignment(
                 method.device_count, self.run.data.copies, context.saved.get(Reassignment.name)
             )
@@ -89,16 +86,3 @@ class Audits(Feature):
         experiment = self.experiment
         audit = run.totals.audit_summary(experiment.subsets_per_device * experiment.local.steps)
         return structs.replace(summary, audit=audit)
-
-
-def reassigns_subsets(experiment: Experiment) -> bool:
-    """Return True if the subsets of silent and excluded devices go to the other devices."""
-    coding = experiment.coding
-    audit = experiment.audit
-    if audit is None or not audit.reassign:
-        return False
-    if cyclic_load(coding) != 1:
-        return False
-    # Reassignment is impossible in two cases. Sample weights belong to devices, not to subsets. And
-    # with `permutation = "own"`, omniscient attackers could not tell which subsets were moved.
-    return not weights_by_samples(experiment.problem) and experiment.downlink.permutation != "own"

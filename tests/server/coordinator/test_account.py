@@ -1,0 +1,234 @@
+"""The waiting account: a run takes at most (1 + b) × T + 60 s, and saves up for slow devices."""
+
+import math
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any
+
+import pytest
+from support.coordinator_driver import Driver
+
+from comlad_server.coordinator import events
+
+# The reply times of three attackers in a round, given a generator.
+Attack = Callable[[int, Random], Sequence[float]]
+ATTACKS: dict[str, Attack] = {
+    "are late": lambda round, rng: [59, 59, 59],
+    "are a little late": lambda round, rng: [1.9, 1.9, 1.9],
+    "take turns": lambda round, rng: [59 if round % 3 == each else 0 for each in range(3)],
+    "alternate": lambda round, rng: [20 * (round % 2)] * 3,
+    "slow down": lambda round, rng: [round, 2 * round, 0],
+    "never reply": lambda round, rng: [math.inf] * 3,
+    "work forever": lambda round, rng: [1e9] * 3,
+    "are random": lambda round, rng: [rng.expovariate(0.1) for _ in range(3)],
+}
+
+
+def counted_rounds(driver: Driver, seconds: Sequence[float], rounds: int) -> int:
+    """Play these rounds, and return the number of those that count device 0."""
+    count = 0
+    for _ in range(rounds):
+        driver.play(seconds)
+        count += 0 in driver.cohort.accepted
+    return count
+
+
+@pytest.mark.parametrize("budget", [0.0, 1.0, 9.0])
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_limits_the_duration_of_a_run(attack: str, budget: float) -> None:
+    driver = Driver(10, tolerate=3, wait_budget=budget)
+    rng = Random(0)
+
+    for round in range(60):
+        driver.play([*ATTACKS[attack](round, rng), *[1] * 7])
+        # The seven honest devices need 1 s per round, so T is at most the number of rounds.
+        assert driver.now <= (1 + budget) * (round + 1) + 60 + 1e-9
+
+
+def test_starts_with_a_minute() -> None:
+    assert Driver(tolerate=1, wait_budget=0.0).play([60.5, 1, 1, 1, 1]) == 60.5
+    assert Driver(tolerate=1, wait_budget=0.0).play([61.5, 1, 1, 1, 1]) == 61
+
+
+def test_gives_up_on_at_most_f_devices() -> None:
+    # The round awaits the second slowest device, and then spends the initial 60 s.
+    assert Driver(tolerate=1, wait_budget=0.0).play([5000, 400, 1, 1, 1]) == 460
+
+
+def test_is_not_spent_on_a_device_that_it_cannot_pay_for() -> None:
+    driver = Driver(tolerate=1, wait_budget=0.0)
+
+    seconds = [driver.play([41, 1, 1, 1, 1]) for _ in range(3)]
+
+    # The first round costs 40 of the 60 s. The remaining 20 s would not suffice for a second one.
+    assert seconds == [41, 1, 1]
+    assert driver.cohort.left_out == {0}
+
+
+def test_saves_up_for_a_slow_device() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0)
+    counted_rounds(driver, [3, 1, 1, 1, 1], rounds=100)  # uses up the initial balance
+
+    count = counted_rounds(driver, [3, 1, 1, 1, 1], rounds=100)
+
+    # A round earns 0.9 s. An update costs 2 s, and up to 3 s more to finish an earlier round.
+    assert 90 / 5 <= count <= 90 / 2
+
+
+def test_awaits_a_device_again_once_it_has_become_fast() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0)
+    counted_rounds(driver, [200, 1, 1, 1, 1], rounds=1)
+    counted_rounds(driver, [1.5, 1, 1, 1, 1], rounds=150)  # it ends its slow round, and one more
+
+    assert counted_rounds(driver, [1.5, 1, 1, 1, 1], rounds=10) == 10
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_always_pays_for_an_eightfold_slower_device_with_a_factor_of_nine(attack: str) -> None:
+    driver = Driver(10, tolerate=3, wait_budget=9.0)
+    rng = Random(0)
+
+    for round in range(60):
+        driver.play([8, *ATTACKS[attack](round, rng)[:2], *[1] * 7])
+        assert 0 in driver.cohort.accepted
+
+
+def test_does_not_spend_its_savings_on_a_device_that_hangs() -> None:
+    driver = Driver(tolerate=1, wait_budget=9.0)
+    counted_rounds(driver, [10] * 5, rounds=100)  # saves 9,000 s
+
+    seconds = [driver.play([1e9, 10, 10, 10, 10]) for _ in range(2)]
+
+    # The device is expected after 1.1 * 10 s, and gets 60 + 9 * 10 s more.
+    assert seconds == pytest.approx([11 + 150, 10])
+
+
+def test_is_charged_for_a_device_that_joins_at_the_last_moment() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0)
+    for _ in range(20):
+        driver.leave(4)
+        driver.open().wait(1)
+        driver.reply(0, 1, 2)
+        driver.wait(0)
+        driver.join(4)
+        driver.reply(3)
+        driver.proceeds_at()
+        driver.close()
+
+    # The others need 20 s. The rounds may spend nine tenths of that again, plus the initial 60 s.
+    assert driver.now == pytest.approx(20 + 18 + 60)
+    assert driver.actions(events.Delayed)[0].devices == [4]
+
+
+def test_earns_nothing_while_a_busy_server_could_have_closed_the_round() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0).open()
+    driver.now = 10
+    driver.reply(1, 2, 3, 4)
+
+    driver.now = 500  # the server was busy with the previous round
+    driver.wait(0)
+
+    assert driver.coordinator.fixed_end == 500 + 60 + 9
+
+
+def test_does_not_blame_itself_for_a_device_that_misses_the_deadline() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0, deadline_s=5.0)
+
+    seconds = [driver.play([20, 1, 1, 1, 1]) for _ in range(2)]
+
+    assert seconds == [5, 1]
+    assert not driver.cohort.left_out
+    assert driver.times(events.DeadlineMissed) == [5]
+
+
+class TestAudits:
+    """Device 0 owes an audit its state, while five devices with f = 1 compute the next round."""
+
+    def audited(self, *, earned_s: int = 0, **keys: Any) -> Driver:
+        driver = Driver(tolerate=1, wait_budget=1.0, **keys)
+        driver.play([earned_s] * 5)
+        return driver.open()
+
+    @pytest.mark.parametrize(("earned_s", "waited_s"), [(0, 5), (100, 105), (1000, 60 + 900)])
+    def test_spend_the_earnings_and_five_initial_seconds(
+        self, earned_s: int, waited_s: float
+    ) -> None:
+        driver = self.audited(earned_s=earned_s)
+        driver.reply(1, 2, 3, 4)
+
+        driver.handle(events.StatesMissing({0}))
+
+        assert driver.work(0, 10_000) == earned_s + waited_s
+        assert driver.actions(events.MayAudit)
+
+    def test_leave_less_time_for_the_round(self) -> None:
+        driver = self.audited(earned_s=1000)
+        driver.reply(1, 2, 3, 4)
+        driver.handle(events.StatesMissing({0}))
+        ended_at = driver.work(0, 10_000)
+
+        assert driver.work(0, 10_000) == ended_at
+        assert driver.cohort.left_out == {0}
+
+    def test_spend_everything_after_the_last_round(self) -> None:
+        driver = Driver(tolerate=1, wait_budget=1.0)
+        driver.play([100] * 5)
+
+        driver.handle(events.StatesMissing({0}, is_last_round=True))
+
+        assert driver.work(0, 10_000) == 100 + 60 + 100
+
+    def test_cost_nothing_while_the_round_is_busy(self) -> None:
+        driver = self.audited()
+        driver.handle(events.StatesMissing({0}))
+        assert driver.work(range(5), 300) == math.inf
+
+        driver.reply(1, 2, 3, 4)
+
+        assert driver.work(0, 10_000) == 300 + 305
+
+    def test_do_not_keep_a_round_from_collecting_the_devices_that_it_needs(self) -> None:
+        driver = self.audited()
+        driver.reply(1, 2)
+        for device in (3, 4):
+            driver.handle(events.Suspended(device))
+
+        driver.handle(events.StatesMissing({0}))
+
+        assert driver.work(0, 10_000) == 5
+
+    def test_suspend_at_most_f_devices_that_are_still_uploading(self) -> None:
+        driver = self.audited()
+        driver.reply(*range(5))
+        driver.handle(events.StatesMissing({0}, uploading={0, 1}))
+        assert driver.work([0, 1], 300) == math.inf
+
+        driver.handle(events.StatesMissing({0}, uploading={0}))
+
+        assert driver.work(0, 10_000) == 300 + 305
+
+    def test_await_a_trusted_device_until_it_falls_silent(self) -> None:
+        driver = self.audited(always_await=[0])
+        driver.reply(*range(5))
+        driver.handle(events.StatesMissing({0}))
+
+        assert driver.work(0, 1000) == math.inf
+        assert driver.proceeds_at() == 1000 + 60
+
+    def test_give_a_disconnected_device_ten_seconds(self) -> None:
+        driver = self.audited(earned_s=1000)
+        driver.handle(events.StatesMissing({0}))
+
+        driver.leave(0)
+
+        assert driver.proceeds_at() == 1000 + 10
+
+    def test_let_the_round_close_once_the_states_have_arrived(self) -> None:
+        driver = self.audited()
+        driver.handle(events.StatesMissing({0}))
+        driver.reply(*range(5))
+        assert driver.wait(3) is None
+
+        driver.handle(events.StatesMissing(set()))
+
+        assert driver.wait(0) == events.MayClose()
