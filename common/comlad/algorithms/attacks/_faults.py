@@ -25,9 +25,8 @@ from comlad.config import (
 class Crash(Validated):
     """A crash-stop fault: the device stops replying from a given round on.
 
-    The device stays connected, so networked rounds wait for it, by default for 10 s. To shorten the
-    wait, set `devices.deadline_s` to slightly more than honest devices need. A single-process run
-    does not wait.
+    The device stays connected, and sends replies without an update. Rounds therefore do not wait
+    for it.
 
     Attacker knowledge: none.
 
