@@ -18,7 +18,6 @@ from support.overrides import with_assignments
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
 from comlad_device.client import _stream, _trainer
-from comlad_device.connection import pending_reply
 from comlad_device.connection.rpc import fetch_estimator_state
 from comlad_lab.commands.verify import verify
 from comlad_lab.engines.replay import replay_run
@@ -84,7 +83,6 @@ class Delays:
 @pytest.fixture
 def delays(monkeypatch: pytest.MonkeyPatch) -> Iterator[Delays]:
     monkeypatch.setattr(_trainer, "device_messages", held := Delays())
-    monkeypatch.setattr(pending_reply, "_LONG_COMPUTATION_S", -1.0)  # always use a thread
     yield held
     held.ended.set()
 

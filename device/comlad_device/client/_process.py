@@ -89,3 +89,4 @@ class ProcessState:
             self.final.check_run(welcome.run_id)
             self.final.reset()
         self.states.begin_run(welcome)
+        self.pending.begin_run()

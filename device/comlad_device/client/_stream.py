@@ -166,11 +166,9 @@ class Stream:
             if ahead is not None and not ahead.fits(assignment, states):
                 logger.info("discarding the training ahead for round %d", ahead.assignment.round)
                 ahead = None
-            overlaps = group.method.start.overlaps
             compute = partial(self._trainer.reply, group, assignment, states, ahead)
-            may_block = overlaps or group.method.local.evaluator is not None
-            reply = self._pending.start(assignment, compute, may_block=may_block)
-            if overlaps:
+            reply = self._pending.start(assignment, compute)
+            if group.method.start.overlaps:
                 without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
                 rounds = admission.welcome.rounds
                 train = partial(self._trainer.train_ahead, group, without_model, rounds)

@@ -1,8 +1,7 @@
 """Compute a reply, and keep it until the server has it, even if the connection breaks."""
 
 import asyncio
-import math
-import time
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -37,9 +36,6 @@ class Computed(NamedTuple):
     diagnostics: bytes = b""
 
 
-# A computation runs in a thread if the previous one took longer than this. The process can then
-# tell the server that it is working, and reconnect in the meantime.
-_LONG_COMPUTATION_S = 0.5
 _WORKING_INTERVAL_S = 10.0  # the interval between Working messages
 
 
@@ -69,9 +65,7 @@ class PendingReply:
         self._sending = asyncio.Lock()
         self._has_sent_utilization = False  # for the latest reply
         self._has_sent_diagnostics = False  # likewise
-        # The duration of the last computation. Rounds that use all samples (`full_round`) take
-        # longer, so they are timed separately.
-        self._last_duration_s: dict[bool, float] = {}
+        self._limited_threads: set[threading.Thread] = set()  # that have set their thread limits
 
     @property
     def plan_id(self) -> int | None:
@@ -79,38 +73,36 @@ class PendingReply:
         return None if self._reply is None else self._reply.assignment.plan_id
 
     def start(
-        self, assignment: Assignment, compute: Callable[[], Computed], *, may_block: bool = False
+        self, assignment: Assignment, compute: Callable[[], Computed]
     ) -> asyncio.Future[Computed]:
         """Begin to compute a reply. Any earlier reply must have been discarded.
 
-        A short computation runs at once on the event loop. It runs in a thread instead if the
-        previous one was slow, or if `may_block` is set.
+        Any computation may turn out to be slow, so it runs in a thread. The process can then tell
+        the server that it is working, and reconnect in the meantime.
         """
-        loop = asyncio.get_running_loop()
-        is_full = assignment.full_round
-        previous_seconds = self._last_duration_s.get(is_full, math.inf)
-        in_thread = may_block or previous_seconds > _LONG_COMPUTATION_S
 
-        def timed() -> Computed:
-            if in_thread:
-                threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
-            started = time.monotonic()
-            result = compute()
-            if result.payloads:  # an empty reply says nothing about the next computation
-                self._last_duration_s[is_full] = time.monotonic() - started
-            return result
+        def compute_in_thread() -> Computed:
+            self._limit_threads()
+            return compute()
 
-        if in_thread:
-            computation = loop.run_in_executor(None, timed)
-        else:
-            computation = loop.create_future()
-            computation.set_result(timed())
+        computation = asyncio.get_running_loop().run_in_executor(None, compute_in_thread)
 
         without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
         self._reply = _StartedReply(without_model, computation)
         self._has_sent_utilization = False
         self._has_sent_diagnostics = False
         return computation
+
+    def begin_run(self) -> None:
+        """Set the thread limits again, because a new run may load further libraries."""
+        self._limited_threads.clear()
+
+    def _limit_threads(self) -> None:
+        """Set the limits once in each thread, because that takes longer than a small round."""
+        thread = threading.current_thread()
+        if thread not in self._limited_threads:
+            threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
+            self._limited_threads.add(thread)
 
     async def send(self, stream: TrainStream, offset: int = 0) -> None:
         """Send the reply from byte `offset` on, unless the stream ends before it is ready."""

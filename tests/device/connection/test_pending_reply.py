@@ -1,11 +1,12 @@
-"""Long computations run in a thread, so that the process can send Working messages."""
+"""Computations run in a thread, so that the process can send Working messages."""
 
 import asyncio
 import threading
-from dataclasses import replace
-from unittest.mock import Mock
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock, call
 
 import pytest
+from support.cluster import PATIENCE_S
 from support.samples import small
 from support.simulated_clock import simulate
 
@@ -14,75 +15,51 @@ from comlad_device.connection import pending_reply
 from comlad_server.session import Session
 
 
-def test_quick_minibatch_rounds_do_not_predict_a_full_round(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(pending_reply, "_LONG_COMPUTATION_S", 1e9)
+def test_reports_a_slow_computation_after_quick_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending_reply, "_WORKING_INTERVAL_S", 0.001)
     assignment = Session(small()).open_round().plan.assignment_for((0,))
-    in_thread: list[bool] = []
+    has_reported = threading.Event()
 
-    def compute() -> pending_reply.Computed:
-        in_thread.append(threading.current_thread() is not threading.main_thread())
+    def compute_until_reported() -> pending_reply.Computed:
+        # On the event loop, this wait would keep the message from being sent.
+        assert has_reported.wait(PATIENCE_S)
         return pending_reply.Computed([None])
 
-    async def reply() -> None:
-        pending = pending_reply.PendingReply()
-        for is_full in (False, False, True):
-            pending.start(replace(assignment, full_round=is_full), compute)
-            await pending.discard()
-
-    asyncio.run(reply())
-
-    assert in_thread == [True, False, True]
-
-
-def test_an_empty_reply_does_not_predict_the_next_computation(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(pending_reply, "_LONG_COMPUTATION_S", 1e9)
-    assignment = Session(small()).open_round().plan.assignment_for((0,))
-    threads: list[threading.Thread] = []
-
-    def compute() -> pending_reply.Computed:
-        threads.append(threading.current_thread())
-        return pending_reply.Computed([None])
+    async def write(messages: list[bytes]) -> None:
+        if messages == [WORKING]:
+            has_reported.set()
 
     async def reply() -> None:
-        pending = pending_reply.PendingReply()
-        for each in (pending_reply.Computed, compute):
-            pending.start(assignment, each)
-            await pending.discard()
-
-    asyncio.run(reply())
-
-    (thread,) = threads
-    assert thread is not threading.main_thread()
-
-
-@pytest.mark.parametrize(("last_round_s", "uses_thread"), [(0.5, False), (0.501, True)])
-def test_uses_a_thread_only_after_a_round_of_more_than_half_a_second(
-    monkeypatch: pytest.MonkeyPatch, last_round_s: float, uses_thread: bool
-) -> None:
-    clock = Mock()
-    clock.monotonic.return_value = 0.0
-    monkeypatch.setattr(pending_reply, "time", clock)
-    assignment = Session(small()).open_round().plan.assignment_for((0,))
-    in_thread: list[bool] = []
-
-    def compute() -> pending_reply.Computed:
-        clock.monotonic.return_value += last_round_s
-        in_thread.append(threading.current_thread() is not threading.main_thread())
-        return pending_reply.Computed([None])
-
-    async def reply() -> None:
+        stream = Mock(write=write, ended=asyncio.get_running_loop().create_future())
         pending = pending_reply.PendingReply()
         for _ in range(2):
-            pending.start(assignment, compute)
+            pending.start(assignment, lambda: pending_reply.Computed([None]))
             await pending.discard()
+        pending.start(assignment, compute_until_reported)
+        await pending.send(stream)
 
     asyncio.run(reply())
 
-    assert in_thread == [True, uses_thread]
+    assert has_reported.is_set()
+
+
+def test_limits_the_threads_once_per_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = Mock()
+    monkeypatch.setattr(pending_reply, "threadpool_limits", limits)
+    assignment = Session(small()).open_round().plan.assignment_for((0,))
+
+    async def reply() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(max_workers=1))
+        pending = pending_reply.PendingReply()
+        for _run in range(2):
+            pending.begin_run()
+            for _round in range(3):
+                pending.start(assignment, pending_reply.Computed)
+                await pending.discard()
+
+    asyncio.run(reply())
+
+    assert limits.call_args_list == [call(1), call(1)]
 
 
 def test_reports_its_work_every_ten_seconds() -> None:
