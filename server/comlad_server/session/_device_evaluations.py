@@ -17,7 +17,7 @@ def round_evaluation(closed: ClosedRound, devices: Devices) -> DeviceEvaluation 
     return DeviceEvaluation(
         reports=_metrics_of(opened.plan.round, closed.claims.reports, asked - cohort.excluded),
         expected=_expected_reporters(asked, cohort.missing, devices),
-        f=devices.tolerated_per_round,
+        f=devices.tolerated_in_draw(cohort.absent_at_draw),
     )
 
 

@@ -119,6 +119,7 @@ def _participation(closed: ClosedRound, hooks: Sequence[RoundHook]) -> Participa
         rejected=dict(cohort.rejected),
         recovered=frozenset(cohort.recovered),
         participants=cohort.participants,
+        absent_at_draw=cohort.absent_at_draw,
         samples=closed.claims.samples,
         held_out=closed.claims.held_out,
         excluded=frozenset(cohort.excluded),

@@ -54,9 +54,9 @@ class RoundRunner:
     delta_base: RoundPlan | None = None
     excluded: DeviceIds = ()
 
-    def open(self, candidates: DeviceIds | None = None) -> OpenRound:
-        """Open and plan the next round. A replay passes the recorded participants."""
-        cohort = self.coordinator.open(self.state.round, candidates)
+    def open(self, candidates: DeviceIds | None = None, absent_at_draw: int = 0) -> OpenRound:
+        """Open and plan the next round. A replay passes the recorded draw."""
+        cohort = self.coordinator.open(self.state.round, candidates, absent_at_draw)
         plan = plan_round(self.method, self.state, cohort.participants)
         for hook in self.hooks:
             plan = hook.opened(plan, self.state, cohort)

@@ -102,7 +102,11 @@ class TestParticipants:
             (Devices(10, 3), []),
             (Devices(100, per_round=20), ["20", "100"]),
             (Devices(100, 3, per_round=20), ["20", "100", "3"]),
-            (Devices(1000, 100, per_round=50), ["50", "1000", "17", "3,483,830"]),
+            # `test_draws.py` checks the limit of 519 absent devices.
+            (
+                Devices(1000, 100, per_round=50),
+                ["50", "1000", "17", "3,483,830", "1,000,000", "519"],
+            ),
         ],
     )
     def test_are_described(self, devices: Devices, numbers: list[str]) -> None:

@@ -90,7 +90,16 @@ def test_f_per_round_is_exceeded_in_fewer_than_one_in_a_million_rounds(
     [
         ({}, "3 of 5 participate in each round"),
         ({"tolerate": 1}, "expects 1 attackers, and no round has more"),
-        ({"tolerate": 2}, "expects 1 attackers, and one in 3 rounds has more"),
+        (
+            {"tolerate": 2, "missing": "fault"},
+            "expects 1 attackers, and one in 3 rounds has more if no device is absent",
+        ),
+        (
+            {"tolerate": 2},
+            "expects 1 attackers, and one in 3 rounds has more if no device is absent; otherwise "
+            "at most one in 3 rounds has more than it expects, and the run pauses while more than "
+            "0 devices are absent",
+        ),
     ],
 )
 def test_describes_the_risk_of_partial_participation(keys: dict[str, Any], ending: str) -> None:

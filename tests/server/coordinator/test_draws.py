@@ -1,0 +1,97 @@
+"""Draws with [devices] per_round while devices are absent."""
+
+import math
+from fractions import Fraction
+from math import comb
+
+import pytest
+from support.coordinator_driver import Driver
+
+from comlad.rounds import Devices
+from comlad_server.coordinator import events
+
+
+def risk(more_than: int, *, pool: int, f: int, drawn: int) -> Fraction:
+    """The tail of the hypergeometric distribution, as a textbook writes it."""
+    counts = range(more_than + 1, min(f, drawn) + 1)
+    ways = sum(comb(f, k) * comb(pool - f, drawn - k) for k in counts)
+    return Fraction(ways, comb(pool, drawn))
+
+
+class TestTheRiskOfADraw:
+    @pytest.mark.parametrize("pool", [1000, 900, 600, 400])
+    def test_f_is_the_smallest_that_keeps_the_risk_below_one_in_a_million(self, pool: int) -> None:
+        f = Devices(1000, tolerate=20, per_round=30).tolerated_in_draw(1000 - pool)
+
+        assert risk(f, pool=pool, f=20, drawn=30) < Fraction(1, 10**6)
+        assert risk(f - 1, pool=pool, f=20, drawn=30) >= Fraction(1, 10**6)
+
+    def test_the_pause_begins_where_a_majority_becomes_likelier_than_that(self) -> None:
+        max_absent = Devices(1000, tolerate=100, per_round=50).max_absent
+
+        assert max_absent is not None
+        assert risk(24, pool=1000 - max_absent, f=100, drawn=50) <= Fraction(1, 10**6)
+        assert risk(24, pool=999 - max_absent, f=100, drawn=50) > Fraction(1, 10**6)
+
+    def test_a_round_expects_every_attacker_if_all_connected_devices_are_drawn(self) -> None:
+        driver = Driver(200, tolerate=7, per_round=16, quorum=1, connected=range(16)).open()
+
+        driver.reply(*range(16))
+
+        assert driver.coordinator.devices.tolerated_per_round < 7
+        assert driver.tally().f == 7
+
+    def test_sample_weights_use_the_same_f(self) -> None:
+        driver = Driver(
+            200, is_weighted=True, tolerate=7, per_round=16, quorum=1, connected=range(16)
+        )
+        driver.handle(events.Claimed(dict.fromkeys(range(200), 10)))
+
+        driver.open().reply(*range(16))
+
+        assert driver.tally().f == 7 * 10
+
+    def test_a_replay_uses_the_recorded_absences(self) -> None:
+        driver = Driver(200, tolerate=7, per_round=16)
+        driver.coordinator.open(0, candidates=range(16), absent_at_draw=184)
+        driver.handle(events.Planned())
+
+        driver.reply(*range(16))
+
+        assert driver.tally().f == 7
+
+    @pytest.mark.parametrize(("absent_count", "opens"), [(3, True), (4, False)])
+    def test_only_more_than_f_absent_devices_pause_a_risky_run(
+        self, absent_count: int, opens: bool
+    ) -> None:
+        """Draws of 5 can always have 3 attackers, so every further absence adds to the risk."""
+        driver = Driver(12, tolerate=3, per_round=5)
+        assert driver.proceeds_at() == 0
+
+        driver.leave(*range(absent_count))
+
+        assert (driver.proceeds_at() < math.inf) == opens
+
+    def test_banned_devices_are_not_absent(self) -> None:
+        driver = Driver(12, tolerate=3, per_round=5)
+        assert driver.proceeds_at() == 0
+        driver.handle(events.Banned(0, "an audit", first_round=0))
+
+        driver.leave(0, 1, 2, 3)
+
+        assert driver.proceeds_at() == 0
+        assert driver.open().cohort.absent_at_draw == 3
+
+    def test_a_few_attackers_allow_a_low_availability(self) -> None:
+        """A draw of 20 has an honest majority even if it contains all 5 attackers."""
+        driver = Driver(500, tolerate=5, per_round=20, quorum=11, connected=range(25))
+
+        assert driver.proceeds_at() < math.inf
+
+    def test_no_round_opens_whose_f_the_aggregator_cannot_support(self) -> None:
+        """Krum needs 2f + 3 = 17 updates if all 7 attackers are drawn."""
+        driver = Driver(
+            200, aggregator="krum", tolerate=7, per_round=16, quorum=1, connected=range(16)
+        )
+
+        assert driver.proceeds_at() == math.inf
