@@ -60,7 +60,8 @@ class KnownStates:
 
     def case_of(self, replies: RawReplies, device: int, sent: SentReply) -> Case:
         """A reply in the round that starts from these states, with the state of its device."""
-        assignment = replies.plan.assignment_for([device])
+        plan = replace(replies.plan, participants=replies.cohort.participants)
+        assignment = plan.assignment_for([device])
         steps = replies.cohort.steps.get(device, 0)
         assignment = assignment.with_steps([steps], self.method.local.settings.steps)
         stateless = Case(device, assignment, sent, known={})

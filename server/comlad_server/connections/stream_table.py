@@ -60,10 +60,10 @@ class StreamTable:
 
     def participating(self, opened: OpenRound | None) -> Collection[Stream]:
         """The ready streams with a participant of the open round; between rounds, all of them."""
-        if opened is None or opened.plan.participants is None:
+        if opened is None or opened.cohort.participants is None:
             return self._ready
         connected = self._coordinator.connected
-        participants = opened.plan.participants
+        participants = opened.cohort.participants
         return {self._by_device[device] for device in participants if device in connected}
 
     def add(self, stream: Stream) -> None:

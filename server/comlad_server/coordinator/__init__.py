@@ -19,7 +19,8 @@ Byzantine devices to tolerate, and a process is the tuple of the ids of the devi
 
 Read `events.py` first, then `_coordinator.py`. The policies are in `_tally.py` (quorum, f and
 weights), `_round_closing.py` (deadlines), `_stragglers.py`, `_start.py`, `_final.py` and
-`_reminders.py`. They keep the promises in docs/concepts/threat-model.md.
+`_reminders.py`. They keep the promises in docs/concepts/threat-model.md. `_latecomers.py` lets
+devices into a round that is already open.
 """
 
 from comlad_server.coordinator._cohort import Cohort, ReplyStatus

@@ -13,7 +13,7 @@ def round_evaluation(closed: ClosedRound, devices: Devices) -> DeviceEvaluation 
         return None
     opened = closed.opened
     cohort = opened.cohort
-    asked = set(opened.plan.participants or cohort.devices)
+    asked = set(cohort.devices)
     return DeviceEvaluation(
         reports=_metrics_of(opened.plan.round, closed.claims.reports, asked - cohort.excluded),
         expected=_expected_reporters(asked, cohort.missing, devices),

@@ -62,7 +62,9 @@ class RoundRunner:
             plan = hook.opened(plan, self.state, cohort)
 
         downlink = self.method.downlink
-        broadcast = Broadcast(plan, downlink.settings, self.delta_base, downlink.mask_compressor)
+        broadcast = Broadcast(
+            plan, downlink.settings, self.delta_base, downlink.mask_compressor, cohort
+        )
         self.delta_base = broadcast.as_base
 
         wanted = Measurement.NONE

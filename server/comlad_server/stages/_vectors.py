@@ -69,32 +69,52 @@ class Collector(Protocol):
 
 
 class DenseCollector:
-    """Writes each vector into a matrix that has one row per participant."""
+    """Writes each vector into a matrix that has one row per participant.
+
+    A device that has filled a short draw has no row. `take` then builds a new matrix.
+    """
 
     def __init__(self, devices: Sequence[int], width: int, dtype: np.dtype[np.floating]) -> None:
+        self._width = width
+        self._dtype = dtype
         self._row_by_device = {device: row for row, device in enumerate(devices)}
-        self._matrix: Vectors
-        if width < _MIN_SPOOLED_WIDTH:
-            self._matrix = np.empty((len(devices), width), dtype)
-        else:  # `reserve` may put a large matrix into a temporary file
-            memory = reserve(len(devices) * width * dtype.itemsize)
-            self._matrix = np.frombuffer(memory, dtype).reshape(len(devices), width)
+        self._matrix = self._allocate(len(devices))
+        self._extra_rows: dict[int, Vector] = {}  # by device id
 
     def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
         for device, payload in zip(devices, payloads, strict=True):
-            payload.write_to(self._matrix[self._row_by_device[device]])
+            payload.write_to(self._row_of(device))
 
     def add_row(self, device: int, values: Vector) -> None:
         """Store a vector that has a value in every column."""
-        self._matrix[self._row_by_device[device]] = values
+        self._row_of(device)[:] = values
 
     def take(self, devices: Sequence[int]) -> DenseVectors:
-        matrix = self._matrix
-        del self._matrix  # the caller frees the memory before the step
-        if len(devices) < len(matrix):  # close the gaps in place; a copy would double the memory
+        # Close any gaps in place if possible, because a copy doubles the memory.
+        matrix = self._allocate(len(devices)) if self._extra_rows else self._matrix
+        if self._extra_rows or len(devices) < len(matrix):
             for row, device in enumerate(devices):
-                matrix[row] = matrix[self._row_by_device[device]]
+                matrix[row] = self._row_of(device)
+
+        del self._matrix  # the caller frees the memory before the step
+        self._extra_rows = {}
         return DenseVectors(matrix[: len(devices)])
+
+    def _row_of(self, device: int) -> Vector:
+        if device in self._row_by_device:
+            row: Vector = self._matrix[self._row_by_device[device]]
+            return row
+        if device not in self._extra_rows:
+            self._extra_rows[device] = self._allocate(1)[0]
+        return self._extra_rows[device]
+
+    def _allocate(self, row_count: int) -> Vectors:
+        shape = (row_count, self._width)
+        if self._width < _MIN_SPOOLED_WIDTH:
+            return np.empty(shape, self._dtype)
+        # `reserve` may put a large matrix into a temporary file.
+        memory = reserve(row_count * self._width * self._dtype.itemsize)
+        return np.frombuffer(memory, self._dtype).reshape(shape)
 
 
 class LazyCollector:

@@ -8,7 +8,7 @@ import pytest
 from support.coordinator_driver import Driver
 
 from comlad.rounds import Devices
-from comlad_server.coordinator import events
+from comlad_server.coordinator import Action, Process, ReplyStatus, Tally, events
 
 
 def risk(more_than: int, *, pool: int, f: int, drawn: int) -> Fraction:
@@ -95,3 +95,67 @@ class TestTheRiskOfADraw:
         )
 
         assert driver.proceeds_at() == math.inf
+
+
+def short_draw() -> Driver:
+    """A round of 4 places that has drawn 0, 1 and the silent attacker 2, and needs 3 updates."""
+    driver = Driver(6, tolerate=1, per_round=4, quorum=3, too_few="wait", connected=range(3))
+    driver.open().reply(0, 1)
+    return driver
+
+
+def connect(driver: Driver, process: Process) -> list[Action]:
+    driver.handle(events.Joined(process))
+    return driver.handle(events.Ready([process]))
+
+
+class TestAShortDraw:
+    @pytest.mark.parametrize("device", [3, 4, 5])
+    def test_is_filled_by_any_device_that_returns(self, device: int) -> None:
+        driver = short_draw()
+
+        assert driver.join(device) == [events.Send([(device,)])]
+        driver.reply(device)
+        driver.leave(2)
+
+        assert driver.proceeds_at() < math.inf
+        assert driver.tally() == Tally((0, 1, device), f=1)
+
+    def test_never_exceeds_per_round(self) -> None:
+        driver = short_draw()
+
+        connect(driver, (3, 4))
+
+        assert driver.join(5) == []
+        assert driver.cohort.participants == (0, 1, 2, 3)
+        assert driver.coordinator.owed[(3, 4)].devices == (3,)
+
+    def test_has_no_place_for_a_banned_device(self) -> None:
+        driver = short_draw()
+        driver.handle(events.Banned(3, "an audit", first_round=0))
+
+        driver.join(3, 4)
+
+        assert driver.cohort.participants == (0, 1, 2, 4)
+
+    def test_takes_a_suspended_device_once_it_is_reinstated(self) -> None:
+        driver = short_draw()
+        driver.handle(events.Suspended(3))
+        assert driver.join(3) == []
+
+        driver.handle(events.Reinstated(3))
+        driver.wait(0)
+
+        assert driver.cohort.status(3) is ReplyStatus.BUSY
+
+    def test_leaves_the_slots_of_a_busy_process_unchanged(self) -> None:
+        """The process may resume its download, which must then have the same bytes."""
+        driver = Driver(6, tolerate=1, per_round=4, connected=range(2))
+        connect(driver, (2, 3))
+        driver.handle(events.Suspended(3))
+        driver.open()
+
+        driver.handle(events.Reinstated(3))
+        driver.wait(0)
+
+        assert driver.cohort.participants == (0, 1, 2)
