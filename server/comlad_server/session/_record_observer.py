@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from comlad.rounds import RoundPlan
 from comlad.rounds.stages import compares_updates
-from comlad_server.coordinator import Coordinator
+from comlad_server.coordinator import Coordinator, ReplyStatus
 from comlad_server.ledger import Purpose, total_of
 from comlad_server.records import (
     AssignmentRecord,
@@ -116,6 +116,7 @@ def _participation(closed: ClosedRound, hooks: Sequence[RoundHook]) -> Participa
     cohort = closed.opened.cohort
     participation = Participation(
         missing=frozenset(cohort.missing),
+        declined=frozenset(cohort.with_status(ReplyStatus.DECLINED)),
         rejected=dict(cohort.rejected),
         recovered=frozenset(cohort.recovered),
         participants=cohort.participants,

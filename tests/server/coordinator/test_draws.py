@@ -8,7 +8,7 @@ import pytest
 from support.coordinator_driver import Driver
 
 from comlad.rounds import Devices
-from comlad_server.coordinator import Action, Process, ReplyStatus, Tally, events
+from comlad_server.coordinator import Action, Process, ReplyStatus, Tally, TooFew, events
 
 
 def risk(more_than: int, *, pool: int, f: int, drawn: int) -> Fraction:
@@ -159,3 +159,71 @@ class TestAShortDraw:
         driver.wait(0)
 
         assert driver.cohort.participants == (0, 1, 2)
+
+
+def reply_without(driver: Driver, device: int, process: Process) -> None:
+    """Send a process's reply, in which the update of one device does not count."""
+    driver.handle(events.Accepted(set(process) - {device}))
+    driver.handle(events.Replied([process]))
+
+
+def regroup(driver: Driver, replied: int, unasked: int) -> None:
+    """Open a round, reply for one device, and rejoin together with a second one."""
+    driver.leave(unasked)
+    driver.join(replied)
+    driver.open().reply(replied)
+    connect(driver, (replied, unasked))
+
+
+class TestADeviceWhoseProcessHasReplied:
+    @pytest.mark.parametrize("too_few", ["repeat", "wait"])
+    def test_has_the_round_skipped_if_it_is_needed(self, too_few: str) -> None:
+        driver = Driver(3, tolerate=1, too_few=too_few, connected=[0])
+        connect(driver, (1, 2))
+        driver.handle(events.Suspended(2))
+        driver.open().reply(0)
+        reply_without(driver, 2, (1, 2))
+
+        driver.handle(events.Reinstated(2))
+
+        assert driver.proceeds_at() == 0
+        assert isinstance(driver.close(), TooFew)
+        assert driver.open().cohort.status(2) is ReplyStatus.BUSY
+
+    def test_does_not_hold_up_a_draw_that_it_fills(self) -> None:
+        """The draw has 0, 1 and 2. Device 2 sends an invalid update, so the quorum needs 3."""
+        driver = Driver(6, tolerate=1, per_round=4, quorum=3, too_few="wait", connected=[0, 2])
+        connect(driver, (1, 3))
+        driver.handle(events.Suspended(3))
+        driver.open().reply(0)
+        driver.reject(2)
+        reply_without(driver, 3, (1, 3))
+
+        driver.handle(events.Reinstated(3))
+
+        assert driver.proceeds_at() == 0
+        assert isinstance(driver.close(), TooFew)
+
+    def test_cannot_end_the_wait_for_a_needed_honest_device(self) -> None:
+        """The attackers are 5 and 6. The round needs five updates, and has four."""
+        driver = Driver(7, tolerate=2)
+        regroup(driver, replied=5, unasked=6)
+        driver.reply(0, 1, 2)
+
+        assert driver.wait(5) is None
+        driver.reply(3, 4)
+        assert driver.proceeds_at() == 5
+        assert driver.tally() == Tally((0, 1, 2, 3, 4, 5), f=2)
+
+    @pytest.mark.parametrize(("quorum", "status"), [(5, "DECLINED"), (6, "UNSENT")])
+    def test_is_excused_only_once_if_rounds_need_attackers(self, quorum: int, status: str) -> None:
+        """Five of the seven devices are honest."""
+        driver = Driver(7, tolerate=2, quorum=quorum)
+        regroup(driver, replied=5, unasked=6)
+        assert driver.cohort.status(6) is ReplyStatus.DECLINED
+        driver.reply(0, 1, 2, 3, 4)
+        driver.close()
+
+        regroup(driver, replied=5, unasked=6)
+
+        assert driver.cohort.status(6) is ReplyStatus[status]
