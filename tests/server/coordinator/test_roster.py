@@ -5,7 +5,7 @@ import math
 import pytest
 from support.coordinator_driver import Driver
 
-from comlad_server.coordinator import ReplyStatus, Tally, events
+from comlad_server.coordinator import ReplyStatus, Tally, TooFew, events
 
 
 def ban(device: int, first_round: int = 0) -> events.Banned:
@@ -259,9 +259,9 @@ class TestSuspension:
         assert driver.actions(events.Send) == [events.Send([(0, 1, 2)])]
         assert driver.proceeds_at(5) == math.inf
 
-    @pytest.mark.parametrize(("quorum", "decision"), [(3, events.MayClose), (4, events.Stop)])
+    @pytest.mark.parametrize(("quorum", "outcome"), [(3, Tally), (4, TooFew)])
     def test_costs_the_round_if_it_ends_after_the_process_has_replied(
-        self, quorum: int, decision: type
+        self, quorum: int, outcome: type
     ) -> None:
         driver = Driver(4, tolerate=1, quorum=quorum, connected=[0, 1])
         driver.handle(events.Ready([(2, 3)]))
@@ -272,6 +272,7 @@ class TestSuspension:
 
         driver.handle(events.Reinstated(3))
 
-        assert isinstance(driver.wait(), decision)
+        assert driver.wait() == events.MayClose()
         assert len(driver.actions(events.Send)) == 1
         assert driver.cohort.missing == {3}
+        assert isinstance(driver.close(), outcome)
