@@ -82,6 +82,8 @@ class TestRoundRecord:
             too_late={1: 1},
             reports={0: MetricReport(2, {"loss": 0.5}, ("recall",))},
             membership=Membership(count=5, retired=(4,)),
+            absent_at_draw=2,
+            declined=frozenset({1}),
         )
         written = RoundRecord(
             round=2,
