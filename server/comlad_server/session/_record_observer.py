@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from comlad.rounds import RoundPlan
 from comlad.rounds.stages import compares_updates
-from comlad_server.coordinator import Coordinator
+from comlad_server.coordinator import Coordinator, ReplyStatus
 from comlad_server.ledger import Purpose, total_of
 from comlad_server.records import (
     AssignmentRecord,
@@ -117,9 +117,11 @@ def _participation(closed: ClosedRound, hooks: Sequence[RoundHook]) -> Participa
     participation = Participation(
         missing=frozenset(cohort.missing),
         left_out=frozenset(cohort.left_out),
+        declined=frozenset(cohort.with_status(ReplyStatus.DECLINED)),
         rejected=dict(cohort.rejected),
         recovered=frozenset(cohort.recovered),
         participants=cohort.participants,
+        absent_at_draw=cohort.absent_at_draw,
         samples=closed.claims.samples,
         held_out=closed.claims.held_out,
         excluded=frozenset(cohort.excluded),
