@@ -21,18 +21,27 @@ class AwaitedDevices:
     A device is dropped once it has a verdict, has replied without an update, or has been
     disconnected for too long. A silent device stays, but is not *live*.
 
+    Args:
+        spare_count: The round's f, but at least one.
+
     Attributes:
         devices: Their ids.
     """
 
     def __init__(
-        self, cohort: Cohort, exchanges: Exchanges, settings: Devices, reply_times: ReplyTimes
+        self,
+        cohort: Cohort,
+        exchanges: Exchanges,
+        settings: Devices,
+        reply_times: ReplyTimes,
+        spare_count: int,
     ) -> None:
         self.devices = exchanges.connected.keys() & cohort.expected
         self._cohort = cohort
         self._exchanges = exchanges
         self._settings = settings
         self._reply_times = reply_times
+        self._spare_count = spare_count
         self._drop_at: dict[int, float] = {}  # for disconnected devices and incomplete replies
         self._disconnected: set[int] = set()  # awaited devices that left during this round
 
@@ -122,5 +131,4 @@ class AwaitedDevices:
 
         This is never true with [devices] quorum, which states how many devices a round needs.
         """
-        settings = self._settings
-        return settings.quorum is None and len(self._disconnected) > settings.spare_count
+        return self._settings.quorum is None and len(self._disconnected) > self._spare_count

@@ -68,7 +68,11 @@ class RoundWait:
         self._settings = policy.devices
         self._grace = stragglers.grace
         self._account = stragglers.account
-        self._awaited = AwaitedDevices(cohort, exchanges, policy.devices, stragglers.reply_times)
+        self._f = policy.devices.tolerated_in_draw(cohort.absent_at_draw)
+        self._spare_count = max(self._f, 1)
+        self._awaited = AwaitedDevices(
+            cohort, exchanges, policy.devices, stragglers.reply_times, self._spare_count
+        )
         self._opened_at = now
         self._silent_count = 0  # of the awaited devices, at the last review
 
@@ -254,7 +258,7 @@ class RoundWait:
     def _is_doubtful(self, live: set[int]) -> bool:
         """Return True if the round may be given up, and may be waiting only for attackers."""
         may_give_up = self._gives_up_early or self._policy.ends_in_skip(self._cohort)
-        may_be_attackers = 0 < len(live) <= self._settings.tolerated_per_round
+        may_be_attackers = 0 < len(live) <= self._f
         is_trusted = not self._settings.exempt_from_budget.isdisjoint(live)
         return may_give_up and may_be_attackers and not is_trusted
 
@@ -360,14 +364,13 @@ class RoundWait:
         return [DeadlineMissed(self._cohort.round, late, now - self._opened_at, overdue)]
 
     def _includes_honest_device(self, devices: Set[int]) -> bool:
-        settings = self._settings
-        is_trusted = not settings.exempt_from_budget.isdisjoint(devices)
-        return is_trusted or len(devices) > settings.spare_count
+        is_trusted = not self._settings.exempt_from_budget.isdisjoint(devices)
+        return is_trusted or len(devices) > self._spare_count
 
     @property
     def _may_be_last_devices(self) -> bool:
         """True if at most f live devices may remain. This avoids visiting each device."""
-        return len(self.awaited) - self._silent_count <= self._settings.spare_count
+        return len(self.awaited) - self._silent_count <= self._spare_count
 
     @property
     def _deadline(self) -> float:

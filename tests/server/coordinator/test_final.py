@@ -97,6 +97,12 @@ def test_attackers_earn_nothing_if_only_they_want_the_model() -> None:
     assert delivery.seconds(work(3, 4), confirm(50, 3)) == 60
 
 
+def test_expects_all_attackers_even_if_a_round_would_draw_only_one() -> None:
+    delivery = Delivery(wanting=[3, 4], tolerate=2, per_round=3, wait_budget=9.0)
+
+    assert delivery.seconds(work(3, 4)) == 60
+
+
 def test_waits_if_most_devices_evaluate_slowly() -> None:
     slow = [confirm(0, 4), work(0, 1, 2, 3), confirm(300, 0, 1, 2, 3)]
 
