@@ -313,7 +313,7 @@ async def _wait_for_devices(
 
     if experiment.uses_scripts and running:
         ids = tuple(sorted(running))
-        fix = "if scripts need more time after the last round, set devices.final_wait_s"
+        fix = "if a script needs more time after the last round, list it in devices.always_await"
         text = f"stopping the unfinished script of {describe_devices(ids)}; {fix}"
         log_notice(logger, unfinished_script_notice(text, devices=ids))
 

@@ -30,8 +30,8 @@ _FAILURE_WINDOW_S = 3.0
 
 # After the server has exited, processes get this long to report their exits.
 _EXIT_WAIT_S = 3.0
-# Scripts that have the final model get longer, unless devices.final_wait_s is set. The last f
-# scripts may be Byzantine, so the wait for them is shorter.
+# Scripts that have the final model get longer, and those in devices.always_await have no limit. The
+# last f scripts may be Byzantine, so the wait for them is shorter.
 _SCRIPT_WAIT_S = 600.0
 _LAST_SCRIPTS_WAIT_S = 30.0
 
@@ -133,7 +133,7 @@ class DeviceExitWait:
     def __init__(self, devices: Devices, now: float) -> None:
         self._devices = devices
         self._exits_by = now + _EXIT_WAIT_S
-        self._scripts_by = now + (devices.final_wait_s or _SCRIPT_WAIT_S)
+        self._scripts_by = now + _SCRIPT_WAIT_S
 
     def is_over(self, running: set[int], saving: set[int], now: float) -> bool:
         """Return True if the remaining processes should be stopped.
@@ -149,8 +149,8 @@ class DeviceExitWait:
         if not saving:
             return now >= self._exits_by
 
-        devices = self._devices
-        is_awaited = devices.final_wait_s is not None or not saving.isdisjoint(devices.always_await)
-        if len(saving) <= devices.tolerated and not is_awaited:
+        if not saving.isdisjoint(self._devices.always_await):
+            return False
+        if len(saving) <= self._devices.tolerated:
             self._scripts_by = min(self._scripts_by, now + _LAST_SCRIPTS_WAIT_S)
         return now >= self._scripts_by

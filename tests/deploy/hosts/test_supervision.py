@@ -105,8 +105,7 @@ def test_a_finished_round_ends_the_wait_for_its_devices() -> None:
         (set(), {}, 3),
         ({0, 1}, {}, 30),  # these may be the f Byzantine devices
         ({0, 1, 2}, {}, 600),
-        ({0}, {"always_await": (0,)}, 600),
-        ({0}, {"final_wait_s": 5000.0}, 5000),
+        ({0}, {"always_await": (1,)}, 30),
     ],
 )
 def test_the_wait_after_the_run_has_a_limit(
@@ -118,3 +117,10 @@ def test_the_wait_after_the_run_has_a_limit(
     assert not wait.is_over(running, saving, now=0)
     assert not wait.is_over(running, saving, now=seconds - 1)
     assert wait.is_over(running, saving, now=seconds)
+
+
+def test_an_awaited_script_may_save_its_model_without_a_time_limit() -> None:
+    wait = DeviceExitWait(Devices(count=6, tolerate=2, always_await=(0,)), now=0)
+
+    assert not wait.is_over(running={0, 1}, saving={0, 1}, now=1e9)
+    assert wait.is_over(running={1}, saving={0, 1}, now=1e9)
