@@ -6,6 +6,7 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,6 +21,7 @@ from support.cached_lookups import (
 from threadpoolctl import threadpool_limits
 
 if TYPE_CHECKING:
+    from support.simulated_clock import FakeClock
     from support.ssh_hosts import Bed
 
 # For the processes that tests start, which share few cores.
@@ -119,6 +121,19 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("keys")
     make_keys(directory, 10)
     return directory
+
+
+@pytest.fixture
+def limit_clock(monkeypatch: pytest.MonkeyPatch) -> "FakeClock":
+    """The clock of the limits on joins and calls, for each server that starts in this process."""
+    from support.simulated_clock import FakeClock
+
+    from comlad_server.connections.assembly import create_parts
+
+    clock = FakeClock()
+    with_clock = partial(create_parts, limit_clock=clock)
+    monkeypatch.setattr("comlad_server.event_loop.training_run.create_parts", with_clock)
+    return clock
 
 
 @pytest.fixture

@@ -59,6 +59,7 @@ def test_logs_a_repeated_refusal_once_even_if_its_text_changes(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comlad_device.connection.reconnect._FIRST_PAUSE_S", 0.001)
+    monkeypatch.setattr("comlad_device.connection.reconnect.monotonic", lambda: 0.0)
     seconds = [1, 2, 3]
 
     async def train(_: AsyncIterator[bytes], context: Any) -> None:

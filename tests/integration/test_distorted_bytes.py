@@ -20,8 +20,6 @@ from support.retransmissions import pin_retransmissions
 from comlad.v1 import training_pb2 as pb
 from comlad.v1.training_pb2_grpc import TrainingServiceStub
 from comlad_deploy.emulation import emulate
-from comlad_server.connections import _join_gate
-from comlad_server.security import limits
 
 pytestmark = [
     pytest.mark.integration,
@@ -124,10 +122,8 @@ def test_a_refused_join_belongs_to_no_device(tmp_path: Path) -> None:
     assert entry["up"]["tcp"] == unrequested["bytes"]["up"]["tcp"] > WASTEFUL_ROUNDS * PADDING_BYTES
 
 
-def test_refuses_a_fifth_copy_of_the_model_in_a_round(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(_join_gate, "_FIRST_BACKOFF_S", PATIENCE_S)
+@pytest.mark.usefixtures("limit_clock")
+def test_refuses_a_fifth_copy_of_the_model_in_a_round(tmp_path: Path) -> None:
     with (
         loopback_server(TABLES, tmp_path) as server,
         server.devices(HONEST),
@@ -146,8 +142,8 @@ def test_refuses_a_fifth_copy_of_the_model_in_a_round(
     assert summary["accepted"] == 4 * ROUNDS
 
 
-def test_refuses_a_flood_of_optional_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "_CALL_PERIOD_S", PATIENCE_S)
+@pytest.mark.usefixtures("limit_clock")
+def test_refuses_a_flood_of_optional_calls(tmp_path: Path) -> None:
     report = pb.ReportRetransmissionsRequest()
     with loopback_server(TABLES, tmp_path) as server, WastefulDevice(server.address, 0) as device:
         for _ in range(32):

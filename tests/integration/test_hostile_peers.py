@@ -12,7 +12,8 @@ import grpc
 import pytest
 from scripts.stranger import Stranger, join
 from support.attacked import Attacked, attacked, done, peer
-from support.cluster import PATIENCE_S, wait_until
+from support.cluster import PATIENCE_S, SMALL, wait_until
+from support.loopback import loopback_server
 from support.parity import replay
 from tools.hostile import KINDS
 
@@ -129,19 +130,24 @@ def is_logged(target: Attacked, kind: str) -> bool:
     return kind not in EVENTS or bool(target.server.logged(**EVENTS[kind]))
 
 
-def test_a_device_that_was_cut_off_cannot_join_at_once(target: Attacked) -> None:
-    address = target.server.address
-    device = 9
-    with Stranger(address, [device]) as flood:
-        for _ in range(5000):
-            flood.send(b"")
-        with pytest.raises(grpc.RpcError) as cut_off:
-            read_to_the_end(flood)
-    with Stranger(address) as again:
-        again.send(join([device]))
+@pytest.mark.usefixtures("limit_clock")
+def test_a_device_that_was_cut_off_cannot_join_at_once(tmp_path: Path) -> None:
+    device = 3
+    with (
+        loopback_server(SMALL, tmp_path) as server,
+        Stranger(server.address, [0, 1, 2]),  # its silence keeps the round open
+    ):
+        with Stranger(server.address, [device]) as flood:
+            flood.read_round()
+            for _ in range(5000):
+                flood.send(b"")
+            with pytest.raises(grpc.RpcError) as cut_off:
+                read_to_the_end(flood)
+        with Stranger(server.address) as again:
+            again.send(join([device]))
 
-        assert again.call.code() == grpc.StatusCode.UNAVAILABLE
-        assert "suspended" in again.call.details()
+            assert again.call.code() == grpc.StatusCode.UNAVAILABLE
+            assert "suspended" in again.call.details()
     assert cut_off.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
 
 

@@ -19,6 +19,7 @@ from scripts.stranger import Stranger, join, open_channel, request
 from support.cluster import PATIENCE_S, SMALL, devices, read_rounds, serving, wait_until
 from support.loopback import LoopbackServer, loopback_server
 from support.parity import run_simulated
+from support.simulated_clock import FakeClock
 
 from comlad.experiment import read_experiment
 from comlad_deploy.keys._authority import make_keys
@@ -294,22 +295,31 @@ class TestSeveralConnectionsWithOneKey:
         newer.cancel()
 
     def test_are_suspended_if_they_join_too_often(
-        self, waiting: LoopbackServer, keys: Path
+        self, keys: Path, tmp_path: Path, limit_clock: FakeClock
     ) -> None:
-        with open_channel(waiting.address, keys / "device-2") as channel:
+        with (
+            loopback_server(SMALL, tmp_path, keys=keys) as server,
+            open_channel(server.address, keys / "device-2") as channel,
+        ):
             train: Any = channel.stream_stream("/comlad.v1.TrainingService/Train")
-            codes = []
-            for _ in range(100):
+
+            def join_and_leave() -> Any:
                 call = train(iter([join([]).SerializeToString()]), timeout=PATIENCE_S)
                 with suppress(grpc.RpcError):
                     list(call)
-                codes.append(call.code())
-                if codes[-1] == grpc.StatusCode.UNAVAILABLE:
-                    break
+                return call
 
-        assert grpc.StatusCode.RESOURCE_EXHAUSTED in codes
-        assert codes[-1] == grpc.StatusCode.UNAVAILABLE
-        assert "suspended" in call.details()
+            allowed = [join_and_leave().code() for _ in range(8)]  # the limit for one second
+            ninth = join_and_leave()
+            limit_clock.now = 0.99
+            suspended = join_and_leave()
+            limit_clock.now = 1.0  # the end of the first suspension
+            later = join_and_leave()
+
+        assert {*allowed, later.code()} == {grpc.StatusCode.OK}
+        assert ninth.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert suspended.code() == grpc.StatusCode.UNAVAILABLE
+        assert "suspended" in suspended.details()
 
 
 def test_a_server_uses_renewed_keys_without_a_restart(tmp_path: Path) -> None:

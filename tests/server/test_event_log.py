@@ -103,7 +103,7 @@ def test_ignores_an_event_without_a_message(lines: pytest.LogCaptureFixture) -> 
 def test_writes_two_lines_for_many_stray_replies_in_a_round(
     lines: pytest.LogCaptureFixture,
 ) -> None:
-    log = EventLog(2)
+    log = EventLog(2, clock=lambda: 0.0)
 
     for _ in range(1000):
         log.observe(stray(5, 1))

@@ -4,12 +4,17 @@ from comlad_server.connections.assembly import ConnectionParts, create_parts
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.session import Session
+from support.simulated_clock import FakeClock
 
 
-def parts_of(session: Session, join_log: JoinLog | None = None) -> ConnectionParts:
+def parts_of(
+    session: Session, join_log: JoinLog | None = None, clock: FakeClock | None = None
+) -> ConnectionParts:
+    """Create the parts. The limits on joins and calls use `clock`, or one that stands still."""
     return create_parts(
         session,
         traffic=TrafficCounter(session.coordinator.devices.count),
         join_log=join_log,
         observe=lambda _: None,
+        limit_clock=clock or FakeClock(),
     )

@@ -17,6 +17,16 @@ class SkippingSelector(SelectSelector):
         return []
 
 
+class FakeClock:
+    """A monotonic clock that stands still until a test sets `now`."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
 def simulate(coroutine: Coroutine[Any, Any, Any]) -> float:
     """Run a coroutine, and return the simulated seconds."""
     selector = SkippingSelector()

@@ -1,7 +1,6 @@
 """Decide whether a device process may join: bans, suspensions, duplicates and rate limits."""
 
-import time
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
 from comlad.errors import MessageError, Status
 from comlad_server.connections._duplicates import ProcessHistory
@@ -24,11 +23,18 @@ class JoinGate:
     """Checks each join against the earlier behavior of its devices.
 
     `join_log` records who takes part. It is None if the results of the run are already final.
+    `clock` returns monotonic seconds.
     """
 
     def __init__(
-        self, *, coordinator: Coordinator, download_limit: DownloadLimit, join_log: JoinLog | None
+        self,
+        *,
+        coordinator: Coordinator,
+        download_limit: DownloadLimit,
+        join_log: JoinLog | None,
+        clock: Callable[[], float],
     ) -> None:
+        self._clock = clock
         self._coordinator = coordinator
         self._download_limit = download_limit
         self._join_log = join_log
@@ -42,7 +48,7 @@ class JoinGate:
         if refusal is not None:
             raise refusal
 
-        now = time.monotonic()
+        now = self._clock()
         if self._download_limit.take_excess(stream.devices):
             self._backoff.suspend(stream.devices, now)
         seconds = self._backoff.remaining(stream.backoff_keys, now)
@@ -80,7 +86,7 @@ class JoinGate:
 
     def suspend(self, stream: Stream) -> None:
         """Delay the next join of a stream's devices and of its certificate."""
-        self._backoff.suspend(stream.backoff_keys, time.monotonic())
+        self._backoff.suspend(stream.backoff_keys, self._clock())
 
     def ban_error(self, stream: Stream) -> MessageError | None:
         """The error for a stream whose devices are all banned; None for any other stream."""

@@ -1,6 +1,5 @@
 """Receive the reports of devices: their metrics, their lost bytes, and failures of scripts."""
 
-import time
 from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
@@ -53,7 +52,7 @@ class ReportReceiver:
 
     def receive(self, stream: Stream, data: bytes) -> None:
         """Receive a Report; raises MessageError if it is invalid or out of order."""
-        self._call_limit.count(stream.token, "Report", time.monotonic())
+        self._call_limit.count(stream.token, "Report")
         # Like the final model, its confirmation has only TCP bytes.
         if not self._control.are_rounds_over:
             self._traffic.counter(stream).add_message(Direction.UP, [stream.devices], len(data))
@@ -106,7 +105,7 @@ class ReportCalls:
         """Count lost uplink bytes. Reports from connections that have not joined are ignored."""
         peer = context.peer()
         try:
-            self._call_limit.count(peer, "ReportRetransmissions", time.monotonic())
+            self._call_limit.count(peer, "ReportRetransmissions")
         except MessageError as error:
             await self._refusals.refuse(request, context, error)
 
@@ -119,7 +118,7 @@ class ReportCalls:
         """Record that the training script of a process has ended."""
         experiment = self._experiment
         try:
-            self._call_limit.count(context.peer(), "ReportFailure", time.monotonic())
+            self._call_limit.count(context.peer(), "ReportFailure")
             with self._peers.admitted(context, "device") as call:
                 join = pb.TrainRequest(join=request.join)
                 devices = parse_join(join, experiment.devices.count, call.identity)

@@ -1,6 +1,7 @@
 """Create the objects that serve the devices of a run, and give each its dependencies."""
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from comlad.system.tcp import CongestionControl
@@ -63,6 +64,7 @@ def create_parts(
     join_log: JoinLog | None,
     observe: Observer,
     attackers: frozenset[int] = frozenset(),
+    limit_clock: Callable[[], float] | None = None,
 ) -> ConnectionParts:
     """Create the objects that the round loop and the gRPC service share.
 
@@ -72,7 +74,9 @@ def create_parts(
         join_log: Records who takes part; None if the results of the run are already final.
         observe: Receives the events.
         attackers: The devices that the experiment makes Byzantine. They only affect warnings.
+        limit_clock: The clock of the limits on joins and calls (default: `time.monotonic`).
     """
+    limit_clock = limit_clock or time.monotonic
     coordinator = session.coordinator
     devices = coordinator.devices
     control = RunControl()
@@ -81,7 +85,7 @@ def create_parts(
         coordinator, streams.by_device, traffic, session.downloads, wake=control.wake
     )
 
-    call_limit = CallLimit()
+    call_limit = CallLimit(limit_clock)
     scripts = ScriptReports(session.device_notes, devices, observe, attackers)
     final = FinalModelSender(coordinator)
     channel = RoundChannel(
@@ -96,7 +100,10 @@ def create_parts(
     )
 
     gate = JoinGate(
-        coordinator=coordinator, download_limit=dispatcher.download_limit, join_log=join_log
+        coordinator=coordinator,
+        download_limit=dispatcher.download_limit,
+        join_log=join_log,
+        clock=limit_clock,
     )
     checkpoints = CheckpointList(streams, dispatcher)
     unused = UnusedUpdates(streams.stream_of)

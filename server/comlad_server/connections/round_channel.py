@@ -1,6 +1,5 @@
 """Send a round to the devices, and pass their replies to its inbox."""
 
-import time
 from itertools import islice
 
 from comlad.errors import Status
@@ -135,7 +134,7 @@ class RoundChannel:
             owed.has_diagnostics = True
             self._scripts.notes.add_diagnostics(stream.devices, parse_diagnostics(data))
         elif starts_with_event(data, "declined"):
-            self._call_limit.count(stream.token, "Declined", time.monotonic())
+            self._call_limit.count(stream.token, "Declined")
             self._decline(owed, parse_declined(data))
         else:
             return False

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Collection, Hashable
+from collections.abc import Callable, Collection, Hashable
 from typing import NamedTuple
 
 from comlad.errors import MessageError, Status
@@ -67,17 +67,22 @@ class DownloadLimit:
 
 
 class CallLimit:
-    """Limits optional calls and messages. Each second and each round renews the allowance."""
+    """Limits optional calls and messages. Each second and each round renews the allowance.
 
-    def __init__(self) -> None:
+    `clock` returns monotonic seconds.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
         self._calls: Counter[Hashable] = Counter()
         self._renewed_at = -math.inf
 
     def begin_round(self) -> None:
         self._calls.clear()
 
-    def count(self, sender: Hashable, name: str, now: float) -> None:
+    def count(self, sender: Hashable, name: str) -> None:
         """Count a call or a message; raises MessageError if the sender has made too many."""
+        now = self._clock()
         if now - self._renewed_at >= _CALL_PERIOD_S:
             self._calls.clear()
             self._renewed_at = now

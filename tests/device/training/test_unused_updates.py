@@ -21,7 +21,7 @@ def test_logs_a_few_lines_per_minute_and_counts_the_rest(caplog: pytest.LogCaptu
 
 
 def test_explains_each_update_once_under_its_own_round(caplog: pytest.LogCaptureFixture) -> None:
-    log = UnusedLog()
+    log = UnusedLog(clock=lambda: 0.0)
 
     log.round_started(3)
     log.unused(pb.Unused(round=3, reason="it is late"))

@@ -265,10 +265,7 @@ def test_without_a_certificate_a_process_replaces_only_its_own_streams() -> None
     assert status((0,), b"own") is None
 
 
-def test_a_stream_that_was_cut_off_locks_out_only_its_own_devices(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("comlad_server.connections._join_gate._FIRST_BACKOFF_S", 3600.0)
+def test_a_stream_that_was_cut_off_locks_out_only_its_own_devices() -> None:
     connections, _, (stream,) = connect((1, 3))
 
     connections.lifecycle.cut_off(stream, "too many stray messages")

@@ -1,13 +1,12 @@
 """Two processes with one ID, as opposed to a reconnect, a restart or a move to a new host."""
 
-from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from support.cluster import SMALL
 from support.connection_parts import parts_of
+from support.simulated_clock import FakeClock
 
 from comlad.errors import MessageError, Status
 from comlad.experiment import read_experiment
@@ -27,12 +26,14 @@ class Server:
     def __init__(self, directory: Path) -> None:
         experiment = read_experiment(SMALL)
         self._log = JoinLog(JoinFile(directory), lambda _: None, has_trained=False)
-        self.connections = parts_of(Session(prepare(experiment)), self._log)
+        self._clock = FakeClock()
+        self.connections = parts_of(Session(prepare(experiment)), self._log, self._clock)
         self._ports = count(1)
 
     def join(
         self, key: str, *devices: int, host: str = "10.0.0.1", has_certificate: bool = True
     ) -> Stream:
+        self._clock.now += 1  # stays below the limit on joins
         peer = f"ipv4:{host}:{next(self._ports)}"
         stream = Stream(devices or (0,), write, peer, process_key=key.encode())
         self.connections.lifecycle.join(stream, replace=has_certificate)
@@ -43,9 +44,8 @@ class Server:
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Iterator[Server]:
-    with patch("comlad_server.connections._join_gate._MAX_JOINS", 1000):
-        yield Server(tmp_path)
+def server(tmp_path: Path) -> Server:
+    return Server(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """The limits on repeated downloads and optional calls, on both sides of each boundary."""
 
 import pytest
+from support.simulated_clock import FakeClock
 
 from comlad.errors import MessageError
 from comlad_server.security.limits import CallLimit, DownloadLimit
@@ -33,12 +34,13 @@ def test_each_round_allows_new_downloads() -> None:
     assert not limit.take_excess([0])
 
 
-def exhausted() -> CallLimit:
-    limit = CallLimit()
+def exhausted(clock: FakeClock) -> CallLimit:
+    limit = CallLimit(clock)
     for _ in range(32):
-        limit.count("flooder", "Report", now=0)
+        limit.count("flooder", "Report")
+    clock.now = 0.99
     with pytest.raises(MessageError, match="Report was sent too often"):
-        limit.count("flooder", "Report", now=0.99)
+        limit.count("flooder", "Report")
     return limit
 
 
@@ -47,11 +49,15 @@ def exhausted() -> CallLimit:
     [("honest", "Report", 0.99), ("flooder", "ReportFailure", 0.99), ("flooder", "Report", 1)],
 )
 def test_a_flood_blocks_only_its_own_calls_for_a_second(sender: str, name: str, now: float) -> None:
-    exhausted().count(sender, name, now)
+    clock = FakeClock()
+    limit = exhausted(clock)
+    clock.now = now
+
+    limit.count(sender, name)
 
 
 def test_each_round_allows_new_calls() -> None:
-    limit = exhausted()
+    limit = exhausted(FakeClock())
     limit.begin_round()
 
-    limit.count("flooder", "Report", now=0.99)
+    limit.count("flooder", "Report")
