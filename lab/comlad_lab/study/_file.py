@@ -41,7 +41,7 @@ Tables = Mapping[str, Any]
 # Custom metrics and site metrics are checked later, once a run has reported them.
 _RESERVED_COLUMNS = {
     # results.csv
-    "seed", "rounds", "clock", "failure", "verdict", "model_sha256", "tunneled_hosts",
+    "seed", "rounds", "clock", "failure", "verdict", "model_sha256", "tunneled_hosts", "absences",
     *RunResult().totals,
     # The built-in metrics
     "loss", "held_out_loss", "accuracy", "balanced_accuracy", "f1", "auc", "r2", "rmse",

@@ -1,7 +1,7 @@
 """Run the devices of a study on SSH hosts: `comlad study --hosts` and `comlad bandwidth --hosts`.
 
 Each run is a `comlad run --hosts` of its own. The hosts are checked and get their software before
-the first run, so an unusable host gives one error instead of a failure in every run.
+the first run, so a lack of usable hosts gives one error instead of a failure in every run.
 """
 
 import sys
@@ -22,7 +22,7 @@ def prepare_hosts(jobs: Sequence[RunJob]) -> int:
         The number of bytes that were sent to all hosts together.
 
     Raises:
-        ConfigError: A host is unusable, or a job cannot run on hosts.
+        ConfigError: Too few hosts are usable, or a job cannot run on hosts.
     """
     from comlad_deploy.hosts import check_hosts  # most studies need not load cryptography
 

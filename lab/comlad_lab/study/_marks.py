@@ -1,4 +1,4 @@
-"""Say which runs have failed, and mark those whose numbers may flatter a method."""
+"""Say which runs have failed, and mark those whose numbers may misrepresent a method."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -10,10 +10,12 @@ from comlad_lab.study._run_result import RunResult
 LOST_ATTACK = "§"
 IDLE_ATTACK = "‖"
 MOSTLY_SKIPPED = "¶"
+MISSING_REPLIES = "◊"
 _MEANINGS = {
     LOST_ATTACK: "the attack's updates did not all arrive",
     IDLE_ATTACK: "the attack had not changed any update",
     MOSTLY_SKIPPED: "most rounds were skipped",
+    MISSING_REPLIES: "replies of honest devices are missing",
 }
 
 
@@ -36,6 +38,8 @@ def marks_of(runs: Iterable[RunResult], at: str = "rounds", limit: float = math.
         marks += IDLE_ATTACK
     if any(2 * run.skipped > run.closed for run in finished):
         marks += MOSTLY_SKIPPED
+    if any(run.absences for run in finished):
+        marks += MISSING_REPLIES
     return marks
 
 

@@ -25,7 +25,7 @@ from comlad_lab.output.figures import (
 from comlad_lab.output.labels import figure_text, visible_length
 from comlad_lab.study._cells import Cell, Cells
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._marks import describe_failures
+from comlad_lab.study._marks import MISSING_REPLIES, describe_failures
 from comlad_lab.study._result_tables import mean_parts, value_name
 from comlad_lab.study._run_result import ACCURACIES, RunResult
 from comlad_server.ledger import outermost
@@ -218,6 +218,8 @@ def draw_traffic(results: StudyResults, *, for_paper: bool = False) -> StyledFig
         name = ", ".join(labels)
         if failures := describe_failures(runs):
             name += f" ({failures})"
+        if any(run.absences for run in runs):
+            name += f" {MISSING_REPLIES}"
         bars[name] = [run for run in runs if run.failure is None]
 
     def means(value_of: Callable[[RunResult], float]) -> np.ndarray:

@@ -22,7 +22,7 @@ from comlad_lab.study._claims import judge
 from comlad_lab.study._curves import MAX_CURVES, draw_curves
 from comlad_lab.study._file import Study, require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._marks import explain_marks, lost_attack_warning, marks_of
+from comlad_lab.study._marks import MISSING_REPLIES, explain_marks, lost_attack_warning, marks_of
 from comlad_lab.study._options import TableOptions
 from comlad_lab.study._run_result import RunResult, to_json
 from comlad_lab.study._tuning import Choices, varies_attack
@@ -174,6 +174,8 @@ class StudyReport:
             if results.tunneled_hosts:
                 caption += " They omit the overhead of SSH tunnels."
             notes = ["Failed runs are not included."] if has_failures else []
+            if any(run.absences for run in results.finished):
+                notes += explain_marks(MISSING_REPLIES)
             figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results), notes)
         if results.study.histogram and results.finished:
             caption = "Training samples of each device, by class."
@@ -285,6 +287,8 @@ class StudyReport:
         failures = list(self.failures())
         if failures:
             yield "Failed runs:", failures
+        if incomplete_runs := list(self._lines_by_message(lambda run: run.absences)):
+            yield "Runs without all honest devices:", incomplete_runs
         partial_runs = list(self._lines_by_message(lambda run: run.partial_coverage))
         if partial_runs:
             yield "Runs whose last site metrics do not cover all devices:", partial_runs

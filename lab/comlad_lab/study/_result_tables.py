@@ -25,7 +25,7 @@ from comlad_lab.study._cells import ROUND_BYTES, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._marks import describe_failures, explain_marks, marks_of
+from comlad_lab.study._marks import MISSING_REPLIES, describe_failures, explain_marks, marks_of
 from comlad_lab.study._run_result import SAVINGS, RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_server.ledger import LAYERS, Figure, Figures
@@ -455,8 +455,9 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
         if not finished:
             rows.append([*labels, failures, *["–"] * len(headings)])
             continue
-        rows.append([*labels, "up", *_traffic_cells(finished, "up", layers)])
-        rows.append([*no_labels, "down", *_traffic_cells(finished, "down", layers)])
+        mark = f" {MISSING_REPLIES}" if any(run.absences for run in finished) else ""
+        rows.append([*labels, f"up{mark}", *_traffic_cells(finished, "up", layers)])
+        rows.append([*no_labels, f"down{mark}", *_traffic_cells(finished, "down", layers)])
         if failures:
             rows.append([*no_labels, failures, *[""] * len(headings)])
 
@@ -471,6 +472,8 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
         text += f" {note}."
     if results.tunneled_hosts:
         text += f" {explain_tunnel_mark(results.tunneled_hosts)}."
+    if any(run.absences for run in results.finished):
+        text = " ".join([text, *explain_marks(MISSING_REPLIES)])
     return Table([*axes, "", *headings], rows, text_columns=len(axes) + 1), text
 
 
@@ -580,6 +583,7 @@ def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
 
 def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
     """The rows of results.csv, one per run."""
+    has_absences = any(run.absences for _, _, run in results.all_runs())
     for labels, seed, run in results.all_runs():
         row = {
             **labels,
@@ -595,4 +599,6 @@ def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
         }
         if results.tunneled_hosts:
             row["tunneled_hosts"] = " ".join(run.tunneled_hosts)
+        if has_absences:
+            row["absences"] = run.absences
         yield row

@@ -132,6 +132,8 @@ class RunResult:
         members: The number of devices from which a round's participants are drawn.
         hosts: Maps the name of each SSH host to the devices that it has run.
         tunneled_hosts: The hosts whose TCP bytes omit the overhead of an SSH tunnel.
+        absences: The honest devices that have missed rounds of a networked run, as a sentence. It
+            is empty if there are none.
     """
 
     rounds: Sequence[int] = ()
@@ -166,6 +168,7 @@ class RunResult:
     verdict: str = ""
     hosts: Mapping[str, Sequence[int]] = field(default_factory=dict)
     tunneled_hosts: Sequence[str] = field(default_factory=list)
+    absences: str = ""
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
@@ -192,7 +195,8 @@ class RunResult:
     @property
     def is_reusable(self) -> bool:
         """Whether a study may take this result from its cache instead of repeating the run."""
-        return self.has_begun and not self.is_distorted
+        has_lacked_host = bool(self.hosts and self.absences)
+        return self.has_begun and not self.is_distorted and not has_lacked_host
 
     @property
     def final(self) -> Mapping[str, float]:

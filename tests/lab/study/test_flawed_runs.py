@@ -103,6 +103,7 @@ def test_a_gap_in_a_metric_is_not_the_best_value(tmp_path: Path) -> None:
     [
         (UNHARMED, "§", "did not all arrive"),
         (replace(HEALTHY, skipped=2), "¶", "most rounds were skipped"),
+        (replace(HEALTHY, absences="device 3"), "◊", "replies of honest devices are missing"),
     ],
 )
 @pytest.mark.parametrize("table", ["", 'worst = "attack"'])

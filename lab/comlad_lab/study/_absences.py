@@ -1,0 +1,52 @@
+"""Find the honest devices that a networked run had to do without.
+
+Only the server's records count. A host may report a crash that cost no reply, or hide one that did.
+"""
+
+from collections.abc import Iterable
+
+from comlad.experiment import Experiment
+from comlad.rounds import byzantine_devices
+from comlad.rounds.stages import FailureReason
+from comlad_deploy.launch import describe_devices
+from comlad_server.records import RoundRecord
+
+
+def describe_absences(experiment: Experiment, records: Iterable[RoundRecord]) -> str:
+    """Name the honest devices that have missed rounds; empty if the experiment explains that."""
+    if experiment.network is not None:  # its outages and slow links are a part of the experiment
+        return ""
+
+    devices: set[int] = set()
+    round_count = 0
+    incomplete_count = 0
+    for record in records:
+        round_count += 1
+        if absent := _absent_devices(experiment, record):
+            devices |= absent
+            incomplete_count += 1
+    if not devices:
+        return ""
+
+    names = describe_devices(sorted(devices))
+    return f"replies of {names} are missing from {incomplete_count} of {round_count} rounds"
+
+
+def _absent_devices(experiment: Experiment, record: RoundRecord) -> set[int]:
+    """The honest devices that a round lacks, although the experiment has not left them out."""
+    settings = experiment.devices
+    participation = record.participation
+    absent = set(participation.rejected)
+    if settings.grace is None:  # a grace period leaves out stragglers on purpose
+        absent |= participation.missing
+
+    # With `per_round`, a disconnected device is never drawn, so it is not among the missing ones.
+    accepted = participation.accepted_view(settings.count)
+    for device, failure in record.failures.items():
+        is_gone = failure.reason == FailureReason.DISCONNECTED or failure.reason.ends_script
+        if is_gone and device not in accepted:
+            absent.add(device)
+
+    if not absent:
+        return absent
+    return absent - byzantine_devices(settings, experiment.seed, record.round)

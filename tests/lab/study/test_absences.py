@@ -1,0 +1,53 @@
+"""The missing replies that mark a networked run, and those that its experiment explains."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from support.cluster import SMALL
+from support.study_samples import result
+
+from comlad.experiment import read_experiment
+from comlad.rounds.stages import Failure, FailureReason
+from comlad_lab.study._absences import describe_absences
+from comlad_server.records import Participation, RoundRecord
+
+
+def round_with(gone: tuple[int, ...] = (), **outcomes: Any) -> RoundRecord:
+    failures = dict.fromkeys(gone, Failure(FailureReason.DISCONNECTED))
+    return RoundRecord(0, 1.0, Participation(**outcomes), {}, {}, failures=failures)
+
+
+LATE = round_with(missing=frozenset({3}))
+LOST = round_with(missing=frozenset({3}), gone=(3,))
+
+
+@pytest.mark.parametrize(
+    ("record", "tables", "is_marked"),
+    [
+        (LATE, {}, True),
+        (round_with(rejected={3: "invalid"}), {}, True),  # garbage does not hide an absence
+        (round_with(gone=(3,)), {}, False),  # it left after its reply was accepted
+        (LOST, {"devices": {"count": 4, "byzantine": [3]}, "attack": {"kind": "alie"}}, False),
+        (LOST, {"devices": {"count": 4, "byzantine": [2]}, "attack": {"kind": "alie"}}, True),
+        (LATE, {"devices": {"count": 4, "grace": 2}}, False),
+        (LOST, {"devices": {"count": 4, "grace": 2}}, True),
+        (round_with(participants=(0, 1)), {"devices": {"count": 4, "per_round": 2}}, False),
+        # The draw has avoided device 3, because it was not connected.
+        (round_with((3,), participants=(0, 1)), {"devices": {"count": 4, "per_round": 2}}, True),
+        (LOST, {"network": {"profile": "lte"}}, False),
+    ],
+)
+def test_marks_only_absences_that_the_experiment_does_not_cause(
+    record: RoundRecord, tables: dict[str, Any], is_marked: bool
+) -> None:
+    text = describe_absences(read_experiment(SMALL | tables), [round_with(), record])
+
+    assert text == ("replies of device 3 are missing from 1 of 2 rounds" if is_marked else "")
+
+
+def test_a_study_repeats_a_run_on_hosts_that_lacks_replies() -> None:
+    complete = replace(result(loss=[2, 1]), hosts={"a": [0]})
+
+    assert complete.is_reusable
+    assert not replace(complete, absences="replies of device 0 are missing").is_reusable
