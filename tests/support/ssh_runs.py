@@ -12,7 +12,14 @@ from typing import Any
 
 import numpy as np
 
-from support.cluster import SAFE_DEADLINE_S, Process, run_summary, wait_until, write_experiment_file
+from support.cluster import (
+    PATIENCE_S,
+    SAFE_DEADLINE_S,
+    Process,
+    run_summary,
+    wait_until,
+    write_experiment_file,
+)
 from support.ssh_hosts import Bed
 
 # Each of three hosts gets two devices, and the run survives the loss of any one host.
@@ -53,6 +60,14 @@ def run_on_hosts(
     """Run an experiment from the laptop's home directory, with the results in out/ there."""
     file = write_experiment_file(bed.laptop.home, tables)
     return bed.laptop.comlad("run", file, "--hosts", hosts or bed.names, "--out", "out", *options)
+
+
+def refusal_of(bed: Bed, tables: dict[str, Any], *options: str, hosts: str | None = None) -> str:
+    """The output of a run that refuses its hosts, after it has waited for the setup of each."""
+    constants = f"_supervision.SETUP_WINDOW_S = {PATIENCE_S}"
+    with live_run(bed, tables, *options, hosts=hosts, constants=constants) as run:
+        assert run.wait() == 2, run.output
+    return run.output
 
 
 def simulated_digest(bed: Bed, tables: dict[str, Any]) -> str:
@@ -111,13 +126,18 @@ class LiveRun:
 
 @contextmanager
 def live_run(
-    bed: Bed, tables: dict[str, Any], *options: str, out: str = "out", constants: str = ""
+    bed: Bed,
+    tables: dict[str, Any],
+    *options: str,
+    out: str = "out",
+    hosts: str | None = None,
+    constants: str = "",
 ) -> Iterator[LiveRun]:
     """Start a run. `constants` shortens waits, as in "_connection.SILENCE_S = 12"."""
     home = bed.laptop.home
     file = write_experiment_file(home, tables)
     command = [sys.executable, "-P", "-c", _WITH_CONSTANTS.format(assignments=constants)]
-    command += ["run", str(file), "--hosts", bed.names, "--out", out, *options]
+    command += ["run", str(file), "--hosts", hosts or bed.names, "--out", out, *options]
     console = home / f"{out}.txt"
     with console.open("w") as text, bed.laptop.start(command, stdout=text, stderr=STDOUT) as job:
         yield LiveRun(job, home / out, console)

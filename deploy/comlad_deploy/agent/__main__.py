@@ -79,13 +79,18 @@ class Agent:
                 client_address = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
                 host = "127.0.0.1" if is_tunnel else client_address
                 self._server_host = f"[{host}]" if ":" in host else host
-                _reply(Probed(is_reachable=_checks.is_reachable(host, port, greeting)))
+                _reply(Probed(is_reachable=self._probe(host, port, greeting)))
             case Start(processes=processes):
                 for index, process in processes.items():
                     self._tasks.append(asyncio.create_task(self._run(index, process)))
 
     async def stop(self) -> None:
         await _subprocesses.stop(self._processes)
+
+    def _probe(self, host: str, port: int, greeting: bytes) -> bool:
+        if greeting:
+            return _checks.is_reachable(host, port, greeting)
+        return _checks.reaches_server(host, port, keys=self._directory / "keys/0")
 
     async def _prepare(self, request: Prepare) -> Prepared:
         # The agent of a lost connection may not have noticed the loss yet. Its devices would evict

@@ -4,16 +4,20 @@ import asyncio
 import os
 import shutil
 import socket
+import ssl
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import metadata
+from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
 from comlad.problems.datasets import NAMED, source_files
 
 # A firewall may drop a probe without an answer. This leaves time for a retry on a slow link.
 _PROBE_TIMEOUT_S = 5.0
+# A handshake may compete with the traffic of the rounds.
+_HANDSHAKE_TIMEOUT_S = 20.0
 
 
 async def import_modules(
@@ -64,3 +68,19 @@ def is_reachable(host: str, port: int, greeting: bytes) -> bool:
             return stream.read(len(greeting)) == greeting
     except OSError:
         return False
+
+
+def reaches_server(host: str, port: int, keys: Path) -> bool:
+    """Return True if a TLS handshake with a device's keys finds the run's server at an address."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False  # the CA is used for only one server
+    context.set_alpn_protocols(["h2"])
+    context.load_verify_locations(keys / "ca.pem")
+    context.load_cert_chain(keys / "cert.pem", keys / "key.pem")
+    try:
+        with socket.create_connection((host, port), _PROBE_TIMEOUT_S) as connection:
+            connection.settimeout(_HANDSHAKE_TIMEOUT_S)
+            context.wrap_socket(connection).close()
+    except OSError:
+        return False
+    return True

@@ -75,7 +75,7 @@ class Probe(Message, frozen=True):
 
     port: int
     is_tunnel: bool  # selects the loopback address instead of the address of the SSH client
-    greeting: bytes  # the bytes that must arrive first; it may be empty
+    greeting: bytes  # the bytes that must arrive first; if empty, the server must answer with TLS
 
 
 class Probed(Message, frozen=True):

@@ -8,11 +8,11 @@
     _authority    the certificates of one run
     _setup        installs the software on a host, checks it, and certifies its keys
     _route        a direct connection to the server, or a tunnel
-    _host         follows the processes of one host, and reconnects
+    _host         runs the setup and the processes of one host, and reconnects
     _connection   one SSH connection
     _openssh      the options and the environment of ssh
     _log          the log files
-    _supervision  decides when a run cannot continue
+    _supervision  decides when the server starts, and when a run cannot continue
 
 `comlad_deploy.agent` is the program on the hosts. Hosts are untrusted, so these rules hold:
 
@@ -20,6 +20,7 @@
   process's environment, or the use of an SSH agent or of the user's forwarded ports.
 - A host's replies only select among this package's own values. They never become paths or options.
 - A host's text is sanitized, and its size and rate are limited.
+- No host waits for a different host, and the server decides which devices the run needs.
 - Every wait for a host has a limit, and no report of a host can end a run that has started.
 """
 

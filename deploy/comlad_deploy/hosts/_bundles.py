@@ -5,8 +5,10 @@ missing packages. `agent/bootstrap.py` unpacks the bundles. This machine caches 
 """
 
 import asyncio
+import os
 import re
 import shutil
+import signal
 import stat
 import sys
 from collections import defaultdict
@@ -252,12 +254,14 @@ async def _run_uv_pip(arguments: list[str], target: Target, scratch: Path) -> No
         stdout=DEVNULL,
         stderr=PIPE,
         cwd=scratch,
+        start_new_session=True,
     )
     try:
         _, errors = await uv.communicate()
     finally:
         if uv.returncode is None:
-            uv.kill()
+            with suppress(ProcessLookupError):
+                os.killpg(uv.pid, signal.SIGKILL)  # `wait` would also wait for its children
             await uv.wait()
 
     if uv.returncode != 0:

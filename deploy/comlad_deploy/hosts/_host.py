@@ -1,4 +1,4 @@
-"""One host during a run: connect to it, follow its processes, and reconnect if it is lost.
+"""One host during a run: set it up, follow its processes, and reconnect if it is lost.
 
 This module only reports. To the server, a lost host is a set of missing devices.
 """
@@ -7,13 +7,15 @@ import asyncio
 import logging
 import sys
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
 
 from comlad.config import format_ids
-from comlad.errors import Notice, log_notice
+from comlad.errors import Notice, describe_exception, log_notice
 from comlad.experiment import ExternalAttack
 from comlad.system.printable import printable
 from comlad_deploy._subprocesses import GRACE_S
@@ -24,7 +26,7 @@ from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._route import Route, ServerPort
 from comlad_deploy.hosts._setup import HostSetup
-from comlad_deploy.hosts._supervision import HostStatus
+from comlad_deploy.hosts._supervision import HostStatus, SetupState
 from comlad_deploy.launch import describe_devices
 from comlad_device.launcher.process import log_late_attacker_failure
 from comlad_server.records import SshHost, read_summary, standing_bans
@@ -41,6 +43,26 @@ _FIRST_RETRY_S = 1.0
 _LONGEST_RETRY_S = 15.0
 # Further messages about a host appear only in its log.
 _MAX_SHOWN_MESSAGES = 20
+# By default, an sshd starts to refuse connections at ten unfinished logins, as on a jump host.
+_SIMULTANEOUS_LOGINS = 8
+_LONGEST_TURN_S = 5.0
+
+
+class Logins:
+    """Limits the number of simultaneous logins. A stalled login soon gives up its turn."""
+
+    def __init__(self) -> None:
+        self._turns = asyncio.Semaphore(_SIMULTANEOUS_LOGINS)
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        await self._turns.acquire()
+        expiry = asyncio.create_task(asyncio.sleep(_LONGEST_TURN_S))
+        expiry.add_done_callback(lambda _: self._turns.release())
+        try:
+            yield
+        finally:
+            expiry.cancel()
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +71,7 @@ class SharedResources:
 
     openssh: OpenSsh
     server_port: ServerPort
-    logins: asyncio.Semaphore  # limits the number of simultaneous logins
+    logins: Logins
 
 
 class Host:
@@ -69,6 +91,9 @@ class Host:
         self._shared = shared
         self._log = LogFile(_MAX_LOG_BYTES)
         self._directory: Path | None = None  # the output directory, once the server has set it up
+        self._has_directory = asyncio.Event()
+        self._setup_state = SetupState.PENDING
+        self._setup_problem = ""
         self._connection: Connection | None = None
         self._route: Route | None = None  # set while the host is ready or running
         self._has_processes = False
@@ -82,7 +107,8 @@ class Host:
     async def connect(self) -> None:
         """Log in, and prepare everything except the processes; raises HostError."""
         shared = self._shared
-        async with shared.logins:
+        await self._setup.pack_sources()
+        async with shared.logins.turn():
             connection = await Connection.open(self.plan.destination, shared.openssh, self._log)
             self._connection = connection
             platform = await connection.receive(messages.Platform, _connection.SILENCE_S)
@@ -98,7 +124,14 @@ class Host:
     def status(self) -> HostStatus:
         devices = set(self.plan.devices).difference(*self._banned)
         exited = set(chain(*self._finished, *self._failures))
-        return HostStatus(self.name, sorted(devices), exited, dict(self._failures))
+        return HostStatus(
+            name=self.name,
+            devices=sorted(devices),
+            exited=exited,
+            failures=dict(self._failures),
+            setup=self._setup_state,
+            setup_problem=self._setup_problem,
+        )
 
     @property
     def running_devices(self) -> list[int]:
@@ -116,58 +149,50 @@ class Host:
             line += ", through an SSH tunnel"
         return line
 
-    async def run(self, directory: Path) -> None:
-        """Start the processes, and restart them after each lost connection, until cancelled.
+    async def run(self) -> None:
+        """Set up the host, and run its processes once `begin` allows it, until cancelled.
 
-        Args:
-            directory: The output directory, which the server has already set up.
+        An unexpected error, such as a full disk, costs only this host.
         """
+        try:
+            await self._run_and_reconnect()
+        except Exception as error:
+            logger.debug("failed", exc_info=True)
+            reason = f"this machine has given it up: {describe_exception(error)}"
+            if self._setup_state is SetupState.DONE:
+                self._report_loss(reason)
+            else:
+                self._note_failed_setup(reason)
+            await self.close()
+
+    def begin(self, directory: Path) -> None:
+        """Let the processes start. The server is listening, and has set up the output directory."""
         self._directory = directory
         self._log.save_in(log_path(directory, self.name))
-        self._record(has_tunnel=False)
-        retry_s = _FIRST_RETRY_S
-        while self._unfinished():
-            if self._route is None:
-                await self.close()
-                await asyncio.sleep(retry_s)
-                retry_s = min(2 * retry_s, _LONGEST_RETRY_S)
-                await self._reconnect()
-                continue
-
-            connected_at = time.monotonic()
-            try:
-                await self._run_processes(self._route)
-            except HostError as error:
-                # After devices have run, the last line of stderr is usually a part of their log.
-                has_ended = isinstance(error, ConnectionEnded)
-                self.report_loss("the connection has ended" if has_ended else str(error))
-            self._route = None
-            self._has_processes = False
-            self._failures.clear()  # the host may have been shutting down
-            if time.monotonic() - connected_at > _LONGEST_RETRY_S:
-                retry_s = _FIRST_RETRY_S
+        with suppress(OSError):  # the server reports a full disk
+            self._record(has_tunnel=False)
+        if self._setup_state is SetupState.FAILED:
+            self._report_failed_setup()
+        self._has_directory.set()
 
     async def close(self) -> None:
         """End the connection, which makes the agent stop its processes and delete its keys."""
         if self._connection is None:
             return
-        grace_s = _STOP_S if self._has_processes else _IDLE_STOP_S
+        grace_s = 0.0  # an agent that is still being set up cleans up after ssh has ended
+        if self._has_processes:
+            grace_s = _STOP_S
+        elif self._route is not None:
+            grace_s = _IDLE_STOP_S
         self._has_processes = False
         await self._connection.close(grace_s)
         self._connection = None
 
-    def report_loss(self, reason: str) -> None:
-        """Warn that the host is not connected, unless all its processes have finished.
-
-        Warns:
-            host-lost: The SSH connection to a host was lost.
-                Fix: Check the host and its network. It rejoins when SSH works again.
-        """
-        self._log.write(f"{_now()} lost the host: {reason}")
-        if ids := tuple(sorted(chain(*self._unfinished()))):
-            text = f"lost {self.name} with {describe_devices(ids)} ({reason})"
-            text += "; a host rejoins when SSH works again"
-            self._warn(Notice("host-lost", text + self._caveat(ids), devices=ids))
+    def report_unfinished_setup(self) -> None:
+        """At the end of the run, warn if the host is still in its first setup."""
+        if self._setup_state is SetupState.PENDING:
+            problem = f"the run ended before {self._describe_unfinished()} was set up"
+            self._warn_of_absence(f"{problem}; check the host and its network")
 
     def report_failures(self) -> None:
         """Warn once about each process that has failed.
@@ -181,6 +206,58 @@ class Host:
                 assert self._directory is not None  # processes start only after it is set
                 text = f"{self.name} reports: {failure}; see {log_path(self._directory, self.name)}"
                 self._warn(Notice("host-process-failed", text + self._caveat(ids), devices=ids))
+
+    async def _run_and_reconnect(self) -> None:
+        retry_s = _FIRST_RETRY_S
+        while self._unfinished():
+            route = await self._try_to_connect()
+            if route is not None:
+                await self._has_directory.wait()
+                connected_at = time.monotonic()
+                await self._run_until_lost(route)
+                if time.monotonic() - connected_at > _LONGEST_RETRY_S:
+                    retry_s = _FIRST_RETRY_S
+
+            await self.close()
+            await asyncio.sleep(retry_s)
+            retry_s = min(2 * retry_s, _LONGEST_RETRY_S)
+
+    async def _try_to_connect(self) -> Route | None:
+        """Return the host's route to the server, or None if its setup fails."""
+        try:
+            await self.connect()
+        except HostError as error:
+            self._log.write(f"{_now()} cannot connect: {error}")
+            self._note_failed_setup(str(error))
+            return None
+
+        is_late = self._directory is not None
+        if is_late and self._may_show():
+            news = "is ready; starting its devices"
+            if self._setup_state is SetupState.DONE:
+                news = "is back; restarting its devices"
+            print(f"{self.name} {news}", file=sys.stderr, flush=True)
+        self._setup_state = SetupState.DONE
+        return self._route
+
+    def _note_failed_setup(self, reason: str) -> None:
+        if self._setup_state is not SetupState.PENDING:
+            return
+        self._setup_state = SetupState.FAILED
+        self._setup_problem = reason
+        if self._directory is not None:  # otherwise `begin` or the run's error reports it
+            self._report_failed_setup()
+
+    async def _run_until_lost(self, route: Route) -> None:
+        try:
+            await self._run_processes(route)
+        except HostError as error:
+            # After devices have run, the last line of stderr is usually a part of their log.
+            has_ended = isinstance(error, ConnectionEnded)
+            self._report_loss("the connection has ended" if has_ended else str(error))
+        self._route = None
+        self._has_processes = False
+        self._failures.clear()  # the host may have been shutting down
 
     async def _run_processes(self, route: Route) -> None:
         """Start the unfinished processes, and note their exits until the connection ends."""
@@ -229,14 +306,31 @@ class Host:
         summary = read_summary(self._directory)
         return summary is not None and summary.were_connected_at_end(ids)
 
-    async def _reconnect(self) -> None:
-        try:
-            await self.connect()
-        except HostError as error:
-            self._log.write(f"{_now()} cannot reconnect: {error}")
-            return
-        if self._may_show():
-            print(f"{self.name} is back; restarting its devices", file=sys.stderr, flush=True)
+    def _report_failed_setup(self) -> None:
+        problem = f"cannot use {self._describe_unfinished()} ({self._setup_problem})"
+        self._warn_of_absence(f"{problem}; a host joins when its setup succeeds")
+
+    def _report_loss(self, reason: str) -> None:
+        self._log.write(f"{_now()} lost the host: {reason}")
+        if self._unfinished():
+            problem = f"lost {self._describe_unfinished()} ({reason})"
+            self._warn_of_absence(f"{problem}; a host rejoins when SSH works again")
+
+    def _warn_of_absence(self, text: str) -> None:
+        """Warn that the unfinished processes are not running.
+
+        Warns:
+            host-lost: A host could not be set up in time, or its SSH connection was lost.
+                Fix: Check the host and its network. It joins the run when SSH works again.
+        """
+        ids = self._unfinished_devices()
+        self._warn(Notice("host-lost", text + self._caveat(ids), devices=ids))
+
+    def _describe_unfinished(self) -> str:
+        return f"{self.name} with {describe_devices(self._unfinished_devices())}"
+
+    def _unfinished_devices(self) -> tuple[int, ...]:
+        return tuple(sorted(chain(*self._unfinished())))
 
     def _unfinished(self) -> list[tuple[int, ...]]:
         """The processes that a new connection would start."""

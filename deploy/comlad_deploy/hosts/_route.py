@@ -1,9 +1,10 @@
 """Find the route from a host to the server: a direct connection, or otherwise an SSH tunnel.
 
-A host without a route must be refused before the server has written any result. Until the server
-starts, a *stand-in* therefore listens on its port. The stand-in sends a random greeting, because
-some firewalls accept connections that they never pass on. The greeting is short, so that the test
-does not distort a measurement of the server's traffic.
+A run with too few usable hosts must be refused before the server has written any result. Until the
+server starts, a *stand-in* therefore listens on its port. The stand-in sends a random greeting,
+because some firewalls accept connections that they never pass on. The greeting is short, so that
+the test does not distort a measurement of the server's traffic. A host that is set up later makes a
+TLS handshake with the server instead.
 """
 
 import asyncio
@@ -39,6 +40,7 @@ class ServerPort:
         self.address = ""
         self._port = 0
         self._greeting = b""  # empty once the stand-in has left
+        self._is_open = asyncio.Event()  # set while the stand-in or the server is listening
 
     @asynccontextmanager
     async def standing_in(self) -> AsyncIterator[None]:
@@ -54,11 +56,17 @@ class ServerPort:
 
         self._greeting = secrets.token_bytes(_GREETING_BYTES)
         stand_in = await asyncio.start_server(self._greet, sock=listener)
+        self._is_open.set()
         try:
             yield
         finally:
+            self._is_open.clear()
             stand_in.close()
             self._greeting = b""
+
+    def note_server(self) -> None:
+        """Resume the probes, because the server is now listening."""
+        self._is_open.set()
 
     async def find_route(self, connection: Connection, on_tunnel: Callable[[], None]) -> Route:
         """Return the best route that works; raises HostError if there is none.
@@ -81,8 +89,12 @@ class ServerPort:
         )
 
     async def _works(self, connection: Connection, route: Route) -> bool:
-        connection.send(Probe(port=route.port, is_tunnel=route.is_tunnel, greeting=self._greeting))
+        await self._is_open.wait()
+        greeting = self._greeting
+        connection.send(Probe(port=route.port, is_tunnel=route.is_tunnel, greeting=greeting))
         reply = await connection.receive(Probed, _connection.SILENCE_S)
+        if not reply.is_reachable and greeting != self._greeting:  # the stand-in has just left
+            return await self._works(connection, route)
         return reply.is_reachable
 
     def _greet(self, _: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -1,4 +1,4 @@
-"""The course of a run on hosts: prepare all hosts, start the server, and start the devices."""
+"""The course of a run on hosts: set up the hosts, and start the server once enough are ready."""
 
 import asyncio
 import logging
@@ -6,29 +6,28 @@ import secrets
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from comlad.config import require_packages
-from comlad.errors import ConfigError, describe_exception, log_notice
+from comlad.errors import ConfigError, log_notice
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
 from comlad_deploy.fork_server import ForkServer, libraries_of
+from comlad_deploy.hosts import _supervision
 from comlad_deploy.hosts._authority import RunAuthority
 from comlad_deploy.hosts._bundles import Packer
-from comlad_deploy.hosts._connection import HostError
 from comlad_deploy.hosts._destination import Destination
-from comlad_deploy.hosts._host import Host, SharedResources
+from comlad_deploy.hosts._host import Host, Logins, SharedResources
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
-from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, Supervision
+from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, SetupState, Supervision
 from comlad_deploy.launch import describe_devices
 from comlad_deploy.scripts import unfinished_script_notice
 from comlad_deploy.server_process import ProcessError, ServerProcess
@@ -39,8 +38,6 @@ from comlad_server.storage.result_files import log_path, write_summary
 
 logger = logging.getLogger(__name__)
 
-# By default, an sshd starts to refuse connections at ten unfinished logins, as on a jump host.
-_SIMULTANEOUS_LOGINS = 8
 # The path of a Unix socket has at most 104 bytes, and ssh needs some of them itself.
 _MAX_TEMPORARY_PATH_LENGTH = 50
 _POLL_S = 0.1
@@ -55,10 +52,29 @@ class _Cluster:
     server_keys: Path
     marking: dict[str, str]  # the environment variables that mark a process for the watchdog
     fork_server: ForkServer | None
+    tasks: dict[Host, asyncio.Task[None]] = field(default_factory=dict)  # each runs `Host.run`
 
     @property
     def statuses(self) -> list[HostStatus]:
         return [host.status for host in self.hosts]
+
+    def start_setups(self) -> None:
+        for host in self.hosts:
+            self.tasks[host] = asyncio.create_task(host.run())
+
+    def cancel(self, hosts: Sequence[Host]) -> None:
+        """Stop setting up and following these hosts. Their processes continue until `close`."""
+        for host in hosts:
+            if host in self.tasks:
+                self.tasks[host].cancel()
+
+    async def close(self) -> None:
+        """Disconnect all hosts at the same time."""
+        self.cancel(self.hosts)
+        await asyncio.gather(*self.tasks.values(), return_exceptions=True)
+        async with asyncio.TaskGroup() as group:
+            for host in self.hosts:
+                group.create_task(host.close())
 
 
 async def run_on_hosts(
@@ -87,15 +103,14 @@ async def run_on_hosts(
         reports: Whether honest devices hold out a part of their data, and report metrics on it.
         saves_states: Whether devices save their states on their hosts, so that they can restart.
         server_options: Additional options of comlad-server.
-        is_resumed: Whether the server continues from a checkpoint. A host that has taken part
-            before, and is unusable now, then counts as lost.
+        is_resumed: Whether the server continues from a checkpoint.
         strict: Whether the run is part of a comparison. It then sends the dataset anew, and leaves
             showing the placement to `check_hosts`.
 
     Raises:
-        ConfigError: The experiment cannot run on hosts, or a host is unusable. Nothing is written.
-        ProcessError: The server failed, or the devices could not start or continue. With `strict`,
-            it is also raised after a run that has lost a host, or the replies of a failed process.
+        ConfigError: The experiment cannot run on hosts, or too few hosts are usable. Nothing is
+            written.
+        ProcessError: The server failed, or the devices could not start or continue.
     """
     experiment = prepared.experiment
     options = DeviceOptions(per_process, reports, saves_states, caches_datasets=not strict)
@@ -105,45 +120,47 @@ async def run_on_hosts(
         supervision.observe(event, time.monotonic())
         watch(event)
 
-    may_lose_hosts = is_resumed and has_same_placement(experiment, hosts, directory)
     async with _new_cluster(prepared, hosts, options, forks_server=True) as cluster:
-        await _connect_all(cluster, may_lose_hosts=may_lose_hosts)
+        async with cluster.server_port.standing_in():
+            await _set_up_enough_hosts(cluster, supervision)
         if not strict:
             _show_placement(experiment, cluster.hosts)
         server = ServerProcess(experiment, directory, observe)
         async with _running(server, cluster, server_options):
             await _follow(server, cluster, supervision)
+            cluster.cancel([host for host in cluster.hosts if not host.running_devices])
             if await server.wait():
                 await _wait_for_devices(experiment, server.summary(), cluster.hosts)
         for host in cluster.hosts:
             host.report_failures()
+            host.report_unfinished_setup()
 
     warnings = [warning for host in cluster.hosts for warning in host.warnings.values()]
     summary = server.summary()
     if warnings:
         summary = summary.with_warnings(warnings)
         write_summary(directory, summary)
-    # An outage distorts the times, even if the host has returned before it missed a round.
-    distortions = [each for each in warnings if each.code == "host-lost" or summary.faults.missing]
-    if strict and distortions:
-        raise ProcessError(f"the run cannot be compared with others: {distortions[0].text}")
     return summary
 
 
 async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: int = 1) -> int:
     """Install the software on the hosts, check them, and show which devices will run where.
 
+    If the run could start without a slow host, the run itself finishes that host's setup.
+
     Returns:
         The number of bytes that were sent to all hosts together.
 
     Raises:
-        ConfigError: The experiment cannot run on hosts, or a host is unusable.
+        ConfigError: The experiment cannot run on hosts, or too few hosts are usable.
     """
     options = DeviceOptions(per_process)
     async with _new_cluster(prepared, hosts, options, forks_server=False) as cluster:
-        await _connect_all(cluster, may_lose_hosts=False)
+        async with cluster.server_port.standing_in():
+            await _set_up_enough_hosts(cluster, Supervision(prepared.experiment.devices))
+            await _wait_for_pending_hosts(cluster)
         _show_placement(prepared.experiment, cluster.hosts)
-        return sum(host.unrecorded_bytes for host in cluster.hosts)
+    return sum(host.unrecorded_bytes for host in cluster.hosts)
 
 
 def has_same_placement(experiment: Experiment, hosts: Sequence[str], directory: Path) -> bool:
@@ -175,72 +192,49 @@ async def _new_cluster(
         authority = RunAuthority(scratch / "server")
         packer = Packer()
         port = ServerPort()
-        logins = asyncio.Semaphore(_SIMULTANEOUS_LOGINS)
-        shared = SharedResources(OpenSsh(scratch, marking), port, logins)
+        shared = SharedResources(OpenSsh(scratch, marking), port, Logins())
         hosts = []
         for plan in plans:
             marker = f"COMLAD_HOST_{secrets.token_hex(8)}"
             hosts.append(Host(HostSetup(plan, packer, authority, marker), shared))
 
-        stack.push_async_callback(_close_all, hosts)
-        yield _Cluster(hosts, port, authority.server_keys, marking, fork_server)
+        cluster = _Cluster(hosts, port, authority.server_keys, marking, fork_server)
+        stack.push_async_callback(cluster.close)
+        yield cluster
 
 
-async def _connect_all(cluster: _Cluster, *, may_lose_hosts: bool) -> None:
-    """Prepare the hosts up to the start of their processes.
+async def _set_up_enough_hosts(cluster: _Cluster, supervision: Supervision) -> None:
+    """Begin the setup of all hosts, and return once the server may start.
 
     Raises:
-        ConfigError: Some hosts are unusable; the error gives the reason for each. With
-            `may_lose_hosts`, they instead count as lost if they have a minority of the devices.
+        ConfigError: Too many hosts are unusable; the error gives the reason for each.
     """
-    hosts = cluster.hosts
-    reasons: dict[Host, str] = {}
-
-    async def connect(host: Host) -> None:
-        try:
-            await host.connect()
-        except HostError as error:
-            reasons[host] = str(error)
-
-    async with cluster.server_port.standing_in():
-        await _gather([connect(host) for host in hosts])
-    unusable = [host for host in hosts if host in reasons]
-
-    absent_count = sum(len(host.plan.devices) for host in unusable)
-    is_minority = 2 * absent_count < sum(len(host.plan.devices) for host in hosts)
-    if unusable and not (may_lose_hosts and is_minority):
-        heading = f"cannot use {len(unusable)} of {len(hosts)} hosts"
-        message = _with_reasons(heading, {host.name: reasons[host] for host in unusable})
-        raise ConfigError(message, key="--hosts", code="unavailable")
-    for host in unusable:
-        host.report_loss(reasons[host])
-        await host.close()
+    cluster.start_setups()
+    while not supervision.may_start_server(cluster.statuses):
+        if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
+            heading = f"cannot use {len(problems)} of {len(cluster.hosts)} hosts"
+            message = _with_reasons(heading, problems, supervision.quorum_fix(cluster.statuses))
+            raise ConfigError(message, key="--hosts", code="unavailable")
+        await asyncio.sleep(_POLL_S)
 
 
-async def _close_all(hosts: Sequence[Host]) -> None:
-    await _gather([host.close() for host in hosts])
-
-
-async def _gather(steps: Sequence[Coroutine[Any, Any, None]]) -> None:
-    """Run steps concurrently. If one raises an exception, cancel the others and pass it on."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            for step in steps:
-                group.create_task(step)
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+async def _wait_for_pending_hosts(cluster: _Cluster) -> None:
+    """Let the remaining setups finish, for a limited time."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_supervision.SETUP_WINDOW_S):
+            while any(host.setup is SetupState.PENDING for host in cluster.statuses):
+                await asyncio.sleep(_POLL_S)
 
 
 @asynccontextmanager
 async def _running(
     server: ServerProcess, cluster: _Cluster, options: Sequence[str]
 ) -> AsyncIterator[None]:
-    """Start the server and then the devices. Afterward, stop the server."""
+    """Start the server, and let the hosts start their devices. Afterward, stop the server."""
     log = LogFile()
     log_level = "debug" if logger.isEnabledFor(logging.DEBUG) else "info"
     options = [*options, f"--listen={cluster.server_port.address}"]
     options += [f"--keys={cluster.server_keys}", f"--log-level={log_level}"]
-    followers: list[asyncio.Task[None]] = []
     try:
         await server.start(
             options,
@@ -249,23 +243,13 @@ async def _running(
             log=log.write,
         )
         log.save_in(log_path(server.directory, host=None))
-        followers = [asyncio.create_task(_run_host(host, server)) for host in cluster.hosts]
+        cluster.server_port.note_server()
+        for host in cluster.hosts:
+            host.begin(server.directory)
         yield
     finally:
-        for follower in followers:
-            follower.cancel()
+        cluster.cancel(cluster.hosts)
         await server.stop()
-        await asyncio.gather(*followers, return_exceptions=True)
-
-
-async def _run_host(host: Host, server: ServerProcess) -> None:
-    """Follow a host. An unexpected error, such as a full disk, costs only this host."""
-    try:
-        await host.run(server.directory)
-    except Exception as error:
-        logger.debug("failed", exc_info=True)
-        host.report_loss(f"this machine has given it up: {describe_exception(error)}")
-        await host.close()
 
 
 async def _follow(server: ServerProcess, cluster: _Cluster, supervision: Supervision) -> None:
@@ -278,7 +262,8 @@ async def _follow(server: ServerProcess, cluster: _Cluster, supervision: Supervi
             if not server.has_started:
                 if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
                     heading = f"cannot start the devices on all hosts (see {logs})"
-                    raise ProcessError(_with_reasons(heading, problems))
+                    fix = supervision.quorum_fix(cluster.statuses)
+                    raise ProcessError(_with_reasons(heading, problems, fix))
                 continue
 
             for host in cluster.hosts:
@@ -330,6 +315,8 @@ def _private_directory() -> tempfile.TemporaryDirectory[str]:
     return tempfile.TemporaryDirectory(prefix="comlad-", dir=None if is_short else "/tmp")
 
 
-def _with_reasons(heading: str, problems: Mapping[str, str]) -> str:
+def _with_reasons(heading: str, problems: Mapping[str, str], fix: str = "") -> str:
     lines = [f"  {name}: {reason}" for name, reason in problems.items()]
+    if fix:
+        lines.append(fix)
     return "\n".join([f"{heading}:", *lines])

@@ -1,10 +1,11 @@
 """Install the software on a host, check it, and certify its keys."""
 
+import asyncio
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from comlad_deploy.hosts._bundles import Bundle, FileBundle, Packer, Target, Whe
 from comlad_deploy.hosts._connection import Connection, HostError, invalid_reply
 from comlad_deploy.hosts._plan import TRAINING_DATA, HostPlan
 
-# A host must acknowledge each chunk within `SILENCE_S`, so the slowest usable link has 17 kbit/s.
+# A transfer gets `SILENCE_S` for each chunk, so the slowest usable link has 17 kbit/s.
 _CHUNK_BYTES = 2**17
 # This many chunks may be unacknowledged. That fills a link with 100 Mbit/s and a 160 ms round trip.
 _WINDOW_CHUNKS = 16
@@ -48,30 +49,41 @@ class HostSetup:
     authority: RunAuthority
     marker: str
     _target: Target | None = None
+    _sources: list[FileBundle] = field(default_factory=list)
     _bundles: list[Bundle] = field(default_factory=list)
     _transfers: Counter[str] = field(default_factory=Counter)  # by the name of the bundle
 
+    async def pack_sources(self) -> None:
+        """Pack the experiment's files and comlad once, so that a late host gets no later edits.
+
+        Raises:
+            HostError: The files cannot be packed.
+        """
+        if self._sources:
+            return
+        contents: dict[str, Path | bytes] = {**self.plan.files.by_name()}
+        if self.plan.training_data is not None:
+            contents[TRAINING_DATA] = encode_training_data(self.plan.training_data)
+        with _packing():
+            sources = [FileBundle("files", contents), self.packer.comlad]
+            for bundle in sources:
+                await self.packer.freeze(bundle)
+        self._sources = sources
+
     async def complete(self, connection: Connection, platform: messages.Platform) -> None:
-        """Prepare a host that has replied with its platform; raises HostError if it is unusable."""
+        """Prepare a host after `pack_sources`; raises HostError if it is unusable."""
         target = Target.of(platform)
-        try:
+        with _packing():
             bundles = await self._bundles_for(target)
             await self._install(connection, bundles, target)
-        except OSError as error:
-            raise HostError(f"this machine cannot pack its files ({error})") from error
         await connection.receive(messages.Ready, _slow_step_s())
         await self._prepare(connection)
 
     async def _bundles_for(self, target: Target) -> list[Bundle]:
         """The experiment's files, comlad and the dependencies, as at the first connection."""
         if self._target is None:
-            contents: dict[str, Path | bytes] = {**self.plan.files.by_name()}
-            if self.plan.training_data is not None:
-                contents[TRAINING_DATA] = encode_training_data(self.plan.training_data)
-            sources = [FileBundle("files", contents), self.packer.comlad]
-            for bundle in sources:
-                await self.packer.freeze(bundle)
-            self._bundles = [*sources, *await self.packer.dependencies(target, self.plan.packages)]
+            wheels = await self.packer.dependencies(target, self.plan.packages)
+            self._bundles = [*self._sources, *wheels]
             self._target = target
         elif target != self._target:  # each new platform would cost this machine large downloads
             raise HostError("its platform or its Python has changed during the run")
@@ -131,18 +143,19 @@ class HostSetup:
                 shown_at = time.monotonic()
                 self._show(f"received {readable_bytes(received)} of {readable_bytes(total)}")
 
-        for name, archive in archives.items():
-            self._transfers[name] += 1
-            for chunk in _chunks_of(archive):
-                if len(unacknowledged) == _WINDOW_CHUNKS:
-                    await await_acknowledgement()
-                connection.write(b"%d\n%b" % (len(chunk), chunk))
-                unacknowledged.append(len(chunk))
-                # A malicious host may acknowledge chunks that it has not read. An honest one does
-                # not read while it unpacks the previous bundle.
-                await connection.drain(_slow_step_s())
-        while unacknowledged:
-            await await_acknowledgement()
+        async with _minimum_rate() as count_sent:
+            for name, archive in archives.items():
+                self._transfers[name] += 1
+                for chunk in _chunks_of(archive):
+                    if len(unacknowledged) == _WINDOW_CHUNKS:
+                        await await_acknowledgement()
+                    connection.write(b"%d\n%b" % (len(chunk), chunk))
+                    unacknowledged.append(len(chunk))
+                    # An honest host does not read while it unpacks the previous bundle.
+                    await connection.drain(_slow_step_s())
+                    count_sent(len(chunk))
+            while unacknowledged:
+                await await_acknowledgement()
 
     async def _prepare(self, connection: Connection) -> None:
         plan = self.plan
@@ -169,6 +182,38 @@ class HostSetup:
 
     def _show(self, progress: str) -> None:
         print(f"{self.plan.destination.name}: {progress}", file=sys.stderr, flush=True)
+
+
+@asynccontextmanager
+async def _minimum_rate() -> AsyncIterator[Callable[[int], None]]:
+    """Raise HostError as soon as a transfer has fallen `SILENCE_S` behind the minimum rate.
+
+    The block passes the number of bytes that ssh has taken to the yielded function. Only these
+    extend the deadline, because a host can acknowledge chunks that it has not read.
+    """
+    bytes_per_s = _CHUNK_BYTES / _connection.SILENCE_S
+    deadline = asyncio.get_running_loop().time() + _connection.SILENCE_S
+    timeout = asyncio.timeout_at(deadline)
+
+    def count_sent(size: int) -> None:
+        nonlocal deadline
+        deadline += size / bytes_per_s
+        timeout.reschedule(deadline)
+
+    try:
+        async with timeout:
+            yield count_sent
+    except TimeoutError:
+        problem = f"it receives its software at less than {8 * bytes_per_s / 1000:.0f} kbit/s"
+        raise HostError(f"{problem}; check its network") from None
+
+
+@contextmanager
+def _packing() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise HostError(f"this machine cannot pack its files ({error})") from error
 
 
 def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:

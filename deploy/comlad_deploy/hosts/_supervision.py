@@ -1,8 +1,9 @@
 """Decide when a run on hosts cannot start or continue, and when to stop waiting after it.
 
-Before the first round of a new run, a host whose process fails is unusable. Afterward, and when the
-run is resumed, only the server decides whether it has enough devices. A host's reports can then
-only cut short a hopeless wait: all devices without which the server cannot continue have exited.
+Only the server decides when the first round opens, and whether it has enough devices. The launcher
+starts it as soon as the ready hosts could satisfy its start policy, and sets up the remaining hosts
+in the background. The state of the hosts can only cut short a hopeless wait: the server cannot
+start or continue without devices that have exited, or whose hosts could not be set up.
 
 The functions have no I/O, and time is an argument.
 """
@@ -10,6 +11,7 @@ The functions have no I/O, and time is an argument.
 import math
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from comlad.rounds import Devices
 from comlad_deploy.launch import describe_devices
@@ -27,6 +29,8 @@ from comlad_server.events.training import RoundExtended, RoundPaused, RoundProgr
 CONNECT_S = 600.0
 # After one process has failed to start, the others get this long to fail for the same reason.
 _FAILURE_WINDOW_S = 3.0
+# Once the outcome of the setup is certain, pending hosts get this long to show their problems.
+SETUP_WINDOW_S = 10.0
 
 # After the server has exited, processes get this long to report their exits.
 _EXIT_WAIT_S = 3.0
@@ -34,6 +38,14 @@ _EXIT_WAIT_S = 3.0
 # last f scripts may be Byzantine, so the wait for them is shorter.
 _SCRIPT_WAIT_S = 600.0
 _LAST_SCRIPTS_WAIT_S = 30.0
+
+
+class SetupState(Enum):
+    """The progress of a host's setup. A host that is lost later remains `DONE`."""
+
+    PENDING = auto()  # the first attempt has not ended
+    FAILED = auto()  # all attempts so far have failed
+    DONE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,16 +56,20 @@ class HostStatus:
         devices: All its devices.
         exited: The devices whose processes have exited, except for those that audits have banned.
         failures: The reason for each failed process among them, by its device IDs.
+        setup: The progress of its setup.
+        setup_problem: The reason why its first setup has failed, if it has.
     """
 
     name: str
     devices: Sequence[int]
     exited: Set[int]
     failures: Mapping[tuple[int, ...], str]
+    setup: SetupState = SetupState.DONE
+    setup_problem: str = ""
 
 
 class Supervision:
-    """Follows the server's events of a new or a resumed run."""
+    """Follows the hosts and the server's events of a new or a resumed run."""
 
     def __init__(self, devices: Devices, *, is_resumed: bool = False) -> None:
         self._is_resumed = is_resumed
@@ -61,7 +77,7 @@ class Supervision:
         self._connect_s = math.inf if devices.waits_without_limit else CONNECT_S
         self._connect_by = math.inf
         self._downloaded_mb = 0.0
-        self._first_failure_at = math.inf
+        self._hopeless_since = math.inf
         self._awaited: set[int] = set()  # the devices without which the server cannot continue
 
     def observe(self, event: Event, now: float) -> None:
@@ -83,20 +99,29 @@ class Supervision:
                 self._downloaded_mb = sent
                 self._connect_by = now + self._connect_s
 
+    def may_start_server(self, hosts: Sequence[HostStatus]) -> bool:
+        """Return True if the server could start its rounds with the hosts that are ready.
+
+        Until then it stays off, so that a run with too few usable hosts writes nothing.
+        """
+        ready = _devices_of(hosts, SetupState.DONE)
+        if self._is_resumed:  # only the server knows the devices that its checkpoint can spare
+            return bool(ready) and not self._is_hopeless(hosts)
+        return self._suffice(ready)
+
     def start_problems(self, hosts: Sequence[HostStatus], now: float) -> dict[str, str]:
         """Before the first round: the reason for each host that prevents the start, by name."""
-        problems = {}
-        is_fatal = not self._is_resumed or not _running(hosts)
-        for host in hosts:
-            if host.exited and is_fatal:
-                early_exit = (
-                    f"{describe_devices(sorted(host.exited))} exited before the run started"
-                )
-                problems[host.name] = next(iter(host.failures.values()), early_exit)
-        if problems:
-            self._first_failure_at = min(self._first_failure_at, now)
-            return problems if now >= self._first_failure_at + _FAILURE_WINDOW_S else {}
+        if self._is_hopeless(hosts):
+            self._hopeless_since = min(self._hopeless_since, now)
+            if now < self._hopeless_since + self._failure_window_s(hosts):
+                return {}
+            return {host.name: problem for host in hosts if (problem := _start_problem(host))}
+        self._hopeless_since = math.inf
 
+        if _devices_of(hosts, SetupState.PENDING):  # a setup has its own time limits
+            self._connect_by = max(self._connect_by, now + self._connect_s)
+
+        problems = {}
         if now >= self._connect_by:
             for host in hosts:
                 if absent := sorted(self._awaited.intersection(host.devices)):
@@ -106,6 +131,16 @@ class Supervision:
                         'set devices.too_few = "wait"'
                     )
         return problems
+
+    def quorum_fix(self, hosts: Sequence[HostStatus]) -> str:
+        """The advice on a quorum that avoids the failed hosts; empty if none would help."""
+        devices = self._devices
+        usable = _running(hosts) - _devices_of(hosts, SetupState.FAILED)
+        can_train = len(usable) > 2 * devices.tolerated and usable.issuperset(devices.always_await)
+        if not can_train or self._suffice(usable):
+            return ""
+        quorum = min(len(usable), devices.participants)
+        return f"to start with the other {len(usable)} devices, set devices.quorum = {quorum}"
 
     def hopeless_wait(self, hosts: Sequence[HostStatus]) -> dict[str, str]:
         """During the run: if the server is waiting in vain, the reason for each host, by name."""
@@ -120,6 +155,47 @@ class Supervision:
                 if not (running and self._awaited.isdisjoint(ids)):
                     problems.setdefault(host.name, failure)
         return problems
+
+    def _is_hopeless(self, hosts: Sequence[HostStatus]) -> bool:
+        """Return True if the run cannot start, even if all pending setups succeed."""
+        unusable = _devices_of(hosts, SetupState.FAILED)
+        running = _running(hosts) - unusable
+        if self._is_resumed:
+            return not running or not self._suffice(set(self._devices.members) - unusable)
+        return not self._suffice(running)
+
+    def _suffice(self, available: Set[int]) -> bool:
+        """Return False if the server's start policy is sure to need more than these devices."""
+        devices = self._devices
+        count = devices.member_count
+        if not self._is_resumed:
+            has_quorum = len(available) >= (devices.quorum or count)
+            return has_quorum and available >= devices.indispensable
+
+        majority = count // 2 + 1
+        if devices.waits_without_limit:  # the run then waits for its hosts to return
+            return len(available) >= min(devices.quorum or count, majority)
+        return len(available) >= (devices.quorum or majority)
+
+    def _failure_window_s(self, hosts: Sequence[HostStatus]) -> float:
+        """The time for which further problems are collected, so that one error lists them all."""
+        if any(host.exited for host in hosts):
+            return _FAILURE_WINDOW_S
+        return SETUP_WINDOW_S if _devices_of(hosts, SetupState.PENDING) else 0.0
+
+
+def _start_problem(host: HostStatus) -> str:
+    """The reason why devices of a host cannot take part in the start; empty if there is none."""
+    if host.setup is SetupState.FAILED:
+        return host.setup_problem
+    if not host.exited:
+        return ""
+    early_exit = f"{describe_devices(sorted(host.exited))} exited before the run started"
+    return next(iter(host.failures.values()), early_exit)
+
+
+def _devices_of(hosts: Sequence[HostStatus], setup: SetupState) -> set[int]:
+    return {device for host in hosts if host.setup is setup for device in host.devices}
 
 
 def _running(hosts: Sequence[HostStatus]) -> set[int]:

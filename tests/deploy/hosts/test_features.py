@@ -23,6 +23,7 @@ from support.ssh_runs import (
     SIX_DEVICES,
     leftovers,
     live_run,
+    refusal_of,
     run_on_hosts,
     sample_table,
     simulated_digest,
@@ -192,11 +193,11 @@ class TestLocalData:
         for device in (0, 1, 2):
             bed.hosts[device // 2].write(f"{device}.csv", sample_table(device))
 
-        done = run_on_hosts(bed, ON_DEVICES, "--data", "{device}.csv")
+        output = refusal_of(bed, ON_DEVICES, "--data", "{device}.csv")
 
-        assert "cannot use 2 of 3 hosts" in done.stderr
-        assert "host-b: it has no data at 3.csv;" in done.stderr
-        assert "host-c: it has no data at 4.csv, 5.csv;" in done.stderr
+        assert "cannot use 2 of 3 hosts" in output
+        assert "host-b: it has no data at 3.csv;" in output
+        assert "host-c: it has no data at 4.csv, 5.csv;" in output
         assert not (bed.laptop.home / "out").exists()
 
 

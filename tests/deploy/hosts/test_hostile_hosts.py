@@ -11,11 +11,11 @@ import pytest
 from support.ssh_runs import SIX_DEVICES
 
 from comlad.experiment import read_experiment
-from comlad_deploy.hosts import _connection, _host, _setup
+from comlad_deploy.hosts import _connection, _host
 from comlad_deploy.hosts._authority import RunAuthority
 from comlad_deploy.hosts._bundles import FileBundle, Packer
 from comlad_deploy.hosts._connection import HostError
-from comlad_deploy.hosts._host import Host, SharedResources
+from comlad_deploy.hosts._host import Host, Logins, SharedResources
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._plan import DeviceOptions, plan_hosts
@@ -42,7 +42,9 @@ def connect(mode: str, directory: Path, times: int = 1) -> None:
     prepared = prepare(read_experiment(SIX_DEVICES))
     plan, *_ = plan_hosts(prepared, [mode, "b", "c"], DeviceOptions())
     setup = HostSetup(plan, Packer(), RunAuthority(directory / "keys"), marker="M")
-    shared = SharedResources(OpenSsh(directory, marking={}), ServerPort(), asyncio.Semaphore())
+    port = ServerPort()
+    port.note_server()
+    shared = SharedResources(OpenSsh(directory, marking={}), port, Logins())
 
     async def connect_and_close() -> None:
         host = Host(setup, shared)
@@ -101,14 +103,15 @@ def test_refuses_a_host_that_changes_its_platform(tmp_path: Path) -> None:
         connect("new-python", tmp_path, times=2)
 
 
-@pytest.mark.parametrize("mode", ["silent", "never-reads"])
+@pytest.mark.parametrize(
+    ("mode", "reason"), [("silent", "no answer for 1 s"), ("never-reads", "software at less than")]
+)
 def test_gives_up_on_a_host_that_stalls(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, reason: str
 ) -> None:
     monkeypatch.setattr(_connection, "SILENCE_S", 1)
-    monkeypatch.setattr(_setup, "_SLOW_STEP_TIMEOUT_FACTOR", 1)
 
-    with pytest.raises(HostError, match="no answer for 1 s"):
+    with pytest.raises(HostError, match=reason):
         connect(mode, tmp_path)
 
 

@@ -14,6 +14,7 @@ from support.ssh_runs import (
     SIX_DEVICES,
     leftovers,
     live_run,
+    refusal_of,
     run_on_hosts,
     simulated_digest,
     temporary_directories,
@@ -99,10 +100,10 @@ def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, cache
         bed["walled"].start_sshd("AllowTcpForwarding no")
         hosts = bed.names.replace("old-python", "old-python=~/python") + ",nowhere"
 
-        done = run_on_hosts(bed, SIX_DEVICES, hosts=hosts)
+        output = refusal_of(bed, SIX_DEVICES, hosts=hosts)
 
         wait_until(lambda: not leftovers(bed), "the end of all processes")
-    _, error = done.stderr.split("comlad: cannot use 6 of 6 hosts:\n")
+    _, error = output.split("comlad: cannot use 6 of 6 hosts:\n")
     reasons = dict(re.findall(r"^  (\S+): (.*)", error, re.MULTILINE))
     assert "Host key verification failed; run ssh unknown-key once" in reasons["unknown-key"]
     assert "needs no password" in reasons["password"]
@@ -110,7 +111,6 @@ def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, cache
     assert "cannot install comlad in" in reasons["read-only"]
     assert "AllowTcpForwarding" in reasons["walled"]
     assert "Could not resolve hostname" in reasons["nowhere"]
-    assert done.returncode == 2
     assert not (bed.laptop.home / "out").exists()
 
 
@@ -137,12 +137,12 @@ def test_checks_the_environment_for_pytorch_before_the_run(bed: Bed) -> None:
         "estimator": {"kind": "ef21"},
     }
 
-    done = run_on_hosts(bed, tables, hosts="host-a,host-b=env,host-c=env/bin/python")
+    output = refusal_of(bed, tables, hosts="host-a,host-b=env,host-c=env/bin/python")
 
-    assert "cannot use 2 of 3 hosts" in done.stderr
-    assert "host-a: it cannot import torch" in done.stderr
-    assert "as in host-a=~/venv" in done.stderr
-    assert "host-b: it has torch 1.13.0, but needs torch>=2.4" in done.stderr
+    assert "cannot use 2 of 3 hosts" in output
+    assert "host-a: it cannot import torch" in output
+    assert "as in host-a=~/venv" in output
+    assert "host-b: it has torch 1.13.0, but needs torch>=2.4" in output
     assert not (bed.laptop.home / "out").exists()
 
 

@@ -1,11 +1,12 @@
 """The decisions to give up on a run, or on its processes."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from comlad.rounds import Devices
-from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, Supervision
+from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, SetupState, Supervision
 from comlad_server.events import Event
 from comlad_server.events.startup import DatasetDownloading, DevicesAwaited, ServerListening
 from comlad_server.events.training import RoundExtended, RoundPaused, RoundProgress
@@ -19,6 +20,15 @@ def statuses(*failed: int) -> list[HostStatus]:
         failures: dict[tuple[int, ...], str] = {(device,): "crashed" for device in exited}
         hosts.append(HostStatus(name, devices, exited, failures))
     return hosts
+
+
+def in_setup(states: str) -> list[HostStatus]:
+    """The three hosts, with one letter for each: done, pending or failed."""
+    by_letter = {"d": SetupState.DONE, "p": SetupState.PENDING, "f": SetupState.FAILED}
+    return [
+        replace(host, setup=by_letter[letter], setup_problem="refused")
+        for host, letter in zip(statuses(), states, strict=True)
+    ]
 
 
 def extended(*devices: int) -> Event:
@@ -50,6 +60,69 @@ def test_only_the_failure_of_all_devices_prevents_a_resume() -> None:
         assert supervision.start_problems(statuses(0, 1, 2, 3, 4), now) == {}
     supervision.start_problems(statuses(*range(6)), now=20)
     assert list(supervision.start_problems(statuses(*range(6)), now=23)) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("states", "settings", "is_resumed", "outcome"),
+    [
+        ("ddd", {}, False, "starts"),
+        ("ddp", {}, False, "waits"),  # a first start needs all devices
+        ("dpf", {}, False, "fails"),
+        ("ddp", {"quorum": 4}, False, "starts"),
+        ("ddf", {"quorum": 4}, False, "starts"),
+        ("ddf", {"quorum": 5}, False, "fails"),
+        ("dpf", {"quorum": 4}, False, "waits"),
+        ("ddf", {"quorum": 4, "always_await": (5,), "too_few": "wait"}, False, "fails"),
+        ("dpp", {}, True, "starts"),  # the server then waits for the devices that it needs
+        ("ddf", {}, True, "starts"),
+        ("dff", {}, True, "fails"),  # a minority of the devices
+        ("dff", {"quorum": 2}, True, "starts"),
+        ("ddf", {"quorum": 5}, True, "fails"),
+        ("ddf", {"quorum": 6, "too_few": "wait"}, True, "starts"),  # it waits for host c
+    ],
+)
+def test_only_hosts_that_the_server_needs_affect_the_start(
+    states: str, settings: dict[str, Any], is_resumed: bool, outcome: str
+) -> None:
+    supervision = Supervision(Devices(count=6, tolerate=1, **settings), is_resumed=is_resumed)
+    hosts = in_setup(states)
+
+    supervision.start_problems(hosts, now=0)
+
+    assert supervision.may_start_server(hosts) == (outcome == "starts")
+    assert bool(supervision.start_problems(hosts, now=1e9)) == (outcome == "fails")
+
+
+def test_a_pending_host_delays_an_error_by_at_most_ten_seconds() -> None:
+    supervision = Supervision(Devices(count=6))
+
+    assert supervision.start_problems(in_setup("dpf"), now=0) == {}
+    assert supervision.start_problems(in_setup("dpf"), now=9) == {}
+    assert supervision.start_problems(in_setup("dpf"), now=10) == {"c": "refused"}
+
+
+def test_a_crash_does_not_prevent_a_start_that_the_quorum_allows() -> None:
+    supervision = after(quorum=5)
+
+    for now in (0, 10):
+        assert supervision.start_problems(statuses(0), now) == {}
+
+
+@pytest.mark.parametrize(("tolerate", "fix"), [(1, "devices.quorum = 4"), (2, "")])
+def test_suggests_a_quorum_only_if_more_than_2f_devices_remain(tolerate: int, fix: str) -> None:
+    supervision = Supervision(Devices(count=6, tolerate=tolerate))
+
+    _, _, setting = supervision.quorum_fix(in_setup("ddf")).partition("set ")
+
+    assert setting == fix
+
+
+def test_the_time_to_connect_begins_after_the_setup() -> None:
+    supervision = after(DevicesAwaited(devices=[4, 5]), quorum=4)
+
+    assert supervision.start_problems(in_setup("ddp"), now=1000) == {}
+    assert supervision.start_problems(in_setup("ddd"), now=1599) == {}
+    assert list(supervision.start_problems(in_setup("ddd"), now=1600)) == ["c"]
 
 
 def test_waits_ten_minutes_for_devices_to_connect() -> None:

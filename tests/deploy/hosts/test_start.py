@@ -1,0 +1,153 @@
+"""Whole runs in which one host fails or stalls. A script replaces ssh, and the hosts are local."""
+
+import os
+import signal
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import STDOUT, CompletedProcess
+from typing import Any
+
+import pytest
+from support.cluster import (
+    PATIENCE_S,
+    SAFE_DEADLINE_S,
+    SMALL,
+    comlad,
+    read_rounds,
+    run_comlad,
+    running,
+    summary_in,
+    write_experiment_file,
+)
+from support.ssh_runs import LiveRun
+
+pytestmark = pytest.mark.integration
+
+SCRIPT = Path(__file__).parents[2] / "scripts/local_host.py"
+# Host a runs devices 0 and 1, host b device 2, and host c device 3.
+ALL_NEEDED: dict[str, Any] = SMALL | {"rounds": 2, "devices": {"count": 4, "tolerate": 1}}
+QUORUM = ALL_NEEDED | {
+    "devices": {"count": 4, "tolerate": 1, "quorum": 3, "deadline_s": SAFE_DEADLINE_S}
+}
+
+
+@dataclass
+class Laptop:
+    """Runs comlad in a directory, which also has the fault of each host."""
+
+    directory: Path
+    environment: dict[str, str]
+
+    @property
+    def out(self) -> Path:
+        return self.directory / "out"
+
+    def set_fault(self, host: str, fault: str) -> None:
+        (self.directory / host).write_text(fault)
+
+    def arguments(self, command: str, tables: dict[str, Any]) -> list[object]:
+        file = write_experiment_file(self.directory, tables)
+        return [command, file, "--hosts=a,b,c", "--out", self.out]
+
+    def run(self, command: str, tables: dict[str, Any], *options: str) -> CompletedProcess[str]:
+        return run_comlad(*self.arguments(command, tables), *options, env=self.environment)
+
+
+@pytest.fixture
+def laptop(tmp_path: Path) -> Laptop:
+    # The hosts use this Python environment, so uv need not find any dependency for them.
+    programs = {"ssh": f'exec "{sys.executable}" -I -S "{SCRIPT}" "$@"', "uv": ": > pins.txt"}
+    for name, source in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{source}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "uv.py").write_text(f"def find_uv_bin(): return {str(tmp_path / 'uv')!r}")
+
+    search_path = [str(tmp_path), os.path.dirname(sys.executable), os.environ["PATH"]]
+    directories = ("FAULTS", "PYTHONPATH", "XDG_CACHE_HOME", "XDG_STATE_HOME")
+    environment = os.environ | dict.fromkeys(directories, str(tmp_path))
+    environment |= {"PATH": os.pathsep.join(search_path), "SSH_CONNECTION": "127.0.0.1"}
+    return Laptop(tmp_path, environment)
+
+
+def test_a_quorum_starts_and_ends_without_a_stalled_host(laptop: Laptop) -> None:
+    laptop.set_fault("c", "stalled")
+
+    done = laptop.run("run", QUORUM)
+
+    assert done.returncode == 0, done.stderr
+    assert [record["missing"] for record in read_rounds(laptop.out)] == [[3], [3]]
+    # The launcher has not waited for the login to time out, which would be a different warning.
+    assert "the run ended before c with device 3 was set up" in done.stderr
+
+
+def test_without_a_quorum_an_unreachable_host_is_an_error(laptop: Laptop) -> None:
+    laptop.set_fault("c", "refused")
+
+    done = laptop.run("run", ALL_NEEDED)
+
+    assert done.returncode == 2
+    assert "\n  c: connect to host c port 22: Connection refused" in done.stderr
+    assert "set devices.quorum = 3" in done.stderr
+    assert not laptop.out.exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["stalled", "refused"])
+def test_a_late_host_joins_the_running_run(laptop: Laptop, fault: str) -> None:
+    laptop.set_fault("c", fault)
+    command = comlad(*laptop.arguments("run", QUORUM | {"rounds": 10**7}))
+    console = laptop.directory / "console.txt"
+
+    with (
+        console.open("w") as text,
+        running(command, stdout=text, stderr=STDOUT, env=laptop.environment) as process,
+    ):
+        run = LiveRun(process, laptop.out, console)
+        run.wait_for_round(missing=[3])
+        (laptop.directory / "c").unlink()
+        run.wait_for_round(missing=[])
+        assert run.interrupt() == 128 + signal.SIGINT
+
+    summary = summary_in(laptop.out)
+    assert not any(host["has_tunnel"] for host in summary["hosts"])
+    assert summary["faults"]["strangers"] == 0  # the probe of the route is not an intrusion
+
+
+@pytest.mark.long
+def test_a_stalled_host_does_not_hold_up_a_resume(laptop: Laptop) -> None:
+    tables = ALL_NEEDED | {"devices": ALL_NEEDED["devices"] | {"deadline_s": SAFE_DEADLINE_S}}
+    assert laptop.run("run", tables).returncode == 0
+    laptop.set_fault("c", "stalled")
+
+    done = laptop.run("run", tables | {"rounds": 3}, "--resume")
+
+    assert done.returncode == 0, done.stderr
+    assert [record["missing"] for record in read_rounds(laptop.out)] == [[], [], [3]]
+    assert "the run ended before c with device 3 was set up" in done.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["hidden exit", "refused"])
+def test_a_comparison_marks_the_replies_that_the_server_lacks(laptop: Laptop, fault: str) -> None:
+    laptop.set_fault("c", fault)
+
+    done = laptop.run("bandwidth", QUORUM)
+
+    assert done.returncode == 0, done.stderr
+    assert "up ◊" in done.stdout
+    assert "replies of device 3 are missing from 2 of 2 rounds" in " ".join(done.stdout.split())
+    assert "◊" in (laptop.out / "table.md").read_text()
+
+
+@pytest.mark.long
+def test_a_comparison_uses_a_complete_run_despite_a_reported_crash(laptop: Laptop) -> None:
+    laptop.set_fault("c", "false crash")
+    patient = QUORUM | {"devices": QUORUM["devices"] | {"deadline_s": PATIENCE_S}}
+
+    done = laptop.run("bandwidth", patient)
+
+    assert done.returncode == 0, done.stderr
+    assert "c reports: it crashed" in done.stderr
+    assert "◊" not in done.stdout
+    assert "failed" not in (laptop.out / "table.md").read_text()
