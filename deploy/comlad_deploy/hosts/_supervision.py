@@ -172,10 +172,11 @@ class Supervision:
             has_quorum = len(available) >= (devices.quorum or count)
             return has_quorum and available >= devices.indispensable
 
-        majority = count // 2 + 1
+        f = devices.tolerated_per_round if devices.missing == "slow" else 0
+        smallest_round = 2 * f + 1
         if devices.waits_without_limit:  # the run then waits for its hosts to return
-            return len(available) >= min(devices.quorum or count, majority)
-        return len(available) >= (devices.quorum or majority)
+            return len(available) >= min(devices.quorum or count, smallest_round)
+        return len(available) >= (devices.quorum or smallest_round)
 
     def _failure_window_s(self, hosts: Sequence[HostStatus]) -> float:
         """The time for which further problems are collected, so that one error lists them all."""

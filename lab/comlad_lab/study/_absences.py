@@ -3,26 +3,31 @@
 Only the server's records count. A host may report a crash that cost no reply, or hide one that did.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Any
 
-from comlad.experiment import Experiment
-from comlad.rounds import byzantine_devices
+from comlad.rounds import Devices, byzantine_devices
 from comlad.rounds.stages import FailureReason
 from comlad_deploy.launch import describe_devices
-from comlad_server.records import RoundRecord
+from comlad_server.records import RoundRecord, saved_devices
 
 
-def describe_absences(experiment: Experiment, records: Iterable[RoundRecord]) -> str:
-    """Name the honest devices that have missed rounds; empty if the experiment explains that."""
-    if experiment.network is not None:  # its outages and slow links are a part of the experiment
+def describe_absences(experiment: Mapping[str, Any], records: Iterable[RoundRecord]) -> str:
+    """Name the honest devices that have missed rounds; empty if the experiment explains that.
+
+    Args:
+        experiment: The tables that the run has saved.
+    """
+    if "network" in experiment:  # its outages and slow links are a part of the experiment
         return ""
 
+    settings = saved_devices(experiment)
     devices: set[int] = set()
     round_count = 0
     incomplete_count = 0
     for record in records:
         round_count += 1
-        if absent := _absent_devices(experiment, record):
+        if absent := _absent_devices(settings, experiment["seed"], record):
             devices |= absent
             incomplete_count += 1
     if not devices:
@@ -32,9 +37,8 @@ def describe_absences(experiment: Experiment, records: Iterable[RoundRecord]) ->
     return f"replies of {names} are missing from {incomplete_count} of {round_count} rounds"
 
 
-def _absent_devices(experiment: Experiment, record: RoundRecord) -> set[int]:
+def _absent_devices(settings: Devices, seed: int, record: RoundRecord) -> set[int]:
     """The honest devices that a round lacks, although the experiment has not left them out."""
-    settings = experiment.devices
     participation = record.participation
     absent = set(participation.rejected)
     if settings.grace is None:  # a grace period leaves out stragglers on purpose
@@ -49,4 +53,4 @@ def _absent_devices(experiment: Experiment, record: RoundRecord) -> set[int]:
 
     if not absent:
         return absent
-    return absent - byzantine_devices(settings, experiment.seed, record.round)
+    return absent - byzantine_devices(settings, seed, record.round)

@@ -30,6 +30,7 @@ from comlad.problems.datasets import source_files
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
 from comlad.system.files import write_file
 from comlad_lab.output.text import member_count
+from comlad_lab.study._absences import describe_absences
 from comlad_server.ledger import (
     Bytes,
     Figure,
@@ -669,7 +670,11 @@ def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
         evaluations.add(record, run.totals)
     with translate_read_errors(directory / "summary.json"):
         summary = run.final_summary()
-        return summary.experiment, evaluations.result(summary)
+        result = evaluations.result(summary)
+    if summary.engine == "processes":
+        absences = describe_absences(summary.experiment, RunReader(directory).read())
+        result = replace(result, absences=absences)
+    return summary.experiment, result
 
 
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:

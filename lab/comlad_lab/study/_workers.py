@@ -43,13 +43,12 @@ from comlad_deploy.supervisor import run_server
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.interrupts import interrupt_on_signals, run_until_signal
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
-from comlad_lab.study._absences import describe_absences
 from comlad_lab.study._federation import WaitingDevices, federation_warnings
 from comlad_lab.study._file import Study
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
 from comlad_server.advice import after_run, before_run, experiment_warnings, simulation_warnings
-from comlad_server.records import EngineFacts, RecorderFacts, RunReader
+from comlad_server.records import EngineFacts, RecorderFacts
 from comlad_server.setup import (
     PreparedRun,
     check_device_data,
@@ -268,8 +267,7 @@ def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer |
         else:
             run_until_signal(run_server(prepared.experiment, directory, job.federation.options()))
         _, result = read_run(directory)
-        absences = describe_absences(prepared.experiment, RunReader(directory).read())
-        return replace(result, absences=absences)
+        return result
 
 
 def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, RunResult]]:

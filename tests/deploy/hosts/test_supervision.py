@@ -75,7 +75,8 @@ def test_only_the_failure_of_all_devices_prevents_a_resume() -> None:
         ("ddf", {"quorum": 4, "always_await": (5,), "too_few": "wait"}, False, "fails"),
         ("dpp", {}, True, "starts"),  # the server then waits for the devices that it needs
         ("ddf", {}, True, "starts"),
-        ("dff", {}, True, "fails"),  # a minority of the devices
+        ("dff", {}, True, "fails"),  # f = 1 requires three devices
+        ("dff", {"tolerate": 0}, True, "starts"),
         ("dff", {"quorum": 2}, True, "starts"),
         ("ddf", {"quorum": 5}, True, "fails"),
         ("ddf", {"quorum": 6, "too_few": "wait"}, True, "starts"),  # it waits for host c
@@ -84,7 +85,7 @@ def test_only_the_failure_of_all_devices_prevents_a_resume() -> None:
 def test_only_hosts_that_the_server_needs_affect_the_start(
     states: str, settings: dict[str, Any], is_resumed: bool, outcome: str
 ) -> None:
-    supervision = Supervision(Devices(count=6, tolerate=1, **settings), is_resumed=is_resumed)
+    supervision = Supervision(Devices(count=6, **{"tolerate": 1} | settings), is_resumed=is_resumed)
     hosts = in_setup(states)
 
     supervision.start_problems(hosts, now=0)

@@ -7,7 +7,7 @@ import pytest
 from support.cluster import SMALL
 from support.study_samples import result
 
-from comlad.experiment import read_experiment
+from comlad.experiment import read_experiment, write_experiment
 from comlad.rounds.stages import Failure, FailureReason
 from comlad_lab.study._absences import describe_absences
 from comlad_server.records import Participation, RoundRecord
@@ -41,7 +41,9 @@ LOST = round_with(missing=frozenset({3}), gone=(3,))
 def test_marks_only_absences_that_the_experiment_does_not_cause(
     record: RoundRecord, tables: dict[str, Any], is_marked: bool
 ) -> None:
-    text = describe_absences(read_experiment(SMALL | tables), [round_with(), record])
+    saved = write_experiment(read_experiment(SMALL | tables))
+
+    text = describe_absences(saved, [round_with(), record])
 
     assert text == ("replies of device 3 are missing from 1 of 2 rounds" if is_marked else "")
 
