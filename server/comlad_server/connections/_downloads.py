@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from comlad.errors import MessageError, Notice, Status
 from comlad_server.connections._stream import Stream
-from comlad_server.coordinator import ExponentialBackoff, ProgressTimer
+from comlad_server.connections._timers import ExponentialBackoff, ProgressTimer
 from comlad_server.events import Observer, format_devices
 from comlad_server.events.startup import DatasetDownloading
 from comlad_server.events.training import WarningIssued

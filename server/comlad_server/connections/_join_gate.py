@@ -6,9 +6,10 @@ from comlad.errors import MessageError, Status
 from comlad_server.connections._duplicates import ProcessHistory
 from comlad_server.connections._refusals import protocol_error
 from comlad_server.connections._stream import Stream
+from comlad_server.connections._timers import ExponentialBackoff
 from comlad_server.connections.dispatch import is_same_key
 from comlad_server.connections.join_log import JoinLog
-from comlad_server.coordinator import Coordinator, ExponentialBackoff
+from comlad_server.coordinator import Coordinator
 from comlad_server.security.limits import DownloadLimit, JoinRateLimit
 
 # A device whose stream was cut off must wait before it rejoins. The wait doubles each time.

@@ -28,7 +28,6 @@ from comlad_server.coordinator._coordinator import Coordinator
 from comlad_server.coordinator._exchanges import SILENCE_S, Exchange
 from comlad_server.coordinator._membership import Membership
 from comlad_server.coordinator._tally import Tally, TallyPolicy, TooFew
-from comlad_server.coordinator._timers import ExponentialBackoff, ProgressTimer
 from comlad_server.coordinator.events import Action, Process
 
 __all__ = [
@@ -37,10 +36,8 @@ __all__ = [
     "Cohort",
     "Coordinator",
     "Exchange",
-    "ExponentialBackoff",
     "Membership",
     "Process",
-    "ProgressTimer",
     "ReplyStatus",
     "Tally",
     "TallyPolicy",

@@ -1,6 +1,6 @@
 """The timers that take the current time as an argument."""
 
-from comlad_server.coordinator import ExponentialBackoff, ProgressTimer
+from comlad_server.connections._timers import ExponentialBackoff, ProgressTimer
 
 
 class TestProgressTimer:
@@ -21,15 +21,13 @@ class TestProgressTimer:
         # The timer never expires more than 60 s from now.
         assert timer.expires_at == 80
 
-    def test_is_revived_only_by_bytes_with_a_start_time(self) -> None:
+    def test_is_not_revived_by_late_bytes(self) -> None:
         timer = ProgressTimer(now=0.0, silence_s=60.0, min_rate=100.0)
 
         timer.advance(500, now=100.0)
-        # 500 bytes add 5 s: here to the old expiry at 60 s, and below to their start at 99 s.
-        assert timer.expires_at == 65
 
-        timer.advance(500, now=100.0, since=99.0)
-        assert timer.expires_at == 104
+        # 500 bytes add 5 s to the old expiry at 60 s.
+        assert timer.expires_at == 65
 
 
 class TestExponentialBackoff:
@@ -83,10 +81,3 @@ class TestExponentialBackoff:
             remembered.append("".join(backoff.pauses))
 
         assert remembered == ["a", "ab", "abc", "cd"]
-
-    def test_lists_only_the_current_suspensions(self) -> None:
-        backoff = ExponentialBackoff[str](2.0, 10.0)
-        backoff.suspend(["a"], 0.0)
-        backoff.suspend(["b"], 1.5)
-
-        assert backoff.suspended(2.0) == {"b": 1.5}

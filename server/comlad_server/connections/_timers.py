@@ -22,15 +22,9 @@ class ProgressTimer:
         self._min_rate = min_rate
         self.expires_at = now + silence_s
 
-    def advance(self, size: int, now: float, since: float | None = None) -> None:
-        """Postpone the expiry for `size` bytes that have just arrived.
-
-        Args:
-            since: The time at which these bytes began to arrive. If the timer had expired by then,
-                the credit counts from `since` instead of from the expiry.
-        """
-        start = self.expires_at if since is None else max(self.expires_at, since)
-        self.expires_at = min(start + size / self._min_rate, now + self._silence_s)
+    def advance(self, size: int, now: float) -> None:
+        """Postpone the expiry for `size` bytes that have just arrived."""
+        self.expires_at = min(self.expires_at + size / self._min_rate, now + self._silence_s)
 
 
 class Pause(NamedTuple):
@@ -73,7 +67,3 @@ class ExponentialBackoff(Generic[Key]):
         """The seconds until the last pause of these keys ends; 0 if none is paused."""
         ends = [self.pauses[key].end for key in keys if key in self.pauses]
         return max([now, *ends]) - now
-
-    def suspended(self, now: float) -> dict[Key, float]:
-        """All keys that are paused, with the seconds that remain."""
-        return {key: pause.end - now for key, pause in self.pauses.items() if pause.end > now}
