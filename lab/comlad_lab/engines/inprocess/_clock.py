@@ -295,7 +295,9 @@ class SimulatedClock(ArrivalSource):
                 self._timeline.cancel(process, self.now)
                 coordinator.handle(events.Left(process), self.now)
                 continue
-            has_transferred = activity.remaining_bytes != self._remaining_bytes.get(process)
+            # The first measurement of an exchange cannot show that its link carries data.
+            previous_bytes = self._remaining_bytes.get(process, activity.remaining_bytes)
+            has_transferred = activity.remaining_bytes != previous_bytes
             self._remaining_bytes[process] = activity.remaining_bytes
             if activity.is_computing or has_transferred:
                 coordinator.handle(events.Active(process), self.now)
