@@ -77,7 +77,8 @@ class SimulatedClock(ArrivalSource):
                 break
             self._advance(network)
 
-        if self._withholding and network.opened.cohort.left_out:  # the waiting account ends now
+        # A round with a budget may close before `fixed_end`. The attackers reply just in time.
+        if self._withholding and coordinator.devices.wait_budget is not None:
             self._deliver_withheld(network)
         # Attackers that are still withholding have missed the round, and send empty replies.
         coordinator.handle(events.Replied(self._withholding), self.now)
@@ -241,7 +242,9 @@ class SimulatedClock(ArrivalSource):
         others_are_busy = any(
             not cohort.sent.isdisjoint(process) for process in self._timeline.exchanges
         )
-        if coordinator.fixed_end == math.inf and not others_are_busy:
+        # The end of a budget is known only after the coordinator has begun to spend it.
+        has_end = coordinator.fixed_end < math.inf or coordinator.devices.wait_budget is not None
+        if not has_end and not others_are_busy:
             return self.now
         sent_at = min(coordinator.owed[process].sent_at for process in self._withholding)
         return min(coordinator.fixed_end, sent_at + SILENCE_S)

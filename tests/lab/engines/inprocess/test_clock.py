@@ -146,17 +146,28 @@ def test_drops_late_replies_and_sends_the_open_round_when_they_arrive() -> None:
     assert all(record.participation.missing == {4} for record in found)
 
 
-def test_waits_for_progress_but_only_60_seconds_for_a_silent_device() -> None:
+def test_waits_for_a_live_device_but_only_60_seconds_for_a_silent_one() -> None:
     robust = "rounds=1", "devices.tolerate=1"
     slow = run('network.groups.a={devices=0, uplink="10kbit", compute_s=55}', *robust)
     silent = run("network.groups.a={devices=0, outages=[{from_s=0, for_s=500}]}", *robust)
-    stuck = run("network.compute_s=[1, 1, 1, 1, 500]", *robust)
+    computing = run("network.compute_s=[1, 1, 1, 1, 500]", *robust)
 
     assert (slow[0].simulated_seconds or 0) > 60
     assert not slow[0].participation.missing
-    # Computation extends the 60 s by at most ten times the median reply time of 1 s.
-    assert (times(silent), times(stuck)) == ([60], [70])
-    assert [sorted(each[0].participation.missing) for each in (silent, stuck)] == [[0], [4]]
+    # A local run has no default budget, so only silence ends its wait.
+    assert (times(silent), times(computing)) == ([60], [500])
+    assert [sorted(each[0].participation.missing) for each in (silent, computing)] == [[0], []]
+
+
+def test_leaves_out_a_device_that_the_wait_budget_cannot_pay_for() -> None:
+    budget = "devices.tolerate=1", "devices.wait_budget=1"
+
+    found = run("network.compute_s=[1, 1, 1, 1, 500]", *budget)
+
+    # Round 0 waits 1 s for the others, and spends the initial 60 s and nine tenths of its earnings.
+    # The later rounds do not wait for the device, which is still busy with round 0.
+    assert times(found) == pytest.approx([61.9, 62.9, 63.9, 64.9])
+    assert [record.participation.left_out for record in found] == [{4}] * 4
 
 
 @pytest.mark.parametrize(
@@ -169,13 +180,13 @@ def test_waits_without_limit_if_the_settings_ask_for_it(settings: list[str]) -> 
     assert not any(record.participation.missing for record in found)
 
 
-def test_repeats_the_deadline_until_the_quorum_has_replied() -> None:
+def test_keeps_a_round_open_until_the_quorum_has_replied() -> None:
     slow = "network.compute_s=[1, 1, 1, 5, 50]", "devices={count=5, quorum=4, deadline_s=2}"
 
     assert times(run(*slow, "rounds=1")) == [5]  # an extended round closes once it has its quorum
     assert times(run(*slow, "rounds=1", 'devices.too_few="skip"')) == [2]
     with pytest.raises(RoundError) as error:
-        run(*slow, "devices.repeats=1")
+        run(*slow, 'devices.too_few="stop"')
     assert error.value.code == "too-few-replies"
 
 
@@ -227,6 +238,27 @@ def test_late_attackers_count_without_a_grace_period(deadline: list[str], expect
     assert not first.participation.missing
 
 
+@pytest.mark.parametrize("limit", [[], ["devices.deadline_s=3"], ["devices.grace=1.5"]], ids=str)
+@pytest.mark.parametrize("budget", [0, 1, 9])
+def test_late_attackers_count_under_a_wait_budget(budget: int, limit: list[str]) -> None:
+    network = 'network={compute_s=1, attackers="last"}'
+
+    found = run(*ATTACKED, network, f"devices.wait_budget={budget}", "rounds=8", *limit)
+
+    assert [record.participation.missing for record in found] == [set()] * 8
+    assert not any(record.participation.left_out for record in found)
+    # The honest devices need 1 s per round.
+    assert (found[-1].simulated_seconds or 0) <= (1 + budget) * 8 + 60
+
+
+def test_late_attackers_use_up_the_wait_budget() -> None:
+    found = run(*ATTACKED, 'network={compute_s=1, attackers="last"}', "devices.wait_budget=0")
+
+    # Round 0 spends 59 s, because the attacker must not fall silent. Round 1 does not wait for a
+    # device that is so slow. Its prompt reply makes it affordable again, so it gets the last 1 s.
+    assert times(found) == [60, 61, 63, 64]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("attackers", ["honest", "first", "last"])
 @pytest.mark.parametrize(
@@ -234,6 +266,7 @@ def test_late_attackers_count_without_a_grace_period(deadline: list[str], expect
     [
         ["devices.deadline_s=2.5"],
         ["devices.grace=1"],
+        ["devices.wait_budget=0", "devices.deadline_s=4"],
         ["devices.grace=1.5", 'estimator={kind="momentum"}', "downlink.bits=4"],
         ["devices.grace=1", "devices.per_round=6"],
         ["devices.per_round=6", "devices.deadline_s=3"],
