@@ -7,6 +7,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence, Set
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from comlad.errors import ErrorCode
@@ -43,6 +44,7 @@ class Driver:
         has_device_data: Give the devices their own data, even if updates are unweighted.
         connected: The devices that join at time 0, each in its own process (default: all).
         was_absent: As for `Coordinator`.
+        own_processes: The devices that a local launcher has started.
         devices: Further keys of the [devices] table.
 
     Attributes:
@@ -60,6 +62,7 @@ class Driver:
         has_device_data: bool = False,
         connected: Collection[int] | None = None,
         was_absent: Set[int] | None = None,
+        own_processes: Collection[int] = (),
         **devices: Any,
     ) -> None:
         tables: dict[str, Any] = {}
@@ -73,6 +76,9 @@ class Driver:
             attack=None,
             **tables,
         )
+        if own_processes:
+            settings = replace(prepared.experiment.devices, own_processes=frozenset(own_processes))
+            prepared = replace(prepared, experiment=replace(prepared.experiment, devices=settings))
         self._prepared = prepared
         self.coordinator = prepared.coordinator(was_absent=was_absent)
         self.now = 0.0

@@ -44,7 +44,6 @@ class TestDevices:
             ({"count": 10, "per_round": 0}, "per_round"),
             ({"count": 10, "per_round": 11}, "per_round"),
             ({"count": 10, "per_round": 4, "quorum": 5}, "quorum"),
-            ({"count": 10, "repeats": -1}, "repeats"),
         ],
     )
     def test_refuse_impossible_numbers(self, parameters: dict[str, Any], key: str) -> None:

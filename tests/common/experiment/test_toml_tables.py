@@ -116,7 +116,7 @@ experiments = st.builds(
         deadline_s=positive,
         quorum=st.none() | st.integers(1, 11),
         too_few=st.sampled_from(["repeat", "stop", "skip"]),
-        repeats=st.integers(0, 10**6),
+        wait_budget=st.none() | positive,
         missing=st.sampled_from(["fault", "slow"]),
     ),
     problem=st.builds(
@@ -222,7 +222,7 @@ def test_fills_in_defaults() -> None:
 def test_writes_defaults() -> None:
     written = write_experiment(read_experiment(tables()))
 
-    assert written["devices"]["repeats"] == 10
+    assert written["devices"]["max_skipped"] == 0.25
     assert written["devices"]["too_few"] == "repeat"
     assert written["devices"]["missing"] == "slow"
     assert "quorum" not in written["devices"]

@@ -20,7 +20,6 @@ from comlad.rounds import Devices, draw_participants
         ("always_await", [(0, 5)], [(-1,), (0, 6)]),
         ("wait_budget", [0.0], [-0.1]),
         ("max_skipped", [0.0, 1.0], [-0.1, 1.1]),
-        ("final_wait_s", [0.5], [0.0]),
         ("samples", [(1,) * 6], [(1,) * 5, (1, 1, 1, 1, 1, 0)]),
         ("cap", [1 / 6, 1.0], [0.16, 1.1]),
         ("command", [("python",)], [()]),
@@ -47,9 +46,9 @@ def test_refuses_conflicting_keys(keys: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("keys", "name", "value"),
     [
-        ({}, "repeats", 10),
         ({}, "max_skipped", 0.25),
-        ({}, "min_bytes_per_s", 1000),
+        ({}, "spare_count", 1),
+        ({"tolerate": 3}, "spare_count", 3),
         ({}, "tolerated", 0),
         ({"byzantine": (4, 7)}, "tolerated", 2),
         ({"byzantine": 2, "tolerate": 0}, "tolerated", 0),

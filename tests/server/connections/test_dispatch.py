@@ -1,7 +1,9 @@
-"""The dispatcher: it sends and continues rounds, and reports progress to the coordinator."""
+"""The dispatcher: it sends and continues rounds, and reports signs of life to the coordinator."""
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
@@ -12,6 +14,7 @@ from support.samples import small
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
 from comlad_server.connections._stream import Stream
+from comlad_server.connections._transfer import TransferCounter
 from comlad_server.connections.dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.coordinator import events
 from comlad_server.messages import Broadcast
@@ -37,14 +40,15 @@ class RecordingStream(Stream):
 
 
 class Server:
-    """A dispatcher with five connected devices, on a clock that the test advances.
+    """A dispatcher with five connected devices and f = 1, on a clock that the test advances.
 
     A dense model and a dense reply have 800 kB each.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *assignments: str) -> None:
         problem = {"kind": "quadratic", "dimension": 100_000}
-        self._session = Session(small(problem=problem, compressor={"kind": "identity"}))
+        prepared = small(*assignments, problem=problem, compressor={"kind": "identity"})
+        self._session = Session(prepared)
         self.coordinator = self._session.coordinator
         self.now = 0.0
         self.wake = Mock()
@@ -90,13 +94,12 @@ class Server:
         self.streams[device] = RecordingStream(device, key)
         return self.dispatcher.joined(self.streams[device])
 
-    def waits_for(self, device: int, seconds: int, rate: int) -> float:
-        """Advance the clock while the device transfers; return the time when the round closes."""
+    def waits_for(self, seconds: int, each_second: Callable[[], None]) -> float:
+        """Advance the clock, and return the time at which the round closes; infinite if never."""
         for _ in range(seconds):
             self.now += 1
-            self.streams[device].transfer.message_bytes += rate
-            self.dispatcher.measure_progress()
-            if events.MayClose() in self.dispatcher.handle(events.Tick()):
+            each_second()
+            if events.MayClose() in self.dispatcher.tick():
                 return self.now
         return math.inf
 
@@ -127,20 +130,59 @@ def test_wakes_the_round_loop_only_if_the_round_may_close() -> None:
     server.wake.assert_called()
 
 
-class TestProgress:
-    def test_is_measured_on_the_streams(self) -> None:
-        server = Server()
+class TestSignsOfLife:
+    """Only device 0 has yet to reply. The round gives it up after 60 s without a sign of life."""
+
+    def awaiting_one_device(self, *assignments: str) -> tuple[Server, TransferCounter]:
+        server = Server(*assignments)
         server.reply(1, 2, 3, 4)
+        server.dispatcher.tick()
+        return server, server.streams[0].transfer
 
-        assert server.waits_for(0, 1600, rate=1000) == math.inf
+    # Up to 200 bytes per second may be gRPC's answers to keepalive pings.
+    @pytest.mark.parametrize(("rate", "closes_at"), [(0, 60), (200, 60), (201, math.inf)])
+    @pytest.mark.parametrize("count", [TransferCounter.count_sent, TransferCounter.count_received])
+    def test_include_messages_in_either_direction(
+        self, count: Callable[[TransferCounter, int], None], rate: int, closes_at: float
+    ) -> None:
+        server, transfer = self.awaiting_one_device()
 
-    def test_ignores_bytes_beyond_those_that_a_round_needs(self) -> None:
-        server = Server()
-        server.reply(1, 2, 3, 4)
+        assert server.waits_for(1000, partial(count, transfer, rate)) == closes_at
 
-        # Counting starts with the first measurement, at 1 s. Twice the model and the reply are
-        # 3.2 MB, which arrive within 11 s. The device may then be silent for 60 s.
-        assert server.waits_for(0, 1000, rate=300_000) == 1 + 11 + 60
+    @pytest.mark.parametrize(("rate", "closes_at"), [(200, 60), (201, math.inf)])
+    def test_include_the_tcp_bytes_of_incomplete_messages(
+        self, rate: int, closes_at: float
+    ) -> None:
+        server, transfer = self.awaiting_one_device()
+        transfer.watch(Mock(transferred=lambda: int(rate * server.now)))
+
+        assert server.waits_for(1000, lambda: None) == closes_at
+
+    def test_end_with_the_transfer(self) -> None:
+        server, transfer = self.awaiting_one_device()
+        server.waits_for(100, partial(transfer.count_received, 300_000))
+
+        assert server.waits_for(1000, lambda: None) == 100 + 60
+
+    def test_do_not_include_the_traffic_of_other_devices(self) -> None:
+        server, _ = self.awaiting_one_device()
+        other = server.streams[1].transfer
+
+        assert server.waits_for(1000, partial(other.count_received, 300_000)) == 60
+
+    def test_include_working_messages(self) -> None:
+        server, _ = self.awaiting_one_device()
+        server.waits_for(50, lambda: None)
+
+        server.dispatcher.working(server.owed_by(0))
+
+        assert server.waits_for(1000, lambda: None) == 50 + 60
+
+    def test_do_not_extend_the_wait_budget(self) -> None:
+        server, transfer = self.awaiting_one_device("devices.wait_budget=1.0")
+
+        # The others have replied at once, so the account has only its initial 60 s.
+        assert server.waits_for(1000, partial(transfer.count_received, 300_000)) == 60
 
     def test_refuses_a_flood_of_working_messages(self) -> None:
         server = Server()

@@ -1,4 +1,4 @@
-"""The end of a run: progress of the final download, and delivery of Finished to a slow device."""
+"""The end of a run: delivery of Finished to a slow device."""
 
 import asyncio
 import socket
@@ -49,22 +49,6 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
         asyncio.run(finish(own, peer))
 
     assert [(each.name(), each.to_json()["devices"]) for each in events] == [("staying", [3])]
-
-
-@pytest.mark.parametrize(("best_round", "model_count"), [(3, 1), (2, 2)])
-def test_counts_up_to_twice_the_models_as_progress(best_round: int, model_count: int) -> None:
-    prepared = small(problem={"kind": "quadratic", "dimension": 10_000})
-    model = np.random.default_rng(0).normal(size=10_000)
-    final = TrainedModel(rounds=3, model=model, buffers=np.empty(0))
-    best = final._replace(rounds=best_round)
-    sender = ending.FinalModelSender(prepared.coordinator())
-    sender.publish(prepared, final, best, last_accepted=None)
-    stream = Stream((0,), MagicMock(), wants_model=True)
-
-    transfer = sender.measure_progress([stream]).transfers[(0,)]
-
-    # A model has 10,000 values of 8 bytes. The tolerance covers its header.
-    assert transfer.max_bytes == pytest.approx(2 * model_count * 80_000, rel=0.01)
 
 
 # Finished gets 5 s to arrive, and the server then stays for up to 60 s.

@@ -85,9 +85,15 @@ def test_random_schedules_with_deadlines(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("tolerate", "seconds"), [(1, 9.9), (0, 45.0)])
-def test_a_straggler_is_excused_only_if_f_is_positive(tolerate: int, seconds: float) -> None:
-    devices = {"deadline_s": 1.5, "quorum": 3, "tolerate": tolerate}
+# The straggler misses every deadline. Without a budget, all 30 rounds wait 1.5 s for it. With one,
+# only round 0 does: the straggler is then known to be too slow, and the others need 0.2 s.
+@pytest.mark.parametrize(
+    ("budget", "seconds"), [({}, 30 * 1.5), ({"wait_budget": 1}, 1.5 + 29 * 0.2)]
+)
+def test_rounds_stop_waiting_for_a_straggler_only_with_a_budget(
+    budget: dict[str, float], seconds: float
+) -> None:
+    devices = {"deadline_s": 1.5, "quorum": 3, "tolerate": 1, **budget}
     schedule = Schedule(30, devices, (1.71, 0.2, 0.2, 0.2))
 
     assert_same_rounds(schedule)
@@ -95,10 +101,14 @@ def test_a_straggler_is_excused_only_if_f_is_positive(tolerate: int, seconds: fl
 
 
 @pytest.mark.long
-def test_a_waiting_budget_of_one_at_most_doubles_a_run() -> None:
-    schedule = Schedule(40, {"tolerate": 1, "wait_budget": 1}, (0.5, 0.5, 0.5, 4.01))
-    first_budget_s = 1
+def test_both_leave_out_a_straggler_once_the_budget_is_spent() -> None:
+    # The replies take less than the 60 s of silence, because `VirtualServer` has no signs of life.
+    schedule = Schedule(40, {"tolerate": 1, "wait_budget": 1}, (5, 5, 5, 40.1))
 
     assert_same_rounds(schedule)
     seconds = simulate(schedule)[-1].simulated_seconds
-    assert seconds == pytest.approx(2 * 40 * 0.5 + first_budget_s, abs=0.5)
+    assert seconds is not None
+    # The others need 40 × 5 s. Rounds may spend nine tenths of that again, plus the initial 60 s.
+    # The account never holds more than the price of an update, which is at most two replies.
+    limit_s = 200 + 0.9 * 200 + 60
+    assert limit_s - 2 * 1.1 * 40.1 < seconds <= limit_s

@@ -30,7 +30,6 @@ class Devices:
         self.streams = {device: Stream((device,), write) for device in range(3)}
         self.uploads = StateUploads(
             PREPARED.method,
-            PREPARED.experiment.devices,
             self.streams.get,
             TrafficCounter(5),
             wake=lambda: None,

@@ -141,6 +141,33 @@ def test_does_not_blame_itself_for_a_device_that_misses_the_deadline() -> None:
     assert driver.times(events.DeadlineMissed) == [5]
 
 
+class TestOwnProcesses:
+    """A local launcher has started all devices except device 4."""
+
+    def local_run(self, **keys: Any) -> Driver:
+        return Driver(tolerate=1, wait_budget=0.0, own_processes=range(4), **keys)
+
+    def test_are_awaited_beyond_the_budget(self) -> None:
+        assert self.local_run().play([500, 1, 1, 1, 1]) == 500
+
+    def test_do_not_extend_the_wait_for_an_external_device(self) -> None:
+        assert self.local_run().play([1, 1, 1, 1, 500]) == 1 + 60
+
+    def test_are_given_up_once_they_are_silent(self) -> None:
+        assert self.local_run().play([math.inf, 1, 1, 1, 1]) == 60
+
+    def test_are_not_exempt_from_the_deadline(self) -> None:
+        assert self.local_run(deadline_s=100.0).play([500, 1, 1, 1, 1]) == 100
+
+    @pytest.mark.parametrize(("device", "waited_s"), [(0, math.inf), (4, 5)])
+    def test_may_take_their_time_for_an_audit(self, device: int, waited_s: float) -> None:
+        driver = self.local_run()
+
+        driver.handle(events.StatesMissing({device}))
+
+        assert driver.work(device, 1000) == waited_s
+
+
 class TestAudits:
     """Device 0 owes an audit its state, while five devices with f = 1 compute the next round."""
 

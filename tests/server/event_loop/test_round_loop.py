@@ -219,18 +219,16 @@ def test_does_not_take_the_timeout_of_an_evaluation_for_a_deadline(
             run.finish()
 
 
-def test_explains_the_default_deadline_in_the_log(
+def test_explains_in_the_log_why_it_stops_waiting_for_a_silent_device(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Logged(Run):
         def observe(self, event: Event) -> None:
             EventLog(5).observe(event)
 
-    monkeypatch.setattr("comlad_server.coordinator._round_closing.SHORTEST_DEADLINE_S", 0.05)
-    monkeypatch.setattr("comlad_server.coordinator._start.SHORTEST_DEADLINE_S", 0.05)
-    monkeypatch.setattr("comlad_server.coordinator._exchanges.SILENCE_S", 0.01)
+    monkeypatch.setattr("comlad_server.coordinator._awaited.SILENCE_S", 0.05)
     prepared = small("rounds=1", devices={"count": 5, "quorum": 3, "tolerate": 1})
     with Results(tmp_path, prepared.experiment) as results:
         Logged(results, range(4), prepared).finish()
 
-    assert any("device 4" in line and "no progress" in line for line in caplog.messages)
+    assert any("device 4" in line and "no sign of life" in line for line in caplog.messages)

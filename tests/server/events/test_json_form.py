@@ -1,6 +1,7 @@
 """The JSON log, --json and stdout are interfaces: operators' tools match their names and fields.
 
-json_form.jsonl has the expected output for each entry of `EVENTS`, as comlad 0.4.0 wrote it.
+json_form.jsonl has the expected output for each entry of `EVENTS`. Its names and fields are those
+of comlad 0.4.0.
 """
 
 import json

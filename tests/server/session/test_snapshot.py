@@ -231,7 +231,7 @@ class TestFixedSettings:
             "devices.deadline_s=0.5",
             "devices.quorum=3",
             "devices.too_few='skip'",
-            "devices.repeats=0",
+            "devices.wait_budget=2.0",
             "devices.missing='slow'",  # the default, written out
         ],
     )

@@ -63,14 +63,6 @@ def test_draco_needs_2f_plus_1_subsets_per_device() -> None:
         experiment(coding={"kind": "draco-cyclic", "load": 4}, aggregator=None)
 
 
-def test_a_waiting_budget_needs_a_majority_without_the_slowest_device() -> None:
-    settings = ("devices.wait_budget=1.0", "aggregator.kind=mean")
-
-    experiment(*settings, "devices.count=6")
-    with raises("conflict", "devices.wait_budget"):
-        experiment(*settings, "devices.count=5")
-
-
 # Progress needs 3f + 3 devices with Krum, and 5f + 3 with Bulyan. With 3f or fewer devices, no
 # aggregator guarantees it.
 @pytest.mark.parametrize(

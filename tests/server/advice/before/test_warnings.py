@@ -143,23 +143,3 @@ def test_warns_if_silent_attackers_can_stall_a_run_with_more_than_3f_devices(
     assert len(warnings) == (key is not None)
     assert all(key and each.text.startswith(key) for each in warnings)
     assert set(codes(warnings)) <= {"silence-stalls-aggregator", "silence-skips-rounds"}
-
-
-@pytest.mark.parametrize(
-    ("rule", "devices", "enough"),
-    [
-        ("mean", {"count": 4, "per_round": 1}, {"per_round": 2}),
-        ("mean", {"count": 4, "quorum": 4}, {"quorum": 3}),
-        ("mean", {"count": 2, "always_await": [0, 1]}, {"always_await": [0]}),
-        ("median", {"count": 3, "tolerate": 1}, {"count": 4}),
-        ("median", {"count": 3, "tolerate": 1}, {"missing": "fault"}),
-        ("bulyan", {"count": 7, "tolerate": 1}, {"count": 8}),
-    ],
-)
-def test_refuses_a_waiting_budget_if_rounds_need_all_replies(
-    rule: str, devices: dict[str, Any], enough: dict[str, Any]
-) -> None:
-    with pytest.raises(ConfigError, match="wait_budget has no effect"):
-        read_experiment(defended(rule, wait_budget=1, **devices))
-
-    read_experiment(defended(rule, wait_budget=1, **devices | enough))

@@ -5,14 +5,13 @@ from comlad.errors import Notice
 from comlad.rounds import Devices
 from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.coordinator import Exchange
-from comlad_server.coordinator._exchanges import Progress
 from comlad_server.events.measurements import LateReplyArrived, ReplyOverdue
 from comlad_server.records import Totals
 
 
 def overdue_reply(device: int, sent_at: float = 0.0) -> ReplyOverdue:
     """An exchange of round 3 with 4 MB down."""
-    exchange = Exchange((device,), (device,), 3, sent_at, Progress(sent_at, min_rate=1000))
+    exchange = Exchange((device,), (device,), 3, sent_at)
     return ReplyOverdue(exchange, down_bytes=4_000_000, missed_at=sent_at + 10)
 
 
