@@ -15,6 +15,7 @@ from scripts import training_script
 from scripts.stranger import Stranger, request
 from support.cluster import (
     PATIENCE_S,
+    SAFE_DEADLINE_S,
     SMALL,
     devices,
     free_address,
@@ -26,11 +27,11 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.loopback import LoopbackServer, loopback_server
-from support.notices import notices_in
+from support.notices import codes, notices_in, only_notice
 from support.parity import replay
 
 import comlad
-from comlad_server.coordinator import _exchanges, _round_closing, _stragglers
+from comlad_server.coordinator import _account, _awaited, _round_closing
 from comlad_server.events.training import RoundStillOpen, WarningIssued
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
@@ -75,16 +76,14 @@ def sites(
 
 
 def test_a_run_pauses_while_the_honest_host_is_down_and_loses_nothing(tmp_path: Path) -> None:
-    settings = {"count": 10, "tolerate": 3, "deadline_s": 0.3, "repeats": 1000}
+    settings = {"count": 10, "tolerate": 3, "deadline_s": 0.3}
     experiment = ROBUST | {"rounds": ENDLESS, "devices": settings}
 
     with serving(experiment, tmp_path) as server, devices(server.address, "7-9"):
         with devices(server.address, "0-6"):
             wait_until(lambda: server.rounds_closed() > 5, "some rounds")
-        wait_until(lambda: server.says("disconnected"), "the end of the stream")
-        earlier = len(server.log())
         pause = "the round stays open for devices 0, 1, 2, 3, 4, 5, 6"
-        wait_until(lambda: server.log()[earlier:].count(pause) >= 2, "two extensions")
+        wait_until(lambda: server.says(pause), "the extension")
         closed = server.rounds_closed()
 
         with devices(server.address, "0-6"):
@@ -99,7 +98,7 @@ def test_a_run_pauses_while_the_honest_host_is_down_and_loses_nothing(tmp_path: 
 
 def test_a_run_that_stops_without_the_honest_host_can_be_resumed(tmp_path: Path) -> None:
     address = free_address()
-    settings = {"count": 10, "tolerate": 3, "deadline_s": 1.0, "repeats": 1}
+    settings = {"count": 10, "tolerate": 3, "deadline_s": SAFE_DEADLINE_S, "too_few": "stop"}
     experiment = ROBUST | {"rounds": ENDLESS, "devices": settings}
 
     with devices(address, "7-9") as (others,):
@@ -109,7 +108,7 @@ def test_a_run_that_stops_without_the_honest_host_can_be_resumed(tmp_path: Path)
             status, log = server.end()
         closed = server.rounds_closed()
 
-        resumed = experiment | {"rounds": closed + 3, "devices": settings | {"repeats": 1000}}
+        resumed = experiment | {"rounds": closed + 3, "devices": settings | {"too_few": "repeat"}}
         with (
             serving(resumed, tmp_path, "--resume", listen=address) as server,
             devices(address, "0-6"),
@@ -126,7 +125,7 @@ def test_a_run_that_stops_without_the_honest_host_can_be_resumed(tmp_path: Path)
 
 def test_a_first_start_waits_for_everybody_but_a_resume_does_not(tmp_path: Path) -> None:
     address = free_address()
-    settings = {"count": 4, "tolerate": 1, "deadline_s": 0.3, "repeats": 1000}
+    settings = {"count": 4, "tolerate": 1, "deadline_s": 0.3}
     experiment = ROBUST | {"rounds": ENDLESS, "devices": settings}
     notice = "waiting for device 3; a first start waits for all devices, unless [devices] quorum"
 
@@ -192,10 +191,10 @@ def test_a_slow_device_contributes_to_every_round(
         (_round_closing, "SHORTEST_DEADLINE_S"),
         (_round_closing, "SILENCE_S"),
         (_round_closing, "_NOTICE_S"),
-        (_exchanges, "SILENCE_S"),
+        (_awaited, "SILENCE_S"),
     ):
         monkeypatch.setattr(module, name, 0.2)
-    experiment = with_scripts(3, count=4, repeats=1000, **settings)
+    experiment = with_scripts(3, count=4, **settings)
 
     with (
         loopback_server(experiment, tmp_path) as server,
@@ -229,7 +228,7 @@ def trickle(attacker: Stranger) -> None:
 def test_the_log_and_the_summary_name_a_device_that_delays_rounds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_stragglers, "_NOTABLE_DELAY_S", 0.5)
+    monkeypatch.setattr(_account, "_NOTABLE_DELAY_S", 0.5)
     experiment = ROBUST | {"rounds": 3, "devices": {"count": 4, "tolerate": 1}}
 
     with (
@@ -247,20 +246,25 @@ def test_the_log_and_the_summary_name_a_device_that_delays_rounds(
         assert "wait_budget = 1" in warning.text
 
 
-def test_a_waiting_budget_ends_the_wait_for_a_device_that_stays_connected(tmp_path: Path) -> None:
+def test_a_waiting_budget_ends_the_wait_for_a_device_that_stays_connected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without the budget, every round would wait until the distant deadline."""
+    monkeypatch.setattr(_account, "INITIAL_BALANCE_S", 0.1)
     settings = {"count": 4, "tolerate": 1, "deadline_s": 10 * PATIENCE_S, "wait_budget": 1}
     experiment = ROBUST | {"devices": settings}
 
     with (
-        serving(experiment, tmp_path) as server,
-        devices(server.address, "0-2"),
+        loopback_server(experiment, tmp_path, stay_s=0) as server,
+        server.devices(range(3)),
         Stranger(server.address, [3]),
     ):
         summary = server.finish()
 
-    assert [record["missing"] for record in read_rounds(server.out)] == [[3]] * 10
-    warning = notices_in(summary)[0]
+    records = read_rounds(server.out)
+    assert [(record["missing"], record["left_out"]) for record in records] == [([3], [3])] * 10
+    warning = only_notice(summary, "devices-left-out")
     assert warning.devices == (3,)
-    assert "0 of 10 rounds" in warning.text
+    assert "devices-mostly-absent" not in codes(summary)  # the device is not at fault
+    assert "10 of 10 rounds" in warning.text
     assert "wait_budget" in warning.text

@@ -28,7 +28,7 @@ from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 
-TABLES = SMALL | {"devices": {"count": 4, "quorum": 2, "deadline_s": 0.2, "repeats": 300}}
+TABLES = SMALL | {"devices": {"count": 4, "quorum": 2, "deadline_s": 0.2}}
 # Three rounds of an honest device, one that sends twice, a late one, and one without a vector.
 EXPECTED = {
     "accepted": [3, 3, 0, 0],

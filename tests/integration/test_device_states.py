@@ -40,7 +40,7 @@ def last_missing(server: LoopbackServer) -> Collection[int] | None:
 
 @pytest.mark.long
 def test_a_late_device_reverts_to_its_last_accepted_state(tmp_path: Path) -> None:
-    experiment = tables(quorum=5, deadline_s=0.3, repeats=1000)
+    experiment = tables(quorum=5, deadline_s=0.3)
 
     with (
         loopback_server(experiment, tmp_path) as server,
@@ -62,7 +62,7 @@ def test_a_late_device_reverts_to_its_last_accepted_state(tmp_path: Path) -> Non
 
 
 def test_a_restarted_device_fetches_its_state_from_the_server(tmp_path: Path) -> None:
-    experiment = tables(quorum=6, repeats=1000, deadline_s=PATIENCE_S)
+    experiment = tables(quorum=6, deadline_s=PATIENCE_S)
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0, 1, 2], [4, 5]):
         with server.devices([3]):

@@ -18,7 +18,9 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import ReadyClaims, encode_join, encode_ready
 from comlad_device.connection import pending_reply
 from comlad_device.connection.downloads import FinalModelRequest
-from comlad_server.coordinator import Coordinator, events
+from comlad_server.connections.dispatch import Dispatcher
+from comlad_server.coordinator import _account, _final, events
+from comlad_server.events.shutdown import FinalModelUndelivered
 from comlad_server.records import Summary, read_summary
 
 pytestmark = pytest.mark.integration
@@ -79,19 +81,21 @@ def test_the_results_survive_a_kill_while_an_attacker_ignores_the_model(tmp_path
     assert (tmp_path / "saved/model.npy").read_bytes() == (server.out / "model.npy").read_bytes()
 
 
-@pytest.mark.long
-def test_an_attacker_cannot_delay_the_exit_beyond_the_budget(tmp_path: Path) -> None:
-    tables = experiment(wait_budget=0.0)
+def test_an_attacker_cannot_delay_the_exit_beyond_the_budget(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_account, "INITIAL_BALANCE_S", 0.1)
+    monkeypatch.setattr(_final, "SILENCE_S", 10 * PATIENCE_S)  # as if it faked signs of life
     with (
-        serving(tables, tmp_path, "--stay=0.1") as server,
-        devices(server.address, "0-3"),
+        loopback_server(experiment(wait_budget=0.0), tmp_path, stay_s=0) as server,
+        server.devices(range(4)),
         silent_device(server.address, 4),
     ):
         summary = server.finish()
 
     assert "provisional" not in summary
     assert summary["final_model"]["missing"] == [4]
-    assert server.says("device 4 did not confirm the final model")
+    assert FinalModelUndelivered([4]) in server.events
 
 
 @pytest.mark.long
@@ -119,13 +123,14 @@ def test_a_device_shows_that_it_is_working_on_the_final_model(
 ) -> None:
     is_evaluating = Event()
     has_shown_work = Event()
-    handle = Coordinator.handle
+    handle = Dispatcher.handle
     save_and_evaluate = FinalModelRequest._save_and_evaluate
 
-    def watching(coordinator: Coordinator, event: events.Event, now: float | None = None) -> Any:
-        if isinstance(event, events.Working) and is_evaluating.is_set():
+    # Only `Working` messages pass through this method as `Active`, and measured traffic does not.
+    def watching(dispatcher: Dispatcher, event: events.Event) -> Any:
+        if isinstance(event, events.Active) and is_evaluating.is_set():
             has_shown_work.set()
-        return handle(coordinator, event, now)
+        return handle(dispatcher, event)
 
     def slow(*arguments: Any) -> bytes:
         is_evaluating.set()
@@ -137,7 +142,7 @@ def test_a_device_shows_that_it_is_working_on_the_final_model(
         return receive(*arguments)
 
     receive = FinalModelRequest.receive
-    monkeypatch.setattr(Coordinator, "handle", watching)
+    monkeypatch.setattr(Dispatcher, "handle", watching)
     monkeypatch.setattr(FinalModelRequest, "receive", hurry)
     monkeypatch.setattr(FinalModelRequest, "_save_and_evaluate", slow)
 

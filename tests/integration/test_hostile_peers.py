@@ -29,7 +29,6 @@ TABLES: dict[str, Any] = {
         "quorum": len(HONEST),  # so a round waits for every honest device, however slow
         "missing": "fault",  # otherwise five absent attackers of twelve would pause the run
         "deadline_s": 1.0,
-        "repeats": 1000,
     },
     "problem": {"kind": "linear-regression", "dimension": 2500},
     "aggregator": {"kind": "median"},

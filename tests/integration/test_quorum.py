@@ -14,6 +14,7 @@ from support.loopback import loopback_server
 from support.parity import replay
 
 from comlad.errors import RoundError
+from comlad_server.coordinator import _round_closing
 from comlad_server.events.training import RoundExtended
 
 pytestmark = pytest.mark.integration
@@ -28,12 +29,15 @@ ENDLESS = 10**6
 def tables(rounds: int, count: int = 4, **devices: Any) -> dict[str, Any]:
     return SMALL | {
         "rounds": rounds,
-        "devices": {"count": count, "deadline_s": DEADLINE_S, "repeats": 1000} | devices,
+        "devices": {"count": count, "deadline_s": DEADLINE_S} | devices,
     }
 
 
 @pytest.mark.long
-def test_a_round_is_repeated_until_enough_devices_reply(tmp_path: Path) -> None:
+def test_a_round_is_repeated_until_enough_devices_reply(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_round_closing, "_EXTENSION_S", DEADLINE_S)
     experiment = tables(ENDLESS, quorum=4)
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0, 1, 2]):
@@ -53,9 +57,13 @@ def test_a_round_is_repeated_until_enough_devices_reply(tmp_path: Path) -> None:
     assert summary["model_sha256"] == replay(experiment, server.out, len(records))
 
 
-@pytest.mark.parametrize("choice", [{"too_few": "stop"}, {"too_few": "repeat", "repeats": 1}])
-def test_a_run_ends_below_its_quorum(tmp_path: Path, choice: dict[str, Any]) -> None:
-    experiment = tables(5, count=2, quorum=2, **choice)
+# "repeat" announces the extension at the deadline, and gives up before the next notice is due.
+@pytest.mark.parametrize(("too_few", "extensions"), [("stop", 0), ("repeat", 1)])
+def test_a_run_ends_below_its_quorum(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, too_few: str, extensions: int
+) -> None:
+    monkeypatch.setattr(_round_closing, "LONGEST_SILENCE_S", 5 * DEADLINE_S)
+    experiment = tables(5, count=2, quorum=2, too_few=too_few)
 
     with (
         loopback_server(experiment, tmp_path) as server,
@@ -66,7 +74,7 @@ def test_a_run_ends_below_its_quorum(tmp_path: Path, choice: dict[str, Any]) -> 
         server.finish()
 
     assert server.summary()["stopped"] == str(caught.value)
-    assert server.count("repeated") == choice.get("repeats", 0)
+    assert server.count("repeated") == extensions
     assert server.rounds() == []
 
 

@@ -203,7 +203,7 @@ def test_the_default_cap_is_reported_and_survives_a_resume_and_a_replay(tmp_path
 
 @pytest.mark.long
 def test_a_round_waits_for_a_large_device(tmp_path: Path) -> None:
-    devices = DEVICES | {"samples": SIZES, "quorum": 3, "deadline_s": 0.1, "repeats": 10**4}
+    devices = DEVICES | {"samples": SIZES, "quorum": 3, "deadline_s": 0.1}
     experiment = prepared(tmp_path, WEIGHTED, devices=devices, aggregator={"kind": "trimmed-mean"})
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0, 1, 2]):

@@ -23,6 +23,7 @@ from comlad_device.connection.downloads import FinalModelRequest
 from comlad_lab.cli import main
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.prediction import load_model
+from comlad_server.coordinator import _final
 from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
@@ -197,8 +198,8 @@ def test_a_slow_evaluation_misses_the_summary_but_ends_normally(
 
     monkeypatch.setattr(HeldOutEvaluator, "round_metrics", lambda *_: {})
     monkeypatch.setattr(HeldOutEvaluator, "final_metrics", blocked)
-    devices = {"count": 5, "byzantine": [1], "final_wait_s": 0.05}
-    prepared = reporting(data, rounds=2, devices=devices)
+    monkeypatch.setattr(_final, "SILENCE_S", 0.05)  # shorter than the interval of `Working`
+    prepared = reporting(data, rounds=2, devices={"count": 5, "byzantine": [1]})
 
     with loopback_server(prepared, tmp_path, stay_s=PATIENCE_S) as server, server.devices([1]):
         client = server.connect([0, 2, 3, 4])

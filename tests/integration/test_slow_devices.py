@@ -17,7 +17,7 @@ Q = 20
 SLOW: dict[str, Any] = {
     "name": "slow",
     "rounds": 10**6,
-    "devices": {"count": 4, "byzantine": [3], "quorum": 3, "deadline_s": 0.2, "repeats": 1000},
+    "devices": {"count": 4, "byzantine": [3], "quorum": 3, "deadline_s": 0.2},
     "problem": {"kind": "linear-regression", "dimension": Q},
     "attack": {"kind": "sign-flip"},
     "step": {"learning_rate": 1e-9},

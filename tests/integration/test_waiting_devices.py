@@ -14,7 +14,7 @@ from comlad_server.events.training import RoundPaused
 
 pytestmark = pytest.mark.integration
 
-DEVICES = {"count": 5, "quorum": 5, "too_few": "wait", "repeats": 0}
+DEVICES = {"count": 5, "quorum": 5, "too_few": "wait"}
 TABLES: dict[str, Any] = SMALL | {"rounds": 6, "devices": DEVICES}
 
 

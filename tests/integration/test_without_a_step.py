@@ -52,7 +52,7 @@ def test_python_raises() -> None:
 
 @pytest.mark.long
 def test_the_server_fails_after_it_has_told_the_devices(tmp_path: Path) -> None:
-    tables = UNDECODABLE | {"devices": {"count": 3, "quorum": 1, "deadline_s": 0.5, "repeats": 99}}
+    tables = UNDECODABLE | {"devices": {"count": 3, "quorum": 1, "deadline_s": 0.5}}
     del tables["attack"]
 
     with serving(tables, tmp_path) as server, devices(server.address, 0) as (device,):
