@@ -70,7 +70,10 @@ class AwaitedDevices:
             return exchange.sent_at + reply_s
 
         # The device must first finish an earlier round.
-        is_overdue = now > exchange.sent_at + 2 * reply_s
+        patience_s = 2 * reply_s
+        if reply_s == 0:  # it has never replied, so it gets one whole deadline
+            patience_s = self._settings.deadline_s or 0.0
+        is_overdue = now > exchange.sent_at + patience_s
         free_at = max(exchange.sent_at + reply_s, now)
         return math.inf if is_overdue else free_at + reply_s
 

@@ -141,6 +141,20 @@ def test_does_not_blame_itself_for_a_device_that_misses_the_deadline() -> None:
     assert driver.times(events.DeadlineMissed) == [5]
 
 
+def test_gives_a_device_that_joins_during_a_round_one_deadline() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0, deadline_s=5.0, connected=range(4)).open()
+    driver.join(4)
+    driver.reply(0, 1, 2, 3)
+    assert driver.proceeds_at() == 0  # it has had only a part of this round
+    driver.close()
+
+    seconds = [driver.play([1, 1, 1, 1, 1e9]) for _ in range(2)]
+
+    # Otherwise the device would miss every round, and the log would never say so.
+    assert seconds == [5, 1]
+    assert [each.devices for each in driver.actions(events.DeadlineMissed)] == [[4]]
+
+
 class TestOwnProcesses:
     """A local launcher has started all devices except device 4."""
 
