@@ -365,7 +365,7 @@ def test_does_not_wait_for_a_child_that_outlives_its_script() -> None:
 
 @pytest.mark.long
 def test_ends_a_run_that_has_continued_without_a_blocked_script() -> None:
-    devices = {"grace": 1.5}
+    devices = {"grace": 1.5, "wait_budget": 0}  # the final model then waits at most a minute
 
     # The grace period begins only once a majority has replied, which takes three devices.
     done = run(experiment("wait:1:0", count=3, devices=devices), "processes")

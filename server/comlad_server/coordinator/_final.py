@@ -2,6 +2,7 @@
 
 The wait follows the rule in `_account.py`, and may spend the account's reserve. A device that has
 asked for the model is also given up once it is silent, or has been disconnected for too long.
+Even without a budget, a device that the last round did not wait for gets at most ten minutes.
 
 Two settings make the run wait longer for a device, even after it has left:
 
@@ -112,10 +113,23 @@ class FinalWait:
             return active_at + LONGEST_SILENCE_S
 
         timeout = active_at + SILENCE_S
+        if self._may_be_stuck(device):
+            timeout = min(timeout, self._began_at + LONGEST_SILENCE_S)
         if device in self._left_at:  # it gets as long to return as it has worked
             reconnect_s = max(_RECONNECT_WAIT_S, active_at - self._began_at)
             timeout = min(timeout, self._left_at[device] + reconnect_s)
         return timeout
+
+    def _may_be_stuck(self, device: int) -> bool:
+        """Return True if a device still owes a reply, and no budget limits the wait for it.
+
+        A blocked script shows signs of life forever.
+        """
+        settings = self._settings
+        if settings.wait_budget is not None or device in settings.always_await:
+            return False
+        exchange = self._exchanges.latest(device)
+        return exchange is not None and exchange.is_owed
 
     def _required(self) -> Set[int]:
         """The missing devices without whose reports an evaluation would fail."""

@@ -216,6 +216,18 @@ def test_spends_the_savings_of_the_rounds() -> None:
     assert driver.work(4, 1000) == 12 + 60 + 12
 
 
+@pytest.mark.parametrize(("reply_s", "ends_at"), [(1, math.inf), (1e9, 2 + 600)])
+def test_limits_the_wait_for_a_device_that_is_stuck_in_a_round(
+    reply_s: float, ends_at: float
+) -> None:
+    driver = after_a_round(0, deadline_s=2.0)
+    driver.play([1, 1, 1, 1, reply_s])
+
+    publish(driver, others_s=0)
+
+    assert driver.work(4, 1000) == ends_at
+
+
 def test_keeps_a_tenth_of_the_earnings_if_an_attacker_uses_up_the_account() -> None:
     driver = after_a_round(0, wait_budget=1.0)
     assert driver.play([100, 100, 100, 100, 10_000]) == 100 + 60 + 90
