@@ -242,6 +242,6 @@ def unfinished_script_notice(text: str, devices: tuple[int, ...]) -> Notice:
     Warns:
         unfinished-script-stopped: A training script was stopped, because it was still running when
             the wait after the last round ended.
-            Fix: Raise `devices.final_wait_s`, and list slow devices in `devices.always_await`.
+            Fix: List slow devices in `devices.always_await`.
     """
     return Notice("unfinished-script-stopped", text, devices)
