@@ -10,6 +10,7 @@ from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import RoundError
+from comlad_server.coordinator import _round_closing
 from comlad_server.events.training import RoundPaused
 
 pytestmark = pytest.mark.integration
@@ -20,8 +21,10 @@ TABLES: dict[str, Any] = SMALL | {"rounds": 6, "devices": DEVICES}
 
 @pytest.mark.long
 def test_a_resumed_run_pauses_for_an_absent_device_and_gives_the_exact_model(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The first notice may also name devices that are only late.
+    monkeypatch.setattr(_round_closing, "_EXTENSION_S", 0.05)
     tables = TABLES | {"devices": DEVICES | {"deadline_s": 0.05}}
     comlad.run(tables | {"rounds": 3}, out=tmp_path / "out")
 

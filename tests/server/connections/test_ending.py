@@ -6,13 +6,10 @@ import sys
 from contextlib import suppress
 from unittest.mock import MagicMock
 
-import numpy as np
 import pytest
 from support.cluster import PATIENCE_S
-from support.samples import small
 from support.simulated_clock import simulate
 
-from comlad.rounds.stages import TrainedModel
 from comlad_server.connections import ending
 from comlad_server.connections._stream import Stream
 from comlad_server.events import Event

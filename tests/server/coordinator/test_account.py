@@ -167,8 +167,9 @@ class TestOwnProcesses:
     def test_do_not_extend_the_wait_for_an_external_device(self) -> None:
         assert self.local_run().play([1, 1, 1, 1, 500]) == 1 + 60
 
-    def test_are_given_up_once_they_are_silent(self) -> None:
-        assert self.local_run().play([math.inf, 1, 1, 1, 1]) == 60
+    def test_lose_their_exemption_once_they_are_silent(self) -> None:
+        # After 60 s of silence, the account pays for its initial 60 s, as for any other device.
+        assert self.local_run().play([math.inf, 1, 1, 1, 1]) == 60 + 60
 
     def test_are_not_exempt_from_the_deadline(self) -> None:
         assert self.local_run(deadline_s=100.0).play([500, 1, 1, 1, 1]) == 100

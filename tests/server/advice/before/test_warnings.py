@@ -8,7 +8,7 @@ from support.attack_samples import ATTACKS_TO_TRY
 from support.notices import codes
 from support.samples import name_of, tables
 
-from comlad.errors import ConfigError, Notice
+from comlad.errors import Notice
 from comlad.experiment import read_experiment
 from comlad.problems import SoftmaxRegression
 from comlad.problems.datasets import Data, Samples
