@@ -141,6 +141,48 @@ def test_does_not_blame_itself_for_a_device_that_misses_the_deadline() -> None:
     assert driver.times(events.DeadlineMissed) == [5]
 
 
+def test_gives_a_device_that_joins_during_a_round_one_deadline() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0, deadline_s=5.0, connected=range(4)).open()
+    driver.join(4)
+    driver.reply(0, 1, 2, 3)
+    assert driver.proceeds_at() == 0  # it has had only a part of this round
+    driver.close()
+
+    seconds = [driver.play([1, 1, 1, 1, 1e9]) for _ in range(2)]
+
+    # Otherwise the device would miss every round, and the log would never say so.
+    assert seconds == [5, 1]
+    assert [each.devices for each in driver.actions(events.DeadlineMissed)] == [[4]]
+
+
+class TestOwnProcesses:
+    """A local launcher has started all devices except device 4."""
+
+    def local_run(self, **keys: Any) -> Driver:
+        return Driver(tolerate=1, wait_budget=0.0, own_processes=range(4), **keys)
+
+    def test_are_awaited_beyond_the_budget(self) -> None:
+        assert self.local_run().play([500, 1, 1, 1, 1]) == 500
+
+    def test_do_not_extend_the_wait_for_an_external_device(self) -> None:
+        assert self.local_run().play([1, 1, 1, 1, 500]) == 1 + 60
+
+    def test_lose_their_exemption_once_they_are_silent(self) -> None:
+        # After 60 s of silence, the account pays for its initial 60 s, as for any other device.
+        assert self.local_run().play([math.inf, 1, 1, 1, 1]) == 60 + 60
+
+    def test_are_not_exempt_from_the_deadline(self) -> None:
+        assert self.local_run(deadline_s=100.0).play([500, 1, 1, 1, 1]) == 100
+
+    @pytest.mark.parametrize(("device", "waited_s"), [(0, math.inf), (4, 5)])
+    def test_may_take_their_time_for_an_audit(self, device: int, waited_s: float) -> None:
+        driver = self.local_run()
+
+        driver.handle(events.StatesMissing({device}))
+
+        assert driver.work(device, 1000) == waited_s
+
+
 class TestAudits:
     """Device 0 owes an audit its state, while five devices with f = 1 compute the next round."""
 
