@@ -94,6 +94,11 @@ class WaitAccount:
         return INITIAL_BALANCE_S + self.earned_s - self._optional_s
 
     @property
+    def empty_at(self) -> float:
+        """The time at which the current optional wait has used up `balance_s`."""
+        return self.spending_since + self.balance_s
+
+    @property
     def unreserved_s(self) -> float:
         """The part of `balance_s` that may be spent before the end of the run."""
         if self._factor is None:

@@ -79,12 +79,17 @@ class AwaitedDevices:
             return exchange.sent_at + reply_s
 
         # The device must first finish an earlier round.
-        patience_s = 2 * reply_s
+        return math.inf if now >= self.overdue_at(device) else exchange.sent_at + 2 * reply_s
+
+    def overdue_at(self, device: int) -> float:
+        """Return the time by which a device should have finished any earlier round."""
+        exchange = self._exchanges.latest(device)
+        if exchange is None or not exchange.is_owed or exchange.round == self._cohort.round:
+            return math.inf
+        reply_s = self._reply_times.expected_s(device)
         if reply_s == 0:  # it has never replied, so it gets one whole deadline
-            patience_s = self._settings.deadline_s or 0.0
-        is_overdue = now > exchange.sent_at + patience_s
-        free_at = max(exchange.sent_at + reply_s, now)
-        return math.inf if is_overdue else free_at + reply_s
+            return exchange.sent_at + (self._settings.deadline_s or 0.0)
+        return exchange.sent_at + 2 * reply_s
 
     def release(self, devices: Iterable[int]) -> None:
         self.devices.difference_update(devices)
@@ -122,7 +127,7 @@ class AwaitedDevices:
             self._drop_at.update(dict.fromkeys(devices, now + wait_s))
             return
 
-        if not was_outage:  # the devices that left first get more time too
+        if not was_outage:  # the outage begins, so await the devices that left earlier too
             absent = self._disconnected - self._exchanges.connected.keys()
             devices = absent & self._cohort.expected
             self.devices.update(devices)

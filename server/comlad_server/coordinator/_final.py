@@ -73,7 +73,7 @@ class FinalWait:
             self._account.earn(now)
         else:
             self._account.spend((), now)  # `final-model-undelivered` names the devices instead
-            end = self._account.spending_since + self._account.balance_s
+            end = self._account.empty_at
 
         if not awaited or now >= end:
             self._account.rest(now)

@@ -13,8 +13,8 @@ A round with too few updates waits while a missing device shows signs of life, a
 [devices] too_few. It is not skipped at once, because attackers could otherwise use up all rounds
 with invalid replies. The exception is a round that the devices' training scripts have declined.
 
-If one script declines and another one claims to work, either may be the attacker. The round then
-waits for as long as the account would allow, but at least ten minutes, and is skipped.
+Such a round is *ambiguous* if it may be skipped, and all live devices may be attackers, as when one
+script declines while another claims to work. After ten minutes, this wait is optional.
 """
 
 import math
@@ -68,8 +68,8 @@ class RoundWait:
         self._settings = policy.devices
         self._grace = stragglers.grace
         self._account = stragglers.account
-        self._f = policy.devices.tolerated_in_draw(cohort.absent_at_draw)
-        self._spare_count = max(self._f, 1)
+        self._attacker_count = policy.devices.attackers_in_draw(cohort.absent_at_draw)
+        self._spare_count = max(self._attacker_count, 1)  # `Devices.spare_count`, for this draw
         self._awaited = AwaitedDevices(
             cohort, exchanges, policy.devices, stragglers.reply_times, self._spare_count
         )
@@ -85,7 +85,7 @@ class RoundWait:
 
         self._next_notice = now + _NOTICE_S
         self._next_extension = -math.inf
-        self._doubtful_since = math.inf  # see `_is_doubtful`
+        self._ambiguous_since = math.inf
         self._account.earn(now)
 
     @property
@@ -186,7 +186,7 @@ class RoundWait:
         if factor is None:
             return self._wait_without_budget(live, now)
 
-        self._account.spend(self.awaited, now)
+        self._account.spend(self.awaited, now)  # fixes the start and the end of this wait
         spending_since = self._account.spending_since
         end = min(self._budget_end, self._deadline)
         # A device that is later than expected gets only what a new account could pay in this round.
@@ -196,10 +196,11 @@ class RoundWait:
         timeouts = {}
         for device in self.awaited:
             expected_at = self._awaited.expected_at(device, now)
-            timeout = min(max(expected_at, spending_since) + allowance_s, end)
+            allowance_end = max(expected_at, spending_since) + allowance_s
+            timeout = min(end, allowance_end, self._awaited.overdue_at(device))
             if expected_at <= end and now < timeout:
                 timeouts[device] = timeout
-        self._account.spend(timeouts.keys(), now)
+        self._account.spend(timeouts.keys(), now)  # blames only these devices
         return max(timeouts.values(), default=now)
 
     def _wait_without_budget(self, live: set[int], now: float) -> float:
@@ -220,15 +221,14 @@ class RoundWait:
             return []
 
         if self._settings.wait_budget is not None:
-            self._cohort.note_left_out(self._unaffordable(now))
-            return []
+            self._cohort.note_left_out(self._unaffordable(live, now))
         silent = self.awaited - live
         is_news = any(self._awaited.silent_at(device) > self._opened_at for device in silent)
         return self._report_missing(now) if is_news else []
 
-    def _unaffordable(self, now: float) -> list[int]:
+    def _unaffordable(self, live: set[int], now: float) -> list[int]:
         """The busy devices that a larger budget would have awaited, despite any deadline."""
-        busy = list(filter(self._awaited.is_busy, self.awaited))
+        busy = list(filter(self._awaited.is_busy, live))
         if self._budget_end < self._deadline:
             return busy
         return [each for each in busy if self._awaited.expected_at(each, now) <= self._deadline]
@@ -236,31 +236,45 @@ class RoundWait:
     # A round with too few updates.
 
     def _review_shortfall(self, too_few: TooFew, live: set[int], now: float) -> list[Action]:
-        is_doubtful = self._is_doubtful(live)
-        self._doubtful_since = min(self._doubtful_since, now) if is_doubtful else math.inf
-        if live and not is_doubtful:
-            self._account.earn(now)
-        else:
-            self._account.rest(now)
-
+        optional_from = self._meter_shortfall(live, now)
         if any(map(self._has_no_limit, self._cohort.expected)):
             return self._keep_waiting(math.inf, now)
         give_up_at = self._give_up_time()
         if now >= give_up_at:
             return [*self._report_missing(now), self._give_up(too_few)]
 
-        extend_at = max(self._overdue_time(live), self._next_extension)
-        if now < extend_at:
-            return self._keep_waiting(min(extend_at, give_up_at), now)
-        notices = self._extend(too_few, give_up_at, now)
-        return [*notices, *self._keep_waiting(min(self._next_extension, give_up_at), now)]
+        notices: list[Action] = []
+        if now >= max(self._overdue_time(live), self._next_extension):
+            notices = self._extend(too_few, give_up_at, now)
+        timers = [give_up_at, max(self._overdue_time(live), self._next_extension)]
+        if optional_from > now:
+            timers.append(optional_from)
+        return [*notices, *self._keep_waiting(min(timers), now)]
 
-    def _is_doubtful(self, live: set[int]) -> bool:
-        """Return True if the round may be given up, and may be waiting only for attackers."""
+    def _meter_shortfall(self, live: set[int], now: float) -> float:
+        """Tell the account about this wait, and return the time from which it is optional."""
+        if self._is_ambiguous(live):
+            self._ambiguous_since = min(self._ambiguous_since, now)
+        else:
+            self._ambiguous_since = math.inf
+
+        optional_from = self._ambiguous_since + LONGEST_SILENCE_S
+        if now >= optional_from:
+            self._account.spend(live, now)
+        elif live and optional_from == math.inf:
+            self._account.earn(now)
+        else:
+            self._account.rest(now)
+        return optional_from
+
+    def _is_ambiguous(self, live: set[int]) -> bool:
+        """Return True if the round may be given up, and all live devices may be attackers.
+
+        This must include a round without live devices, or attackers could reset its timer.
+        """
         may_give_up = self._gives_up_early or self._policy.ends_in_skip(self._cohort)
-        may_be_attackers = 0 < len(live) <= self._f
         is_trusted = not self._settings.exempt_from_budget.isdisjoint(live)
-        return may_give_up and may_be_attackers and not is_trusted
+        return may_give_up and len(live) <= self._attacker_count and not is_trusted
 
     def _has_no_limit(self, device: int) -> bool:
         """Return True if a device is exempt from deadlines, and is working on its reply."""
@@ -284,9 +298,8 @@ class RoundWait:
             silent_at = active_at + SILENCE_S
         else:
             silent_at = max(active_at, self._started_at) + LONGEST_SILENCE_S
-        doubt_end = self._doubtful_since + max(self._account.unreserved_s, LONGEST_SILENCE_S)
         earliest = self._started_at + (settings.deadline_s or SHORTEST_DEADLINE_S)
-        return max(min(silent_at, doubt_end), earliest)
+        return max(min(silent_at, self._budget_end), earliest)
 
     def _give_up(self, too_few: TooFew) -> Action:
         """Skip the round, or end the run."""

@@ -72,10 +72,10 @@ class StartPolicy:
             self._account.rest(now)
             return math.inf
 
-        if self._was_absent is not None:
-            self._account.spend((), now)
-            start_times["account is empty"] = self._account.spending_since + self._account.balance_s
-        return min(start_times.values())
+        if self._was_absent is None:
+            return min(start_times.values())
+        self._account.spend((), now)
+        return min(self._account.empty_at, *start_times.values())
 
     def _rules_that_hold(
         self, connected: Set[int], excluded: Set[int], absent_count: int

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from comlad.errors import RoundError
 from comlad_server.connections.control import RunControl
-from comlad_server.connections.dispatch import Dispatcher
+from comlad_server.connections.dispatch import MEASUREMENT_INTERVAL_S, Dispatcher
 from comlad_server.connections.stream_table import StreamTable
 from comlad_server.coordinator import Action, Coordinator, events
 from comlad_server.event_loop._record_queue import RecordQueue
@@ -16,9 +16,6 @@ from comlad_server.events.measurements import DelayMeasured, ReplyOverdue
 from comlad_server.events.shutdown import FinalModelPending
 from comlad_server.events.startup import DevicesAwaited
 from comlad_server.events.training import RepliesLate, RoundExtended, RoundPaused, RoundStillOpen
-
-# The interval at which a waiting server looks for signs of life, and for a due checkpoint.
-_MEASUREMENT_INTERVAL_S = 1.0
 
 
 class Waiter:
@@ -58,7 +55,7 @@ class Waiter:
 
     async def wait(self) -> bool:
         """Wait until `may_proceed`. Return False if an evaluation ends the run in the meantime."""
-        next_measurement = time.monotonic() + _MEASUREMENT_INTERVAL_S
+        next_measurement = time.monotonic() + MEASUREMENT_INTERVAL_S
         while not self.may_proceed():
             await self._wait_and_run_hooks(until=next_measurement)
             await self._record_queue.record_finished_evaluation()
@@ -66,7 +63,7 @@ class Waiter:
                 return False
             if time.monotonic() >= next_measurement:
                 self._record_queue.save_while_waiting()
-                next_measurement = time.monotonic() + _MEASUREMENT_INTERVAL_S
+                next_measurement = time.monotonic() + MEASUREMENT_INTERVAL_S
         return True
 
     async def wait_for_start(self, max_connections: int) -> None:
@@ -79,7 +76,7 @@ class Waiter:
         """Wait for devices to confirm the final model. Stopping the server only ends this wait."""
         with suppress(RoundError):
             while not self._control.is_stopped and not self.may_proceed():
-                await self._wait_and_run_hooks(until=time.monotonic() + _MEASUREMENT_INTERVAL_S)
+                await self._wait_and_run_hooks(until=time.monotonic() + MEASUREMENT_INTERVAL_S)
 
     async def _wait_and_run_hooks(self, until: float = math.inf) -> None:
         """Wait for a change, and then let the hooks react to it.

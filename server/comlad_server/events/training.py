@@ -135,7 +135,7 @@ class RepliesLate(Event, frozen=True, tag="late"):
     Warns:
         deadline-missed: Devices did not reply in time. The round continues without them if it has
             enough replies.
-            Fix: To wait longer, set or raise `devices.deadline_s`, or list the devices in
+            Fix: To wait longer, raise any `devices.deadline_s`, or list the devices in
             `devices.always_await`.
     """
 

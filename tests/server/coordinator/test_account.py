@@ -103,6 +103,28 @@ def test_does_not_spend_its_savings_on_a_device_that_hangs() -> None:
     assert seconds == pytest.approx([11 + 150, 10])
 
 
+def test_asks_for_a_tick_when_a_lagging_device_becomes_overdue() -> None:
+    driver = Driver(4, tolerate=1, wait_budget=9.0)
+    driver.play([100, 100, 100, 20])
+    driver.open().reply(0, 1, 2)
+    driver.close()
+
+    driver.open().reply(0, 1, 2)
+
+    # Device 3 gets twice its expected 1.1 * 20 s for the closed round.
+    assert driver.proceeds_at() == pytest.approx(100 + 44)
+
+
+def test_reports_a_silent_device_as_late_instead_of_as_left_out() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0)
+
+    for _ in range(2):
+        driver.play([math.inf, 1, 1, 1, 1])
+        assert not driver.cohort.left_out
+
+    assert [notice.devices for notice in driver.actions(events.DeadlineMissed)] == [[0]]
+
+
 def test_is_charged_for_a_device_that_joins_at_the_last_moment() -> None:
     driver = Driver(tolerate=1, wait_budget=1.0)
     for _ in range(20):

@@ -354,15 +354,58 @@ class TestTooFewReplies:
         assert driver.proceeds_at() == 200 + SILENCE_S
         driver.too_few()
 
-    @pytest.mark.parametrize("feigns_work", [False, True])
+    # An attacker that feigns work also gets the account's initial 60 s.
+    @pytest.mark.parametrize(("feigns_work", "skipped_at"), [(False, 600), (True, 660)])
     def test_an_attacker_cannot_hold_up_a_round_that_a_script_declines(
-        self, feigns_work: bool
+        self, feigns_work: bool, skipped_at: float
     ) -> None:
         driver = Driver(count=4, tolerate=1, wait_budget=9.0).open()
         driver.reply(0, 1)
         driver.decline(2)
 
-        assert driver.work([3] if feigns_work else [], 5000) == 600
+        assert driver.work([3] if feigns_work else [], 5000) == skipped_at
+        driver.too_few()
+
+    @pytest.mark.parametrize("pause", ["silence", "rejoin"])
+    def test_an_attacker_gains_nothing_from_a_pause(self, pause: str) -> None:
+        driver = Driver(count=4, tolerate=1, wait_budget=9.0).open()
+        driver.reply(0, 1)
+        driver.decline(2)
+        driver.work(3, 300)
+
+        if pause == "rejoin":
+            driver.leave(3)
+        driver.wait(100)
+        if pause == "rejoin":
+            driver.join(3)
+
+        assert driver.work(3, 5000) == 600 + 60
+
+    def test_an_attacker_can_spend_the_savings_on_only_one_declined_round(self) -> None:
+        driver = Driver(count=4, tolerate=1, wait_budget=9.0)
+        driver.play([1000] * 4)
+
+        stalls_s = []
+        for _ in range(2):
+            driver.join(2, 3)  # ends their exchanges of the skipped round
+            opened_at = driver.open().now
+            driver.reply(0, 1)
+            driver.decline(2)
+            stalls_s.append(driver.work(3, 10_000) - opened_at)
+            driver.too_few()
+
+        # The balance is 60 s plus nine tenths of the 9,000 s that the first round has earned.
+        assert stalls_s == [600 + 60 + 8100, 600]
+
+    @pytest.mark.parametrize(("per_round", "attackers"), [(1, 1), (2, 2), (3, 2)])
+    def test_skip_a_draw_that_may_have_more_attackers_than_its_f(
+        self, per_round: int, attackers: int
+    ) -> None:
+        driver = Driver(7, tolerate=2, per_round=per_round, wait_budget=9.0).open()
+        drawn = driver.cohort.devices
+        driver.reply(*drawn[attackers:])
+
+        assert driver.work(drawn[:attackers], 5000) == 600 + 60
         driver.too_few()
 
     def test_skip_a_round_at_once_if_all_other_scripts_decline(self) -> None:
@@ -455,8 +498,8 @@ class TestNeededSlowDevice:
 
         assert computes_undisturbed(driver, 2, 3 * 3600)
 
-    @pytest.mark.parametrize(("others_s", "closes_at"), [(10, 610), (1000, 1000 + 60 + 8100)])
-    def test_gets_ten_minutes_or_the_balance_if_the_attacker_declines(
+    @pytest.mark.parametrize(("others_s", "closes_at"), [(10, 670 + 81), (1000, 1660 + 8100)])
+    def test_gets_ten_minutes_and_the_balance_if_the_attacker_declines(
         self, others_s: int, closes_at: float
     ) -> None:
         driver = Driver(4, tolerate=1, wait_budget=9.0).open()
@@ -492,13 +535,14 @@ class TestNeededSlowDevice:
 
         assert driver.tally().devices == (0, 1, 2)
 
-    # Device 3 falls silent after 60 s. Device 2 may then be the attacker, and gets ten minutes.
+    # Device 3 falls silent after 60 s, which earns 54 s. Device 2 may then be the attacker. It
+    # gets ten minutes, these earnings and the initial 60 s.
     @pytest.mark.parametrize(
         ("keys", "decision", "seconds"),
         [
-            ({"too_few": "skip", "wait_budget": 1.0}, events.MayClose, 660),
-            ({"too_few": "stop", "wait_budget": 1.0}, events.Stop, 660),
-            ({"per_round": 4, "wait_budget": 1.0}, events.MayClose, 660),
+            ({"too_few": "skip", "wait_budget": 1.0}, events.MayClose, 774),
+            ({"too_few": "stop", "wait_budget": 1.0}, events.Stop, 774),
+            ({"per_round": 4, "wait_budget": 1.0}, events.MayClose, 774),
             ({"per_round": 4, "deadline_s": 25.0}, events.MayClose, 25),
         ],
     )

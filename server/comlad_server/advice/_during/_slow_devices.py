@@ -74,7 +74,7 @@ class SlowDevices:
             f"while the other devices needed {delayed.others_s:,.1f} s"
         )
         if self._has_budget:
-            advice = "to shorten this delay, lower [devices] wait_budget"
+            advice = "[devices] wait_budget limits this delay"
         else:
             advice = (
                 "to limit the delay, set [devices] wait_budget = 1, "
@@ -150,7 +150,7 @@ class SlowDevices:
         size = readable_bytes(max(reply.down_bytes for reply in overdue))
 
         if self._deadline_s is None:
-            remedy = "check the device and its link, or set [devices] deadline_s to wait longer"
+            remedy = "check the device and its link, or list it in [devices] always_await"
         else:
             remedy = f"raise [devices] deadline_s from {self._deadline_s:g}, or remove it"
         return f"a round ({size} down) still had no reply after {max(waits_s):,.1f} s; {remedy}"
@@ -160,13 +160,12 @@ class SlowDevices:
         down = readable_bytes(reply.down_bytes)
         up = readable_bytes(reply.up_bytes)
         measured = f"round {exchange.round} took {exchange.seconds:.3g} s ({down} down, {up} up)"
-        suggested_s = _round_up(_DEADLINE_FACTOR * max(exchange.seconds, self._deadline_s or 0))
         if self._deadline_s is None:
             return (
-                f"{measured}, with no sign of life for a minute; "
-                f"set [devices] deadline_s = {suggested_s:g} to wait that long, "
-                f"or always_await = {list(exchange.devices)}"
+                f"{measured}, with no sign of life for a minute; to wait that long, "
+                f"set [devices] always_await = {list(exchange.devices)}"
             )
+        suggested_s = _round_up(_DEADLINE_FACTOR * max(exchange.seconds, self._deadline_s))
         return (
             f"{measured}, but [devices] deadline_s is {self._deadline_s:g}; "
             f"raise it to {suggested_s:g}, remove it to wait for slow devices, "

@@ -34,7 +34,9 @@ def totals_of(*accepted: int) -> Totals:
     return totals
 
 
-@pytest.mark.parametrize(("deadline_s", "advice"), [(10.0, "raise it to 31"), (None, "= 31")])
+@pytest.mark.parametrize(
+    ("deadline_s", "advice"), [(10.0, "raise it to 31"), (None, "always_await = [")]
+)
 def test_states_the_measured_time_and_the_setting(deadline_s: float | None, advice: str) -> None:
     logged: list[Notice] = []
     hook = SlowDevices(Devices(2, deadline_s=deadline_s))
