@@ -35,7 +35,8 @@ def totals_of(*accepted: int) -> Totals:
 
 
 @pytest.mark.parametrize(
-    ("deadline_s", "advice"), [(10.0, "raise it to 31"), (None, "always_await = [")]
+    ("deadline_s", "advice"),
+    [(10.0, "deadline_s is 10; raise it to 31"), (None, "always_await = [")],
 )
 def test_states_the_measured_time_and_the_setting(deadline_s: float | None, advice: str) -> None:
     logged: list[Notice] = []
@@ -46,9 +47,7 @@ def test_states_the_measured_time_and_the_setting(deadline_s: float | None, advi
 
     assert codes([*logged, warning]) == ["reply-after-deadline", "devices-mostly-late"]
     for notice in (*logged, warning):
-        assert all(
-            part in notice.text for part in ("device 1", "20.3 s", "4.00 MB", "deadline_s", advice)
-        )
+        assert all(part in notice.text for part in ("device 1", "20.3 s", "4.00 MB", advice))
     assert "0 of 12 rounds" in warning.text
 
 
