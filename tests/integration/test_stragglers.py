@@ -183,7 +183,7 @@ def test_a_thousand_replies_are_one_vote(tmp_path: Path) -> None:
 def test_the_model_stops_changing_when_all_honest_devices_freeze(
     tmp_path: Path, delays: Delays
 ) -> None:
-    skipping = "devices.deadline_s=0.05", 'devices.too_few="skip"'
+    skipping = "devices.deadline_s=1", 'devices.too_few="skip"'
     with (
         loopback_server(experiment(*ENDLESS, *QUADRATIC, *skipping), tmp_path) as server,
         server.devices((0, 1, 2, 3), (4,), (5, 6, 7, 8)),
