@@ -68,7 +68,7 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
         (StateRestored(round=3, device=1), "INFO", "device 1"),
         (StateLost(round=3, device=1), "WARNING", "device 1"),
         (RepliesLate(round=2, devices=list(range(12))), "WARNING", "8, 9 and 2 more"),
-        (RepliesLate(round=2, devices=[1], waited_s=61), "WARNING", "no progress"),
+        (RepliesLate(round=2, devices=[1], waited_s=61), "WARNING", "no sign of life"),
         (DevicesAwaited(devices=[1]), "WARNING", "device 1"),
         (DevicesAwaited(devices=[0, 1]), "WARNING", "no device"),
         (DevicesCutOff(devices=[1], reason="{x}\x1b[1m"), "WARNING", "{x}�[1m"),
