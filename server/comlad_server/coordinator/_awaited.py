@@ -23,6 +23,7 @@ class AwaitedDevices:
 
     Args:
         spare_count: The round's f, but at least one.
+        opened_at: The time of the round's broadcast.
 
     Attributes:
         devices: Their ids.
@@ -34,7 +35,9 @@ class AwaitedDevices:
         exchanges: Exchanges,
         settings: Devices,
         reply_times: ReplyTimes,
+        *,
         spare_count: int,
+        opened_at: float,
     ) -> None:
         self.devices = exchanges.connected.keys() & cohort.expected
         self._cohort = cohort
@@ -42,6 +45,7 @@ class AwaitedDevices:
         self._settings = settings
         self._reply_times = reply_times
         self._spare_count = spare_count
+        self._opened_at = opened_at
         self._drop_at: dict[int, float] = {}  # for disconnected devices and incomplete replies
         self._disconnected: set[int] = set()  # awaited devices that left during this round
 
@@ -88,7 +92,9 @@ class AwaitedDevices:
             return math.inf
         reply_s = self._reply_times.expected_s(device)
         if reply_s == 0:  # it has never replied, so it gets one whole deadline
-            return exchange.sent_at + (self._settings.deadline_s or 0.0)
+            due_at = exchange.sent_at + (self._settings.deadline_s or 0.0)
+            # A round that has begun to wait continues until its deadline, which the log reports.
+            return due_at if due_at <= self._opened_at else math.inf
         return exchange.sent_at + 2 * reply_s
 
     def release(self, devices: Iterable[int]) -> None:

@@ -71,7 +71,12 @@ class RoundWait:
         self._attacker_count = policy.devices.attackers_in_draw(cohort.absent_at_draw)
         self._spare_count = max(self._attacker_count, 1)  # `Devices.spare_count`, for this draw
         self._awaited = AwaitedDevices(
-            cohort, exchanges, policy.devices, stragglers.reply_times, self._spare_count
+            cohort,
+            exchanges,
+            policy.devices,
+            stragglers.reply_times,
+            spare_count=self._spare_count,
+            opened_at=now,
         )
         self._opened_at = now
         self._silent_count = 0  # of the awaited devices, at the last review

@@ -169,6 +169,7 @@ def test_gives_a_device_that_joins_during_a_round_one_deadline() -> None:
     driver.reply(0, 1, 2, 3)
     assert driver.proceeds_at() == 0  # it has had only a part of this round
     driver.close()
+    driver.now = 0.5  # the server aggregates
 
     seconds = [driver.play([1, 1, 1, 1, 1e9]) for _ in range(2)]
 
