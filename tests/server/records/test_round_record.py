@@ -70,6 +70,7 @@ class TestRoundRecord:
         )
         participation = Participation(
             missing=frozenset({1}),
+            left_out=frozenset({1}),
             rejected={2: "too long"},
             recovered=frozenset({3}),
             samples={0: 40},
