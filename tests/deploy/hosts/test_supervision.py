@@ -85,7 +85,8 @@ def test_only_the_failure_of_all_devices_prevents_a_resume() -> None:
 def test_only_hosts_that_the_server_needs_affect_the_start(
     states: str, settings: dict[str, Any], is_resumed: bool, outcome: str
 ) -> None:
-    supervision = Supervision(Devices(count=6, **{"tolerate": 1} | settings), is_resumed=is_resumed)
+    devices = replace(Devices(count=6, tolerate=1), **settings)
+    supervision = Supervision(devices, is_resumed=is_resumed)
     hosts = in_setup(states)
 
     supervision.start_problems(hosts, now=0)
