@@ -5,8 +5,11 @@ network. One seed determines the experiment, the attackers and the faults, so a 
 exactly. Read the modules in this order:
 
 - `scenario` and `methods`: the experiment and the sites of a seed;
-- `faults`, `endings`, `attackers` and `wasted_bytes`: accidents and misuses of the protocol;
-- `oracles` and `limits`: the promises and their stated limits, as checks;
+- `faults`, `endings` and `calm`: accidents, and the calm rounds that follow them;
+- `attackers`, `delays` and `wasted_bytes`: misuses of the protocol;
+- `oracles`: the safety promises, as checks;
+- `attendance`, `time_bound` and `progress`: the facts about waiting, and the progress promises;
+- `limits`, `excuses` and `coverage`: the stated limits, and how often they apply;
 - `byte_counts`, `byte_medians` and `downloads`: the checks of the ledger;
 - `simulation`: one run, from the first fault to the verdict;
 - `programs`, `network` and `machine`: the simulated world;

@@ -10,7 +10,8 @@ from multiprocessing import Pool
 from threadpoolctl import threadpool_limits
 
 from simulator.bugs import BUGS
-from simulator.simulation import find_violation, simulate
+from simulator.coverage import Statistics
+from simulator.simulation import simulate, simulate_without_trace
 
 _PROGRESS_SEEDS = 1000
 
@@ -32,19 +33,22 @@ def main() -> int:
 
     gc.freeze()  # otherwise every collection would visit all imported modules
     seeds = range(options.first, options.first + options.seeds)
+    statistics = Statistics()
     with Pool(options.workers, threadpool_limits, [1]) as pool:
-        violations = pool.imap(partial(find_violation, bug=options.bug), seeds, chunksize=5)
+        results = pool.imap(partial(simulate_without_trace, bug=options.bug), seeds, chunksize=5)
         failures = 0
-        for count, (seed, violation) in enumerate(zip(seeds, violations, strict=True), start=1):
-            if violation is not None:
+        for count, result in enumerate(results, start=1):
+            statistics.add(result.seed, result.coverage)
+            if result.violation is not None:
                 failures += 1
-                print(f"seed {seed}: {violation}", flush=True)
+                print(f"seed {result.seed}: {result.violation}", flush=True)
             if failures and options.bug:
                 print(f"found {options.bug} after {count} seeds")
                 return 0
             if count % _PROGRESS_SEEDS == 0 or count == len(seeds):
                 print(f"{count - failures} of {count} seeds passed", flush=True)
 
+    print(statistics.report())
     if failures:
         print("replay a seed with: make simulate SEED=N")
     return int(failures > 0 or options.bug is not None)

@@ -1,7 +1,8 @@
 """Attackers: real device clients whose outgoing messages are dropped, delayed or replaced.
 
 A tactic applies to one kind of message. To add one, write a coroutine and list it in `TACTICS`.
-Attackers keep attacking after the faults have stopped. `wasted_bytes` has further tactics.
+Attackers keep attacking after the faults have stopped. `delays` and `wasted_bytes` have further
+tactics.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from typing import NamedTuple
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import DECLINED, WORKING, is_diagnostics, is_utilization
 from comlad_server.messages import ends_reply
+from simulator.delays import STAY_AWAY_AT_RESUME, TRICKLE_FINAL_MODEL, Delays
 from simulator.network import Call
 from simulator.wasted_bytes import WASTEFUL_TACTICS, Waste
 
@@ -23,17 +25,21 @@ class Attacker:
     Attributes:
         wants_to_stay_away: The site does not connect unless a first start needs it.
         returns: The number of times that it has connected nevertheless.
+        delays: Performs the tactics that spend the run's time.
         waste: Performs the tactics that inflate the site's traffic.
     """
 
-    def __init__(self, tactics: Sequence[str], rng: Random, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, tactics: Sequence[str], rng: Random, delays: Delays, log: Callable[[str], None]
+    ) -> None:
         self.rng = rng
         self.wants_to_stay_away = False
         self.returns = 0
         self.has_lied_in_ready = False
         self.earlier_replies: list[bytes] = []
+        self.delays = delays
         self.waste = Waste(rng)
-        self._tactics = tactics
+        self._tactics = [name for name in tactics if name not in CONNECTION_TACTICS]
         self._log = log
         self._attack_rate = rng.choice([0.5, 0.8, 1.0])
 
@@ -69,19 +75,13 @@ async def _trickle(attacker: Attacker, call: Call, message: bytes) -> None:
     await call.send(message)
 
 
-async def _work_forever(attacker: Attacker, call: Call, message: bytes) -> None:
-    while True:  # until the call ends
-        await call.send(WORKING)
-        await asyncio.sleep(10)
-
-
 async def _decline(attacker: Attacker, call: Call, message: bytes) -> None:
     """Decline as a script does, or omit the Declined, or claim to be working afterwards."""
     manner = attacker.rng.choices(["proper", "unannounced", "working"], weights=[6, 1, 1])[0]
     if manner != "unannounced":
         await call.send(DECLINED)
     if manner == "working":
-        await _work_forever(attacker, call, message)
+        await attacker.delays.work_forever(call, message)
     request = pb.TrainRequest.FromString(message)
     if request.HasField("reply"):
         del request.reply.parts[:]
@@ -147,10 +147,15 @@ def _tactic(name: str) -> Tactic:
     return Tactic("reply", lambda attacker, call, message: apply(attacker.waste, call, message))
 
 
+def _delaying(kind: str, apply: Callable[[Delays, Call, bytes], Awaitable[None]]) -> Tactic:
+    return Tactic(kind, lambda attacker, call, message: apply(attacker.delays, call, message))
+
+
+CONNECTION_TACTICS = (STAY_AWAY_AT_RESUME, TRICKLE_FINAL_MODEL)
 TACTICS = {
     "silence": Tactic("reply", _drop),
     "trickle": Tactic("reply", _trickle),
-    "endless working": Tactic("reply", _work_forever),
+    "endless working": _delaying("reply", Delays.work_forever),
     "decline": Tactic("reply", _decline),
     "rejoin": Tactic("reply", _rejoin),
     "vanish": Tactic("reply", _vanish),
@@ -161,4 +166,11 @@ TACTICS = {
     "false metrics": Tactic("report", _falsify_metrics),
     "ignore the final model": Tactic("report", _drop),
     "withhold state": Tactic("state_chunk", _drop),
+    "last moment": _delaying("reply", Delays.send_at_last_moment),
+    "take turns": _delaying("reply", Delays.take_turns),
+    "fast and slow": _delaying("reply", Delays.alternate),
+    "rejoin while working": _delaying("reply", Delays.rejoin_while_working),
+    "trickle the state": _delaying("state_chunk", Delays.trickle_state),
+    "rejoin during an audit": Tactic("state_chunk", _rejoin),
+    "endless evaluation": _delaying("report", Delays.work_forever),
 }

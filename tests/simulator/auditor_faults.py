@@ -51,16 +51,20 @@ class FaultyAuditor:
         ):
             yield
 
-    async def inject(self) -> int:
-        """Inject at most one fault; return the number of faults once it is over."""
+    async def inject(self) -> None:
+        """Inject at most one fault, and return once it is over."""
+        world = self._world
+        is_audited = "audit" in world.oracles.scenario.tables
+        if not is_audited or self._rng.random() >= _SHARE_OF_AUDITED_RUNS:
+            return
+        with world.oracles.progress.calm.disturbed():
+            await world.oracles.next_events(self._rng.randint(1, 4), timeout_s=70)
+            if world.server.listener.is_listening:
+                await self._miscompute()
+
+    async def _miscompute(self) -> None:
         rng = self._rng
         world = self._world
-        if "audit" not in world.oracles.scenario.tables or rng.random() >= _SHARE_OF_AUDITED_RUNS:
-            return 0
-        await world.oracles.next_events(rng.randint(1, 4), timeout_s=70)
-        if not world.server.listener.is_listening:
-            return 0
-
         seconds = rng.choice([1, 20])
         self._process = world.server.process
         self._wrong_count = rng.choice([1, 1, 2, 3, math.inf, math.inf])
@@ -69,7 +73,6 @@ class FaultyAuditor:
         await asyncio.sleep(seconds)
         self._wrong_count = 0
         await asyncio.sleep(_RESTART_S)
-        return 1
 
     def _is_wrong(self) -> bool:
         if self._wrong_count == 0 or self._world.server.process is not self._process:

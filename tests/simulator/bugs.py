@@ -3,24 +3,28 @@
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+from comlad.rounds import Devices
 from comlad.rounds.stages import OverlappedStart
 from comlad.wire import parse_ready
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script import ScriptNotes
 from comlad_device.script._facts import FactReader
 from comlad_server.advice._during._slow_devices import SlowDevices
+from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
 from comlad_server.connections._refusals import Refusals
-from comlad_server.coordinator import Coordinator, TallyPolicy, events
+from comlad_server.coordinator import Coordinator, ReplyStatus, TallyPolicy, events
+from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
 from comlad_server.coordinator._round_closing import RoundWait
 from comlad_server.coordinator._start import StartPolicy
-from comlad_server.coordinator._stragglers import DelayAccount
+from comlad_server.coordinator._state_wait import StateWait
 from comlad_server.ledger import ConfiguredAttackers, DownloadPurposes, Purpose
 from comlad_server.ledger._figures import DeviceCosts
 from comlad_server.ledger.traffic_counter import TrafficCounter
@@ -100,31 +104,76 @@ def _count_in_ready() -> Iterator[None]:
 
 def _resume_waits_for_everybody() -> _Patch:
     original = StartPolicy.__init__
-    return patch.object(StartPolicy, "__init__", lambda self, table, _: original(self, table, None))
+
+    def as_first_start(start: StartPolicy, policy: TallyPolicy, account: Any, _: Any) -> None:
+        original(start, policy, account, None)
+
+    return patch.object(StartPolicy, "__init__", as_first_start)
 
 
 def _unreported_delay() -> _Patch:
-    return patch.object(DelayAccount, "_report", lambda *_: None)
+    return patch.object(WaitAccount, "_report", lambda *_: None)
 
 
-def _endless_final_wait() -> _Patch:
-    """The server waits for a confirmation until [devices] final_wait_s, even without progress."""
-    return patch.object(FinalWait, "_timeouts", lambda self: dict.fromkeys(self.missing, 1e9))
+def _unreported_left_out() -> _Patch:
+    return patch.object(LeftOutDevices, "summary", lambda *_: [])
 
 
-def _slow_site_dropped() -> _Patch:
-    return patch.object(RoundWait, "_has_no_limit", lambda *_: False)
+def _account_never_charged() -> _Patch:
+    original = WaitAccount.rest
+
+    def rest(account: WaitAccount, now: float) -> None:
+        original(account, now)
+        account._optional_s = 0.0
+
+    return patch.object(WaitAccount, "rest", rest)
+
+
+def _delay_earns_time() -> _Patch:
+    """The account also earns while it waits only for the f slowest devices."""
+    original = WaitAccount.rest
+
+    def rest(account: WaitAccount, now: float) -> None:
+        account._necessary_s += max(now - account.spending_since, 0.0)
+        original(account, now)
+
+    return patch.object(WaitAccount, "rest", rest)
+
+
+def _account_never_earns() -> _Patch:
+    return patch.object(WaitAccount, "earn", WaitAccount.rest)
+
+
+def _with_own_account(policy: type) -> _Patch:
+    """A policy waits as if it had a new account, and the run's account does not pay for that."""
+    original = policy.__init__  # type: ignore[misc]
+
+    def init(self: Any, *arguments: Any) -> None:
+        original(self, *arguments)
+        self._account = WaitAccount(self._settings.wait_budget)
+
+    return patch.object(policy, "__init__", init)
+
+
+@contextmanager
+def _slow_site_dropped() -> Iterator[None]:
+    """The budget also applies to the devices in [devices] always_await."""
+    with (
+        patch.object(Devices, "exempt_from_budget", frozenset()),
+        patch.object(TallyPolicy, "_always_await_shortfall", lambda *_: None),
+    ):
+        yield
 
 
 def _decline_ends_wait() -> _Patch:
-    """Once a script has declined a round, the work of the other devices uses up its repeats."""
-    original = RoundWait._is_anyone_active
+    """Once a script has declined a round, the round no longer waits for a device that works."""
+    has_decline = property(lambda wait: bool(wait._cohort.with_status(ReplyStatus.DECLINED)))
+    return patch.object(RoundWait, "_is_lost_to_declines", has_decline)
 
-    def is_anyone_active(wait: RoundWait, now: float) -> bool:
-        may_be_held_up = wait._policy.ends_in_skip(wait._cohort) and not wait._settings.skips_rounds
-        return original(wait, now) and not may_be_held_up
 
-    return patch.object(RoundWait, "_is_anyone_active", is_anyone_active)
+def _feigned_work_blocks_skip() -> _Patch:
+    """A round that a script has declined stays open while an attacker claims to work."""
+    return patch.object(RoundWait, "_is_doubtful", lambda *_: False)
 
 
 def _state_not_restored() -> _Patch:
@@ -264,7 +313,13 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "count-in-ready": _count_in_ready,
     "resume-waits-for-everybody": _resume_waits_for_everybody,
     "unreported-delay": _unreported_delay,
-    "endless-final-wait": _endless_final_wait,
+    "unreported-left-out": _unreported_left_out,
+    "account-never-charged": _account_never_charged,
+    "account-never-earns": _account_never_earns,
+    "delay-earns-time": _delay_earns_time,
+    "audit-wait-outside-account": partial(_with_own_account, StateWait),
+    "final-wait-outside-account": partial(_with_own_account, FinalWait),
+    "feigned-work-blocks-skip": _feigned_work_blocks_skip,
     "slow-site-dropped": _slow_site_dropped,
     "decline-ends-wait": _decline_ends_wait,
     "first-count-stays": _first_count_stays,

@@ -44,7 +44,7 @@ def crash_after_last_round(seed: int, world: World) -> Iterator[None]:
             return
         files = sorted(path.name for path in server.directory.iterdir())
         world.log(f"kill the server after its last round, with the files {' '.join(files)}")
-        world.oracles.fault_ends_at(now() + (TIMEOUT_S if loses_power else down_s))
+        world.oracles.progress.calm.disturb_until(now() + (TIMEOUT_S if loses_power else down_s))
         server.crash(down_s, loses_power=loses_power)
 
     with patch("os.fsync", take_step), patch.object(server, "after_event", take_step):

@@ -6,6 +6,7 @@ write such a coroutine and list it in `_FAULTS`. Faults may overlap.
 
 import asyncio
 import math
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 
@@ -18,6 +19,8 @@ from simulator.oracles import Oracles
 from simulator.programs import Device, Server
 from simulator.scenario import draw_new_site
 from simulator.trace import Trace
+
+_SHARE_WITH_LATE_FAULT = 0.25
 
 
 @dataclass
@@ -46,17 +49,38 @@ class World:
         return round(typical_s * self.rng.uniform(0.7, 1.3), 2)
 
 
-async def inject_faults(world: World) -> int:
-    """Start faults shortly after events of the server; return their number once all are over."""
+_Fault = Callable[[World], Coroutine[None, None, None]]
+
+
+async def inject_faults(world: World) -> None:
+    """Start faults shortly after events of the server, before and after its calm rounds."""
     rng = world.rng
     kinds = rng.sample(_FAULTS, rng.randint(1, 4))  # few kinds per seed make repeats likely
-    count = rng.randint(0, 5)
+    if count := rng.randint(0, 5):
+        with world.oracles.progress.calm.disturbed():
+            await _inject_early_faults(world, kinds, count)
+        world.log(f"all {count} faults are repaired")
+
+    if rng.random() >= _SHARE_WITH_LATE_FAULT:
+        return
+    while not world.oracles.has_closed_last_round:
+        await world.oracles.next_events(1, timeout_s=None)
+    await _wait_a_moment(rng)
+    with world.oracles.progress.calm.disturbed():
+        await rng.choice(kinds)(world)
+
+
+async def _inject_early_faults(world: World, kinds: Sequence[_Fault], count: int) -> None:
+    rng = world.rng
     async with asyncio.TaskGroup() as faults:
         for _ in range(count):
             await world.oracles.next_events(rng.choice([0, 1, 1, 2, 3]), timeout_s=70)
-            await asyncio.sleep(rng.choice([0, 0.002, 0.03, 0.3]) * rng.random())
+            await _wait_a_moment(rng)
             faults.create_task(rng.choice(kinds)(world))
-    return count
+
+
+async def _wait_a_moment(rng: Random) -> None:
+    await asyncio.sleep(rng.choice([0, 0.002, 0.03, 0.3]) * rng.random())
 
 
 async def _cut(world: World) -> None:
@@ -123,7 +147,7 @@ async def _crash_device(world: World) -> None:
 
 
 async def _queue_site(world: World) -> None:
-    """End a site's job. The next job waits in a queue for longer than a round is repeated."""
+    """End a site's job. The next job waits in a queue for longer than a round waits by default."""
     device = world.rng.choice(world.devices)
     waits = world.oracles.scenario.devices.get("too_few") == "wait"
     seconds = 900.0 if waits or world.rng.random() < 0.25 else 100.0
@@ -245,7 +269,7 @@ async def _duplicate_ids(world: World) -> None:
         await asyncio.sleep(65)  # a site that was refused pauses for up to a minute
 
 
-_FAULTS = [
+_FAULTS: list[_Fault] = [
     _cut,
     _stall,
     _slow_link,

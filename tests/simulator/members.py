@@ -42,6 +42,9 @@ class MemberOracle:
             return not self._retired.isdisjoint(site.devices)
         return "does not exist" in str(error) and site.devices[0] >= self._first_count
 
+    def site_of(self, device: int) -> Site:
+        return self._sites[device]
+
     def skips(self, device: int, round: int) -> bool:
         """Return True if a device's script calls `round.skip()` in this round."""
         return round in self._sites[device].skips

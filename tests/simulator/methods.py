@@ -87,7 +87,8 @@ def prepare_in(directory: Path, tables: Tables, dimension: int) -> PreparedRun:
                 problem[key] = str(directory / name)
             features = rng.normal(size=(_SAMPLES, dimension // _CLASSES - 1))
             np.savez(directory / name, x=features, y=np.arange(_SAMPLES) % _CLASSES)
-    return prepare(read_experiment(tables | {"problem": problem}))
+    experiment = read_experiment(tables | {"problem": problem})
+    return prepare(experiment.with_default_wait_budget())
 
 
 def _with_stateless_audits(rng: Random, tables: Tables) -> Tables:

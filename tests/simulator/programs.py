@@ -24,6 +24,7 @@ from scripts.filter_program import filter_table
 from comlad.algorithms.attacks import ATTACKS, Attack, closing_attack
 from comlad.errors import ConfigError, RoundError
 from comlad.rounds import NO_STATE, Assignment, DeviceGroup, Devices, DeviceStates
+from comlad.v1 import training_pb2 as pb
 from comlad.wire import starts_with_event
 from comlad_device.client import Client, ClientOptions, keep_running
 from comlad_device.client._attempt import Attempt
@@ -50,6 +51,7 @@ from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoint_files import checkpoint_path
 from simulator.attackers import Attacker
 from simulator.datasets import draw_sample_sources
+from simulator.delays import STAY_AWAY_AT_RESUME, TRICKLE_FINAL_MODEL, Delays
 from simulator.joins import has_certificates, with_false_claims
 from simulator.machine import Process, is_alive, now
 from simulator.network import TIMEOUT_S, Call, Connection, KernelCounter, Link, Listener
@@ -214,8 +216,6 @@ class Server(Program):
         try:
             notices = before_run(self._prepared)
             summary = await serve(self._prepared, options, self._observe, self._stop, notices)
-            if bad_verdict := summary.error():
-                raise bad_verdict
         except ConfigError as error:
             # The server refuses an edit that came too late for any round. The operator undoes it.
             last_round = self._prepared.experiment.rounds
@@ -231,7 +231,10 @@ class Server(Program):
                 self.log(f"exits with 1: {error}")
                 self._oracles.server_failed(error)
             return True
-        if is_alive():
+        if is_alive() and (bad_verdict := summary.error()):
+            self.log(f"exits with 1: {bad_verdict}")
+            self._oracles.server_gave_bad_verdict()
+        elif is_alive():
             self.log("exits with 0")
             self._oracles.server_succeeded(summary.to_json())
         return False
@@ -260,9 +263,15 @@ class Device(Program):
         self.compute_s = site.compute_s  # faults change it
         self._server = server
         self._attacker = None
+        self._latest_listener: Listener | None = None
         if not site.is_honest:
             seed = f"{site.name} {oracles.scenario.tables['seed']}"
-            self._attacker = Attacker(site.tactics, Random(seed), self.log)
+            delays = Delays(
+                Random(f"delays {seed}"),
+                balance_s=lambda: oracles.progress.time.allowance_s,
+                has_turn=self._has_turn,
+            )
+            self._attacker = Attacker(site.tactics, Random(seed), delays, self.log)
             self._claim_rng = Random(f"claims {seed}")
 
     def duplicate(self) -> "Device":
@@ -288,6 +297,8 @@ class Device(Program):
             attacker.returns += 1
             if attacker.returns > _QUICK_RETURNS:
                 await asyncio.sleep(60)
+        if STAY_AWAY_AT_RESUME in self.site.tactics:
+            await self._stay_away_at_resume()
         await asyncio.sleep(max(self.link.stalled_until - now(), 0) + 2 * self.link.latency_s)
 
         listener = self._server.listener
@@ -306,7 +317,31 @@ class Device(Program):
 
     def filter_response(self, call: Call, message: bytes) -> bytes | None:
         assert self._attacker is not None
+        if TRICKLE_FINAL_MODEL in self.site.tactics and _offers_final_model(message):
+            self._trickle_final_model()
         return self._attacker.waste.filter_response(call, message)
+
+    def _has_turn(self) -> bool:
+        """Return True in every other round. Attackers with odd and even ids take turns."""
+        round = self._oracles.progress.attendance.round
+        return round is not None and (round.number + self.site.devices[0]) % 2 == 0
+
+    async def _stay_away_at_resume(self) -> None:
+        """Let a resumed server wait for about as long as it is willing to."""
+        assert self._attacker is not None
+        listener = self._server.listener
+        if not listener.is_listening or listener is self._latest_listener:
+            return
+        self._latest_listener = listener
+        if self._server.has_checkpoint:
+            self.log(f"attacks: {STAY_AWAY_AT_RESUME}")
+            await asyncio.sleep(self._attacker.rng.choice([30, 55, 65]))
+
+    def _trickle_final_model(self) -> None:
+        assert self._attacker is not None
+        self.log(f"attacks: {TRICKLE_FINAL_MODEL}")
+        seconds = self._attacker.rng.choice([50, 500])
+        self.link.bytes_per_s = (500 + 8 * self._oracles.scenario.dimension) / seconds
 
     async def _run(self) -> bool:
         site = self.site
@@ -536,6 +571,10 @@ class _Script(ScriptProcess):
 
     def _receive(self) -> Message | None:
         return self._answers.popleft()
+
+
+def _offers_final_model(message: bytes) -> bool:
+    return pb.TrainResponse.FromString(message).HasField("final_model")
 
 
 def _attack_of(site: Site) -> Attack | None:

@@ -4,7 +4,8 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
-from simulator.attackers import TACTICS
+from simulator.attackers import CONNECTION_TACTICS, TACTICS
+from simulator.calm import CALM_ROUNDS
 from simulator.methods import VALIDATION_LOSS, draw_method, is_accepted
 from simulator.wasted_bytes import WASTEFUL_TACTICS
 
@@ -15,8 +16,9 @@ _MIN_MASKED_DIMENSION = 32  # a smaller model is shorter than a few changes to i
 # Models, replies and states of this dimension are sent in several chunks.
 _LARGE_DIMENSION = 9000
 _HONEST_SAMPLES = 300
+_WAITING_KEYS = {"always_await", "deadline_s", "grace", "quorum", "too_few", "wait_budget"}
 _NNM_AND_TRIMMED_MEAN = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
-# Longer than the default repeats of a round last.
+# Longer than a round waits for a device that it can give up.
 VERY_SLOW_S = 780.0
 
 
@@ -76,6 +78,10 @@ class Scenario:
         return dict(self.tables["devices"])
 
     @property
+    def has_default_waiting(self) -> bool:
+        return _WAITING_KEYS.isdisjoint(self.devices)
+
+    @property
     def uses_scripts(self) -> bool:
         return bool(self.tables["problem"]["kind"] == "script")
 
@@ -118,7 +124,7 @@ def draw_scenario(seed: int) -> Scenario:
     rng = Random(f"scenario {seed}")
     uses_scripts = rng.random() < 0.4
     dimension = _LARGE_DIMENSION if rng.random() < 0.12 else _SMALL_DIMENSION
-    rounds = rng.randint(4, 6)
+    rounds = rng.randint(3, 5) + CALM_ROUNDS
     devices = _draw_devices(rng)
     tables: _Table = {
         "name": "simulated",
@@ -180,16 +186,14 @@ def _draw_devices(rng: Random) -> _Table:
         devices["quorum"] = rng.randint(1, devices.get("per_round", count) - f)
     if rng.random() < 0.35:
         devices["deadline_s"] = rng.choice([4.0, 15.0])
-    if 0 < 3 * f < count and rng.random() < 0.25:
-        devices["wait_budget"] = 1.0
+    if f and rng.random() < 0.2:
+        devices["wait_budget"] = rng.choice([0.0, 0.5, 1.0, 3.0])
     if rng.random() < 0.1:
         devices["too_few"] = rng.choice(["skip", "stop"])
     elif rng.random() < 0.15:
         devices["too_few"] = "wait"
         if f == 0 and "per_round" not in devices:  # for f > 0, see `_draw_risky_setting`
             devices["quorum"] = count
-    if "per_round" not in devices and rng.random() < 0.5:  # see `_draw_risky_setting`
-        devices["repeats"] = rng.randint(1, 2)
     return devices
 
 
@@ -300,8 +304,6 @@ def _draw_risky_setting(
         {"quorum": drawn_count, "too_few": "wait"},
         {"always_await": attackers[:1]},
         {"per_round": rng.randint(1, devices["count"] - 1)},
-        {"per_round": drawn_count, "repeats": rng.randint(1, 2)},
-        {"repeats": 0},
         {"wait_budget": 1.0},
         {"grace": 1.5},
     ]
@@ -337,7 +339,7 @@ def _draw_listed_attackers(
 
 
 def _draw_hard_case(rng: Random, sites: list[Site], tables: _Table) -> list[Site]:
-    """In some experiments, make rounds depend on a site that is very slow, skips or is absent.
+    """In some experiments, make rounds depend on a site that is slow, skips or is absent.
 
     The server cannot tell the first two cases apart: one site declines, and another one works.
     """
@@ -356,6 +358,10 @@ def _draw_hard_case(rng: Random, sites: list[Site], tables: _Table) -> list[Site
         changed[honest] = replace(honest, skips=tuple(skips))
         tactic = rng.choice(["endless working", "silence", "decline"])
         changed |= {site: replace(site, tactics=(tactic,)) for site in attackers}
+    elif 0.1 <= share < 0.2:
+        compute_s = rng.choice([1.0, 4.0])
+        changed = {site: replace(site, compute_s=compute_s) for site in sites}
+        changed[honest] = replace(honest, compute_s=rng.choice([3, 7.5, 30]) * compute_s)
     elif share > 0.98:
         changed = {site: replace(site, stays_away=True) for site in attackers}
     return [changed.get(site, site) for site in sites]
@@ -389,13 +395,14 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
     if tables["problem"]["kind"] == "script" and rng.random() < 0.05:
         skips = (rng.randrange(tables["rounds"]),)
 
-    tactics = rng.sample(sorted(TACTICS), rng.randint(1, 3)) if is_attacker else []
+    tactics = _draw_tactics(rng, tables) if is_attacker else []
+    model_share = 0.8 if is_attacker else 0.3
     return Site(
         devices=group,
         compute_s=compute_s,
         latency_s=rng.choice([0.001, 0.02, 0.15]),
         bytes_per_s=rng.choice([1e6, 1e8]),
-        wants_model=tables["problem"]["kind"] == "script" or rng.random() < 0.3,
+        wants_model=tables["problem"]["kind"] == "script" or rng.random() < model_share,
         tactics=tuple(tactics),
         poisons=is_attacker and rng.random() < 0.4,
         samples=samples,
@@ -404,3 +411,13 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         reads_early=rng.random() < 0.4,
         keeps_running=not is_attacker and rng.random() < 0.3,
     )
+
+
+def _draw_tactics(rng: Random, tables: _Table) -> list[str]:
+    """Choose an attacker's tactics. Audits of states are rare, so most of them are attacked."""
+    for_states = [name for name, tactic in TACTICS.items() if tactic.kind == "state_chunk"]
+    others = sorted({*TACTICS, *CONNECTION_TACTICS}.difference(for_states))
+    tactics = rng.sample(others, rng.randint(1, 3))
+    if "audit" in tables and rng.random() < 0.6:
+        tactics[0] = rng.choice(for_states)
+    return tactics

@@ -14,6 +14,8 @@ from unittest.mock import patch
 
 from simulator.auditor_faults import FaultyAuditor
 from simulator.bugs import BUGS
+from simulator.calm import pausing_before_calm_rounds
+from simulator.coverage import Coverage
 from simulator.datasets import changing_datasets, checking_datasets
 from simulator.endings import crash_after_last_round
 from simulator.faults import World, inject_faults
@@ -31,6 +33,7 @@ _DISKS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 class Result(NamedTuple):
     seed: int
     violation: str | None
+    coverage: Coverage
     trace: list[str]
 
     def report(self) -> str:
@@ -38,8 +41,9 @@ class Result(NamedTuple):
         scenario = draw_scenario(self.seed)
         tables = [f"{name} = {table}" for name, table in scenario.tables.items()]
         sites = [str(site) for site in scenario.sites]
+        excuses = [f"excused: {each.outcome}: {each.reason}" for each in self.coverage.excuses]
         verdict = f"seed {self.seed}: {self.violation or 'passed'}"
-        return "\n".join([*tables, *sites, "", *self.trace, "", verdict])
+        return "\n".join([*tables, *sites, "", *self.trace, "", *sorted(excuses), verdict])
 
 
 def simulate(seed: int, bug: str | None = None) -> Result:
@@ -48,17 +52,18 @@ def simulate(seed: int, bug: str | None = None) -> Result:
         return _simulate(seed)
 
 
-def find_violation(seed: int, bug: str | None = None) -> str | None:
-    """Return only the verdict of `simulate`. An exception counts as a violation of its seed."""
+def simulate_without_trace(seed: int, bug: str | None = None) -> Result:
+    """Run a seed of a batch. An exception counts as a violation of its seed."""
     try:
-        return simulate(seed, bug).violation
+        return simulate(seed, bug)._replace(trace=[])
     except Exception:
-        return f"the simulator failed: {traceback.format_exc()}"
+        return Result(seed, f"the simulator failed: {traceback.format_exc()}", Coverage(), [])
 
 
 def _simulate(seed: int) -> Result:
     scenario = draw_scenario(seed)
     trace = Trace()
+    coverage = Coverage(has_default_waiting=scenario.has_default_waiting)
     with (
         TemporaryDirectory(dir=_DISKS) as disks,
         _without_logs(),
@@ -67,18 +72,18 @@ def _simulate(seed: int) -> Result:
         virtual_machine(seed) as loop,
     ):
         try:
-            violation = loop.run_until_complete(_run(scenario, Path(disks), trace))
+            violation = loop.run_until_complete(_run(scenario, Path(disks), trace, coverage))
         except StuckError as error:
             violation = f"stuck: {error}"
         lines = list(trace.lines)
         loop.set_exception_handler(lambda *_: None)
         loop.run_until_complete(_cancel_other_tasks())
-    return Result(seed, violation, lines)
+    return Result(seed, violation, coverage, lines)
 
 
-async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
+async def _run(scenario: Scenario, disks: Path, trace: Trace, coverage: Coverage) -> str | None:
     prepared = prepare_in(disks, scenario.tables, scenario.dimension)
-    oracles = Oracles(scenario, prepared.experiment.devices, trace)
+    oracles = Oracles(scenario, prepared.experiment.devices, trace, coverage)
     server = Server(prepared, disks / "server", oracles, trace)
     devices = [Device(site, server, disks / site.name, oracles, trace) for site in scenario.sites]
     world = World(Random(f"faults {scenario.tables['seed']}"), server, devices, oracles, trace)
@@ -90,10 +95,7 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
             oracles.crashed("a callback", context["exception"])
 
     async def disturb_and_watch() -> None:
-        count = sum(await asyncio.gather(inject_faults(world), auditor.inject()))
-        world.log(f"all {count} faults are repaired")
-        oracles.faults_ended(count)
-        await oracles.watch_progress()
+        await asyncio.gather(inject_faults(world), auditor.inject(), oracles.watch_progress())
 
     asyncio.get_running_loop().set_exception_handler(on_exception)
     ending = crash_after_last_round(scenario.tables["seed"], world)
@@ -103,6 +105,11 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
         auditor.installed(),
         checking_datasets(prepared),
         ending,
+        pausing_before_calm_rounds(
+            oracles.progress.calm,
+            scenario.tables["rounds"],
+            own_work=oracles.progress.own_work,
+        ),
     ):
         for program in [server, *devices]:
             program.start()

@@ -7,6 +7,7 @@ import pytest
 from comlad.algorithms.aggregation import Context
 from comlad.algorithms.compression import COMPRESSORS
 from comlad.experiment._presets import PRESETS
+from simulator.attackers import CONNECTION_TACTICS, TACTICS
 from simulator.endings import may_crash_after_last_round
 from simulator.scenario import Scenario, draw_scenario
 from simulator.simulation import simulate
@@ -69,6 +70,22 @@ def test_draws_every_wasteful_tactic(scenarios: list[Scenario], is_listed: bool)
     tactics = {tactic for each in matching for site in each.sites for tactic in site.tactics}
 
     assert tactics >= WASTEFUL_TACTICS.keys()
+
+
+def test_draws_every_other_tactic(scenarios: list[Scenario]) -> None:
+    tactics = {tactic for each in scenarios for site in each.sites for tactic in site.tactics}
+
+    assert tactics >= {*TACTICS, *CONNECTION_TACTICS}
+
+
+def test_draws_the_default_wait_budget_more_often_than_an_explicit_one(
+    scenarios: list[Scenario],
+) -> None:
+    attacked = [each for each in scenarios if each.attackers]
+
+    explicit = [each for each in attacked if "wait_budget" in each.devices]
+
+    assert 0 < len(explicit) < len(attacked) / 2
 
 
 def test_kills_the_server_in_every_stage_of_its_ending() -> None:

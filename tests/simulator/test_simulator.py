@@ -14,17 +14,20 @@ _SAMPLE = range(60)
 _MAX_SEEDS = 3000
 # The search for a rare bug starts at a seed that has found it, which saves minutes.
 _FIRST_SEEDS = {
-    "ban-for-missing-state": 579,
+    "account-never-earns": 410,
+    "audit-wait-outside-account": 90,
+    "ban-for-missing-state": 223,
     "decline-ends-wait": 433,
-    "endless-final-wait": 727,
-    "outdated-script-continues": 80,
+    "feigned-work-blocks-skip": 136,
+    "final-wait-outside-account": 23,
+    "outdated-script-continues": 84,
     "result-of-older-model": 1751,
     "result-of-older-settings": 84,
-    "resume-waits-for-everybody": 208,
+    "resume-waits-for-everybody": 279,
     "script-enters-next-run": 29,
-    "slow-site-dropped": 97,
-    "unnoticed-skips": 683,
-    "unreported-delay": 140,
+    "slow-site-dropped": 49,
+    "unnoticed-skips": 854,
+    "unreported-left-out": 53,
 }
 
 

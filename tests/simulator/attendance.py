@@ -1,0 +1,239 @@
+"""The facts behind the progress checks: who is connected, and who still owes something.
+
+They come from the events that the connections and the audits report. None of them depends on a
+timer of the server, or on its decision whom to wait for.
+"""
+
+from collections.abc import Iterable, Set
+from dataclasses import dataclass, field
+from itertools import chain
+
+from comlad.rounds import Devices
+from comlad_server.coordinator import Cohort, Coordinator, events
+from simulator.limits import SILENCE_S, Requirement
+from simulator.machine import now
+
+# An offline device gets this long to connect when its state or its confirmation is due.
+_RECONNECT_S = 10.0
+
+
+@dataclass
+class RoundFacts:
+    """The observations of one round.
+
+    Attributes:
+        is_calm: No fault has affected the round.
+        lagging: The devices that still owed an earlier reply when the round opened.
+        absent: The devices that were offline or suspended at that time.
+        suspended: The devices that were suspended at any time during the round.
+        sent: The devices that were sent this round.
+        accepted: The devices with a valid update.
+        accepted_after_s: The time from the start of the round to each of these updates.
+        rejected: The devices with an invalid update.
+        declined: The devices that have announced that they send no update.
+        answered: The devices whose reply has ended, even if it was empty.
+        alive_at: When each device has last transferred data, or claimed to be computing.
+    """
+
+    cohort: Cohort
+    opened_at: float
+    is_calm: bool
+    lagging: Set[int]
+    absent: Set[int]
+    suspended: set[int]
+    sent: set[int] = field(default_factory=set)
+    accepted: set[int] = field(default_factory=set)
+    accepted_after_s: dict[int, float] = field(default_factory=dict)
+    rejected: set[int] = field(default_factory=set)
+    declined: set[int] = field(default_factory=set)
+    answered: set[int] = field(default_factory=set)
+    alive_at: dict[int, float] = field(default_factory=dict)
+
+    @property
+    def number(self) -> int:
+        return self.cohort.round
+
+    @property
+    def drawn(self) -> set[int]:
+        return set(self.cohort.devices)
+
+    @property
+    def seconds(self) -> float:
+        return now() - self.opened_at
+
+
+class Attendance:
+    """Follows the devices of one server process.
+
+    Attributes:
+        ready: The devices that have a stream, and have finished their setup.
+        round: The open round; None between rounds.
+        is_delivering: The server has published the final model.
+        latest_reply_s: The time that each device has needed for its latest reply.
+    """
+
+    def __init__(self, devices: Devices, *, uses_krum: bool) -> None:
+        self.devices = devices
+        self.ready: set[int] = set()
+        self.suspended: set[int] = set()
+        self.banned: set[int] = set()
+        self.round: RoundFacts | None = None
+        self.is_delivering = False
+        self.latest_reply_s: dict[int, float] = {}
+        self._uses_krum = uses_krum
+        self._coordinator: Coordinator | None = None
+        self._sent_at: dict[int, float] = {}  # for the devices that owe a reply to any round
+        self._joined: set[int] = set()
+        self._due_back_at: dict[int, float] = {}
+        self._unconfirmed: set[int] = set()
+        self._confirmed: set[int] = set()
+        self._owing_states: Set[int] = frozenset()  # only while an audit waits
+
+    @property
+    def requirement(self) -> Requirement:
+        """The updates that the open or the next round needs."""
+        weights = None
+        if self.round is not None and self._coordinator is not None:
+            weighting = self._coordinator.weighting()
+            if weighting is not None and self.devices.per_round is not None:
+                f = self.devices.tolerated_per_round
+                weighting = weighting.restricted_to(self.round.drawn, f)
+            weights = None if weighting is None else weighting.weights
+        drawn = set(self.devices.members) if self.round is None else self.round.drawn
+        return Requirement(self.devices, drawn, self.banned, weights, self._uses_krum)
+
+    @property
+    def weight_count(self) -> int:
+        """The number of devices whose sample counts are known; 0 without sample weights."""
+        return 0 if self._coordinator is None else len(self._coordinator.roster.samples)
+
+    @property
+    def reachable(self) -> set[int]:
+        """The devices that have a stream, or still have time to reconnect."""
+        returning = {device for device, time in self._due_back_at.items() if now() < time}
+        return self._joined | returning
+
+    @property
+    def unusable(self) -> set[int]:
+        """The devices whose updates do not count."""
+        return self.suspended | self.banned
+
+    @property
+    def owing(self) -> set[int]:
+        """The devices that owe an update, a state or a confirmation, even if they are offline."""
+        owing = set(self._owing_states)
+        if self.is_delivering:
+            return owing | self._unconfirmed
+        if (round := self.round) is not None:
+            owing |= round.drawn - round.accepted - round.rejected - round.declined - self.unusable
+        return owing
+
+    @property
+    def awaits_trusted_device(self) -> bool:
+        """True if the settings ask the server to wait for one of the owing devices."""
+        trusted = self.devices.indispensable | set(self.devices.always_await)
+        return not self.owing.isdisjoint(trusted)
+
+    @property
+    def has_too_few(self) -> bool:
+        """True if the open round lacks updates, or the next one lacks devices."""
+        round = self.round
+        if self.is_delivering:
+            return False
+        if round is None:
+            return not self.requirement.is_met_by(self.ready - self.unusable)
+        excused = round.answered | round.declined | round.rejected | self.suspended
+        return not self.requirement.is_met_by(round.accepted - self.unusable, excused)
+
+    def opened(self, cohort: Cohort, *, is_calm: bool) -> None:
+        available = (self.ready | self.devices.indispensable) - self.suspended
+        absent = set(self.devices.members) - available - self.banned
+        self.round = RoundFacts(
+            cohort,
+            now(),
+            is_calm,
+            lagging=set(self._sent_at),
+            absent=absent,
+            suspended=set(self.suspended),
+        )
+
+    def closed(self) -> None:
+        self.round = None
+
+    def handled(
+        self, coordinator: Coordinator, event: events.Event, actions: Iterable[events.Action]
+    ) -> None:
+        self._coordinator = coordinator
+        self._note_connection(event)
+        self._note_standing(event)
+        if self.round is not None:
+            _note_reply(self.round, event)
+
+        for action in actions:
+            if isinstance(action, events.Send):
+                assert self.round is not None
+                self.round.sent.update(*action.processes)
+                self._sent_at |= dict.fromkeys(chain(*action.processes), now())
+            elif isinstance(action, events.Abandon):
+                for device in action.process:
+                    self._sent_at.pop(device, None)
+
+    def _note_connection(self, event: events.Event) -> None:
+        match event:
+            case events.Joined(process):
+                self._joined.update(process)
+                self.ready.difference_update(process)
+                self._unconfirmed.difference_update(process)
+                if event.wants_model:
+                    self._unconfirmed.update(set(process) - self._confirmed)
+            case events.Ready(processes):
+                self.ready.update(*processes)
+            case events.Left(devices) | events.Dismissed(devices):
+                self._expect_back(self._joined.intersection(devices), SILENCE_S)
+                self._joined.difference_update(devices)
+                self.ready.difference_update(devices)
+            case events.Replied(processes):
+                for device in self._sent_at.keys() & chain(*processes):
+                    self.latest_reply_s[device] = now() - self._sent_at.pop(device)
+            case events.StatesMissing(awaited, uploading):
+                self._expect_back((awaited | uploading) - self._owing_states, _RECONNECT_S)
+                self._owing_states = awaited | uploading
+            case events.Published():
+                self._expect_back(self._unconfirmed, _RECONNECT_S)
+                self.is_delivering = True
+            case events.Confirmed(process):
+                self._confirmed.update(process)
+                self._unconfirmed.difference_update(process)
+
+    def _expect_back(self, devices: Iterable[int], seconds: float) -> None:
+        for device in devices:
+            self._due_back_at[device] = max(self._due_back_at.get(device, 0.0), now() + seconds)
+
+    def _note_standing(self, event: events.Event) -> None:
+        match event:
+            case events.Suspended(device):
+                self.suspended.add(device)
+            case events.Reinstated(device):
+                self.suspended.discard(device)
+            case events.Banned(device):
+                self.banned.add(device)
+            case events.Cleared(device):
+                self.banned.discard(device)
+
+
+def _note_reply(round: RoundFacts, event: events.Event) -> None:
+    match event:
+        case events.Accepted(devices):
+            round.accepted.update(devices)
+            round.accepted_after_s |= dict.fromkeys(devices, round.seconds)
+        case events.Rejected(device) | events.Excluded(device):
+            round.rejected.add(device)
+            round.accepted.discard(device)
+        case events.Suspended(device):
+            round.suspended.add(device)
+        case events.Declined(devices):
+            round.declined.update(round.sent.intersection(devices))
+        case events.Replied(processes):
+            round.answered.update(round.sent & set(chain(*processes)))
+        case events.Active(devices):
+            round.alive_at |= dict.fromkeys(devices, now())
