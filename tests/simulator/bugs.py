@@ -173,7 +173,7 @@ def _decline_ends_wait() -> _Patch:
 
 def _feigned_work_blocks_skip() -> _Patch:
     """A round that a script has declined stays open while an attacker claims to work."""
-    return patch.object(RoundWait, "_is_doubtful", lambda *_: False)
+    return patch.object(RoundWait, "_is_ambiguous", lambda *_: False)
 
 
 def _state_not_restored() -> _Patch:

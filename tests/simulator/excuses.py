@@ -93,8 +93,6 @@ class Excuses:
             return reason
 
         feigning = self._attackers & _recently_alive(round)
-        if len(feigning) > max(devices.tolerated_per_round, 1):
-            return Reason.SMALL_DRAW
         has_limit = devices.skips_rounds or devices.too_few == "stop" or bool(round.declined)
         return reason if feigning and not has_limit else None
 
