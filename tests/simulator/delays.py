@@ -14,6 +14,8 @@ from simulator.machine import now
 from simulator.network import Call
 
 _HEARTBEAT_S = 10.0
+# If rounds need an attacker, its delay earns time, and would grow tenfold in every round.
+_LONGEST_DELAY_S = 500.0
 TRICKLE_FINAL_MODEL = "trickle the final model"
 STAY_AWAY_AT_RESUME = "stay away at a resume"
 
@@ -37,7 +39,7 @@ class Delays:
     async def send_at_last_moment(self, call: Call, message: bytes) -> None:
         """Let the others reply, and then use up nearly all of the balance."""
         await _work(call, 1.0)
-        await _work(call, self._balance_s() * self._rng.choice([0.5, 0.85, 0.99]))
+        await _work(call, self._most_of_balance_s())
         await call.send(message)
 
     async def take_turns(self, call: Call, message: bytes) -> None:
@@ -62,9 +64,13 @@ class Delays:
 
     async def trickle_state(self, call: Call, message: bytes) -> None:
         """Delay each chunk. A Working between two rounds would get the site cut off."""
-        last_moment_s = max(self._balance_s() * self._rng.choice([0.5, 0.99]), 0.0)
+        last_moment_s = self._most_of_balance_s()
         await asyncio.sleep(self._rng.choice([4, 25, 55, last_moment_s]))
         await call.send(message)
+
+    def _most_of_balance_s(self) -> float:
+        seconds = self._balance_s() * self._rng.choice([0.5, 0.85, 0.99])
+        return min(max(seconds, 0.0), _LONGEST_DELAY_S)
 
 
 async def _work(call: Call, seconds: float) -> None:
