@@ -27,9 +27,11 @@ from comlad.errors import Status
 from comlad.problems import PROBLEMS
 from comlad.rounds import LastAccepted, RoundPlan
 from comlad.v1 import training_pb2 as pb
+from comlad_server.coordinator import events
 from comlad_server.ledger import ByteCount, Direction
 from comlad_server.messages import Inbox, reply_bound
 from comlad_server.messages._inbox import plan_bound
+from comlad_server.rounds import Replies
 from comlad_server.setup import PreparedRun, prepare
 
 Stream = tuple[int, ...]
@@ -38,6 +40,22 @@ Stream = tuple[int, ...]
 def reply_of(prepared: PreparedRun, plan: RoundPlan, stream: Stream) -> bytes:
     payloads = payloads_for(prepared, plan)
     return reply_to(plan, [payloads[device] for device in stream])
+
+
+def test_refuses_a_reply_to_a_round_that_a_busy_process_was_not_sent() -> None:
+    prepared = small()
+    plan = replace(first_plan(prepared), round=1)
+    coordinator = prepared.coordinator()
+    coordinator.handle(events.Ready([(3,)]))
+    for round in range(2):
+        coordinator.open(round)
+        coordinator.handle(events.Planned())
+    inbox = Inbox(Replies(prepared.method, plan, coordinator), ByteCount(5))
+
+    rejection = reject(inbox, (3,), reply_of(prepared, plan, (3,)))
+
+    assert rejection.reason == "round 1 is sent only after the reply to round 0"
+    assert 3 in inbox.replies.cohort.missing
 
 
 def test_lists_missing_devices() -> None:
