@@ -1,0 +1,17 @@
+"""The benchmark of late devices starts real programs, and reads the server's records."""
+
+import pytest
+
+from bench import late_devices
+
+
+@pytest.mark.long
+@pytest.mark.integration
+def test_counts_the_rounds_of_the_first_device() -> None:
+    tables = {"rounds": 2, "preset": "com-lad"}
+    scenario = late_devices.Scenario("quick", tables, dict.fromkeys(range(10), 0.0))
+
+    outcome = late_devices.run(scenario)
+
+    # The account's initial 60 s pay for any jitter.
+    assert (outcome.rounds, outcome.counted_share) == (2, 1.0)
