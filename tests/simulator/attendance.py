@@ -141,9 +141,16 @@ class Attendance:
         if self.is_delivering:
             return False
         if round is None:
-            return not self.requirement.is_met_by(self.ready - self.unusable)
+            available = self.ready - self.unusable
+            return self._is_pool_too_small(available) or not self.requirement.is_met_by(available)
         excused = round.answered | round.declined | round.rejected | self.suspended
         return not self.requirement.is_met_by(round.accepted - self.unusable, excused)
+
+    def _is_pool_too_small(self, available: Set[int]) -> bool:
+        """Return True if more devices are absent than the limit that a run states for its draws."""
+        max_absent = self.devices.max_absent
+        absent = set(self.devices.members) - available - self.banned
+        return max_absent is not None and len(absent) > max_absent
 
     def opened(self, cohort: Cohort, *, is_calm: bool) -> None:
         available = (self.ready | self.devices.indispensable) - self.suspended

@@ -211,7 +211,10 @@ class ProgressOracle:
         """A round may leave out at most f devices, and none that it can clearly pay for."""
         if self._devices.deadline_s is not None or self._devices.grace is not None:
             return
-        if len(missing := self._excuses.left_out(round)) > self._devices.tolerated:
+        missing = self._excuses.left_out(round)
+        # With f = 0, a budget exists only on request, and applies to the slowest device.
+        spare_count = 0 if self.time.budget is None else max(self._devices.tolerated, 1)
+        if len(missing) > spare_count:
             self._violate("promise 6", f"the round left out more than f devices: {sorted(missing)}")
 
         affordable_s = self._affordable_s(round)

@@ -72,6 +72,7 @@ class TimeOracle:
 
     @contextmanager
     def own_work(self) -> Iterator[None]:
+        self.start()  # a later start would restart the clock in the middle of the block
         self.stop()
         yield
         self.update()

@@ -251,10 +251,11 @@ class RoundWait:
         notices: list[Action] = []
         if now >= max(self._overdue_time(live), self._next_extension):
             notices = self._extend(too_few, give_up_at, now)
-        timers = [give_up_at, max(self._overdue_time(live), self._next_extension)]
-        if optional_from > now:
-            timers.append(optional_from)
-        return [*notices, *self._keep_waiting(min(timers), now)]
+        extend_at = max(self._overdue_time(live), self._next_extension)
+        # A driver may pass on replies in batches, but no batch may extend past the grace period.
+        timers = (give_up_at, extend_at, optional_from, self._grace_end)
+        next_timer = min((time for time in timers if time > now), default=math.inf)
+        return [*notices, *self._keep_waiting(next_timer, now)]
 
     def _meter_shortfall(self, live: set[int], now: float) -> float:
         """Tell the account about this wait, and return the time from which it is optional."""

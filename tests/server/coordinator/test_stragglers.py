@@ -28,6 +28,14 @@ class TestGracePeriod:
         # The second round opens at 3 s, and lasts twice the median of 3 s.
         assert driver.open().coordinator.fixed_end == 9
 
+    def test_ends_with_a_tick_even_if_the_round_has_too_few_replies_so_far(self) -> None:
+        driver = Driver(tolerate=1, grace=2.0)
+        driver.play([3] * 5)
+
+        driver.open().wait(0)
+
+        assert driver.coordinator.next_wakeup() == 3 + 2 * 3
+
     def test_is_fixed_during_a_round_and_follows_the_devices_afterward(self) -> None:
         driver = Driver(tolerate=1, grace=2.0)
         driver.play([10] * 5)
