@@ -1,5 +1,5 @@
 # Run with `make results-stragglers`.
-# Duration: 20 minutes
+# Duration: 25 minutes
 # Environment: torch
 # Needs: the Debian package dataset-fashion-mnist
 set -eu
@@ -9,6 +9,7 @@ comlad study --out "$here" \
   "$here/stragglers-iid.toml" \
   "$here/stragglers-classes.toml" \
   "$here/stragglers-single.toml" \
+  "$here/stragglers-budget.toml" \
   "$here/stragglers-fashion-iid.toml" \
   "$here/stragglers-fashion-classes.toml" \
   "$here/stragglers-fashion-single.toml"
