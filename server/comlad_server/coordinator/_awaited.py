@@ -13,6 +13,8 @@ from comlad_server.coordinator.events import Process
 _SPLIT_REPLY_S = 10.0
 # The typical time to reconnect. A round does not wait for a process that had worked for less time.
 _RECONNECT_S = 1.0
+# Without this margin, the account would often run out just before the reply that it has saved for.
+_JITTER_MARGIN = 1.1
 
 
 class AwaitedDevices:
@@ -83,7 +85,9 @@ class AwaitedDevices:
             return exchange.sent_at + reply_s
 
         # The device must first finish an earlier round.
-        return math.inf if now >= self.overdue_at(device) else exchange.sent_at + 2 * reply_s
+        if now >= self.overdue_at(device):
+            return math.inf
+        return exchange.sent_at + 2 * _JITTER_MARGIN * reply_s
 
     def overdue_at(self, device: int) -> float:
         """Return the time by which a device should have finished any earlier round."""
@@ -95,7 +99,7 @@ class AwaitedDevices:
             due_at = exchange.sent_at + (self._settings.deadline_s or 0.0)
             # A round that has begun to wait continues until its deadline, which the log reports.
             return due_at if due_at <= self._opened_at else math.inf
-        return exchange.sent_at + 2 * reply_s
+        return exchange.sent_at + 2 * _JITTER_MARGIN * reply_s
 
     def release(self, devices: Iterable[int]) -> None:
         self.devices.difference_update(devices)

@@ -11,9 +11,6 @@ from typing import Any
 from comlad.rounds import Devices
 from comlad_server.coordinator._account import WaitAccount
 
-# Without this margin, the account would often run out just before the reply that it has saved for.
-_JITTER_MARGIN = 1.1
-
 
 class GracePeriod:
     """The wait for stragglers: a multiple of the upper median of the devices' last reply times.
@@ -77,7 +74,7 @@ class ReplyTimes:
 
     def expected_s(self, device: int) -> float:
         """Return the expected reply time; 0 if the device has never replied."""
-        return _JITTER_MARGIN * min(self._last_two.get(device, (0.0,)))
+        return min(self._last_two.get(device, (0.0,)))
 
     def state(self) -> list[Any]:
         return list(self._last_two.items())

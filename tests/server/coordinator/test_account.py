@@ -75,6 +75,13 @@ def test_saves_up_for_a_slow_device() -> None:
     assert 90 / 5 <= count <= 90 / 2
 
 
+def test_pays_for_a_device_that_it_can_only_just_afford() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0)
+    driver.play([1, 61.9, 1, 1, 1])  # uses up the initial 60 s, and this round's 0.9 s
+
+    assert counted_rounds(driver, [1.89, 1, 1, 1, 1], rounds=5) == 5
+
+
 def test_awaits_a_device_again_once_it_has_become_fast() -> None:
     driver = Driver(tolerate=1, wait_budget=1.0)
     counted_rounds(driver, [200, 1, 1, 1, 1], rounds=1)
@@ -99,8 +106,8 @@ def test_does_not_spend_its_savings_on_a_device_that_hangs() -> None:
 
     seconds = [driver.play([1e9, 10, 10, 10, 10]) for _ in range(2)]
 
-    # The device is expected after 1.1 * 10 s, and gets 60 + 9 * 10 s more.
-    assert seconds == pytest.approx([11 + 150, 10])
+    # The device is expected after 10 s, and gets 60 + 9 * 10 s more.
+    assert seconds == [10 + 150, 10]
 
 
 def test_asks_for_a_tick_when_a_lagging_device_becomes_overdue() -> None:
@@ -111,7 +118,7 @@ def test_asks_for_a_tick_when_a_lagging_device_becomes_overdue() -> None:
 
     driver.open().reply(0, 1, 2)
 
-    # Device 3 gets twice its expected 1.1 * 20 s for the closed round.
+    # Device 3 gets twice its expected 20 s, plus a margin of 10%, for the closed round.
     assert driver.proceeds_at() == pytest.approx(100 + 44)
 
 
