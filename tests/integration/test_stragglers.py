@@ -100,7 +100,9 @@ def test_late_replies_do_not_count_and_are_replayed(
 
     assert not any(0 in each.participation.accepted(9) for each in closed)
     reasons = [reason for each in closed for device, reason in each.stray if device == 0]
-    assert any("increase [devices] deadline_s or grace" in reason for reason in reasons)
+    assert any(
+        "increase [devices] wait_budget, deadline_s or grace" in reason for reason in reasons
+    )
     assert is_replayed(server)
 
 

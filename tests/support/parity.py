@@ -19,6 +19,7 @@ _NETWORK_KEYS = {
     *("engine", "overhead", "transport", "tcp", "link", "joined"),
     *("seconds", "wall_seconds", "run_id", "phases", "framing", "utilization"),
     "absent_at_end",
+    "wait_budget",  # only a server for remote devices fills in a default
     "build",  # names PyTorch if an earlier test of this process has imported it
 }
 

@@ -181,11 +181,11 @@ class Dispatcher:
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
         self.handle(events.Active(exchange.process))
 
-    def replied(self, process: Process) -> None:
+    def replied(self, process: Process, *, has_parts: bool = False) -> None:
         """Announce the last message of a reply."""
         traffic = self._owed.pop(process)
         traffic.broadcast = None  # frees the model at once
-        self.handle(events.Replied([process]))
+        self.handle(events.Replied([process], has_parts))
 
     def _measure_activity(self) -> None:
         """Tell the coordinator which devices have transferred data since the last measurement."""

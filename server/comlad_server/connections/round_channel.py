@@ -178,7 +178,7 @@ class RoundChannel:
         owed.up_bytes += len(data)
         if not ends_reply(data):
             return
-        self._dispatcher.replied(owed.exchange.process)
+        self._dispatcher.replied(owed.exchange.process, has_parts=not is_empty_reply(data))
         is_late = not self._belongs_to_open_round(owed)
         if is_late:
             self._observe(

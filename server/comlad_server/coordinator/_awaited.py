@@ -104,12 +104,12 @@ class AwaitedDevices:
     def release(self, devices: Iterable[int]) -> None:
         self.devices.difference_update(devices)
 
-    def replied(self, exchange: Exchange) -> None:
-        """Note a reply to the open round. If it has only some of the updates, more may follow."""
+    def replied(self, exchange: Exchange, *, has_parts: bool) -> None:
+        """Note a reply to the open round. Unless it is empty, the missing updates may follow."""
         missing = self.devices.intersection(exchange.devices)
         if not missing:
             return
-        if self._cohort.any_replied(exchange.process):
+        if has_parts or self._cohort.any_replied(exchange.process):
             self._drop_at.update(dict.fromkeys(missing, exchange.replied_at + _SPLIT_REPLY_S))
         else:
             self.release(missing)

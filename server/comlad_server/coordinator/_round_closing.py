@@ -149,9 +149,9 @@ class RoundWait:
         """Stop awaiting devices that have a verdict, have declined or were dismissed."""
         self._awaited.release(devices)
 
-    def replied(self, exchange: Exchange) -> None:
+    def replied(self, exchange: Exchange, *, has_parts: bool) -> None:
         """Note the end of a reply to this round."""
-        self._awaited.replied(exchange)
+        self._awaited.replied(exchange, has_parts=has_parts)
 
     def await_ready_process(self, process: Process, now: float) -> None:
         """Await a process that has become ready during the round."""

@@ -93,6 +93,13 @@ class TestWithoutDeadlineOrBudget:
 
         assert driver.proceeds_at() == 5
 
+    def test_waits_ten_seconds_after_a_misaddressed_reply(self) -> None:
+        driver = waiting_for_device_0()
+
+        driver.handle(events.Replied([(0,)], has_parts=True))
+
+        assert driver.proceeds_at() == 10
+
     def test_awaits_a_device_that_joins_during_the_round(self) -> None:
         driver = Driver(tolerate=1, connected=range(4)).open()
         driver.wait(5)
