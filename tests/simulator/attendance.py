@@ -32,7 +32,7 @@ class RoundFacts:
         rejected: The devices with an invalid update.
         declined: The devices that have announced that they send no update.
         answered: The devices whose reply has ended, even if it was empty.
-        alive_at: When each device has last transferred data, or claimed to be computing.
+        alive_at: When each device has last joined, transferred data, or claimed to be computing.
     """
 
     cohort: Cohort
@@ -244,3 +244,5 @@ def _note_reply(round: RoundFacts, event: events.Event) -> None:
             round.answered.update(round.sent & set(chain(*processes)))
         case events.Active(devices):
             round.alive_at |= dict.fromkeys(devices, now())
+        case events.Ready(processes):
+            round.alive_at |= dict.fromkeys(chain(*processes), now())
