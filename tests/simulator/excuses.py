@@ -166,4 +166,5 @@ class Excuses:
 def _recently_alive(round: RoundFacts) -> set[int]:
     """The missing devices that show signs of life."""
     alive = {device for device, time in round.alive_at.items() if now() - time < PATIENCE_S}
-    return (alive & round.drawn) - round.accepted
+    counted = round.accepted - round.suspended
+    return (alive & round.drawn) - counted
