@@ -5,7 +5,6 @@ Each `why_` method returns None if no limit applies. The outcome then violates a
 
 from collections.abc import Set
 from dataclasses import dataclass, field
-from functools import partial
 
 from simulator.attendance import Attendance, RoundFacts
 from simulator.limits import PATIENCE_S, Reason, wait_for_needed_device_s, why_attackers_are_needed
@@ -104,17 +103,12 @@ class Excuses:
         # Returning devices must fill a short draw.
         if round is not None and len(round.drawn) == self._devices.participants:
             honest = honest & round.drawn
-        why_needed = partial(
-            why_attackers_are_needed,
+        return why_attackers_are_needed(
             attendance.requirement,
             honest,
+            lost=self._losses.exited | (self._losses.without_state & attendance.suspended),
             skipping=set() if round is None else self._skipping(round),
         )
-        lost = self._losses.exited | (self._losses.without_state & attendance.suspended)
-        reason = why_needed(lost=lost)
-        if reason is None and self._devices.wait_budget == 0:
-            return Reason.NO_TIME_FOR_STATES if why_needed(lost=attendance.suspended) else None
-        return reason
 
     def left_out(self, round: RoundFacts) -> set[int]:
         """The honest devices that could have sent an update, but have none in the round."""

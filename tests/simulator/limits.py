@@ -37,7 +37,6 @@ class Reason(StrEnum):
     FAULT = "the devices have not yet recovered from a fault"
     FAULTY_SERVER = "the server's own recomputations are wrong"
     SMALL_DRAW = "per_round is at most 2f"
-    NO_TIME_FOR_STATES = "wait_budget = 0 has left no time for the states of the last audits"
     FEW_SAMPLE_COUNTS = "per_round is at most 2f, and too few sample counts are known"
     LATE_REINSTATEMENT = "a needed device is reinstated after its process has replied"
 

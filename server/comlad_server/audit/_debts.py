@@ -7,10 +7,11 @@ reinstates the device, and a wrong one leads to the usual ban and rollback.
 
 Withholding a state must not keep wrong updates in the model. `Lookback` recomputes the device's
 stored replies at once, which needs no upload. If the debt is still open after the last round, it is
-*overdue*, and `Rollback` removes every update of the device that the server cannot verify. Since
-that extends the run, a device whose debt is overdue for the second time is never reinstated.
+*overdue*, and `Rollback` removes every update of the device that the server cannot verify. That
+extends the run, so `TrackedStates` keeps the device from becoming overdue again.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
@@ -18,13 +19,15 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.rounds import StateRequest
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._evidence import Case
+from comlad_server.audit._tracked_states import TrackedStates
 from comlad_server.audit._verifier import AuditVerdict
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.events.defense import DeviceReinstated
 from comlad_server.records import Finding
 from comlad_server.rounds import Announce, Compute, FetchStates, Work
 
-# An honest device may be offline when the run would end, and return during the added rounds.
+# Tracking can lose a state, as in a diverged run. So that even such a run ends, a server process
+# does not reinstate a device that it has declared overdue this many times.
 _MAX_OVERDUE = 2
 
 
@@ -53,6 +56,7 @@ class Debts:
         confirmation: Completes the audits.
         coordinator: The run's coordinator.
         findings: The run's list of findings, which `Sanctions` keeps up to date.
+        tracked: Receives the states with which overdue debts are settled.
 
     Attributes:
         open: The debts, by device id.
@@ -60,13 +64,19 @@ class Debts:
     """
 
     def __init__(
-        self, confirmation: Confirmation, coordinator: Coordinator, findings: Sequence[Finding]
+        self,
+        confirmation: Confirmation,
+        coordinator: Coordinator,
+        findings: Sequence[Finding],
+        tracked: TrackedStates,
     ) -> None:
         self.open: dict[int, Debt] = {}
         self.state_bytes = 0
         self._confirmation = confirmation
         self._coordinator = coordinator
         self._findings = findings
+        self._tracked = tracked
+        self._overdue_counts: Counter[int] = Counter()  # by device id, since the server started
 
     def add(self, debt: Debt) -> None:
         """Suspend a device, unless it is banned."""
@@ -84,18 +94,27 @@ class Debts:
         """The states with which devices can still settle their debts."""
         requests = []
         for device, debt in self.open.items():
-            may_settle = len(self._overdue_rounds(device)) < _MAX_OVERDUE
+            may_settle = self._overdue_counts[device] < _MAX_OVERDUE
             request = debt.case.next_request()
             if request is not None and debt.verdict is None and may_settle:
                 requests.append(request)
         return requests
 
     def not_yet_overdue(self) -> list[int]:
-        """The ascending ids of the devices whose current debt has not been declared overdue."""
+        """The ascending ids of the devices whose debts would become overdue if the run ended."""
         devices = []
         for device, debt in sorted(self.open.items()):
-            if not any(round >= debt.round for round in self._overdue_rounds(device)):
+            is_overdue = any(round >= debt.round for round in self._overdue_rounds(device))
+            # The state after a verified reply matters only for later replies.
+            is_verified = device in self._tracked.devices and debt.case.before is not None
+            if not is_overdue and not is_verified:
                 devices.append(device)
+        return devices
+
+    def declare_overdue(self) -> list[int]:
+        """Count the debts of `not_yet_overdue` as overdue, and return their devices."""
+        devices = self.not_yet_overdue()
+        self._overdue_counts.update(devices)
         return devices
 
     def collect(self, *, waits: bool = False) -> Iterator[Work]:
@@ -131,6 +150,7 @@ class Debts:
         elif verdict.reason:
             self.open[device] = replace(debt, case=case, verdict=verdict)
         else:
+            yield from self._tracked.advance(case)
             self.close(device)
             yield Announce(DeviceReinstated(device=device, round=debt.round))
 

@@ -8,6 +8,7 @@ from comlad.rounds import RoundPlan, StateRequest, array_digest
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._draw import likely_accomplices
 from comlad_server.audit._evidence import Case, SentReply
+from comlad_server.audit._tracked_states import TrackedStates
 from comlad_server.audit._verifier import AuditVerdict, Verifier
 from comlad_server.records import AuditRecord
 from comlad_server.rounds import Compute, FetchStates, Work
@@ -19,6 +20,7 @@ class RoundAudit:
 
     Attributes:
         confirmation: Recomputes the replies.
+        tracked: The states that need no upload.
         plan: The plan of the round.
         sent: All replies of the round, by device id.
         pending: The replies that were sampled, and have no verdict yet.
@@ -36,6 +38,7 @@ class RoundAudit:
     """
 
     confirmation: Confirmation
+    tracked: TrackedStates
     plan: RoundPlan
     sent: Mapping[int, SentReply]
     pending: list[Case]
@@ -53,9 +56,10 @@ class RoundAudit:
         self.record: AuditRecord | None = None
 
     def wanted_states(self) -> list[StateRequest]:
-        """The states that the pending replies need next."""
+        """The uploads that the pending replies need next."""
         requests = [case.next_request() for case in self.pending]
-        return [request for request in requests if request is not None]
+        known = self.tracked.states
+        return [request for request in requests if request is not None and request not in known]
 
     def verification_work(self) -> Iterator[Work]:
         """Fetch states and verify replies until no reply is pending."""
@@ -64,6 +68,12 @@ class RoundAudit:
             if fetch.requests:
                 yield fetch
             yield Compute(partial(self._compute, fetch), is_long=bool(self.lookbacks))
+
+    def tracking_work(self) -> Iterator[Work]:
+        """Advance the tracked states past the replies that have passed."""
+        for case, verdict in self.verdicts.values():
+            if not verdict.reason:
+                yield from self.tracked.advance(case)
 
     def follow_up_work(self) -> Iterator[Work]:
         """After a failed audit, audit similar replies until one passes.
@@ -97,8 +107,11 @@ class RoundAudit:
 
         for case in cases:
             device = case.device
-            if case.next_request() is None:
+            request = case.next_request()
+            if request is None:
                 self._verify(case.with_next_state({}))
+            elif request in self.tracked.states:
+                self._verify(case.with_next_state(self.tracked.states[request]))
             elif device in fetched.states:
                 state = fetched.states[device]
                 self.state_bytes += sum(vector.nbytes for vector in state.values())

@@ -13,6 +13,8 @@ from comlad.errors import RoundError
 from comlad_server.audit._confirmation import Confirmation, blames_server, suspected_server
 from comlad_server.audit._debts import Debt, Debts
 from comlad_server.audit._round_audit import RoundAudit
+from comlad_server.audit._tracked_states import TrackedStates
+from comlad_server.audit._verifier import Verifier
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.records import Finding, standing_bans
 
@@ -25,6 +27,7 @@ class Sanctions:
     Args:
         coordinator: The run's coordinator, which is told about bans and suspensions.
         confirmation: Completes the audits of suspended devices.
+        verifier: Derives the tracked states.
         planned_rounds: T, the length of the run without any finding.
         added_rounds: The minimum number of rounds that follow a failed audit.
         hint: A possible innocent cause of a wrong reply, which is added to the reason for a ban.
@@ -34,6 +37,7 @@ class Sanctions:
         findings: All findings of the run, in the order in which they were applied.
         rounds: The length of the run, which failed audits and rollbacks extend.
         debts: The audits that wait for the state of a suspended device.
+        tracked: The states of the devices that have been overdue.
         shared_certificates: Maps a device id to all devices that its TLS certificate names, which
             are banned together. Only a networked run has entries.
     """
@@ -42,6 +46,7 @@ class Sanctions:
         self,
         coordinator: Coordinator,
         confirmation: Confirmation,
+        verifier: Verifier,
         *,
         planned_rounds: int,
         added_rounds: int,
@@ -50,7 +55,8 @@ class Sanctions:
     ) -> None:
         self.findings: list[Finding] = []
         self.rounds = planned_rounds
-        self.debts = Debts(confirmation, coordinator, self.findings)
+        self.tracked = TrackedStates(verifier, self.findings)
+        self.debts = Debts(confirmation, coordinator, self.findings, self.tracked)
         self.shared_certificates: dict[int, Collection[int]] = {}
         self._coordinator = coordinator
         self._planned_rounds = planned_rounds
@@ -203,7 +209,7 @@ class Sanctions:
             reason = f"{_OWES_STATE} at the end of the run"
             self.apply_findings(
                 Finding(device, round, kind="overdue", reason=reason, out=False)
-                for device in self.debts.not_yet_overdue()
+                for device in self.debts.declare_overdue()
             )
 
     def _note_suspension(self, device: int, round: int, cause: str) -> None:

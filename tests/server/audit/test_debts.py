@@ -9,13 +9,14 @@ from support.withholding import withhold
 
 from comlad.algorithms.compression import Attachments
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor
+from comlad_server.audit import Auditor, AuditVerdict, Case, Verifier
 from comlad_server.records import RoundRecord, Summary, describe_audits
 from comlad_server.setup import PreparedRun
 
 ROUNDS = 8
 HONEST = "devices.byzantine=0", "devices.tolerate=1"
 ATTACKED = ("devices.byzantine=[0]",)
+RARE_AUDITS = "audit.per_round=0.01", "audit.closing=4"
 
 
 def audited(*assignments: str) -> PreparedRun:
@@ -101,11 +102,69 @@ def test_warns_of_wrong_updates_without_rollback(monkeypatch: pytest.MonkeyPatch
     )
 
 
-def test_a_device_cannot_extend_the_run_forever(monkeypatch: pytest.MonkeyPatch) -> None:
-    simulation = Simulation(audited(*HONEST, "audit.closing=4"))
+def late_at_every_end(monkeypatch: pytest.MonkeyPatch, prepared: PreparedRun) -> Simulation:
+    """A run in which device 0 delivers no state after a last round."""
+    simulation = Simulation(prepared)
     withhold(
         monkeypatch, device=0, when=lambda round: round + 1 == simulation.session.progress.rounds
     )
+    return simulation
+
+
+@pytest.mark.parametrize("estimator", ["momentum", "byz-dm21"])
+@pytest.mark.parametrize("rollback", ["true", "false"])
+def test_a_slow_uploader_extends_the_run_once_and_keeps_counting(
+    monkeypatch: pytest.MonkeyPatch, estimator: str, rollback: str
+) -> None:
+    settings = f"estimator.kind={estimator}", f"audit.rollback={rollback}"
+    prepared = audited(*HONEST, *RARE_AUDITS, *settings)
+
+    records, summary = run(late_at_every_end(monkeypatch, prepared))
+
+    assert kinds(summary) == [("unanswered", False), ("overdue", False)]
+    assert summary["rounds"] == ROUNDS + 4
+    # The state arrives after the first added round.
+    assert [each.round for each in records if 0 in each.participation.missing] == [ROUNDS]
+    _, replayed = run(Simulation(prepared, participation=[each.participation for each in records]))
+    assert replayed["model_sha256"] == summary["model_sha256"]
+
+
+@pytest.mark.parametrize("first", [ROUNDS + 1, ROUNDS + 2, ROUNDS + 3])
+def test_catches_the_first_wrong_reply_of_a_device_that_was_overdue(
+    monkeypatch: pytest.MonkeyPatch, first: int
+) -> None:
+    settings = f"attack.schedule.first={first}", "audit.lookback=1e9"
+    prepared = audited(*ATTACKED, *RARE_AUDITS, *settings)
+
+    _, summary = run(late_at_every_end(monkeypatch, prepared))
+
+    assert kinds(summary) == [("unanswered", False), ("overdue", False), ("wrong", True)]
+    assert summary["audit"]["caught"][-1]["round"] == first
+
+
+def test_the_state_after_a_verified_last_reply_does_not_extend_the_run_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    verify = Verifier.verify
+
+    def verify_with_different_rounding(
+        verifier: Verifier, case: Case, scale: float
+    ) -> AuditVerdict:
+        return verify(verifier, case, scale)._replace(needs_after=case.after is None)
+
+    monkeypatch.setattr(Verifier, "verify", verify_with_different_rounding)
+
+    _, summary = run(late_at_every_end(monkeypatch, audited(*HONEST, *RARE_AUDITS)))
+
+    assert kinds(summary) == [("unanswered", False), ("overdue", False), ("unanswered", False)]
+    assert summary["rounds"] == ROUNDS + 4
+
+
+def test_a_device_cannot_extend_the_run_forever_if_tracking_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Verifier, "state_after", lambda *_: {})
+    simulation = late_at_every_end(monkeypatch, audited(*HONEST, "audit.closing=4"))
 
     _, summary = run(simulation)
 
