@@ -123,11 +123,11 @@ def test_a_run_that_stops_without_the_honest_host_can_be_resumed(tmp_path: Path)
     assert not any(0 in record["missing"] for record in read_rounds(server.out))
 
 
-def test_a_first_start_waits_for_everybody_but_a_resume_does_not(tmp_path: Path) -> None:
+def test_a_first_start_waits_longer_for_a_device_than_a_resume(tmp_path: Path) -> None:
     address = free_address()
     settings = {"count": 4, "tolerate": 1, "deadline_s": 0.3}
     experiment = ROBUST | {"rounds": ENDLESS, "devices": settings}
-    notice = "waiting for device 3; a first start waits for all devices, unless [devices] quorum"
+    notice = "waiting for device 3; the run starts in at most"
 
     with devices(address, "0-2") as (others,):
         with serving(experiment, tmp_path, listen=address) as server:

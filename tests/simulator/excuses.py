@@ -77,7 +77,7 @@ class Excuses:
         return None if is_early or reason is Reason.SCRIPT_SKIPS else reason
 
     def why_first_start_hangs(self) -> Reason | None:
-        if self._devices.quorum is not None:
+        if self._devices.quorum is not None or not self._devices.waits_without_limit:
             return self.why_attackers_are_needed()
         absent = set(self._devices.members) - self._attendance.ready
         return Reason.ABSENT_AT_FIRST_START if absent and absent <= self._attackers else None

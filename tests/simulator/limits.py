@@ -29,7 +29,7 @@ class Reason(StrEnum):
     TOO_FEW_DEVICES = "the honest devices are too few (N <= 3f, Krum or per_round)"
     HIGH_QUORUM = "quorum needs an attacker"
     AWAITED_ATTACKER = "always_await lists an attacker"
-    ABSENT_AT_FIRST_START = "an attacker never connects, and no quorum is set"
+    ABSENT_AT_FIRST_START = 'too_few = "wait" awaits an attacker that never connects'
     LOST_DEVICE = "a needed honest device has lost its audited state, or has exited"
     SCRIPT_SKIPS = "a needed honest script skips the round"
     SLOW_DEVICE = "too_few or per_round limits the wait for a slow, needed device"

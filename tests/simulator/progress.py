@@ -73,6 +73,7 @@ class ProgressOracle:
     def server_started(self, experiment: Experiment, *, is_first_start: bool) -> None:
         self._devices = experiment.devices
         self._is_first_start = is_first_start
+        self._started_at = now()
         self._left_out: set[int] = set()
         self._attackers_delay_s = 0.0
         self.has_reported_delay = False
@@ -177,6 +178,9 @@ class ProgressOracle:
         balance_s = self.time.allowance_s + (self.time.budget or 0) * needed_s
         # An audit may spend the balance. A round with too few updates may then wait for as long.
         limit_s = needed_s + balance_s + max(balance_s, PATIENCE_S) + 2 * SILENCE_S
+        if self._is_first_start and not self.time.has_started:
+            # The last f devices also get b times the wait for the others.
+            limit_s += (self.time.budget or 0) * (now() - self._started_at)
 
         self._progressed.clear()
         with suppress(TimeoutError):

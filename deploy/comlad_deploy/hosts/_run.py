@@ -210,7 +210,7 @@ async def _set_up_enough_hosts(cluster: _Cluster, supervision: Supervision) -> N
         ConfigError: Too many hosts are unusable; the error gives the reason for each.
     """
     cluster.start_setups()
-    while not supervision.may_start_server(cluster.statuses):
+    while not supervision.may_start_server(cluster.statuses, time.monotonic()):
         if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
             heading = f"cannot use {len(problems)} of {len(cluster.hosts)} hosts"
             message = _with_reasons(heading, problems, supervision.quorum_fix(cluster.statuses))

@@ -3,7 +3,8 @@
 Only the server decides when the first round opens, and whether it has enough devices. The launcher
 starts it as soon as the ready hosts could satisfy its start policy, and sets up the remaining hosts
 in the background. The state of the hosts can only cut short a hopeless wait: the server cannot
-start or continue without devices that have exited, or whose hosts could not be set up.
+start or continue without devices that have exited, or whose hosts could not be set up. Without a
+quorum, any such failure ends a new run at once, so that the user can fix the host.
 
 The functions have no I/O, and time is an argument.
 """
@@ -31,6 +32,9 @@ CONNECT_S = 600.0
 _FAILURE_WINDOW_S = 3.0
 # Once the outcome of the setup is certain, pending hosts get this long to show their problems.
 SETUP_WINDOW_S = 10.0
+# Without a quorum, the server starts this long after all but f devices are ready. Most setups that
+# fail have done so by then.
+_LAST_HOSTS_S = 120.0
 
 # After the server has exited, processes get this long to report their exits.
 _EXIT_WAIT_S = 3.0
@@ -78,6 +82,7 @@ class Supervision:
         self._connect_by = math.inf
         self._downloaded_mb = 0.0
         self._hopeless_since = math.inf
+        self._last_hosts_due_at = math.inf
         self._awaited: set[int] = set()  # the devices without which the server cannot continue
 
     def observe(self, event: Event, now: float) -> None:
@@ -99,7 +104,7 @@ class Supervision:
                 self._downloaded_mb = sent
                 self._connect_by = now + self._connect_s
 
-    def may_start_server(self, hosts: Sequence[HostStatus]) -> bool:
+    def may_start_server(self, hosts: Sequence[HostStatus], now: float) -> bool:
         """Return True if the server could start its rounds with the hosts that are ready.
 
         Until then it stays off, so that a run with too few usable hosts writes nothing.
@@ -107,7 +112,12 @@ class Supervision:
         ready = _devices_of(hosts, SetupState.DONE)
         if self._is_resumed:  # only the server knows the devices that its checkpoint can spare
             return bool(ready) and not self._is_hopeless(hosts)
-        return self._suffice(ready)
+        if self._suffice(ready):
+            return True
+
+        if self._devices.lacks_only_spare_devices(ready):
+            self._last_hosts_due_at = min(self._last_hosts_due_at, now + _LAST_HOSTS_S)
+        return now >= self._last_hosts_due_at and not self._is_hopeless(hosts)
 
     def start_problems(self, hosts: Sequence[HostStatus], now: float) -> dict[str, str]:
         """Before the first round: the reason for each host that prevents the start, by name."""
@@ -165,7 +175,7 @@ class Supervision:
         return not self._suffice(running)
 
     def _suffice(self, available: Set[int]) -> bool:
-        """Return False if the server's start policy is sure to need more than these devices."""
+        """Return False if the server cannot start promptly with only these devices."""
         devices = self._devices
         count = devices.member_count
         if not self._is_resumed:

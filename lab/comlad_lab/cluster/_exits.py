@@ -37,7 +37,7 @@ def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status
     if status in _SIGNAL_STATUSES:
         effect = "the run continues if enough devices remain"
         if not has_started:
-            effect = "the run cannot start without it, unless the experiment has a quorum"
+            effect = "the start of the run waits for it, unless the experiment has a quorum"
         print(f"device {device} was stopped; {effect}")
         return
 

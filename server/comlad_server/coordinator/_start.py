@@ -5,6 +5,7 @@ from collections.abc import Set
 
 from comlad.rounds import SHORTEST_DEADLINE_S
 from comlad_server.coordinator._account import INITIAL_BALANCE_S, WaitAccount
+from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S
 from comlad_server.coordinator._tally import TallyPolicy
 
 
@@ -20,6 +21,9 @@ class StartPolicy:
     [devices] deadline_s replaces these durations. The last two rules always wait at least 10 s,
     because a device that has lost its server pauses for seconds between attempts to reconnect. In a
     resumed run, all three waits are optional, so they also end when the waiting account is empty.
+
+    A new run without a quorum gives its last f devices ten minutes, plus b times the wait for the
+    others. People may start the devices hours apart, so this wait is kept out of the account.
 
     With [devices] too_few = "wait", a first start also needs the devices in `always_await`. If
     every round needs all devices, a resumed run starts at once, because the round does the waiting.
@@ -43,10 +47,13 @@ class StartPolicy:
         self._indispensable = settings.indispensable
         self._lacks_indispensable = False
         self._start_times: dict[str, float] = {}  # by the name of each rule that currently holds
+        self._began_at = math.inf  # the time of the first review
+        self._last_devices_due_at = math.inf  # for a first start
 
     def starts_at(self, connected: Set[int], excluded: Set[int], now: float) -> float:
         """Update the timers, and return the start time if nothing changes; it may be infinite."""
         settings = self._settings
+        self._began_at = min(self._began_at, now)
         # Count instead of listing the absent devices, because this runs for every join.
         absent_excluded_count = sum(device not in connected for device in excluded)
         absent_count = settings.member_count - len(connected) - absent_excluded_count
@@ -63,9 +70,13 @@ class StartPolicy:
             self._start_times = {}
             return math.inf
 
+        waits_s = self._rules_that_hold(connected, excluded, absent_count)
+        if self._lacks_only_last_devices(connected, excluded):
+            waits_s["all but f"] = self._wait_for_last_devices_s(now)
+
         # A rule keeps its timer for as long as it holds.
         start_times = {}
-        for rule, wait_s in self._rules_that_hold(connected, excluded, absent_count).items():
+        for rule, wait_s in waits_s.items():
             start_times[rule] = self._start_times.get(rule, now + wait_s)
         self._start_times = start_times
         if not start_times:
@@ -92,10 +103,27 @@ class StartPolicy:
             if absent_count == still_absent_count:
                 waits_s["all are back"] = self._resume_wait_s(default=SHORTEST_DEADLINE_S)
 
-            usable_count = len(connected) - sum(device in connected for device in excluded)
-            if self._policy.can_draw(usable_count, len(excluded)):
+            if self._suffice_for_round(connected, excluded):
                 waits_s["enough are back"] = self._resume_wait_s(default=INITIAL_BALANCE_S)
         return waits_s
+
+    def _lacks_only_last_devices(self, connected: Set[int], excluded: Set[int]) -> bool:
+        """Return True if this is a first start, and all absent devices may be attackers."""
+        if self._was_absent is not None or self._settings.wait_budget is None:
+            return False
+        can_train = self._suffice_for_round(connected, excluded)
+        return can_train and self._settings.lacks_only_spare_devices(connected)
+
+    def _wait_for_last_devices_s(self, now: float) -> float:
+        """Return the remaining wait. A device that leaves and returns does not restart it."""
+        earned_s = (self._settings.wait_budget or 0.0) * (now - self._began_at)
+        due_at = now + LONGEST_SILENCE_S + earned_s
+        self._last_devices_due_at = min(self._last_devices_due_at, due_at)
+        return max(self._last_devices_due_at - now, SHORTEST_DEADLINE_S)
+
+    def _suffice_for_round(self, connected: Set[int], excluded: Set[int]) -> bool:
+        usable_count = len(connected) - sum(device in connected for device in excluded)
+        return self._policy.can_draw(usable_count, len(excluded))
 
     def advice(self, now: float) -> str:
         """Return a sentence for the log that says when the run will start."""
@@ -108,7 +136,7 @@ class StartPolicy:
         if self._settings.quorum is not None:
             return f"the run starts once {self._settings.quorum} devices are connected"
         if self._was_absent is None:
-            return "a first start waits for all devices, unless [devices] quorum is set"
+            return "to start with fewer devices, set [devices] quorum"
         return "the run resumes once enough devices for a round are connected"
 
     def _resume_wait_s(self, default: float) -> float:

@@ -91,8 +91,30 @@ def test_only_hosts_that_the_server_needs_affect_the_start(
 
     supervision.start_problems(hosts, now=0)
 
-    assert supervision.may_start_server(hosts) == (outcome == "starts")
+    assert supervision.may_start_server(hosts, now=0) == (outcome == "starts")
     assert bool(supervision.start_problems(hosts, now=1e9)) == (outcome == "fails")
+
+
+@pytest.mark.parametrize(
+    ("setups", "keys", "starts"),
+    [
+        ("ddp", {"tolerate": 2}, True),  # each host has two devices
+        ("ddp", {"tolerate": 1}, False),
+        ("ddp", {"tolerate": 2, "always_await": (5,)}, False),
+        ("ddp", {"tolerate": 2, "too_few": "wait"}, False),
+        ("ddp", {"tolerate": 2, "quorum": 6}, False),
+        ("ddf", {"tolerate": 2}, False),
+    ],
+)
+def test_leaves_a_slow_host_with_at_most_f_devices_to_the_server(
+    setups: str, keys: dict[str, Any], starts: bool
+) -> None:
+    supervision = Supervision(Devices(count=6, **keys))
+    hosts = in_setup(setups)
+
+    assert not supervision.may_start_server(hosts, now=0)
+    assert not supervision.may_start_server(hosts, now=119)
+    assert supervision.may_start_server(hosts, now=120) == starts
 
 
 def test_a_pending_host_delays_an_error_by_at_most_ten_seconds() -> None:

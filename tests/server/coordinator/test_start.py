@@ -29,7 +29,50 @@ class TestFirstStart:
         assert driver.wait(1000) is None
         assert driver.times(events.Waiting)[:3] == [10, 20, 30]
         assert driver.actions(events.Waiting)[0].devices == [4]
-        assert "waits for all devices, unless [devices] quorum" in advice(driver)
+        assert advice(driver) == "to start with fewer devices, set [devices] quorum"
+
+    @pytest.mark.parametrize("budget", [0.0, 1.0, 9.0])
+    def test_gives_the_last_devices_ten_minutes_and_the_earnings(self, budget: float) -> None:
+        driver = Driver(tolerate=1, wait_budget=budget, connected=range(3))
+        assert driver.wait(1000) is None
+
+        driver.join(3)
+
+        assert driver.proceeds_at() == 1000 + 600 + budget * 1000
+
+    @pytest.mark.parametrize(
+        ("count", "keys"),
+        [
+            (5, {"tolerate": 0}),
+            (5, {"tolerate": 1, "too_few": "wait"}),
+            (5, {"tolerate": 1, "quorum": 5}),
+            (5, {"tolerate": 1, "always_await": [0]}),
+            (5, {"tolerate": 1, "own_processes": [0]}),
+            (3, {"tolerate": 1}),  # a round needs three updates
+        ],
+    )
+    def test_keeps_waiting_for_a_required_device(self, count: int, keys: dict[str, Any]) -> None:
+        driver = Driver(count, wait_budget=1.0, connected=range(1, count), **keys)
+
+        assert driver.wait(5000) is None
+
+    def test_is_not_postponed_by_a_device_that_reconnects(self) -> None:
+        driver = Driver(tolerate=1, wait_budget=9.0, connected=range(4))
+        driver.wait(300)
+        driver.leave(3)
+        driver.wait(5)
+        driver.join(3)
+
+        assert driver.proceeds_at() == 600
+
+    def test_neither_fills_nor_drains_the_account(self) -> None:
+        driver = Driver(tolerate=1, wait_budget=1.0, connected=range(3))
+        for device in (3, 4):
+            driver.wait(500)
+            driver.join(device)
+        driver.wait(0)
+
+        assert driver.play([0, 0, 0, 0, 500]) == 60
 
     def test_does_not_wait_for_an_excluded_device(self) -> None:
         driver = Driver(tolerate=2, connected=range(4))
