@@ -65,8 +65,16 @@ def test_applies_only_to_the_external_attackers_of_a_local_run(
     assert devices.exempt_from_budget == exempt
 
 
-def test_saves_the_default_in_a_form_that_can_be_read_again() -> None:
-    filled_in = experiment(**EXTERNAL).with_default_wait_budget(is_local=True)
+def test_a_local_rerun_of_the_saved_settings_still_awaits_its_own_processes() -> None:
+    first = experiment(**EXTERNAL).with_default_wait_budget(is_local=True)
+
+    rerun = read_experiment(write_experiment(first)).with_default_wait_budget(is_local=True)
+
+    assert rerun.devices == first.devices
+
+
+def test_saves_the_default_for_remote_devices() -> None:
+    filled_in = experiment(**EXTERNAL).with_default_wait_budget()
 
     assert read_experiment(write_experiment(filled_in)).devices.wait_budget == 9
 
