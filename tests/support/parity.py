@@ -19,7 +19,6 @@ _NETWORK_KEYS = {
     *("engine", "overhead", "transport", "tcp", "link", "joined"),
     *("seconds", "wall_seconds", "run_id", "phases", "framing", "utilization"),
     "absent_at_end",
-    "wait_budget",  # only a server for remote devices fills in a default
     "build",  # names PyTorch if an earlier test of this process has imported it
 }
 
@@ -44,6 +43,9 @@ def assert_same_run(networked: Path, simulated: Path) -> None:
     """Assert that two result directories have the same model, records and message bytes."""
     for file in ("summary.json", "rounds.jsonl"):
         ours, theirs = (_comparable_lines(out / file) for out in (networked, simulated))
+        if file == "summary.json" and "wait_budget" not in theirs[0]["experiment"]["devices"]:
+            # Only a server for remote devices fills in one of the two defaults.
+            assert ours[0]["experiment"]["devices"].pop("wait_budget", None) in (None, 1, 9)
         assert ours == theirs
 
 
