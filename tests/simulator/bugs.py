@@ -16,6 +16,7 @@ from comlad_device.script._facts import FactReader
 from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.audit._confirmation import Confirmation
+from comlad_server.audit._tracked_states import TrackedStates
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
 from comlad_server.connections._refusals import Refusals
 from comlad_server.coordinator import Coordinator, ReplyStatus, TallyPolicy, events
@@ -109,6 +110,15 @@ def _resume_waits_for_everybody() -> _Patch:
         original(start, policy, account, None)
 
     return patch.object(StartPolicy, "__init__", as_first_start)
+
+
+def _start_waits_for_everybody() -> _Patch:
+    return patch.object(StartPolicy, "_lacks_only_last_devices", lambda *_: False)
+
+
+def _untracked_states() -> _Patch:
+    """A slow uploader is overdue at every end of the run, until it stays suspended."""
+    return patch.object(TrackedStates, "advance", lambda *_: ())
 
 
 def _unreported_delay() -> _Patch:
@@ -312,6 +322,8 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "unnoticed-skips": _unnoticed_skips,
     "count-in-ready": _count_in_ready,
     "resume-waits-for-everybody": _resume_waits_for_everybody,
+    "start-waits-for-everybody": _start_waits_for_everybody,
+    "untracked-states": _untracked_states,
     "unreported-delay": _unreported_delay,
     "unreported-left-out": _unreported_left_out,
     "account-never-charged": _account_never_charged,

@@ -162,6 +162,7 @@ def draw_scenario(seed: int) -> Scenario:
     sites = _draw_waste(Random(f"waste {seed}"), sites)
     tables = _draw_listed_attackers(Random(f"listed {seed}"), tables, dimension, sites)
     sites = _draw_hard_case(Random(f"hard case {seed}"), sites, tables)
+    tables, sites = _draw_unpaid_audits(Random(f"unpaid audits {seed}"), tables, sites)
     return Scenario(tables, tuple(sites), dimension, checkpoint_every=rng.choice([1, 2, 3]))
 
 
@@ -311,6 +312,18 @@ def _draw_risky_setting(
         return tables
     variant = tables | {"devices": devices | rng.choice(settings)}
     return variant if is_accepted(variant, dimension) else tables
+
+
+def _draw_unpaid_audits(
+    rng: Random, tables: _Table, sites: list[Site]
+) -> tuple[_Table, list[Site]]:
+    """In some audited experiments, let attackers leave no time for the honest devices' states."""
+    if "audit" not in tables or not tables["devices"]["tolerate"] or rng.random() >= 0.15:
+        return tables, sites
+    devices = tables["devices"] | {"wait_budget": rng.choice([0.0, 0.0, 0.01])}
+    tactics = ("silence", "endless working")
+    sites = [site if site.is_honest else replace(site, tactics=tactics) for site in sites]
+    return tables | {"devices": devices}, sites
 
 
 def _draw_waste(rng: Random, sites: list[Site]) -> list[Site]:
