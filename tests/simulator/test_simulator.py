@@ -21,7 +21,7 @@ _FIRST_SEEDS = {
     "feigned-work-blocks-skip": 136,
     "final-wait-outside-account": 23,
     "outdated-script-continues": 84,
-    "result-of-older-model": 1751,
+    "result-of-older-model": 2368,
     "result-of-older-settings": 84,
     "resume-waits-for-everybody": 279,
     "script-enters-next-run": 29,
