@@ -185,6 +185,14 @@ def test_gives_a_device_that_joins_during_a_round_one_deadline() -> None:
     assert [each.devices for each in driver.actions(events.DeadlineMissed)] == [[4]]
 
 
+@pytest.mark.parametrize(("trusted", "seconds"), [(0, 500), (1, 1 + 60)])
+def test_awaits_the_trusted_device_of_the_aggregator(trusted: int, seconds: float) -> None:
+    aggregator = {"kind": "fltrust", "trusted": trusted}
+    driver = Driver(tolerate=1, wait_budget=0.0, aggregator=aggregator)
+
+    assert driver.play([500, 1, 1, 1, 1]) == seconds
+
+
 class TestOwnProcesses:
     """A local launcher has started all devices except device 4."""
 

@@ -48,6 +48,7 @@ class TestFirstStart:
             (5, {"tolerate": 1, "quorum": 5}),
             (5, {"tolerate": 1, "always_await": [0]}),
             (5, {"tolerate": 1, "own_processes": [0]}),
+            (5, {"tolerate": 1, "aggregator": {"kind": "fltrust", "trusted": 0}}),
             (3, {"tolerate": 1}),  # a round needs three updates
         ],
     )
