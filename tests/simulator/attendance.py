@@ -203,7 +203,7 @@ class Attendance:
                 for device in self._sent_at.keys() & chain(*processes):
                     self.latest_reply_s[device] = now() - self._sent_at.pop(device)
             case events.StatesMissing(awaited, uploading):
-                self._expect_back((awaited | uploading) - self._owing_states, _RECONNECT_S)
+                self._expect_back(awaited - self._owing_states, _RECONNECT_S)
                 self._owing_states = awaited | uploading
             case events.Published():
                 self._expect_back(self._unconfirmed, _RECONNECT_S)

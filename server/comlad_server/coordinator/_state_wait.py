@@ -76,6 +76,12 @@ class StateWait:
         deadline_s = self._settings.deadline_s
         # An honest device may first have to finish its next reply.
         silence_s = SILENCE_S if deadline_s is None else 2 * deadline_s
+        if device not in self.missing.awaited:
+            # A suspended device gets no new time in each audit. Otherwise, a dead one would count
+            # as uploading forever, and the delays of f attackers would earn time.
+            is_connected = device in self._exchanges.connected
+            return self._exchanges.active_at(device) + silence_s if is_connected else now
+
         silent_at = max(self._exchanges.active_at(device), self._began_at) + silence_s
 
         gone_at = math.inf

@@ -287,6 +287,20 @@ class TestAudits:
 
         assert driver.work(0, 10_000) == 300 + 305
 
+    @pytest.mark.parametrize("is_connected", [False, True])
+    def test_earn_nothing_from_the_upload_of_a_dead_device(self, is_connected: bool) -> None:
+        driver = self.audited()
+        driver.reply(*range(5))
+        if is_connected:
+            driver.now += 60  # device 1 falls silent
+        else:
+            driver.leave(1)
+        began_at = driver.now
+
+        driver.handle(events.StatesMissing({0}, uploading={0, 1}))
+
+        assert driver.work(0, 10_000) == began_at + 5
+
     def test_await_a_trusted_device_until_it_falls_silent(self) -> None:
         driver = self.audited(always_await=[0])
         driver.reply(*range(5))
