@@ -265,9 +265,11 @@ class RoundWait:
             self._ambiguous_since = math.inf
 
         optional_from = self._ambiguous_since + LONGEST_SILENCE_S
+        # In a very small draw, all devices may be attackers. The account must earn nevertheless.
+        awaits_first_reply = len(live) == len(self._cohort.devices)
         if now >= optional_from:
             self._account.spend(live, now)
-        elif live and optional_from == math.inf:
+        elif live and (optional_from == math.inf or awaits_first_reply):
             self._account.earn(now)
         else:
             self._account.rest(now)

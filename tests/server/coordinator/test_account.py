@@ -193,6 +193,23 @@ def test_awaits_the_trusted_device_of_the_aggregator(trusted: int, seconds: floa
     assert driver.play([500, 1, 1, 1, 1]) == seconds
 
 
+class TestADrawThatMayConsistOfAttackers:
+    @pytest.mark.parametrize("fastest_s", [100, 780])
+    def test_counts_all_devices_of_similar_speed(self, fastest_s: int) -> None:
+        driver = Driver(20, tolerate=4, per_round=4, wait_budget=9.0)
+
+        for _ in range(20):
+            driver.play([fastest_s + device for device in range(20)])
+
+            assert len(driver.cohort.accepted) == 4
+
+    def test_earns_for_at_most_ten_minutes(self) -> None:
+        driver = Driver(20, tolerate=4, per_round=4, wait_budget=1.0)
+
+        # A tenth of the earnings is reserved.
+        assert driver.play([1e9] * 20) == 600 + 60 + 540
+
+
 class TestOwnProcesses:
     """A local launcher has started all devices except device 4."""
 
