@@ -111,8 +111,19 @@ class StartPolicy:
         """Return True if this is a first start, and all absent devices may be attackers."""
         if self._was_absent is not None or self._settings.wait_budget is None:
             return False
-        can_train = self._suffice_for_round(connected, excluded)
-        return can_train and self._settings.lacks_only_spare_devices(connected)
+        if not self._settings.lacks_only_spare_devices(connected):
+            return False
+        return self._suffice_for_round(connected, excluded) and self._outweigh_attackers(connected)
+
+    def _outweigh_attackers(self, connected: Set[int]) -> bool:
+        """Return False if verified sample counts show that a round needs an absent device."""
+        settings = self._settings
+        if settings.samples is None or self._policy.weigh is None:
+            return True
+        samples = {device: settings.samples[device] for device in settings.members}
+        weighting = self._policy.weigh(samples, settings)
+        connected_weight = sum(weighting.weights[device] for device in connected)
+        return connected_weight > 2 * weighting.byzantine_weight()
 
     def _wait_for_last_devices_s(self, now: float) -> float:
         """Return the remaining wait. A device that leaves and returns does not restart it."""

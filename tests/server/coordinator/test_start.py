@@ -57,6 +57,18 @@ class TestFirstStart:
 
         assert driver.wait(5000) is None
 
+    @pytest.mark.parametrize(("absent", "seconds"), [(0, math.inf), (4, 600)])
+    def test_needs_twice_the_largest_verified_weight(self, absent: int, seconds: float) -> None:
+        driver = Driver(
+            tolerate=1,
+            wait_budget=1.0,
+            is_weighted=True,
+            samples=[400, 400, 100, 100, 100],
+            connected=set(range(5)) - {absent},
+        )
+
+        assert driver.proceeds_at(1000) == seconds
+
     def test_is_not_postponed_by_a_device_that_reconnects(self) -> None:
         driver = Driver(tolerate=1, wait_budget=9.0, connected=range(4))
         driver.wait(300)

@@ -12,7 +12,7 @@ metadata:
 spec:
   completionMode: Indexed
   completions: {{ job.ids | length }}
-  parallelism: {{ job.ids | length }}  # all at once, because the run starts when every device has connected
+  parallelism: {{ job.ids | length }}  # all at once, because the start of the run waits for the devices
   backoffLimitPerIndex: 20
   podFailurePolicy:
     rules:
