@@ -100,22 +100,25 @@ class Debts:
                 requests.append(request)
         return requests
 
-    def not_yet_overdue(self) -> list[int]:
-        """The ascending ids of the devices whose debts would become overdue if the run ended."""
+    def not_yet_overdue(self, last_round: int) -> list[int]:
+        """The ascending ids of the devices that become overdue if the run ends with this round."""
         devices = []
         for device, debt in sorted(self.open.items()):
-            is_overdue = any(round >= debt.round for round in self._overdue_rounds(device))
-            # The state after a verified reply matters only for later replies.
-            is_verified = device in self._tracked.devices and debt.case.before is not None
-            if not is_overdue and not is_verified:
+            if not self._is_overdue(debt) and not self._is_harmless(debt, last_round):
                 devices.append(device)
         return devices
 
-    def declare_overdue(self) -> list[int]:
+    def declare_overdue(self, last_round: int) -> list[int]:
         """Count the debts of `not_yet_overdue` as overdue, and return their devices."""
-        devices = self.not_yet_overdue()
+        devices = self.not_yet_overdue(last_round)
         self._overdue_counts.update(devices)
         return devices
+
+    def waive_harmless(self, last_round: int) -> None:
+        """At the end of the run, close the debts that cannot hide a wrong update."""
+        for device, debt in list(self.open.items()):
+            if not self._is_overdue(debt) and self._is_harmless(debt, last_round):
+                self.close(device)
 
     def collect(self, *, waits: bool = False) -> Iterator[Work]:
         """Complete the audits whose states have arrived, and reinstate the devices that pass.
@@ -154,7 +157,16 @@ class Debts:
             self.close(device)
             yield Announce(DeviceReinstated(device=device, round=debt.round))
 
-    def _overdue_rounds(self, device: int) -> list[int]:
-        """The rounds after which a debt of this device was declared overdue."""
-        device_findings = [finding for finding in self._findings if finding.device == device]
-        return [finding.round for finding in device_findings if finding.kind == "overdue"]
+    def _is_harmless(self, debt: Debt, last_round: int) -> bool:
+        """Return True if a reply has passed, and the missing state after it can expose nothing.
+
+        That state can expose a device that has forged earlier states too. However, forging the
+        last state gains nothing, and the earlier updates of a tracked device have been checked.
+        """
+        if debt.case.before is None:
+            return False
+        return debt.round == last_round or debt.case.device in self._tracked.devices
+
+    def _is_overdue(self, debt: Debt) -> bool:
+        findings = [finding for finding in self._findings if finding.device == debt.case.device]
+        return any(each.kind == "overdue" and each.round >= debt.round for each in findings)

@@ -209,8 +209,10 @@ class Sanctions:
             reason = f"{_OWES_STATE} at the end of the run"
             self.apply_findings(
                 Finding(device, round, kind="overdue", reason=reason, out=False)
-                for device in self.debts.declare_overdue()
+                for device in self.debts.declare_overdue(round)
             )
+        if self.is_last_round(round):  # no overdue debt has extended the run
+            self.debts.waive_harmless(round)
 
     def _note_suspension(self, device: int, round: int, cause: str) -> None:
         # A round that is repeated after a restart must not get a second finding.

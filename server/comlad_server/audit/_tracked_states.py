@@ -2,7 +2,8 @@
 
 Such a device extends the run (see `_debts`), and its link may be just as slow at the new end. It
 may also be honest, so the run cannot give it up. The server therefore audits all its later replies,
-and derives each state from the previous one. No update of that device then depends on an upload.
+and derives each state from the previous one. A device that rounds differently uploads each new
+state instead, before its next update counts. Either way, the run can end without its upload.
 
 The states are only a cache. After a restart of the server, the device uploads its state once more.
 """

@@ -89,7 +89,7 @@ class RollbackRecord(Struct, frozen=True):
             return f"no rollback in round {self.round}: {outcome}"
 
         if self.found:
-            cause = f"which has the first wrong update from {devices}"
+            cause = f"which has the first update from {devices} that the server cannot reproduce"
         else:
             cause = f"where [audit] history_mb ends; later updates from {devices} cannot be checked"
         action = f"rolled back {self.discarded:,} rounds in round {self.round}"

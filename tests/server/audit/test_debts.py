@@ -1,5 +1,6 @@
 """A device that owes an audit its state is suspended, and gains nothing by withholding it."""
 
+from itertools import count
 from typing import Any
 
 import pytest
@@ -142,22 +143,42 @@ def test_catches_the_first_wrong_reply_of_a_device_that_was_overdue(
     assert summary["audit"]["caught"][-1]["round"] == first
 
 
-def test_the_state_after_a_verified_last_reply_does_not_extend_the_run_again(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    verify = Verifier.verify
+class TestDifferentRounding:
+    """Every audit also needs the state after the reply."""
 
-    def verify_with_different_rounding(
-        verifier: Verifier, case: Case, scale: float
-    ) -> AuditVerdict:
-        return verify(verifier, case, scale)._replace(needs_after=case.after is None)
+    @pytest.fixture(autouse=True)
+    def _needs_state_after(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        verify = Verifier.verify
 
-    monkeypatch.setattr(Verifier, "verify", verify_with_different_rounding)
+        def verify_in_two_steps(verifier: Verifier, case: Case, scale: float) -> AuditVerdict:
+            return verify(verifier, case, scale)._replace(needs_after=case.after is None)
 
-    _, summary = run(late_at_every_end(monkeypatch, audited(*HONEST, *RARE_AUDITS)))
+        monkeypatch.setattr(Verifier, "verify", verify_in_two_steps)
 
-    assert kinds(summary) == [("unanswered", False), ("overdue", False), ("unanswered", False)]
-    assert summary["rounds"] == ROUNDS + 4
+    @pytest.mark.parametrize("first", [ROUNDS + 2, ROUNDS + 3])
+    def test_a_tracked_device_does_not_extend_the_run_again(
+        self, monkeypatch: pytest.MonkeyPatch, first: int
+    ) -> None:
+        withhold(monkeypatch, device=0, when=lambda round: round == ROUNDS - 1 or round >= first)
+
+        _, summary = run(Simulation(audited(*HONEST, *RARE_AUDITS)))
+
+        assert kinds(summary) == [("unanswered", False), ("overdue", False), ("unanswered", False)]
+        assert summary["rounds"] == ROUNDS + 4
+        assert "suspended" not in summary["audit"]
+
+    @pytest.mark.parametrize(("first", "is_overdue"), [(ROUNDS - 2, True), (ROUNDS - 1, False)])
+    def test_only_the_state_after_the_last_round_is_waived(
+        self, monkeypatch: pytest.MonkeyPatch, first: int, is_overdue: bool
+    ) -> None:
+        fetches = count()  # from the round `first` on, only one more state arrives
+        withhold(monkeypatch, device=0, when=lambda round: round >= first and next(fetches) > 0)
+
+        _, summary = run(Simulation(audited(*HONEST)))
+
+        assert kinds(summary)[0] == ("unanswered", False)
+        assert (summary["rounds"] > ROUNDS) == is_overdue
+        assert ("suspended" in summary["audit"]) == is_overdue
 
 
 def test_a_device_cannot_extend_the_run_forever_if_tracking_fails(
