@@ -1,5 +1,6 @@
 """A quick sample of seeds, and tests of the simulator itself. `make simulate` runs many more."""
 
+import pickle
 import subprocess
 import sys
 from pathlib import Path
@@ -52,9 +53,15 @@ def test_a_failing_seed_replays_exactly_and_explains_its_failure() -> None:
 
 @pytest.mark.long
 def test_a_different_process_gives_the_same_traces() -> None:
-    code = f"from simulator.simulation import simulate; print([*map(simulate, {_SAMPLE})])"
+    # The results contain sets, whose printed order differs between processes.
+    code = (
+        "import pickle, sys; from simulator.simulation import simulate; "
+        f"pickle.dump([*map(simulate, {_SAMPLE})], sys.stdout.buffer)"
+    )
     output = subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[1])
-    assert output.decode().strip() == str([simulate(seed) for seed in _SAMPLE])
+
+    for seed, result in zip(_SAMPLE, pickle.loads(output), strict=True):
+        assert result == simulate(seed)
 
 
 @pytest.mark.long
