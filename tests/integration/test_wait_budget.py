@@ -55,13 +55,13 @@ class TestDefault:
     def test_applies_to_a_local_run_with_an_external_attacker(self, tmp_path: Path) -> None:
         attacked = {
             "devices": {"count": 4, "byzantine": [3]},
-            "attack": {"command": [sys.executable, stranger.__file__]},
+            "attack": {"command": [sys.executable, "-m", "comlad_device", "--step-seconds=3600"]},
         }
         file = write_experiment_file(tmp_path, ROBUST | attacked)
 
-        summary = run_summary(file, tmp_path / "out", "--engine=processes")
+        run_summary(file, tmp_path / "out", "--engine=processes")
 
-        assert saved_budget(summary) == 9
+        assert [each["left_out"] for each in read_rounds(tmp_path / "out")] == [[3]] * 3
 
 
 class TestLeftOutDevice:
