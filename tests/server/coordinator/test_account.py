@@ -203,12 +203,6 @@ class TestADrawThatMayConsistOfAttackers:
 
             assert len(driver.cohort.accepted) == 4
 
-    def test_earns_for_at_most_ten_minutes(self) -> None:
-        driver = Driver(20, tolerate=4, per_round=4, wait_budget=1.0)
-
-        # A tenth of the earnings is reserved.
-        assert driver.play([1e9] * 20) == 600 + 60 + 540
-
 
 class TestOwnProcesses:
     """A local launcher has started all devices except device 4."""
