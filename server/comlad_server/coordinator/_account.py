@@ -42,6 +42,7 @@ class WaitAccount:
         self._optional_s = 0.0
         self._earning_since: float | None = None
         self._spending_since: float | None = None
+        self._counted_until = -math.inf  # the end of the latest wait
 
         self._awaited_since: dict[int, float] = {}  # the devices of the current optional wait
         self._delay_by_device: dict[int, float] = defaultdict(float)
@@ -54,6 +55,12 @@ class WaitAccount:
             self.rest(now)
             self._earning_since = now
 
+    def earn_idle_time(self, since: float, now: float) -> None:
+        """Count a past wait as necessary, from the end of the latest counted wait on."""
+        self.rest(now)
+        self.earn(max(since, self._counted_until))
+        self.rest(now)
+
     def spend(self, devices: Collection[int], now: float) -> None:
         """Begin or continue an optional wait. From now on, its time is blamed on these devices."""
         if self._spending_since is None:
@@ -65,8 +72,10 @@ class WaitAccount:
         """End the current wait, if there is one."""
         if self._earning_since is not None:
             self._necessary_s += now - self._earning_since
+            self._counted_until = now
         if self._spending_since is not None:
             self._optional_s += now - self._spending_since
+            self._counted_until = now
         self._earning_since = None
         self._spending_since = None
         self._blame((), now)

@@ -91,6 +91,7 @@ class RoundWait:
         self._next_notice = now + _NOTICE_S
         self._next_extension = -math.inf
         self._ambiguous_since = math.inf
+        self._has_reply = False
         self._account.earn(now)
 
     @property
@@ -152,6 +153,11 @@ class RoundWait:
     def replied(self, exchange: Exchange, *, has_parts: bool) -> None:
         """Note the end of a reply to this round."""
         self._awaited.replied(exchange, has_parts=has_parts)
+
+        # A very small draw is ambiguous from its start, so its account would otherwise never earn.
+        if not self._has_reply and len(self._cohort.devices) <= self._attacker_count:
+            self._account.earn_idle_time(exchange.sent_at, exchange.replied_at)
+        self._has_reply = True
 
     def await_ready_process(self, process: Process, now: float) -> None:
         """Await a process that has become ready during the round."""
@@ -265,11 +271,9 @@ class RoundWait:
             self._ambiguous_since = math.inf
 
         optional_from = self._ambiguous_since + LONGEST_SILENCE_S
-        # In a very small draw, all devices may be attackers. The account must earn nevertheless.
-        awaits_first_reply = len(live) == len(self._cohort.devices)
         if now >= optional_from:
             self._account.spend(live, now)
-        elif live and (optional_from == math.inf or awaits_first_reply):
+        elif live and optional_from == math.inf:
             self._account.earn(now)
         else:
             self._account.rest(now)

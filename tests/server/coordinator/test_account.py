@@ -194,7 +194,7 @@ def test_awaits_the_trusted_device_of_the_aggregator(trusted: int, seconds: floa
 
 
 class TestADrawThatMayConsistOfAttackers:
-    @pytest.mark.parametrize("fastest_s", [100, 780])
+    @pytest.mark.parametrize("fastest_s", [100, 500])
     def test_counts_all_devices_of_similar_speed(self, fastest_s: int) -> None:
         driver = Driver(20, tolerate=4, per_round=4, wait_budget=9.0)
 
@@ -202,6 +202,16 @@ class TestADrawThatMayConsistOfAttackers:
             driver.play([fastest_s + device for device in range(20)])
 
             assert len(driver.cohort.accepted) == 4
+
+    def test_earns_only_until_its_first_reply(self) -> None:
+        driver = Driver(20, tolerate=4, per_round=4, wait_budget=1.0).open()
+        drawn = driver.cohort.devices
+        for index in range(3):
+            driver.work(drawn[index:], 100)
+            driver.reply(drawn[index])
+
+        # A tenth of the 100 s is reserved.
+        assert driver.work(drawn[3], 1000) == 300 + 60 + 90
 
 
 class TestOwnProcesses:

@@ -404,18 +404,15 @@ class TestTooFewReplies:
         # The balance is 60 s plus nine tenths of the 9,000 s that the first round has earned.
         assert stalls_s == [600 + 60 + 8100, 600]
 
-    # Only a draw without any reply earns during its ten minutes. A tenth of that is reserved.
-    @pytest.mark.parametrize(
-        ("per_round", "attackers", "earned_s"), [(1, 1, 9 * 540), (2, 2, 9 * 540), (3, 2, 0)]
-    )
+    @pytest.mark.parametrize(("per_round", "attackers"), [(1, 1), (2, 2), (3, 2)])
     def test_skip_a_draw_that_may_have_more_attackers_than_its_f(
-        self, per_round: int, attackers: int, earned_s: int
+        self, per_round: int, attackers: int
     ) -> None:
         driver = Driver(7, tolerate=2, per_round=per_round, wait_budget=9.0).open()
         drawn = driver.cohort.devices
         driver.reply(*drawn[attackers:])
 
-        assert driver.work(drawn[:attackers], 10_000) == 600 + 60 + earned_s
+        assert driver.work(drawn[:attackers], 5000) == 600 + 60
         driver.too_few()
 
     def test_skip_a_round_at_once_if_all_other_scripts_decline(self) -> None:
