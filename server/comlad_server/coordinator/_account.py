@@ -9,6 +9,9 @@ restart, and for devices to confirm the final model. At any moment, such a wait 
 
 The account starts with 60 s. If T is the total necessary wait, all waits together therefore take at
 most (1 + b) × T + 60 s. This bound relies on nothing that a device claims.
+
+The exception is an ambiguous round (see `_round_closing.py`), whose first ten minutes are free.
+If a whole draw may consist of attackers, the wait for its first reply earns time afterward.
 """
 
 import math
@@ -56,7 +59,7 @@ class WaitAccount:
             self._earning_since = now
 
     def earn_idle_time(self, since: float, now: float) -> None:
-        """Count a past wait as necessary, from the end of the latest counted wait on."""
+        """Count a past wait as necessary, excluding time that is already counted."""
         self.rest(now)
         self.earn(max(since, self._counted_until))
         self.rest(now)

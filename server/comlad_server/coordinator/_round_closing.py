@@ -156,7 +156,9 @@ class RoundWait:
 
         # A very small draw is ambiguous from its start, so its account would otherwise never earn.
         if not self._has_reply and len(self._cohort.devices) <= self._attacker_count:
-            self._account.earn_idle_time(exchange.sent_at, exchange.replied_at)
+            # Only an outage leaves the account idle for longer than an ambiguous wait.
+            since = max(self._started_at, exchange.replied_at - LONGEST_SILENCE_S)
+            self._account.earn_idle_time(since, exchange.replied_at)
         self._has_reply = True
 
     def await_ready_process(self, process: Process, now: float) -> None:

@@ -203,6 +203,15 @@ class TestADrawThatMayConsistOfAttackers:
 
             assert len(driver.cohort.accepted) == 4
 
+    def test_earns_at_most_ten_minutes_from_an_outage(self) -> None:
+        driver = Driver(20, tolerate=4, per_round=4, wait_budget=1.0).open()
+        drawn = driver.cohort.devices
+        driver.wait(0)
+        driver.now = 36_000
+        driver.reply(*drawn[:3])
+
+        assert driver.work(drawn[3], 5000) == 36_000 + 60 + 540
+
     def test_earns_only_until_its_first_reply(self) -> None:
         driver = Driver(20, tolerate=4, per_round=4, wait_budget=1.0).open()
         drawn = driver.cohort.devices
