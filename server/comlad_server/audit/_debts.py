@@ -8,7 +8,8 @@ reinstates the device, and a wrong one leads to the usual ban and rollback.
 Withholding a state must not keep wrong updates in the model. `Lookback` recomputes the device's
 stored replies at once, which needs no upload. If the debt is still open after the last round, it is
 *overdue*, and `Rollback` removes every update of the device that the server cannot verify. That
-extends the run, so `TrackedStates` keeps the device from becoming overdue again.
+extends the run, so `TrackedStates` keeps the device from becoming overdue again. A debt is waived
+instead if its reply has passed, and only a harmless state after that reply is missing.
 """
 
 from collections import Counter
@@ -26,7 +27,7 @@ from comlad_server.events.defense import DeviceReinstated
 from comlad_server.records import Finding
 from comlad_server.rounds import Announce, Compute, FetchStates, Work
 
-# Tracking can lose a state, as in a diverged run. So that even such a run ends, a server process
+# Tracking can lose a state, as in a diverged run. To guarantee that the run ends, a server process
 # does not reinstate a device that it has declared overdue this many times.
 _MAX_OVERDUE = 2
 
@@ -160,8 +161,8 @@ class Debts:
     def _is_harmless(self, debt: Debt, last_round: int) -> bool:
         """Return True if a reply has passed, and the missing state after it can expose nothing.
 
-        That state can expose a device that has forged earlier states too. However, forging the
-        last state gains nothing, and the earlier updates of a tracked device have been checked.
+        In general, that state can expose a device that has forged earlier states too. However, no
+        planned round uses the last state, and a tracked device has already passed a complete audit.
         """
         if debt.case.before is None:
             return False

@@ -198,7 +198,7 @@ class Sanctions:
         self.apply_findings([Finding(device, round, kind="wrong", reason=reason)])
 
     def _add_debts(self, audit: RoundAudit) -> None:
-        """Suspend the devices whose states are missing. After the last round, debts are overdue."""
+        """Suspend the devices whose states are missing. After the last round, judge all debts."""
         round = audit.plan.round
         for case, cause in audit.undelivered:
             if case.device not in self._coordinator.roster.banned:

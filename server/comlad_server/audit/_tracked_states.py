@@ -1,4 +1,4 @@
-"""Track the private state of a device whose upload was once too late for the end of the run.
+"""Track the private state of a device whose upload has missed the end of the run.
 
 Such a device extends the run (see `_debts`), and its link may be just as slow at the new end. It
 may also be honest, so the run cannot give it up. The server therefore audits all its later replies,

@@ -23,7 +23,8 @@ class StartPolicy:
     resumed run, all three waits are optional, so they also end when the waiting account is empty.
 
     A new run without a quorum gives its last f devices ten minutes, plus b times the wait for the
-    others. People may start the devices hours apart, so this wait is kept out of the account.
+    others, if those suffice for a round. People may start the devices hours apart, so this wait is
+    kept out of the account.
 
     With [devices] too_few = "wait", a first start also needs the devices in `always_await`. If
     every round needs all devices, a resumed run starts at once, because the round does the waiting.
