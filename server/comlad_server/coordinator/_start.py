@@ -47,6 +47,7 @@ class StartPolicy:
         self._was_absent = was_absent
         self._indispensable = settings.indispensable
         self._lacks_indispensable = False
+        self._lacks_weight = False  # only the last devices are absent, but a round needs them
         self._start_times: dict[str, float] = {}  # by the name of each rule that currently holds
         self._began_at = math.inf  # the time of the first review
         self._last_devices_due_at = math.inf  # for a first start
@@ -72,7 +73,9 @@ class StartPolicy:
             return math.inf
 
         waits_s = self._rules_that_hold(connected, excluded, absent_count)
-        if self._lacks_only_last_devices(connected, excluded):
+        lacks_last_devices = self._lacks_only_last_devices(connected, excluded)
+        self._lacks_weight = lacks_last_devices and not self._outweigh_attackers(connected)
+        if lacks_last_devices and not self._lacks_weight:
             waits_s["all but f"] = self._wait_for_last_devices_s(now)
 
         # A rule keeps its timer for as long as it holds.
@@ -114,7 +117,7 @@ class StartPolicy:
             return False
         if not self._settings.lacks_only_spare_devices(connected):
             return False
-        return self._suffice_for_round(connected, excluded) and self._outweigh_attackers(connected)
+        return self._suffice_for_round(connected, excluded)
 
     def _outweigh_attackers(self, connected: Set[int]) -> bool:
         """Return False if verified sample counts show that a round needs an absent device."""
@@ -145,6 +148,8 @@ class StartPolicy:
             return f"the run starts in at most {seconds} s"
         if self._lacks_indispensable and self._settings.always_await:
             return "the run does not start without the devices in [devices] always_await"
+        if self._lacks_weight:
+            return "the connected devices have too few samples to start without them"
         if self._settings.quorum is not None:
             return f"the run starts once {self._settings.quorum} devices are connected"
         if self._was_absent is None:

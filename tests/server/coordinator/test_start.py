@@ -68,6 +68,7 @@ class TestFirstStart:
         )
 
         assert driver.proceeds_at(1000) == seconds
+        assert "quorum" not in advice(driver)  # it cannot replace the missing weight
 
     def test_is_not_postponed_by_a_device_that_reconnects(self) -> None:
         driver = Driver(tolerate=1, wait_budget=9.0, connected=range(4))
