@@ -10,11 +10,8 @@ from itertools import chain
 
 from comlad.rounds import Devices
 from comlad_server.coordinator import Cohort, Coordinator, events
-from simulator.limits import SILENCE_S, Requirement
+from simulator.limits import Requirement
 from simulator.machine import now
-
-# An offline device gets this long to connect when its state or its confirmation is due.
-_RECONNECT_S = 10.0
 
 
 @dataclass
@@ -66,7 +63,8 @@ class Attendance:
     """Follows the devices of one server process.
 
     Attributes:
-        ready: The devices that have a stream, and have finished their setup.
+        joined: The devices that have a stream.
+        ready: The joined devices that have finished their setup.
         round: The open round; None between rounds.
         is_delivering: The server has published the final model.
         latest_reply_s: The time that each device has needed for its latest reply.
@@ -74,6 +72,7 @@ class Attendance:
 
     def __init__(self, devices: Devices, *, uses_krum: bool) -> None:
         self.devices = devices
+        self.joined: set[int] = set()
         self.ready: set[int] = set()
         self.suspended: set[int] = set()
         self.banned: set[int] = set()
@@ -83,8 +82,6 @@ class Attendance:
         self._uses_krum = uses_krum
         self._coordinator: Coordinator | None = None
         self._sent_at: dict[int, float] = {}  # for the devices that owe a reply to any round
-        self._joined: set[int] = set()
-        self._due_back_at: dict[int, float] = {}
         self._unconfirmed: set[int] = set()
         self._confirmed: set[int] = set()
         self._owing_states: Set[int] = frozenset()  # only while an audit waits
@@ -106,12 +103,6 @@ class Attendance:
     def weight_count(self) -> int:
         """The number of devices whose sample counts are known; 0 without sample weights."""
         return 0 if self._coordinator is None else len(self._coordinator.roster.samples)
-
-    @property
-    def reachable(self) -> set[int]:
-        """The devices that have a stream, or still have time to reconnect."""
-        returning = {device for device, time in self._due_back_at.items() if now() < time}
-        return self._joined | returning
 
     @property
     def unusable(self) -> set[int]:
@@ -188,7 +179,7 @@ class Attendance:
     def _note_connection(self, event: events.Event) -> None:
         match event:
             case events.Joined(process):
-                self._joined.update(process)
+                self.joined.update(process)
                 self.ready.difference_update(process)
                 self._unconfirmed.difference_update(process)
                 if event.wants_model:
@@ -196,25 +187,18 @@ class Attendance:
             case events.Ready(processes):
                 self.ready.update(*processes)
             case events.Left(devices) | events.Dismissed(devices):
-                self._expect_back(self._joined.intersection(devices), SILENCE_S)
-                self._joined.difference_update(devices)
+                self.joined.difference_update(devices)
                 self.ready.difference_update(devices)
             case events.Replied(processes):
                 for device in self._sent_at.keys() & chain(*processes):
                     self.latest_reply_s[device] = now() - self._sent_at.pop(device)
             case events.StatesMissing(awaited, uploading):
-                self._expect_back(awaited - self._owing_states, _RECONNECT_S)
                 self._owing_states = awaited | uploading
             case events.Published():
-                self._expect_back(self._unconfirmed, _RECONNECT_S)
                 self.is_delivering = True
             case events.Confirmed(process):
                 self._confirmed.update(process)
                 self._unconfirmed.difference_update(process)
-
-    def _expect_back(self, devices: Iterable[int], seconds: float) -> None:
-        for device in devices:
-            self._due_back_at[device] = max(self._due_back_at.get(device, 0.0), now() + seconds)
 
     def _note_standing(self, event: events.Event) -> None:
         match event:

@@ -1,7 +1,7 @@
 """The promise about time: a server needs at most (1 + b) × T + 60 s, plus its own work.
 
 T is the time for which more than f connected devices owe something, or a round has too few updates.
-A device that has just lost its connection still counts, and so does the wait for a trusted device.
+The wait for a trusted device counts too.
 
 The bound holds at every moment, with any faults and settings. The clock runs from the first round,
 or from the moment at which a run could resume, until the wait for the final model ends.
@@ -85,7 +85,7 @@ class TimeOracle:
         if self.budget is None:
             waits_for_many = bool(attendance.owing)
         else:
-            connected_owing = attendance.owing & attendance.reachable
+            connected_owing = attendance.owing & attendance.joined
             waits_for_many = len(connected_owing) > attendance.devices.tolerated
         self._is_needed = (
             waits_for_many or attendance.awaits_trusted_device or attendance.has_too_few

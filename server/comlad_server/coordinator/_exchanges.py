@@ -63,6 +63,9 @@ class Exchanges:
         for device in devices:
             self.connected.pop(device, None)
 
+    def count_connected(self, devices: Iterable[int]) -> int:
+        return sum(device in self.connected for device in devices)
+
     def begin(self, exchange: Exchange) -> None:
         self.owed[exchange.process] = exchange
         for device in exchange.process:

@@ -69,7 +69,8 @@ class FinalWait:
 
         end = math.inf
         exempt = settings.exempt_from_budget | required | indispensable
-        if len(awaited) > settings.spare_count or not exempt.isdisjoint(awaited):
+        connected_count = sum(device not in self._left_at for device in awaited)
+        if connected_count > settings.spare_count or not exempt.isdisjoint(awaited):
             self._account.earn(now)
         else:
             self._account.spend((), now)  # `final-model-undelivered` names the devices instead

@@ -79,7 +79,7 @@ class RoundWait:
             opened_at=now,
         )
         self._opened_at = now
-        self._silent_count = 0  # of the awaited devices, at the last review
+        self._inactive_count = 0  # at least the number of silent or disconnected awaited devices
 
         self.wakeup = now
         self.pause: Paused | None = None
@@ -111,7 +111,7 @@ class RoundWait:
             samples: The sample count of each device; empty if updates are unweighted.
         """
         live = self._awaited.live(now)
-        self._silent_count = len(self.awaited) - len(live)
+        self._inactive_count = len(self.awaited) - self._exchanges.count_connected(live)
         too_few = self._policy.shortfall(self._cohort, samples)
         if self.is_paused:
             self._started_at = now
@@ -170,6 +170,7 @@ class RoundWait:
     def left(self, process: Process, now: float) -> None:
         """Keep awaiting a process that has disconnected, but only for a short time."""
         self._awaited.left(process, now)
+        self._inactive_count += len(process)
         self.wakeup = now
 
     # A round that needs no further update.
@@ -392,12 +393,12 @@ class RoundWait:
 
     def _includes_honest_device(self, devices: Set[int]) -> bool:
         is_trusted = not self._settings.exempt_from_budget.isdisjoint(devices)
-        return is_trusted or len(devices) > self._spare_count
+        return is_trusted or self._exchanges.count_connected(devices) > self._spare_count
 
     @property
     def _may_be_last_devices(self) -> bool:
-        """True if at most f live devices may remain. This avoids visiting each device."""
-        return len(self.awaited) - self._silent_count <= self._spare_count
+        """True if at most f active devices may remain. This avoids visiting each device."""
+        return len(self.awaited) - self._inactive_count <= self._spare_count
 
     @property
     def _deadline(self) -> float:

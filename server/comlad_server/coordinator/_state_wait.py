@@ -53,7 +53,8 @@ class StateWait:
         self.wakeup = min(timeouts[device] for device in uploading)
 
         is_trusted = not self._settings.exempt_from_budget.isdisjoint(awaited)
-        if is_round_busy or is_trusted or len(uploading) > self._settings.spare_count:
+        has_honest_upload = self._exchanges.count_connected(uploading) > self._settings.spare_count
+        if is_round_busy or is_trusted or has_honest_upload:
             self._account.earn(now)
             if is_round_busy:  # the round's devices may fall silent
                 self.wakeup = min(self.wakeup, now + SILENCE_S)

@@ -223,6 +223,55 @@ class TestADrawThatMayConsistOfAttackers:
         assert driver.work(drawn[3], 1000) == 300 + 60 + 90
 
 
+class TestCrash:
+    """Device 0 is an attacker that only claims to work, and the honest device 1 crashes."""
+
+    def opened(self) -> Driver:
+        """A round whose four other updates have taken 1 s, so the balance is 60 + 9 s."""
+        driver = Driver(6, tolerate=1, wait_budget=9.0).open()
+        driver.wait(1)
+        driver.reply(2, 3, 4, 5)
+        return driver
+
+    def test_earns_nothing_if_the_attacker_fakes_an_outage(self) -> None:
+        driver = self.opened()
+        driver.leave(0)
+        driver.rejoin(0)
+
+        driver.leave(1)
+
+        # A round leaves a tenth of the earnings for the end of the run.
+        assert driver.work(0, 10_000) == pytest.approx(1 + 60 + 0.9 * 9)
+
+    def test_stops_earning_while_the_server_is_busy(self) -> None:
+        driver = self.opened()
+        driver.wait(0)
+
+        driver.leave(1)
+        driver.now += 30  # the driver sends no tick
+
+        assert driver.work(0, 10_000) == pytest.approx(31 + 60 + 0.9 * 9)
+
+    def test_earns_nothing_during_an_audit(self) -> None:
+        driver = self.opened()
+        driver.reply(0, 1)
+        driver.leave(1)
+
+        driver.handle(events.StatesMissing({0, 1}))
+
+        assert driver.work(0, 10_000) == 1 + 9 + 5  # the earnings, and five initial seconds
+
+    def test_earns_nothing_after_the_last_round(self) -> None:
+        driver = Driver(6, tolerate=1, wait_budget=9.0)
+        for device in (0, 1):
+            driver.handle(events.Joined((device,), wants_model=True))
+        driver.leave(1)
+
+        driver.handle(events.Published())
+
+        assert driver.work(0, 10_000) == 60
+
+
 class TestOwnProcesses:
     """A local launcher has started all devices except device 4."""
 
