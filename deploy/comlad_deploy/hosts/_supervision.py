@@ -149,7 +149,11 @@ class Supervision:
         can_train = len(usable) > 2 * devices.tolerated and usable.issuperset(devices.always_await)
         if not can_train or self._suffice(usable):
             return ""
-        quorum = min(len(usable), devices.participants)
+
+        # The quorum applies to every round, so it must not require the updates of f attackers.
+        f = devices.tolerated_per_round
+        per_round = min(len(usable), devices.participants)
+        quorum = max(per_round - f, 2 * f + 1)
         return f"to start with the other {len(usable)} devices, set devices.quorum = {quorum}"
 
     def hopeless_wait(self, hosts: Sequence[HostStatus]) -> dict[str, str]:
