@@ -16,14 +16,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from statistics import median
-from typing import NamedTuple
 
 from comlad.errors import Notice, log_notice
 from comlad.rounds import Arithmetic, ServerState, describe_build
 from comlad.version import __version__
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import has_same_arithmetic
-from comlad_server.audit._rollback import HistorySearch, HonestStates, Rollback
+from comlad_server.audit._rollback import HistorySearch, Rollback
 from comlad_server.rounds import HookFacts, HookState, RoundHook
 
 logger = logging.getLogger(__name__)
@@ -31,13 +30,6 @@ logger = logging.getLogger(__name__)
 # A build is a description of the numerical software; see `describe_build`. After an upgrade, the
 # checkpoints contain this value instead. It differs from every real build, so lookbacks stay off.
 _MIXED_BUILDS = "mixed"
-
-
-class _VerifiedPrefix(NamedTuple):
-    """The part of the history in which a device's replies are known to be correct."""
-
-    length: int
-    honest_states: HonestStates  # the states that an honest device can have after that part
 
 
 class Lookback(RoundHook):
@@ -64,7 +56,6 @@ class Lookback(RoundHook):
         )
         self._is_enabled = rounds_alike and earlier["version"] == __version__
         self._build = build if self._is_enabled else _MIXED_BUILDS
-        self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
 
         if not self._is_enabled:
             log_notice(logger, describe_disabled_lookback())
@@ -81,10 +72,7 @@ class Lookback(RoundHook):
             distances: The Euclidean distance of each update from the aggregate, by device id.
         """
         if self._rollback.has_just_searched:
-            # The search may have led to a rollback, which shortens the history and discards this
-            # round's updates.
-            self._verified = {}
-            distances = {}
+            distances = {}  # a rollback may have discarded this round's updates
         if not self._is_enabled:
             return
 
@@ -111,34 +99,14 @@ class Lookback(RoundHook):
         return HookState({"build": self._build, "version": __version__}, {})
 
     def _look_back(self, device: int) -> int | None:
-        """Return the first round in which a device's reply was wrong; None if all were correct.
-
-        If all were correct, the device's next lookback starts at the current end of the history.
-        """
-        verified = self._verified.get(device, _VerifiedPrefix(length=0, honest_states={}))
-        states = {device: verified.honest_states}  # `recompute` advances these states in place
-        # A suspect may be an honest device that lost its state in a crash and fetched a new one.
-        for reply in self._rollback.recompute(states, verified.length, allows_recovery=True):
-            if reply.is_wrong:
-                return self._confirm(device)
-
-        self._verified[device] = _VerifiedPrefix(len(self._rollback.history), states[device])
-        return None
-
-    def _confirm(self, device: int) -> int | None:
-        """Repeat a lookback without the states of earlier ones, which may be miscomputed."""
-        self._verified.pop(device, None)
-        steps = self._rollback.confirmed_search([device], allows_recovery=True)
+        """Return the first round in which a device's reply was wrong; None if all were correct."""
+        steps = self._rollback.search_new_replies([device])
         try:
             while True:
                 next(steps)
         except StopIteration as end:
             search: HistorySearch = end.value
-
-        if search.wrong is None:
-            self._auditor.confirmation.note_miscomputation()
-            return None
-        return search.wrong.round
+        return None if search.wrong is None else search.wrong.round
 
 
 def describe_disabled_lookback() -> Notice:

@@ -9,6 +9,7 @@ from support.summaries import session_summary
 from support.withholding import withhold
 
 from comlad.algorithms.compression import Attachments
+from comlad.rounds import Assignment, DeviceGroup, run_devices
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor, AuditVerdict, Case, Verifier
 from comlad_server.records import RoundRecord, Summary, describe_audits
@@ -101,6 +102,50 @@ def test_warns_of_wrong_updates_without_rollback(monkeypatch: pytest.MonkeyPatch
     assert describe_audits(Summary.from_json(summary))[-1].endswith(
         "the model may contain wrong updates from it"
     )
+
+
+def searched_replies(monkeypatch: pytest.MonkeyPatch, device: int) -> list[int]:
+    """A list that receives the round of each reply of this device that a search recomputes."""
+    rounds = []
+
+    def run_and_note(group: DeviceGroup, assignment: Assignment, states: Any) -> Any:
+        if list(group.devices) == [device]:
+            rounds.append(assignment.round)
+        return run_devices(group, assignment, states)
+
+    monkeypatch.setattr("comlad_server.audit._rollback.run_devices", run_and_note)
+    return rounds
+
+
+@pytest.mark.parametrize("first", [ROUNDS - 3, ROUNDS - 1])
+def test_withholding_makes_the_server_recompute_each_reply_only_once(
+    monkeypatch: pytest.MonkeyPatch, first: int
+) -> None:
+    withhold(monkeypatch, device=0, when=lambda round: round >= first)
+    searched = searched_replies(monkeypatch, device=0)
+
+    _, summary = run(Simulation(audited(*HONEST)))
+
+    assert kinds(summary) == [("unanswered", False), ("overdue", False)]
+    assert searched == list(range(first + 1))
+    assert [each["recomputed"] for each in summary["audit"]["rollbacks"]] == [first + 1]
+
+
+@pytest.mark.parametrize("caught_in", [1, 2, 3, 5])  # before, at and after the end of the prefix
+def test_a_rollback_keeps_the_verified_replies_of_other_devices(
+    monkeypatch: pytest.MonkeyPatch, caught_in: int
+) -> None:
+    withhold(monkeypatch, device=1, when=lambda round: round == 1 or round >= ROUNDS)
+    searched = searched_replies(monkeypatch, device=1)
+    prepared = audited(*ATTACKED, f"attack.schedule.first={caught_in}", "audit.lookback=1e9")
+    simulation = Simulation(prepared)
+
+    _, summary = run(simulation)
+
+    first, last = summary["audit"]["rollbacks"]
+    assert (first["devices"], first["restored"]) == ([0], caught_in)
+    assert (last["devices"], last["found"]) == ([1], False)
+    assert len(searched) == len(set(searched))
 
 
 def late_at_every_end(monkeypatch: pytest.MonkeyPatch, prepared: PreparedRun) -> Simulation:
