@@ -28,9 +28,10 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 # The markers of the tests that have their own targets.
 ORDINARY := not (torch or docker or timm or examples or flower or nvflare or installers)
 QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)"
-# The first two of the three parts of make test. All three should take about the same time.
+# The first three of the four parts of make test. All four should take about the same time.
 QUICK_common := tests/common
-QUICK_lab := tests/integration tests/lab tests/docs
+QUICK_integration := tests/integration
+QUICK_lab := tests/lab tests/docs
 # The make of macOS is too old for this option.
 SYNC_OUTPUT := $(addprefix --,$(filter output-sync,$(.FEATURES)))
 # The long tests of these paths run for every change. They cover the round, the byte counts, the
@@ -39,9 +40,10 @@ CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
   $(patsubst %,tests/integration/test_%.py,bytes bytes_in_faults compression default_defense \
     faults filter_attacks five_hosts hostile_peers identity invitations multi_host operations parity \
     plugin quorum resume revocation)
-# The exceptions, whose long tests need a second environment or a Slurm cluster.
+# The exceptions, whose long tests need a second environment or a Slurm cluster, or set up new SSH
+# hosts for each variation of the runs in test_hosts_acceptance.py.
 NOT_CENTRAL := tests/server/audit/test_verifier.py tests/deploy/test_distribution.py \
-  tests/deploy/test_installation.py tests/deploy/test_slurm.py
+  tests/deploy/test_installation.py tests/deploy/test_slurm.py tests/deploy/hosts/
 TEST_FILES = $(sort $(shell find tests -name 'test_*.py'))
 OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRAL)
 
@@ -86,16 +88,16 @@ cluster-demo:
 # fifth of the time on messages and on collecting all tests in every worker.
 test: $(VENV)/.dev
 	@echo "Running the quick tests in parallel. Each part prints its result when it ends."
-	@$(MAKE) --no-print-directory --keep-going --jobs 3 $(SYNC_OUTPUT) \
-	  quick-common quick-lab quick-others
+	@$(MAKE) --no-print-directory --keep-going --jobs 4 $(SYNC_OUTPUT) \
+	  quick-common quick-integration quick-lab quick-others
 	@echo "All parts passed. CONTRIBUTING.md lists the slower tests, which were not run."
 
-quick-common quick-lab: quick-%:
+quick-common quick-integration quick-lab: quick-%:
 	@echo "$(QUICK_$*)"; $(QUICK_PYTEST) $(QUICK_$*)
 
 quick-others:
 	@echo "the other folders of tests/"; \
-	  $(QUICK_PYTEST) $(addprefix --ignore=,$(QUICK_common) $(QUICK_lab))
+	  $(QUICK_PYTEST) $(addprefix --ignore=,$(QUICK_common) $(QUICK_integration) $(QUICK_lab))
 
 central-test: $(VENV)/.dev
 	$(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal \

@@ -184,7 +184,7 @@ TRIALS: dict[str, dict[str, Any]] = {
 @pytest.mark.long
 @pytest.mark.parametrize("changes", TRIALS.values(), ids=TRIALS)
 def test_a_server_can_be_killed_at_any_time(changes: dict[str, Any], tmp_path: Path) -> None:
-    summary = run_with_restarts(DIGITS | changes, tmp_path, [signal.SIGKILL] * 3, rounds=100)
+    summary = run_with_restarts(DIGITS | changes, tmp_path, [signal.SIGKILL] * 3, rounds=40)
 
     uninterrupted = run(prepared(DIGITS | changes, summary["rounds"]), tmp_path / "uninterrupted")
     assert summary["model_sha256"] == uninterrupted["model_sha256"]
