@@ -154,7 +154,7 @@ class Supervision:
         f = devices.tolerated_per_round
         per_round = min(len(usable), devices.participants)
         quorum = max(per_round - f, 2 * f + 1)
-        return f"to start with the other {len(usable)} devices, set devices.quorum = {quorum}"
+        return f"to start without the failed hosts, set devices.quorum = {quorum}"
 
     def hopeless_wait(self, hosts: Sequence[HostStatus]) -> dict[str, str]:
         """During the run: if the server is waiting in vain, the reason for each host, by name."""

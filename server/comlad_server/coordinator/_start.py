@@ -13,7 +13,8 @@ class StartPolicy:
     """Decides when the first round of a server may open.
 
     A run starts as soon as all devices are connected. With [devices] quorum, it also starts once
-    that many devices have been connected for 10 s. Without a quorum, a resumed run also starts:
+    that many devices have been connected for 10 s, if the aggregator needs no more. Without a
+    quorum, a resumed run also starts:
 
     - once all devices that were present at the checkpoint have been connected for 10 s;
     - once enough devices for a round have been connected for 60 s.
@@ -47,6 +48,7 @@ class StartPolicy:
         self._was_absent = was_absent
         self._indispensable = settings.indispensable
         self._lacks_indispensable = False
+        self._has_quorum = False
         self._lacks_weight = False  # only the last devices are absent, but a round needs them
         self._start_times: dict[str, float] = {}  # by the name of each rule that currently holds
         self._began_at = math.inf  # the time of the first review
@@ -72,6 +74,7 @@ class StartPolicy:
             self._start_times = {}
             return math.inf
 
+        self._has_quorum = len(connected) >= (settings.quorum or math.inf)
         waits_s = self._rules_that_hold(connected, excluded, absent_count)
         lacks_last_devices = self._lacks_only_last_devices(connected, excluded)
         self._lacks_weight = lacks_last_devices and not self._outweigh_attackers(connected)
@@ -99,7 +102,7 @@ class StartPolicy:
         settings = self._settings
         waits_s = {}
         if settings.quorum is not None:
-            if len(connected) >= settings.quorum:
+            if self._has_quorum and self._suffice_for_round(connected, excluded):
                 waits_s["quorum"] = settings.deadline_s or SHORTEST_DEADLINE_S
         elif self._was_absent is not None:
             absent_before = self._was_absent - excluded
@@ -146,10 +149,15 @@ class StartPolicy:
             remaining_s = min(self._start_times.values()) - now
             seconds = max(math.ceil(remaining_s), 1)
             return f"the run starts in at most {seconds} s"
+        return self._describe_obstacle()
+
+    def _describe_obstacle(self) -> str:
         if self._lacks_indispensable and self._settings.always_await:
             return "the run does not start without the devices in [devices] always_await"
         if self._lacks_weight:
-            return "the connected devices have too few samples to start without them"
+            return "the connected devices have too few samples to start without the absent ones"
+        if self._has_quorum:
+            return "a round needs more devices than [devices] quorum"
         if self._settings.quorum is not None:
             return f"the run starts once {self._settings.quorum} devices are connected"
         if self._was_absent is None:

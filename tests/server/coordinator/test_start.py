@@ -108,6 +108,15 @@ class TestFirstStart:
 
         assert driver.proceeds_at() == 25 + seconds
 
+    def test_waits_for_the_devices_that_the_aggregator_needs_beyond_the_quorum(self) -> None:
+        driver = Driver(7, aggregator="krum", tolerate=1, quorum=4, connected=range(4))
+        assert driver.wait(1000) is None
+        assert advice(driver) == "a round needs more devices than [devices] quorum"
+
+        driver.join(4)  # Krum needs 2f + 3 updates
+
+        assert driver.proceeds_at() == 1000 + 10
+
     def test_needs_the_quorum_without_interruption(self) -> None:
         driver = Driver(quorum=3, connected=range(3))
         driver.wait(8)
