@@ -283,13 +283,14 @@ class RoundWait:
         return optional_from
 
     def _is_ambiguous(self, live: set[int]) -> bool:
-        """Return True if the round may be given up, and all live devices may be attackers.
+        """Return True if the round may be given up, and only attackers may be at work.
 
         This must include a round without live devices, or attackers could reset its timer.
         """
         may_give_up = self._gives_up_early or self._policy.ends_in_skip(self._cohort)
         is_trusted = not self._settings.exempt_from_budget.isdisjoint(live)
-        return may_give_up and len(live) <= self._attacker_count and not is_trusted
+        may_be_attackers = self._exchanges.count_connected(live) <= self._attacker_count
+        return may_give_up and may_be_attackers and not is_trusted
 
     def _has_no_limit(self, device: int) -> bool:
         """Return True if a device is exempt from deadlines, and is working on its reply."""

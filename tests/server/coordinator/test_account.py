@@ -243,6 +243,18 @@ class TestCrash:
         # A round leaves a tenth of the earnings for the end of the run.
         assert driver.work(0, 10_000) == pytest.approx(1 + 60 + 0.9 * 9)
 
+    def test_earns_nothing_in_a_round_that_may_be_skipped(self) -> None:
+        driver = Driver(4, tolerate=1, wait_budget=9.0, too_few="skip").open()
+        driver.wait(1)
+        driver.reply(2, 3)
+        driver.leave(0)
+        driver.rejoin(0)
+
+        driver.leave(1)
+
+        # The first ten minutes of an ambiguous round are free.
+        assert driver.work(0, 10_000) == pytest.approx(1 + 600 + 60 + 0.9 * 9)
+
     def test_stops_earning_while_the_server_is_busy(self) -> None:
         driver = self.opened()
         driver.wait(0)
