@@ -100,9 +100,11 @@ class Attendance:
         return Requirement(self.devices, drawn, self.banned, weights, self._uses_krum)
 
     @property
-    def weight_count(self) -> int:
-        """The number of devices whose sample counts are known; 0 without sample weights."""
-        return 0 if self._coordinator is None else len(self._coordinator.roster.samples)
+    def has_few_sample_counts(self) -> bool:
+        """True if f devices would hold half of the samples that scripts have reported so far."""
+        f = self.devices.tolerated
+        known_count = 0 if self._coordinator is None else len(self._coordinator.roster.samples)
+        return self.devices.participants <= 2 * f and 0 < known_count <= 2 * f
 
     @property
     def unusable(self) -> set[int]:
@@ -134,6 +136,8 @@ class Attendance:
         if round is None:
             available = self.ready - self.unusable
             return self._is_pool_too_small(available) or not self.requirement.is_met_by(available)
+        if self.has_few_sample_counts:
+            return True
         excused = round.answered | round.declined | round.rejected | self.suspended
         return not self.requirement.is_met_by(round.accepted - self.unusable, excused)
 

@@ -52,7 +52,7 @@ class Excuses:
         devices = self._devices
         if self._needs_reinstated_device(round):
             return Reason.LATE_REINSTATEMENT
-        if self._has_few_sample_counts:
+        if self._attendance.has_few_sample_counts:
             return Reason.FEW_SAMPLE_COUNTS
         if not devices.skips_rounds and not round.declined:
             return None
@@ -145,12 +145,6 @@ class Excuses:
 
         others = (self.honest & round.drawn) - late
         return bool(late) and not self._attendance.requirement.is_met_by(others)
-
-    @property
-    def _has_few_sample_counts(self) -> bool:
-        """True if f devices would hold half of the samples that scripts have reported so far."""
-        f = self._devices.tolerated
-        return self._devices.participants <= 2 * f and 0 < self._attendance.weight_count <= 2 * f
 
     def _skipping(self, round: RoundFacts) -> set[int]:
         """The honest devices whose scripts skip this round."""
