@@ -1,7 +1,7 @@
 """Remember how far the server has reproduced the replies of a device with a private state.
 
 A device can make the server recompute all its replies without getting banned, for example by
-withholding a state. Rounds wait for that work, so each reply must be recomputed only once.
+withholding a state. Rounds wait for that work, so later searches skip the verified replies.
 
 A prefix is only a cache. After a restart of the server, the work is repeated.
 """

@@ -12,7 +12,7 @@ from comlad.algorithms.compression import Attachments
 from comlad.rounds import Assignment, DeviceGroup, run_devices
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor, AuditVerdict, Case, Verifier
-from comlad_server.records import RoundRecord, Summary, describe_audits
+from comlad_server.records import Participation, RoundRecord, Summary, describe_audits
 from comlad_server.setup import PreparedRun
 
 ROUNDS = 8
@@ -146,6 +146,24 @@ def test_a_rollback_keeps_the_verified_replies_of_other_devices(
     assert (first["devices"], first["restored"]) == ([0], caught_in)
     assert (last["devices"], last["found"]) == ([1], False)
     assert len(searched) == len(set(searched))
+
+
+@pytest.mark.parametrize("estimator", ["momentum", "byz-dm21", "byz-vr-dm21"])
+def test_fetching_a_state_in_many_rounds_adds_only_one_recomputation_each(
+    monkeypatch: pytest.MonkeyPatch, estimator: str
+) -> None:
+    searched = searched_replies(monkeypatch, device=0)
+    fetches = Participation(missing=frozenset({0}), recovered=frozenset({0}))
+    recovers = Participation(recovered=frozenset({0}))
+    participation = [Participation(), *[fetches] * 5, recovers, *[Participation()] * 5]
+    settings = "rounds=12", "audit.lookback=0", f"estimator.kind={estimator}"
+
+    _, summary = run(Simulation(audited(*HONEST, *settings), participation=participation))
+
+    assert kinds(summary) == []
+    # Only the reply of round 6 may follow from several states: the kept one, and six fetched ones.
+    assert 1 < searched.count(6) <= 7
+    assert [round for round in searched if round != 6] == [0, 7, 8, 9, 10, 11]
 
 
 def late_at_every_end(monkeypatch: pytest.MonkeyPatch, prepared: PreparedRun) -> Simulation:
