@@ -100,6 +100,8 @@ class Excuses:
         attendance = self._attendance
         round = attendance.round
         honest = self.honest
+        if round is None and self._needs_attackers_in_pool:
+            return Reason.TOO_FEW_DEVICES
         # Returning devices must fill a short draw.
         if round is not None and len(round.drawn) == self._devices.participants:
             honest = honest & round.drawn
@@ -145,6 +147,12 @@ class Excuses:
 
         others = (self.honest & round.drawn) - late
         return bool(late) and not self._attendance.requirement.is_met_by(others)
+
+    @property
+    def _needs_attackers_in_pool(self) -> bool:
+        """True if the devices that cannot choose to leave are fewer than the 2f + 1 for a draw."""
+        pool = self.honest | self._attendance.banned
+        return self._devices.per_round is not None and len(pool) <= 2 * self._devices.tolerated
 
     def _skipping(self, round: RoundFacts) -> set[int]:
         """The honest devices whose scripts skip this round."""
