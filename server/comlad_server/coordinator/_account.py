@@ -5,7 +5,8 @@ restart, and for devices to confirm the final model. At any moment, such a wait 
 
 - It is *necessary* while more than f connected devices are awaited, because one of them must be
   honest, and while a round has too few updates. The account earns b times this time. Disconnected
-  devices do not count, or one crash would let the delay of f attackers earn time.
+  devices do not count, or one crash would let the delay of f attackers earn time. The wait for a
+  device that is exempt from the budget is always necessary.
 - Otherwise it is *optional*, and continues only while the account can pay for it.
 
 The account starts with 60 s. If T is the total necessary wait, all waits together therefore take at

@@ -79,7 +79,7 @@ class RoundWait:
             opened_at=now,
         )
         self._opened_at = now
-        self._inactive_count = 0  # at least the number of silent or disconnected awaited devices
+        self._inactive_count = 0  # an upper bound on the silent or disconnected awaited devices
 
         self.wakeup = now
         self.pause: Paused | None = None
