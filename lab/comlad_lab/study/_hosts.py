@@ -73,4 +73,4 @@ def _needs_of(job: RunJob) -> tuple[object, ...]:
     optimizer = experiment.local.optimizer
     modules = () if optimizer is None else optimizer.MODULES
     shares = (devices.count, devices.tolerated)
-    return shares, devices.command, attack_command, problem_kind, modules, job.data
+    return shares, devices.command, devices.files, attack_command, problem_kind, modules, job.data

@@ -415,6 +415,8 @@ def result_key(
     if experiment.start_from is not None:
         tables["start_from"] = model_sha256(read_start(experiment.start_from))
     tables["devices"].pop("directory", None)
+    if tables["devices"].pop("files", None):
+        tables["devices"]["files"] = _listed_digests(experiment.devices, digest_of)
     if runs_program(experiment.attack):
         tables["attack"].pop("directory", None)
         tables["attack"]["files"] = [digest_of(path) for path in experiment.attack.files()]
@@ -446,6 +448,14 @@ def result_key(
 
     serialized = json.dumps(content, sort_keys=True).encode()
     return sha256(serialized).hexdigest()[:_KEY_HEX_DIGITS]
+
+
+def _listed_digests(devices: Devices, digest_of: Callable[[Path], str]) -> list[list[str]]:
+    """The name and the digest of each file in `[devices] files`."""
+    from comlad_deploy.hosts import listed_paths  # most studies need not load cryptography
+
+    paths = listed_paths(devices.files or ())
+    return [[path.name, digest_of(path)] for path in paths if path.is_file()]
 
 
 def _script_files(devices: Devices) -> list[Path]:

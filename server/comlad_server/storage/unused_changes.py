@@ -19,6 +19,7 @@ _ENDING_KEYS = (
     "command",
     "deadline_s",
     "directory",
+    "files",
     "final_model",
     "max_skipped",
     "names",

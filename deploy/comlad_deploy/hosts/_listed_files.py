@@ -1,0 +1,90 @@
+"""Find the files that `devices.files` lists.
+
+Hosts are untrusted, so these rules hold:
+
+- A link is followed only if its target is listed too, or lies in a listed folder.
+- A folder's hidden entries, such as .env and .git, are left out unless they are listed themselves.
+- A folder with the results of a run is refused, because they contain the seed.
+"""
+
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from comlad.config import RESOLVED_FILE, unreadable_file_error
+from comlad.errors import ConfigError
+
+_KEY = "devices.files"
+
+
+def listed_paths(entries: Sequence[str]) -> list[Path]:
+    """Return all files and folders that a host gets for these entries.
+
+    Args:
+        entries: The absolute paths in `devices.files`.
+
+    Returns:
+        The paths at which a script finds them, so a link keeps its own name.
+
+    Raises:
+        ConfigError: An entry is missing or unreadable, or it breaks one of the rules.
+    """
+    listed = [Path(entry) for entry in entries]
+    paths = set()
+    for entry in listed:
+        if not os.path.lexists(entry):
+            message = f"{_KEY} lists {entry}, which does not exist; correct the path, which starts "
+            raise ConfigError(f"{message}from the experiment file", key=_KEY, code="unreadable")
+        try:
+            paths.update(_walk(entry, listed, parents=()))
+        except OSError as error:
+            raise unreadable_file_error(Path(error.filename or entry), error) from error
+    return sorted(paths)
+
+
+def _walk(path: Path, listed: Sequence[Path], parents: tuple[Path, ...]) -> Iterator[Path]:
+    """Yield a path and its contents. `parents` has the real paths of the folders above it."""
+    target = Path(os.path.realpath(path))
+    if target != path:
+        _check_link(path, target, listed, parents)
+
+    if path.is_file():
+        yield path
+    elif path.is_dir():
+        _check_has_no_results(path)
+        yield path
+        for child in sorted(path.iterdir()):
+            if not _is_left_out(child.name):
+                yield from _walk(child, listed, parents=(*parents, target))
+
+
+def _check_link(path: Path, target: Path, listed: Sequence[Path], parents: Sequence[Path]) -> None:
+    if not target.exists():
+        problem = f"{path} is a link to {target}, which does not exist"
+        raise ConfigError(f"{problem}; remove the link", key=_KEY, code="unreadable")
+    if target in parents:
+        problem = f"{path} is a link to a folder that contains it"
+        raise ConfigError(f"{problem}; remove the link", key=_KEY)
+
+    if not any(_is_covered_by(entry, target) for entry in listed):
+        problem = f"{path} is a link to {target}, which {_KEY} does not list"
+        fix = "if the hosts may read that target, list it too, and otherwise remove the link"
+        raise ConfigError(f"{problem}; {fix}", key=_KEY)
+
+
+def _is_covered_by(entry: Path, path: Path) -> bool:
+    """Return True if a host gets this path as a part of an entry."""
+    if not path.is_relative_to(entry):
+        return False
+    return not any(map(_is_left_out, path.relative_to(entry).parts))
+
+
+def _is_left_out(name: str) -> bool:
+    return name.startswith(".") or name == "__pycache__"
+
+
+def _check_has_no_results(folder: Path) -> None:
+    if (folder / RESOLVED_FILE).exists():
+        problem = f"{_KEY} includes {folder}, whose results contain the seed of a run"
+        fix = "list only the files in it that the hosts need, or move the results"
+        raise ConfigError(f"{problem}; {fix}", key=_KEY)
