@@ -359,7 +359,7 @@ class ScriptProcess:
                 self._process.wait(_POLL_S)
         status = self._process.returncode
         if status != 0:
-            raise ScriptError(f"the script exited with status {status} after the run")
+            raise ScriptError(f"{failure_of_exit(status, has_joined=True).text} after the run")
 
     def wait_as_attacker(self) -> None:
         """Like `wait`, but only warn about a failure, and stop a script that does not exit."""
@@ -487,7 +487,9 @@ class ScriptProcess:
             self._report_end(Failure(FailureReason.EXCEPTION, reason))
         except (EOFError, OSError):
             if self._channel is not None:  # otherwise `_watch` reports it
-                self._report_end(failure_of_exit(self._exit_status(), has_joined=True))
+                failure = failure_of_exit(self._exit_status(), has_joined=True)
+                reason = f"{failure.text} before the run was over"
+                self._report_end(failure)
         finally:
             self._end(reason)
 
@@ -495,9 +497,10 @@ class ScriptProcess:
         """Notice a script that exits without ever connecting, which `_read` cannot detect."""
         status = process.wait()
         if self._channel is None:
-            self._report_end(failure_of_exit(status, has_joined=False))
+            failure = failure_of_exit(status, has_joined=False)
+            self._report_end(failure)
             self._listener.close()
-            self._end(f"the script exited with status {status} before it called comlad.join")
+            self._end(failure.text)
 
     def _exit_status(self) -> int | None:
         """The exit status of a script that has just left; None if it is unknown."""

@@ -112,14 +112,13 @@ def failure_of_exit(status: int | None, *, has_joined: bool) -> Failure:
     if status is None:
         return Failure(FailureReason.SIGNAL, "the script was killed")
 
+    when = "" if has_joined else " before it called comlad.join"
     signal_number = -status if status < 0 else status - _SHELL_SIGNAL_STATUS
     with suppress(ValueError):  # there is no such signal
         name = signal.Signals(signal_number).name
-        return Failure(FailureReason.SIGNAL, f"the script was killed by {name}")
+        return Failure(FailureReason.SIGNAL, f"the script was killed by {name}{when}")
 
-    text = f"the script exited with status {status}"
-    if has_joined:
-        return Failure(FailureReason.EXITED, text)
     # Python exits with status 1 after an uncaught exception.
-    reason = FailureReason.EXCEPTION if status == 1 else FailureReason.EXITED
-    return Failure(reason, f"{text} before it called comlad.join")
+    is_exception = status == 1 and not has_joined
+    reason = FailureReason.EXCEPTION if is_exception else FailureReason.EXITED
+    return Failure(reason, f"the script exited with status {status}{when}")
