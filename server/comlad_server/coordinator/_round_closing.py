@@ -320,7 +320,7 @@ class RoundWait:
     def _give_up(self, too_few: TooFew) -> Action:
         """Skip the round, or end the run."""
         cohort = self._cohort
-        if self._settings.skips_rounds or self._policy.ends_in_skip(cohort):
+        if self._may_be_skipped:
             return MayClose()
 
         reason = f"round {cohort.round}: {too_few.reason}"
@@ -356,8 +356,18 @@ class RoundWait:
                 'rounds sooner, set [devices] too_few = "skip"'
             )
         repeats_left = math.ceil((give_up_at - now) / period_s) - 1
-        extended = Extended(cohort.round, sorted(cohort.unanswered), reason, repeats_left)
+        extended = Extended(
+            round=cohort.round,
+            devices=sorted(cohort.unanswered),
+            reason=reason,
+            repeats_left=repeats_left,
+            may_be_skipped=self._may_be_skipped,
+        )
         return [*self._report_missing(now), extended]
+
+    @property
+    def _may_be_skipped(self) -> bool:
+        return self._settings.skips_rounds or self._policy.ends_in_skip(self._cohort)
 
     @property
     def _gives_up_early(self) -> bool:

@@ -110,8 +110,16 @@ class Waiter:
                 self._observe(RoundStillOpen(round=round, seconds=seconds, devices=devices))
             case events.DeadlineMissed():
                 self._report_missed_deadline(action)
-            case events.Extended(round, devices, reason, left):
-                self._observe(RoundExtended(round=round, devices=devices, reason=reason, left=left))
+            case events.Extended():
+                self._observe(
+                    RoundExtended(
+                        round=action.round,
+                        devices=action.devices,
+                        reason=action.reason,
+                        left=action.repeats_left,
+                        may_be_skipped=action.may_be_skipped,
+                    )
+                )
             case events.Paused(round, devices, reason, seconds):
                 self._observe(
                     RoundPaused(round=round, devices=devices, reason=reason, seconds=seconds)

@@ -170,6 +170,7 @@ class RoundExtended(Event, frozen=True, tag="repeated"):
     devices: list[int]
     reason: str
     left: int  # the number of remaining extensions
+    may_be_skipped: bool = False  # otherwise the run stops after the last extension
 
     in_json_output = True
 
