@@ -4,12 +4,18 @@ The text of an error or a warning is for people and may change. Programs and tes
 and the `key` of an error or the `devices` of a warning.
 """
 
+import json
 import logging
+import os
 import traceback
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, Literal
+
+# A launcher on a different machine sets this environment variable to a file that it watches.
+WARNINGS_FILE = "COMLAD_WARNINGS_FILE"
 
 ErrorCode = Literal[
     # Settings, options and files.
@@ -155,11 +161,18 @@ def log_notice(
 
     The log record has the notice's text as its message, and the attribute `code`. It also has
     `devices` if the notice names any, and the attributes in `extra`.
+
+    The code and the text are also appended to the `WARNINGS_FILE`, if there is one, because a
+    training script may reformat or disable the log.
     """
     fields = {**(extra or {}), "code": notice.code}
     if notice.devices:
         fields["devices"] = list(notice.devices)
     logger.warning("%s", notice.text, extra=fields, stacklevel=2)
+
+    if path := os.environ.get(WARNINGS_FILE):
+        with suppress(OSError), open(path, "a", encoding="utf-8") as file:
+            file.write(json.dumps([notice.code, notice.text]) + "\n")
 
 
 def describe_exception(error: Exception) -> str:

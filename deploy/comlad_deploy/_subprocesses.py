@@ -86,6 +86,7 @@ async def wait_for_failure(
     program: str,
     has_script: bool,
     log: Callable[[str], None] | None = None,
+    watch: Callable[[str], None] = lambda _: None,
 ) -> str | None:
     """Wait for a process to exit, and return the reason if it failed.
 
@@ -99,9 +100,10 @@ async def wait_for_failure(
             the `program` prefix can become the reason.
         log: Receives every line. Log lines below the level ERROR are then forwarded only if this
             process logs at the level INFO.
+        watch: Receives every line too, but has no effect on the forwarding.
     """
     last_line = await _forward_stderr(
-        process, name=name, program=program, has_script=has_script, log=log
+        process, name=name, program=program, has_script=has_script, log=log, watch=watch
     )
     status = await process.wait()
     if status == 0:
@@ -153,6 +155,7 @@ async def _forward_stderr(
     program: str,
     has_script: bool,
     log: Callable[[str], None] | None,
+    watch: Callable[[str], None],
 ) -> str:
     """Print the stderr of a process until the pipe closes.
 
@@ -171,6 +174,7 @@ async def _forward_stderr(
         line = data.decode(errors="replace").rstrip()
         if not line:
             continue
+        watch(line)
         if log is not None:
             log(line)
             if _LOG_LINE.match(line) and not logger.isEnabledFor(logging.INFO):

@@ -46,7 +46,7 @@ def main(mode: str) -> None:
             changes[mode] = {"abi": "cpython-312"} if seen.exists() else {}
             seen.touch()
         reply("Platform", **PLATFORM | changes.get(mode, {}))
-        missing = {"index": [-1], "repetition": [0, 0], "never-reads": [1]}.get(mode, [])
+        missing = {"index": [-1], "repetition": [0, 0], "never-reads": [0]}.get(mode, [])
         reply("Missing", bundles=missing)
         for _ in range(9 + 1 if mode == "never-reads" else 0):  # the chunks of 1 MiB, and its end
             reply("Received")
@@ -55,6 +55,7 @@ def main(mode: str) -> None:
         keys = {"key": ["AAAA"] * 2, "extra-key": [KEY] * 3}.get(mode, [KEY] * 2)
         invented = {"missing_programs": [ESCAPES], "import_error": ESCAPES}
         reply("Prepared", public_keys=keys, **PREPARED | (invented if mode == "invents" else {}))
+        reply("Missing", bundles=[0] if mode == "file-index" else [])
         reply("Probed", is_reachable=True)
     signal.pause()  # it also ignores the end of its input
 

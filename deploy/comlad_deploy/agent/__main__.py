@@ -19,18 +19,31 @@ from threading import Thread
 
 import msgspec
 
+from comlad.errors import WARNINGS_FILE
 from comlad.system.files import state_home
 from comlad.system.watchdog import end_marked_processes, watchdog
 from comlad_deploy import _subprocesses
 from comlad_deploy.agent import _checks, _keys
-from comlad_deploy.agent.bootstrap import REPLY_PREFIX, mark_as_used
+from comlad_deploy.agent._copies import Copies
+from comlad_deploy.agent._output import LastError, WarningFile
+from comlad_deploy.agent.bootstrap import (
+    REPLY_PREFIX,
+    cache_directory,
+    delete_unused,
+    install_bundles,
+    mark_as_used,
+)
 from comlad_deploy.agent.messages import (
+    AGENT_DIRECTORY,
     FILES,
+    HOME_DIRECTORY,
     RUN_DIRECTORY,
     SERVER_HOST,
     STATE_DIRECTORY,
     Certify,
+    Copied,
     Exited,
+    Install,
     Message,
     Prepare,
     Prepared,
@@ -40,6 +53,7 @@ from comlad_deploy.agent.messages import (
     Ready,
     Request,
     Start,
+    Warned,
 )
 from comlad_deploy.fork_server import RUN_MODULE, ForkServer
 from comlad_deploy.launch import PROGRAM_MODULES
@@ -48,13 +62,14 @@ from comlad_device import SHARES_GROUP
 _STDERR = 2
 # Processes that have outlived their device or their agent get this long to exit.
 _LEFTOVER_GRACE_S = 2.0
+_WARNING_POLL_S = 0.5
 
 
 class Agent:
     """Handles the launcher's requests.
 
     Args:
-        directory: The private directory of this run.
+        directory: The agent's private directory.
         marking: The environment variables that mark a process for the watchdog.
         fork_server: Starts comlad's own programs.
     """
@@ -66,13 +81,21 @@ class Agent:
         self._marking = marking
         self._fork_server = fork_server
         self._server_host = ""
-        self._processes: list[_subprocesses.Process] = []
+        self._files = Install(bundles={}, folders=[])
+        self._copies: Copies | None = None
+        self._copy_error: OSError | None = None
+        self._processes: dict[int, _subprocesses.Process] = {}  # the latest one for each index
+        self._warnings: dict[int, WarningFile] = {}  # by index
         self._tasks: list[asyncio.Task[None]] = []
+        self._is_stopping = False
 
     async def handle(self, request: Request) -> None:
         match request:
             case Prepare():
                 _reply(await self._prepare(request))
+            case Install():  # the bundles have been received
+                self._files = request
+                delete_unused(cache_directory())
             case Certify(ca=ca, certificates=certificates):
                 _keys.save_certificates(self._directory, ca, certificates)
             case Probe(port=port, is_tunnel=is_tunnel, greeting=greeting):
@@ -80,12 +103,29 @@ class Agent:
                 host = "127.0.0.1" if is_tunnel else client_address
                 self._server_host = f"[{host}]" if ":" in host else host
                 _reply(Probed(is_reachable=self._probe(host, port, greeting)))
-            case Start(processes=processes):
+            case Start(run_name=run_name, processes=processes, delay_s=delay_s):
+                if self._copies is None:
+                    self._copy_files(run_name)
                 for index, process in processes.items():
-                    self._tasks.append(asyncio.create_task(self._run(index, process)))
+                    self._tasks.append(asyncio.create_task(self._run(index, process, delay_s)))
 
     async def stop(self) -> None:
-        await _subprocesses.stop(self._processes)
+        self._is_stopping = True
+        await _subprocesses.stop(list(self._processes.values()))
+        if self._copies is not None:
+            self._copies.remove_unchanged()
+
+    def _copy_files(self, run_name: str) -> None:
+        self._copies = Copies(state_home() / "runs" / run_name)
+        (self._directory / FILES).symlink_to(self._copies.directory)
+        if not (self._files.bundles or self._files.folders):
+            return
+        try:
+            self._copies.create(self._files)
+        except OSError as error:
+            self._copy_error = error
+        else:
+            _reply(Copied(directory=str(self._copies.directory)))
 
     def _probe(self, host: str, port: int, greeting: bytes) -> bool:
         if greeting:
@@ -110,27 +150,42 @@ class Agent:
             missing_data=_checks.missing_data(request.data),
         )
 
-    async def _run(self, index: int, request: ProcessRequest) -> None:
-        """Run a device process, and report its exit."""
+    async def _run(self, index: int, request: ProcessRequest, delay_s: float) -> None:
+        """Run a device process, and report its warnings and its exit."""
+        await asyncio.sleep(delay_s)
+        earlier = self._processes.get(index)
+        if self._is_stopping or (earlier is not None and earlier.returncode is None):
+            return
+        if self._copy_error is not None:
+            problem = f"cannot copy the experiment's files ({self._copy_error})"
+            fix = "make room there, or set XDG_STATE_HOME on the host"
+            _reply(Exited(process=index, failure=f"{problem}; {fix}"))
+            return
+
+        path = self._directory / f"warnings-{index}.jsonl"
+        self._warnings.setdefault(index, WarningFile(path))
         try:
-            process = await self._start(request)
+            process = await self._start(request, warnings=path)
         except OSError as error:
             _reply(Exited(process=index, failure=f"cannot start {request.name}: {error}"))
             return
 
-        self._processes.append(process)
+        self._processes[index] = process
         self._tasks.append(asyncio.create_task(_subprocesses.kill_orphans(process)))
-        failure = await _subprocesses.wait_for_failure(
-            process, name=request.name, program=request.program or "", has_script=request.has_script
-        )
-        _reply(Exited(process=index, failure=failure))
+        failure = asyncio.create_task(_wait_for_failure(process, request))
+        while not failure.done():
+            await asyncio.wait([failure], timeout=_WARNING_POLL_S)
+            for notice in self._warnings[index].new_kinds():
+                _reply(Warned(process=index, code=notice.code, text=notice.text))
+        _reply(Exited(process=index, failure=failure.result()))
 
-    async def _start(self, request: ProcessRequest) -> _subprocesses.Process:
+    async def _start(self, request: ProcessRequest, warnings: Path) -> _subprocesses.Process:
         command = [self._filled_in(word) for word in request.command]
         if request.program is not None:
             command = [*RUN_MODULE, PROGRAM_MODULES[request.program], *command[1:]]
 
         variables = {name: self._filled_in(value) for name, value in request.variables.items()}
+        variables[WARNINGS_FILE] = str(warnings)
         if "PYTHONPATH" in variables:
             variables["PYTHONPATH"] += os.pathsep + os.environ["PYTHONPATH"]
         if request.has_script:  # as on one machine, since the thread count affects rounding
@@ -139,25 +194,40 @@ class Agent:
         return await _subprocesses.start(
             command,
             stdout=_STDERR,
-            cwd=None,
+            cwd=self._filled_in(request.directory),
             variables={**variables, **self._marking, SHARES_GROUP: "1"},
             fork_server=self._fork_server if request.program else None,
             name=request.program or "",
         )
 
     def _filled_in(self, text: str) -> str:
-        text = text.replace(RUN_DIRECTORY, str(self._directory))
+        assert self._copies is not None
+        text = text.replace(AGENT_DIRECTORY, str(self._directory))
+        text = text.replace(RUN_DIRECTORY, str(self._copies.directory))
+        text = text.replace(HOME_DIRECTORY, os.getcwd())
         text = text.replace(STATE_DIRECTORY, str(state_home()))
         return text.replace(SERVER_HOST, self._server_host)
 
 
+async def _wait_for_failure(process: _subprocesses.Process, request: ProcessRequest) -> str | None:
+    last_error = LastError()
+    failure = await _subprocesses.wait_for_failure(
+        process,
+        name=request.name,
+        program=request.program or "",
+        has_script=request.has_script,
+        watch=last_error.observe,
+    )
+    return None if failure is None else last_error.explain(failure)
+
+
 def main(silence_s: int, bundles: Sequence[Path]) -> None:
-    """Serve the launcher. `bundles` has the experiment's files, comlad, and other packages."""
-    files, comlad, *_ = bundles
+    """Serve the launcher. `bundles` has comlad, followed by the other packages."""
+    comlad, *_ = bundles
     with suppress(OSError):  # sshd has then chosen a directory
         os.chdir(Path.home())
     _set_up_environment(comlad)
-    with _new_agent(files) as agent:
+    with _new_agent() as agent:
         asyncio.run(_serve(agent, silence_s, bundles))
 
 
@@ -170,14 +240,13 @@ def _set_up_environment(comlad: Path) -> None:
 
 
 @contextmanager
-def _new_agent(files: Path) -> Iterator[Agent]:
+def _new_agent() -> Iterator[Agent]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="comlad-")))
         marking = stack.enter_context(watchdog(scratch=str(directory)))
         (marker,) = marking
         stack.callback(end_marked_processes, marker, _LEFTOVER_GRACE_S)
         fork_server = stack.enter_context(closing(ForkServer(marking)))
-        (directory / FILES).symlink_to(files)
         yield Agent(directory, marking, fork_server)
 
 
@@ -190,15 +259,11 @@ async def _serve(agent: Agent, silence_s: int, bundles: Sequence[Path]) -> None:
             await agent.handle(await requests.get())
 
     def read_requests() -> None:
-        # A daemon thread must not hold the lock of `sys.stdin` when the interpreter exits.
-        with open(0, "rb", closefd=False) as lines:
-            for line in lines:
-                signal.alarm(silence_s)
-                for bundle in bundles:  # a run may last longer than an unused bundle is kept
-                    mark_as_used(bundle)
-                if line.strip() and line.endswith(b"\n"):
-                    request = msgspec.json.decode(line, type=Request)
-                    loop.call_soon_threadsafe(requests.put_nowait, request)
+        try:
+            for request in _receive_requests(silence_s, bundles):
+                loop.call_soon_threadsafe(requests.put_nowait, request)
+        except SystemExit as error:  # a thread would hide its message
+            print(error.code or "", file=sys.stderr)
         loop.call_soon_threadsafe(handler.cancel)
 
     handler = asyncio.create_task(handle_requests())
@@ -207,6 +272,23 @@ async def _serve(agent: Agent, silence_s: int, bundles: Sequence[Path]) -> None:
     with suppress(asyncio.CancelledError):
         await handler
     await agent.stop()
+
+
+def _receive_requests(silence_s: int, software: Sequence[Path]) -> Iterator[Request]:
+    """Yield the launcher's requests, and receive the bundles that follow an `Install`."""
+    # A daemon thread must not hold the lock of `sys.stdin` when the interpreter exits.
+    with open(0, "rb", closefd=False) as stream:
+        for line in stream:
+            signal.alarm(silence_s)
+            for bundle in software:  # a run may last longer than an unused bundle is kept
+                mark_as_used(bundle)
+            if not line.strip() or not line.endswith(b"\n"):
+                continue
+
+            request: Request = msgspec.json.decode(line, type=Request)
+            if isinstance(request, Install):
+                install_bundles(request.bundles, stream, silence_s)
+            yield request
 
 
 def _reply(message: Message) -> None:

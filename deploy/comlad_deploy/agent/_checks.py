@@ -51,7 +51,7 @@ async def import_modules(
 
 
 def missing_programs(programs: Sequence[str]) -> list[str]:
-    return [program for program in programs if shutil.which(program) is None]
+    return [program for program in programs if shutil.which(os.path.expanduser(program)) is None]
 
 
 def missing_data(sources: Sequence[str]) -> list[str]:

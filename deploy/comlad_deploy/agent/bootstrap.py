@@ -6,7 +6,7 @@ A *bundle* is a ZIP archive whose name identifies its contents. The host unpacks
 to a directory of its cache. The conversation has these steps; `messages.py` defines the replies:
 
 1. The host replies with its `Platform`.
-2. The launcher sends a JSON line with the names of the bundles, and the host replies `Missing`.
+2. The launcher sends a JSON line that names the software's bundles, and the host replies `Missing`.
 3. The launcher sends each missing bundle in chunks: a line with the size, and that many bytes. An
    empty chunk ends a bundle. The host replies `Received` to each chunk.
 
@@ -18,23 +18,40 @@ import json
 import os
 import platform
 import signal
+import subprocess
 import sys
 import sysconfig
 import tempfile
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 from zipfile import ZipFile
 
 # Precedes each reply, because login scripts may print to the same stream.
 REPLY_PREFIX = "@comlad "
 # A cache entry is deleted after this time without use.
 _UNUSED_S = 30 * 86400
+# This runs in a new interpreter, because the bootstrap's own ignores PYTHONPATH and user packages.
+_INSPECT_ENVIRONMENT = """
+import importlib.metadata, importlib.util, json, sys
+packages = {}
+for package in importlib.metadata.distributions():
+    facts = package.metadata or {}
+    packages.setdefault(facts.get("Name") or "", facts.get("Version") or "")
+missing = [name for name in sys.argv[1:] if importlib.util.find_spec(name) is None]
+print("\\n" + json.dumps({"packages": packages, "missing_modules": missing}))
+"""
 
 
-def main(silence_s: int) -> None:
-    """Run the conversation. The host gives up after `silence_s` seconds without input."""
+def main(silence_s: int, modules: list[str]) -> None:
+    """Run the conversation.
+
+    Args:
+        silence_s: The host gives up after this many seconds without input.
+        modules: The modules that the host's own environment must have.
+    """
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("the launcher has fallen silent"))
     libc, libc_version = platform.libc_ver()
     _reply(
@@ -43,26 +60,35 @@ def main(silence_s: int) -> None:
         machine=platform.machine(),
         glibc=libc_version if libc == "glibc" else "",
         abi=sysconfig.get_config_var("SOABI"),
+        **_inspect_environment(modules),
     )
 
-    request = json.loads(_read_line(silence_s))
+    request = json.loads(_read_line(sys.stdin.buffer, silence_s))
+    packages = list(map(str, install_bundles(request["bundles"], sys.stdin.buffer, silence_s)))
+
+    own_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    os.environ["PYTHONPATH"] = os.pathsep.join([*packages, *filter(None, own_path)])
+    agent = [sys.executable, "-P", "-m", "comlad_deploy.agent", str(silence_s), *packages]
+    os.execv(sys.executable, agent)
+
+
+def install_bundles(names: Iterable[str], stream: IO[bytes], silence_s: int) -> list[Path]:
+    """Ask for the bundles that are not in the cache, and return the directories of all of them.
+
+    Raises:
+        SystemExit: The launcher has left, or the cache cannot be written.
+    """
     cache = cache_directory()
-    bundles = [cache / name for name in request["bundles"]]
+    bundles = [cache / name for name in names]
     try:
         missing = [index for index, bundle in enumerate(bundles) if not mark_as_used(bundle)]
         _reply("Missing", bundles=missing)
         for index in missing:
-            _install(bundles[index], silence_s)
-        delete_unused(cache)
+            _install(bundles[index], stream, silence_s)
     except OSError as error:
         fix = "make room there, or set XDG_CACHE_HOME on the host"
         sys.exit(f"cannot install comlad in {cache} ({error.strerror}); {fix}")
-
-    files, *packages = map(str, bundles)
-    own_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-    os.environ["PYTHONPATH"] = os.pathsep.join([*packages, *filter(None, own_path)])
-    agent = [sys.executable, "-P", "-m", "comlad_deploy.agent", str(silence_s), files, *packages]
-    os.execv(sys.executable, agent)
+    return bundles
 
 
 def cache_directory() -> Path:
@@ -89,13 +115,23 @@ def delete_unused(cache: Path) -> None:
                     entry.rename(Path(trash, entry.name))
 
 
-def _install(bundle: Path, silence_s: int) -> None:
+def _inspect_environment(modules: list[str]) -> dict[str, Any]:
+    """The fields of `Platform` that describe the host's own packages; empty if that fails."""
+    command = [sys.executable, "-P", "-c", _INSPECT_ENVIRONMENT, *modules]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    try:
+        return dict(json.loads(done.stdout.splitlines()[-1]))
+    except (IndexError, ValueError):
+        return {}
+
+
+def _install(bundle: Path, stream: IO[bytes], silence_s: int) -> None:
     """Receive a bundle, and unpack it. Its directory appears only once it is complete."""
     bundle.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=bundle.parent) as scratch:
         with open(Path(scratch, "bundle.zip"), "w+b") as file:
-            while size := int(_read_line(silence_s)):
-                file.write(sys.stdin.buffer.read(size))
+            while size := int(_read_line(stream, silence_s)):
+                file.write(stream.read(size))
                 _reply("Received")
             unpacked = Path(scratch, "unpacked")
             _unpack(ZipFile(file), unpacked, silence_s)
@@ -116,9 +152,9 @@ def _unpack(archive: ZipFile, directory: Path, silence_s: int) -> None:
         os.chmod(path, member.external_attr >> 16)
 
 
-def _read_line(silence_s: int) -> bytes:
+def _read_line(stream: IO[bytes], silence_s: int) -> bytes:
     """Return the next line that is not a heartbeat, or exit if the launcher has left."""
-    for line in sys.stdin.buffer:
+    for line in stream:
         signal.alarm(silence_s)
         if line.strip():
             return line
@@ -131,4 +167,4 @@ def _reply(kind: str, **fields: Any) -> None:
 
 
 if __name__ == "__main__":
-    main(silence_s=int(sys.argv[1]))
+    main(silence_s=int(sys.argv[1]), modules=sys.argv[2:])

@@ -3,20 +3,23 @@
 After the bootstrap, the agent sends `Ready`, and then answers these requests in this order:
 
     Prepare   Prepared
+    Install   Missing, and Received for each chunk, as in the bootstrap
     Certify   no reply
     Probe     Probed; repeated if the host cannot reach the server directly
-    Start     one Exited for each process, whenever it exits
+    Start     a `Report` whenever something happens; repeated to restart a process
 
-The launcher never learns a path or an address from a host. Its commands contain placeholders
-instead, which the agent fills in.
+The launcher never uses a path or an address from a host. Its commands contain placeholders instead,
+which the agent fills in.
 """
 
 from msgspec import Struct
 
 # The agent's private directory. It contains keys/INDEX for each process, experiment.toml on a host
-# with attackers, and the link `FILES` to the bundle with the experiment's files.
-RUN_DIRECTORY = "<comlad-run>"
+# with attackers, and the link `FILES` to the run's directory.
+AGENT_DIRECTORY = "<comlad-agent>"
 FILES = "files"
+RUN_DIRECTORY = "<comlad-run>"  # has a copy of the experiment's files, and the scripts' output
+HOME_DIRECTORY = "<comlad-home>"
 STATE_DIRECTORY = "<comlad-state>"  # outlives the run
 SERVER_HOST = "comlad-launcher.invalid"  # the address of the last successful `Probe`
 
@@ -32,6 +35,8 @@ class Platform(Message, frozen=True):
     machine: str  # as in `platform.machine()`
     glibc: str  # its version, or "" for a different C library
     abi: str  # such as "cpython-311-x86_64-linux-gnu"
+    packages: dict[str, str] = {}  # the version of each package in the host's own environment
+    missing_modules: list[str] = []  # among those that the launcher has asked about
 
 
 class Missing(Message, frozen=True):
@@ -65,6 +70,13 @@ class Prepared(Message, frozen=True):
     missing_data: list[str]
 
 
+class Install(Message, frozen=True):
+    """Receive the experiment's files. All paths are relative to the run's directory."""
+
+    bundles: dict[str, list[str]]  # the directories that get each bundle's files, by its name
+    folders: list[str]  # the directories that must exist even if they are empty
+
+
 class Certify(Message, frozen=True):
     ca: bytes
     certificates: list[bytes]  # of each process
@@ -83,17 +95,34 @@ class Probed(Message, frozen=True):
 
 
 class ProcessRequest(Struct, frozen=True):
-    """A `DeviceLaunch` with placeholders. The process starts in the home directory."""
+    """A `DeviceLaunch` with placeholders."""
 
     name: str  # for messages, such as "device 3"
     program: str | None
     command: list[str]
+    directory: str
     variables: dict[str, str]
     has_script: bool
 
 
 class Start(Message, frozen=True):
+    run_name: str  # of the run's directory; the same after a reconnection or a resume
     processes: dict[int, ProcessRequest]  # by index; finished processes are not started again
+    delay_s: float = 0.0
+
+
+class Copied(Message, frozen=True):
+    """The experiment's files are in the run's directory."""
+
+    directory: str  # its path, only to be shown to the user
+
+
+class Warned(Message, frozen=True):
+    """A process has logged a warning. Only its first warning with each code is reported."""
+
+    process: int  # its index
+    code: str
+    text: str
 
 
 class Exited(Message, frozen=True):
@@ -101,4 +130,5 @@ class Exited(Message, frozen=True):
     failure: str | None  # the reason, or None for the exit status 0
 
 
-Request = Prepare | Certify | Probe | Start
+Request = Prepare | Install | Certify | Probe | Start
+Report = Copied | Warned | Exited

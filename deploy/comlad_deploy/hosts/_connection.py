@@ -5,17 +5,18 @@ import os
 import re
 import signal
 import sys
-from collections.abc import AsyncIterator
+import zlib
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 import msgspec
 
 from comlad.errors import ComladError
 from comlad.system.printable import printable
 from comlad_deploy.agent import bootstrap
-from comlad_deploy.agent.messages import Message
+from comlad_deploy.agent.messages import Message, Report
 from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
@@ -80,13 +81,16 @@ class Connection:
         self._heartbeat = asyncio.create_task(self._send_heartbeats())
 
     @classmethod
-    async def open(cls, destination: Destination, openssh: OpenSsh, log: LogFile) -> Self:
+    async def open(
+        cls, destination: Destination, openssh: OpenSsh, log: LogFile, modules: Collection[str]
+    ) -> Self:
         """Start ssh, and send the bootstrap. A failed login shows in the first `receive`.
 
-        `log` receives everything that the host prints.
+        `log` receives everything that the host prints. The host's `Platform` says which of the
+        `modules` it lacks.
         """
-        source = Path(bootstrap.__file__).read_bytes()
-        command = _remote_command(destination.python, len(source))
+        source = zlib.compress(Path(bootstrap.__file__).read_bytes())
+        command = _remote_command(destination.python, len(source), modules)
         options = {
             "ServerAliveInterval": max(SILENCE_S // _HEARTBEATS_PER_SILENCE, 1),
             "ServerAliveCountMax": _HEARTBEATS_PER_SILENCE,
@@ -112,8 +116,17 @@ class Connection:
             async with _within(timeout_s):
                 await self._input.drain()
 
-    async def receive(self, kind: type[M], timeout_s: float | None) -> M:
+    async def receive(self, kind: type[M], timeout_s: float) -> M:
         """Return the next reply; raises HostError if it is late, or is not of this kind."""
+        reply: M = await self._receive(kind, timeout_s)
+        return reply
+
+    async def receive_report(self) -> Report:
+        """Wait without a limit for the next report on the running processes; raises HostError."""
+        report: Report = await self._receive(Report, timeout_s=None)
+        return report
+
+    async def _receive(self, kind: Any, timeout_s: float | None) -> Any:
         try:
             async with _within(timeout_s):
                 reply = msgspec.json.decode(await self._read_reply(), type=kind)
@@ -217,8 +230,8 @@ async def _within(timeout_s: float | None) -> AsyncIterator[None]:
         raise HostError(f"no answer for {timeout_s:.0f} s") from None
 
 
-def _remote_command(python: str | None, source_size: int) -> str:
-    """The command that finds a Python on the host, and runs the source code on its input."""
+def _remote_command(python: str | None, source_size: int, modules: Collection[str]) -> str:
+    """The command that finds a Python on the host, and runs the compressed code on its input."""
     if python is None:
         # This machine's own version is the most likely to give the same results.
         own_version = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -229,12 +242,14 @@ def _remote_command(python: str | None, source_size: int) -> str:
 
     is_too_old = "import sys; sys.exit(sys.version_info < (3, 11))"
     run_source = (
-        f"import signal, sys; signal.alarm({SILENCE_S}); exec(sys.stdin.buffer.read({source_size}))"
+        f"import signal, sys, zlib; signal.alarm({SILENCE_S}); "
+        f"exec(zlib.decompress(sys.stdin.buffer.read({source_size})))"
     )
+    arguments = " ".join([str(SILENCE_S), *sorted(modules)])
     script = (
         f"for python in {' '.join(candidates)}; do "
         f'"$python" -I -c "{is_too_old}" </dev/null >/dev/null 2>&1 && '
-        f'exec "$python" -I -c "{run_source}" {SILENCE_S}; done; '
+        f'exec "$python" -I -c "{run_source}" {arguments}; done; '
         f'"$python" -V </dev/null >&2; exit {_NO_PYTHON}'
     )
     # The login shell may be csh or fish. Single quotes mean the same in all shells, as long as they

@@ -1,19 +1,17 @@
 """Select the experiment's files for a host, and rewrite their paths.
 
-A host gets only files that the experiment names, and the local modules that these import. It never
-gets a whole directory. The files keep their positions relative to each other.
+A host gets only files that the experiment names, and the local modules that these import. The files
+keep their positions relative to each other, so a script starts in a copy of its own directory.
 
-An honest host gets the plugins that run on devices, a local pretrained model, and the code of the
-training script. A script's other arguments are paths on the host, because they may name private
-data. A host with attackers also gets the attack, and the experiment file with its seed. If the
-attack needs all training data, the host gets the loaded arrays, and never their source.
+An honest host gets the plugins that run on devices, a local pretrained model, the code of the
+training script, and `devices.files`. A script's other arguments are not sent, because they may name
+private data. A host with attackers also gets the attack, and the experiment file with its seed. If
+the attack needs all training data, the host gets the loaded arrays, and never their source.
 """
 
-import ast
 import os
 import sys
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -31,47 +29,61 @@ from comlad.experiment import (
 )
 from comlad.problems import Pretrained
 from comlad.problems.datasets import is_on_devices
-from comlad_deploy.agent.messages import FILES, RUN_DIRECTORY
+from comlad_deploy.agent.messages import FILES, HOME_DIRECTORY, RUN_DIRECTORY
+from comlad_deploy.hosts._listed_files import listed_paths
 from comlad_server.messages import shared_welcome
 from comlad_server.setup import PreparedRun, subsets_for
 
-_CODE_SUFFIXES = (".py", ".sh")
+CODE_SUFFIXES = (".py", ".sh")
 
 
 @dataclass(frozen=True, slots=True)
 class HostFiles:
-    """The files that a host gets.
+    """The files that a host gets. All paths are absolute paths on this machine.
 
     Attributes:
-        paths: Their absolute paths on this machine.
-        root: The directory that becomes the top of their bundle.
+        paths: The files.
+        listed: The files among them that only `devices.files` selects.
+        folders: The directories that must exist on the host, even if they are empty.
+        root: The directory that becomes the run's directory on the host.
     """
 
     paths: frozenset[Path]
+    listed: frozenset[Path]
+    folders: frozenset[Path]
     root: Path
 
     @classmethod
-    def of(cls, paths: Iterable[Path]) -> "HostFiles":
-        paths = frozenset(paths)
+    def of(cls, needed: Set[Path], listed: Set[Path], folders: Set[Path]) -> "HostFiles":
         # Include the directory above a package or a model, whose name must be kept.
-        parents = [import_root(path).parent for path in paths]
-        return cls(paths, root=Path(os.path.commonpath(parents or [Path("/")])))
+        parents = {import_root(path).parent for path in needed}
+        parents.update(path.parent for path in (*listed, *folders))
+        return cls(
+            paths=frozenset(needed | listed),
+            listed=frozenset(listed - needed),
+            folders=frozenset(folders),
+            root=Path(os.path.commonpath(parents or [Path("/")])),
+        )
 
     def by_name(self) -> dict[str, Path]:
-        return {path.relative_to(self.root).as_posix(): path for path in self.paths}
+        return {self.name_of(path): path for path in self.paths}
+
+    def name_of(self, path: Path) -> str:
+        """The path on the host, relative to the run's directory."""
+        return path.relative_to(self.root).as_posix()
 
     def contains(self, path: Path) -> bool:
-        """Return True if the host gets this file, or a file in this directory."""
+        """Return True if the host gets this file, or anything in this directory."""
         is_inside = path.is_relative_to(self.root)
-        return is_inside and any(file.is_relative_to(path) for file in self.paths)
+        return is_inside and any(each.is_relative_to(path) for each in self.paths | self.folders)
 
     def relative(self, path: Path) -> str:
         """The path on the host, relative to the agent's directory."""
-        return Path(FILES, path.relative_to(self.root)).as_posix()
+        return Path(FILES, self.name_of(path)).as_posix()
 
     def remote(self, path: Path) -> str:
-        """The path on the host, with a placeholder for the agent's directory."""
-        return f"{RUN_DIRECTORY}/{self.relative(path)}"
+        """The path on the host, with a placeholder for the run's directory."""
+        return Path(RUN_DIRECTORY, self.name_of(path)).as_posix()
 
     def command(self, words: Sequence[str], directory: Path) -> tuple[str, ...]:
         """Rewrite a command that would run in a local directory."""
@@ -79,33 +91,53 @@ class HostFiles:
         rewritten = []
         for word in words:
             path = _resolved(directory / word)
-            rewritten.append(self.remote(path) if path in code else word)
+            if path in code:
+                rewritten.append(self.remote(path))
+            elif os.path.isabs(word) and Path(word) in self.listed | self.folders:
+                rewritten.append(self.remote(Path(word)))
+            elif word.startswith("~/"):
+                rewritten.append(HOME_DIRECTORY + word.removeprefix("~"))
+            else:
+                rewritten.append(word)
         return _without_local_environment(rewritten)
 
 
 def select_files(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> HostFiles:
-    """The files for a host that runs these attacking processes, if any, and honest ones."""
-    experiment = prepared.experiment
-    paths = set(_device_plugins(prepared))
-    if isinstance(experiment.problem, Pretrained):
-        paths.update(experiment.problem.local_files)
-    if experiment.devices.command is not None:
-        paths.update(_code_of(experiment.devices.command, script_directory(experiment)))
-    if not attackers:
-        return HostFiles.of(paths)
+    """The files for a host that runs these attacking processes, if any, and honest ones.
 
+    Raises:
+        ConfigError: `devices.files` cannot be sent.
+    """
+    experiment = prepared.experiment
+    entries = set(listed_paths(experiment.devices.files or ()))
+    folders = {path for path in entries if path.is_dir()}
+    listed = entries - folders
+
+    needed = set(_device_plugins(prepared))
+    if isinstance(experiment.problem, Pretrained):
+        needed.update(experiment.problem.local_files)
+    if experiment.devices.command is not None:
+        folders.add(script_directory(experiment))
+        needed.update(_code_of(experiment.devices.command, script_directory(experiment)))
+    if attackers:
+        needed.update(_attack_files(experiment))
+    if attackers and isinstance(experiment.attack, ExternalAttack):
+        folders.add(Path.cwd())
+    return HostFiles.of(needed, listed, folders)
+
+
+def _attack_files(experiment: Experiment) -> set[Path]:
     attack = experiment.attack
     if isinstance(attack, ExternalAttack):
-        paths.update(_code_of(attack.command, Path.cwd()))
-        return HostFiles.of(paths)
+        return _code_of(attack.command, Path.cwd())
 
-    paths.update(python_files(experiment))  # reading the experiment file loads all of them
+    paths = set(python_files(experiment))  # reading the experiment file loads all of them
     if runs_program(attack):
         directory = Path(attack.directory or "")
         paths.update(_code_of(attack.command, directory))
         arguments = (directory / word for word in attack.command[1:] if not os.path.isabs(word))
         paths.update(_resolved(path) for path in arguments if os.path.isfile(path))
-    return HostFiles.of(paths)
+    return paths
 
 
 def needs_training_data(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> bool:
@@ -143,7 +175,7 @@ def attacker_experiment(experiment: Experiment, files: HostFiles) -> str:
                     return f"{moved}:{name}" if name else moved
         return value
 
-    devices = replace(experiment.devices, command=None, directory=None, names=None)
+    devices = replace(experiment.devices, command=None, directory=None, files=None, names=None)
     tables = write_experiment(replace(experiment, devices=devices))
     for name in tables.keys() - {"name", "script"}:  # their strings are never paths to comlad
         tables[name] = relocated(tables[name])
@@ -164,29 +196,6 @@ def remote_code_directories(experiment: Experiment, files: HostFiles) -> list[st
 
 def script_directory(experiment: Experiment) -> Path:
     return _resolved(Path(experiment.devices.directory or ""))
-
-
-def imported_modules(files: HostFiles) -> tuple[set[str], set[str]]:
-    """The top-level modules that the Python files import at their start, and anywhere."""
-    at_start: set[str] = set()
-    anywhere: set[str] = set()
-    for path in files.paths:
-        if path.suffix == ".py":
-            with suppress(SyntaxError, ValueError):  # running the file reports the error
-                module = ast.parse(path.read_bytes())
-                at_start.update(_modules_in(module.body))
-                anywhere.update(_modules_in(ast.walk(module)))
-    return at_start, anywhere
-
-
-def _modules_in(nodes: Iterable[ast.AST]) -> list[str]:
-    names = []
-    for node in nodes:
-        if isinstance(node, ast.Import):
-            names += [alias.name for alias in node.names]
-        elif isinstance(node, ast.ImportFrom) and node.module and node.level == 0:
-            names.append(node.module)
-    return [name.partition(".")[0] for name in names]
 
 
 def _device_plugins(prepared: PreparedRun) -> list[Path]:
@@ -213,9 +222,9 @@ def _code_of(command: Sequence[str], directory: Path) -> set[Path]:
 def _named_code(command: Sequence[str], directory: Path) -> list[Path]:
     """The scripts among the words of a command, and its program if that has a relative path."""
     program, *arguments = command
-    words = [word for word in arguments if word.endswith(_CODE_SUFFIXES)]
+    words = [word for word in arguments if word.endswith(CODE_SUFFIXES)]
     is_relative = "/" in program and not os.path.isabs(program)
-    if is_relative or program.endswith(_CODE_SUFFIXES):
+    if is_relative or program.endswith(CODE_SUFFIXES):
         words.append(program)
     return [_resolved(directory / word) for word in words if os.path.isfile(directory / word)]
 

@@ -1,13 +1,14 @@
-"""One host during a run: set it up, follow its processes, and reconnect if it is lost.
+"""One host during a run: set it up, follow and restart its processes, and reconnect if it is lost.
 
 This module only reports. To the server, a lost host is a set of missing devices.
 """
 
 import asyncio
 import logging
+import re
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +25,8 @@ from comlad_deploy.hosts import _connection
 from comlad_deploy.hosts._connection import Connection, ConnectionEnded, HostError, invalid_reply
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
+from comlad_deploy.hosts._processes import HostProcesses, Process
+from comlad_deploy.hosts._reports import ABSENT_ATTACKERS, Consequence, HostReports, Origin, quoted
 from comlad_deploy.hosts._route import Route, ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import HostStatus, SetupState
@@ -36,7 +39,10 @@ from comlad_server.storage.result_files import log_path, record_host
 logger = logging.getLogger(__name__)
 
 _MAX_LOG_BYTES = 2**25
-_MAX_REASON_LENGTH = 500
+_MAX_REASON_LENGTH = 600
+# An honest process reports each warning code only once, and has far fewer codes.
+_MAX_REPORTS_PER_PROCESS = 500
+_RUN_ID_DIGITS = 12  # in the name of a run's directory
 _STOP_S = GRACE_S + 5  # longer than the agent waits for its processes
 _IDLE_STOP_S = 2.0
 _FIRST_RETRY_S = 1.0
@@ -72,44 +78,48 @@ class SharedResources:
     openssh: OpenSsh
     server_port: ServerPort
     logins: Logins
+    reports: HostReports
 
 
 class Host:
     """The connection and the device processes of one host.
 
     Attributes:
-        warnings: The first warning about a lost connection, and about each failed process.
+        warnings: The first warning about each set of devices that a lost connection has cost.
         unrecorded_bytes: The bytes that `connect` has sent, and that hosts.json does not have yet.
     """
 
     def __init__(self, setup: HostSetup, shared: SharedResources) -> None:
         self.plan = setup.plan
         self.name = setup.plan.destination.name
-        self.warnings: dict[tuple[str, tuple[int, ...]], Notice] = {}  # by code and devices
+        self.warnings: dict[tuple[int, ...], Notice] = {}
         self.unrecorded_bytes = 0
         self._setup = setup
         self._shared = shared
         self._log = LogFile(_MAX_LOG_BYTES)
         self._directory: Path | None = None  # the output directory, once the server has set it up
+        self._run_name = ""  # of the run's directory on the host
         self._has_directory = asyncio.Event()
         self._setup_state = SetupState.PENDING
         self._setup_problem = ""
         self._connection: Connection | None = None
         self._route: Route | None = None  # set while the host is ready or running
         self._has_processes = False
+        self._processes = HostProcesses(self.plan.processes)
         self._shown_count = 0
+        self._has_shown_directory = False
 
-        # A process is identified by its device IDs, and is in at most one of these collections.
-        self._finished: set[tuple[int, ...]] = set()
-        self._banned: set[tuple[int, ...]] = set()  # excluded by audits
-        self._failures: dict[tuple[int, ...], str] = {}  # on the current connection
+        if names := sorted(self.plan.files.by_name()):
+            self._log.write(f"{_now()} this host gets these files:", *names)
 
     async def connect(self) -> None:
         """Log in, and prepare everything except the processes; raises HostError."""
         shared = self._shared
         await self._setup.pack_sources()
         async with shared.logins.turn():
-            connection = await Connection.open(self.plan.destination, shared.openssh, self._log)
+            connection = await Connection.open(
+                self.plan.destination, shared.openssh, self._log, self.plan.modules
+            )
             self._connection = connection
             platform = await connection.receive(messages.Platform, _connection.SILENCE_S)
         try:
@@ -122,13 +132,14 @@ class Host:
 
     @property
     def status(self) -> HostStatus:
-        devices = set(self.plan.devices).difference(*self._banned)
-        exited = set(chain(*self._finished, *self._failures))
+        processes = self._processes
+        devices = set(self.plan.devices).difference(*processes.banned)
+        exited = set(chain(*processes.finished, *processes.failures))
         return HostStatus(
             name=self.name,
             devices=sorted(devices),
             exited=exited,
-            failures=dict(self._failures),
+            failures=dict(processes.failures),
             setup=self._setup_state,
             setup_problem=self._setup_problem,
         )
@@ -138,7 +149,7 @@ class Host:
         """The devices whose processes have been started on this connection, and have not exited."""
         if not self._has_processes:
             return []
-        return list(chain(*(ids for ids in self._unfinished() if ids not in self._failures)))
+        return list(chain(*self._processes.running))
 
     def describe(self) -> str:
         """The line that shows the user which devices run on this host."""
@@ -165,9 +176,11 @@ class Host:
                 self._note_failed_setup(reason)
             await self.close()
 
-    def begin(self, directory: Path) -> None:
+    def begin(self, directory: Path, run_id: str) -> None:
         """Let the processes start. The server is listening, and has set up the output directory."""
         self._directory = directory
+        # Hosts may share a home directory, so the name includes the host's.
+        self._run_name = re.sub(r"[^\w.-]", "-", f"{run_id[:_RUN_ID_DIGITS]}-{self.name}")
         self._log.save_in(log_path(directory, self.name))
         with suppress(OSError):  # the server reports a full disk
             self._record(has_tunnel=False)
@@ -194,22 +207,24 @@ class Host:
             problem = f"the run ended before {self._describe_unfinished()} was set up"
             self._warn_of_absence(f"{problem}; check the host and its network")
 
-    def report_failures(self) -> None:
-        """Warn once about each process that has failed.
+    def handle_failures(self, *, may_restart: bool) -> None:
+        """Report the failed processes, and restart those that have restarts left."""
+        for ids, failure in list(self._processes.failures.items()):
+            delay_s = None
+            if may_restart and self._has_processes:
+                delay_s = self._processes.restart(ids)
 
-        Warns:
-            host-process-failed: A device process on one of the --hosts has failed.
-                Fix: Read the host's log, whose path is in the message.
-        """
-        for ids, failure in self._failures.items():
-            if ("host-process-failed", ids) not in self.warnings:
-                assert self._directory is not None  # processes start only after it is set
-                text = f"{self.name} reports: {failure}; see {log_path(self._directory, self.name)}"
-                self._warn(Notice("host-process-failed", text + self._caveat(ids), devices=ids))
+            consequence = Consequence.STAYS_DOWN
+            if delay_s is not None:
+                consequence = Consequence.RESTARTED
+                self._log.write(f"{_now()} restarting {describe_devices(ids)}")
+                self._start([ids], delay_s)
+            origin = self._origin(ids)
+            self._shared.reports.add_failure(origin, failure, consequence, time.monotonic())
 
     async def _run_and_reconnect(self) -> None:
         retry_s = _FIRST_RETRY_S
-        while self._unfinished():
+        while self._processes.unfinished:
             route = await self._try_to_connect()
             if route is not None:
                 await self._has_directory.wait()
@@ -257,7 +272,7 @@ class Host:
             self._report_loss("the connection has ended" if has_ended else str(error))
         self._route = None
         self._has_processes = False
-        self._failures.clear()  # the host may have been shutting down
+        self._processes.failures.clear()  # the host may have been shutting down
 
     async def _run_processes(self, route: Route) -> None:
         """Start the unfinished processes, and note their exits until the connection ends."""
@@ -265,23 +280,50 @@ class Host:
         self._record(has_tunnel=route.is_tunnel)
         self._log.write(f"{_now()} starting {self.describe()}")
 
-        unfinished = self._unfinished()
-        running = {}
-        for index, ids in enumerate(self.plan.processes):
-            if ids in unfinished:
-                running[index] = self.plan.request(index, route.port)
-        self._connection.send(messages.Start(processes=running))
+        self._start(self._processes.unfinished)
         self._has_processes = True
 
-        while True:
-            exited = await self._connection.receive(messages.Exited, timeout_s=None)
-            if running.pop(exited.process, None) is None:
-                raise invalid_reply()
-            self._note_exit(self.plan.processes[exited.process], exited.failure)
+        for _ in range(_MAX_REPORTS_PER_PROCESS * len(self.plan.processes)):
+            match await self._connection.receive_report():
+                case messages.Copied(directory=directory):
+                    self._show_script_directory(directory)
+                case messages.Warned(process=index, code=code, text=text):
+                    origin = self._origin(self._running_process(index))
+                    self._shared.reports.add_warning(origin, code, text, time.monotonic())
+                case messages.Exited(process=index, failure=failure):
+                    self._note_exit(self._running_process(index), failure)
+        raise invalid_reply()
 
-    def _note_exit(self, ids: tuple[int, ...], failure: str | None) -> None:
+    def _start(self, processes: Sequence[Process], delay_s: float = 0.0) -> None:
+        assert self._connection is not None
+        assert self._route is not None
+        indices = map(self.plan.processes.index, processes)
+        requests = {index: self.plan.request(index, self._route.port) for index in indices}
+        start = messages.Start(run_name=self._run_name, processes=requests, delay_s=delay_s)
+        self._connection.send(start)
+
+    def _running_process(self, index: int) -> Process:
+        """The process that a report names; raises HostError unless it is running."""
+        is_known = index in range(len(self.plan.processes))
+        if not is_known or self.plan.processes[index] not in self._processes.running:
+            raise invalid_reply()
+        return self.plan.processes[index]
+
+    def _show_script_directory(self, run_directory: str) -> None:
+        if self._has_shown_directory or not self.plan.experiment.uses_scripts:
+            return
+        self._has_shown_directory = True
+        path = f"{run_directory}/{self.plan.script_folder}"
+        line = f"{self.name}: the script's own output files stay in {quoted(path)}"
+        self._log.write(f"{_now()} {line}")
+        print(line, file=sys.stderr, flush=True)
+
+    def _origin(self, ids: Process) -> Origin:
+        return Origin(self.name, ids, is_attacker=ids[0] in self.plan.attackers)
+
+    def _note_exit(self, ids: Process, failure: str | None) -> None:
         if failure is None:
-            self._finished.add(ids)
+            self._processes.finished.add(ids)
             return
 
         failure = printable(failure, _MAX_REASON_LENGTH)
@@ -290,14 +332,14 @@ class Host:
         assert self._directory is not None
         bans = standing_bans(read_findings(self._directory))
         if {ban.device for ban in bans}.issuperset(ids):
-            self._banned.add(ids)
+            self._processes.banned.add(ids)
         elif self._is_finished_attacker(ids):
-            log_late_attacker_failure(f"{self.name} reports: {failure}")
-            self._finished.add(ids)
+            log_late_attacker_failure(f"{self.name} reports {quoted(failure)}")
+            self._processes.finished.add(ids)
         else:
-            self._failures[ids] = failure
+            self._processes.failures[ids] = failure
 
-    def _is_finished_attacker(self, ids: tuple[int, ...]) -> bool:
+    def _is_finished_attacker(self, ids: Process) -> bool:
         """Return True for an external attacker that has stayed until the end of the run."""
         is_external = isinstance(self.plan.experiment.attack, ExternalAttack)
         if not is_external or ids[0] not in self.plan.attackers:
@@ -312,7 +354,7 @@ class Host:
 
     def _report_loss(self, reason: str) -> None:
         self._log.write(f"{_now()} lost the host: {reason}")
-        if self._unfinished():
+        if self._processes.unfinished:
             problem = f"lost {self._describe_unfinished()} ({reason})"
             self._warn_of_absence(f"{problem}; a host rejoins when SSH works again")
 
@@ -324,34 +366,24 @@ class Host:
                 Fix: Check the host and its network. It joins the run when SSH works again.
         """
         ids = self._unfinished_devices()
-        self._warn(Notice("host-lost", text + self._caveat(ids), devices=ids))
+        if not set(ids).isdisjoint(self.plan.attackers):
+            text += f"; {ABSENT_ATTACKERS}"
+        notice = Notice("host-lost", text, devices=ids)
+        self.warnings.setdefault(ids, notice)
+        if self._may_show():
+            log_notice(logger, notice)
 
     def _describe_unfinished(self) -> str:
         return f"{self.name} with {describe_devices(self._unfinished_devices())}"
 
     def _unfinished_devices(self) -> tuple[int, ...]:
-        return tuple(sorted(chain(*self._unfinished())))
-
-    def _unfinished(self) -> list[tuple[int, ...]]:
-        """The processes that a new connection would start."""
-        ended = self._finished | self._banned
-        return [ids for ids in self.plan.processes if ids not in ended]
+        return tuple(sorted(chain(*self._processes.unfinished)))
 
     def _record(self, *, has_tunnel: bool) -> None:
         if self._directory is not None:
             host = SshHost(self.name, list(self.plan.devices), has_tunnel)
             record_host(self._directory, host, self.unrecorded_bytes)
             self.unrecorded_bytes = 0
-
-    def _caveat(self, ids: tuple[int, ...]) -> str:
-        if set(ids).isdisjoint(self.plan.attackers):
-            return ""
-        return "; absent attackers do not attack, so the results may understate the attack"
-
-    def _warn(self, notice: Notice) -> None:
-        self.warnings.setdefault((notice.code, notice.devices), notice)
-        if self._may_show():
-            log_notice(logger, notice)
 
     def _may_show(self) -> bool:
         self._shown_count += 1

@@ -5,6 +5,7 @@ device finds its data on the same host whichever devices attack.
 """
 
 import math
+import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -17,7 +18,8 @@ from comlad.errors import ConfigError, Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
 from comlad.problems.datasets import PACKAGED, Data
 from comlad_deploy.agent.messages import (
-    FILES,
+    AGENT_DIRECTORY,
+    HOME_DIRECTORY,
     RUN_DIRECTORY,
     SERVER_HOST,
     STATE_DIRECTORY,
@@ -26,6 +28,7 @@ from comlad_deploy.agent.messages import (
 from comlad_deploy.hosts import _files
 from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._files import HostFiles
+from comlad_deploy.hosts._imports import imported_modules, module_search_path
 from comlad_deploy.launch import (
     Groups,
     Placement,
@@ -71,6 +74,7 @@ class HostPlan:
         processes: The device IDs of each process.
         attackers: The IDs of the devices that run the attack.
         files: The experiment's files that the host gets.
+        search_path: The directories among them in which Python must look for modules.
         attacker_experiment: The text of the experiment file, if the host's attackers need it.
         training_data: The data of all devices, if the host's attackers need it.
         packages: The packages that the host gets in addition to comlad's dependencies.
@@ -84,6 +88,7 @@ class HostPlan:
     processes: Groups
     attackers: tuple[int, ...]
     files: HostFiles
+    search_path: tuple[str, ...]
     attacker_experiment: str | None
     training_data: Data | None
     packages: frozenset[str]
@@ -96,22 +101,33 @@ class HostPlan:
     def devices(self) -> tuple[int, ...]:
         return tuple(sorted(chain.from_iterable(self.processes)))
 
+    @property
+    def script_folder(self) -> str:
+        """The working directory of the scripts, relative to the run's directory."""
+        return self.files.name_of(_files.script_directory(self.experiment))
+
     def request(self, index: int, port: int) -> ProcessRequest:
         """The request to start a process, for a server that the host reaches at this port."""
         ids = self.processes[index]
         placement = replace(
-            self.placement, server=f"{SERVER_HOST}:{port}", keys=f"{RUN_DIRECTORY}/keys/{index}"
+            self.placement, server=f"{SERVER_HOST}:{port}", keys=f"{AGENT_DIRECTORY}/keys/{index}"
         )
         launch = device_launch(self.experiment, ids, placement)
 
         variables = dict(launch.variables)
-        directory = _files.script_directory(self.experiment)
-        if "-m" in launch.command and self.files.contains(directory):
-            variables["PYTHONPATH"] = self.files.remote(directory)
+        if self.search_path:
+            variables["PYTHONPATH"] = os.pathsep.join(self.search_path)
+
+        directory = HOME_DIRECTORY
+        if launch.program is None:
+            directory = self.files.remote(Path.cwd())
+        elif launch.has_script:
+            directory = self.files.remote(_files.script_directory(self.experiment))
         return ProcessRequest(
             name=describe_devices(ids),
             program=launch.program,
             command=list(launch.command),
+            directory=directory,
             variables=variables,
             has_script=launch.has_script,
         )
@@ -212,7 +228,7 @@ def _plan_host(
         attacker_experiment = _files.attacker_experiment(experiment, files)
     needs_data = _files.needs_training_data(prepared, attackers)
 
-    # The processes start in the home directory.
+    # Devices without a script start in the home directory.
     source = prepared.device_source.removeprefix("~/")
     data = []
     if source:
@@ -225,8 +241,8 @@ def _plan_host(
             packages.add("pyarrow")
 
     placement = Placement(
-        experiment_file=f"{RUN_DIRECTORY}/experiment.toml",
-        training_data=f"{RUN_DIRECTORY}/{FILES}/{TRAINING_DATA}" if needs_data else None,
+        experiment_file=f"{AGENT_DIRECTORY}/experiment.toml",
+        training_data=f"{RUN_DIRECTORY}/{TRAINING_DATA}" if needs_data else None,
         code=_files.remote_code_directories(experiment, files),
         data=source or None,
         reports=options.reports,
@@ -239,6 +255,7 @@ def _plan_host(
         processes=processes,
         attackers=tuple(sorted(chain(*attackers))),
         files=files,
+        search_path=tuple(module_search_path(files)),
         attacker_experiment=attacker_experiment,
         training_data=prepared.data if needs_data else None,
         packages=frozenset(packages),
@@ -264,7 +281,10 @@ def _with_remote_commands(
 
 def _python_needs(experiment: Experiment, files: HostFiles) -> tuple[set[str], set[str]]:
     """The packages to send, and the modules that the host must have itself."""
-    at_start, anywhere = _files.imported_modules(files)
+    at_start, anywhere = imported_modules(files.paths - files.listed)
+    listed_at_start, listed_anywhere = imported_modules(files.listed)
+    anywhere |= listed_anywhere
+    at_start |= listed_at_start & {"torch"}  # a listed folder may have modules that never run
     packages = {_OPTIONAL_PACKAGES[name] for name in anywhere & _OPTIONAL_PACKAGES.keys()}
 
     modules = set(getattr(experiment.problem, "MODULES", ()))
@@ -283,12 +303,23 @@ def _host_programs(
     """The programs of the experiment's commands, except for those that the host is sent."""
     programs = []
     if experiment.devices.command is not None:
-        programs.append(experiment.devices.command[0])
+        programs.append(_startable(experiment.devices.command[0], key="devices.command"))
 
     attack = experiment.attack
     if has_attackers and isinstance(attack, ExternalAttack):
-        programs.append(attack.command[0])
+        programs.append(_startable(attack.command[0], key="attack.command"))
     elif has_attackers and runs_program(attack):
         attack_directory = Path(attack.directory or "")
         programs.append(files.command(attack.command, attack_directory)[0])
-    return tuple(program for program in programs if not program.startswith(RUN_DIRECTORY))
+    unsent = (program for program in programs if not program.startswith(RUN_DIRECTORY))
+    return tuple(program.replace(HOME_DIRECTORY, "~") for program in unsent)
+
+
+def _startable(program: str, key: str) -> str:
+    """Return a program, unless its path is relative to the project, which does not contain it."""
+    is_relative = "/" in program and not program.startswith(("/", RUN_DIRECTORY, HOME_DIRECTORY))
+    if is_relative:
+        problem = f"{key} starts {program}, which this machine does not have"
+        fix = f"if it is in the hosts' home directories, write ~/{program}"
+        raise ConfigError(f"{problem}; {fix}", key=key, code="unavailable")
+    return program

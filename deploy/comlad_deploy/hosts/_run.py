@@ -2,7 +2,9 @@
 
 import asyncio
 import logging
+import math
 import secrets
+import shlex
 import sys
 import tempfile
 import time
@@ -25,6 +27,7 @@ from comlad_deploy.hosts._host import Host, Logins, SharedResources
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
+from comlad_deploy.hosts._reports import HostReports, missing_file_hint
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, SetupState, Supervision
@@ -35,6 +38,7 @@ from comlad_server.events import Event, Observer
 from comlad_server.records import Summary, read_hosts, read_summary
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.result_files import log_path, write_summary
+from comlad_server.storage.run_file import read_run_file
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +52,7 @@ class _Cluster:
     """The hosts of a run, and the resources of its server."""
 
     hosts: list[Host]
+    reports: HostReports
     server_port: ServerPort
     server_keys: Path
     marking: dict[str, str]  # the environment variables that mark a process for the watchdog
@@ -61,6 +66,10 @@ class _Cluster:
     def start_setups(self) -> None:
         for host in self.hosts:
             self.tasks[host] = asyncio.create_task(host.run())
+
+    def handle_failures(self, *, may_restart: bool) -> None:
+        for host in self.hosts:
+            host.handle_failures(may_restart=may_restart)
 
     def cancel(self, hosts: Sequence[Host]) -> None:
         """Stop setting up and following these hosts. Their processes continue until `close`."""
@@ -120,27 +129,20 @@ async def run_on_hosts(
         supervision.observe(event, time.monotonic())
         watch(event)
 
-    async with _new_cluster(prepared, hosts, options, forks_server=True) as cluster:
+    async with _new_cluster(prepared, hosts, options, directory) as cluster:
         async with cluster.server_port.standing_in():
             await _set_up_enough_hosts(cluster, supervision)
         if not strict:
             _show_placement(experiment, cluster.hosts)
         server = ServerProcess(experiment, directory, observe)
-        async with _running(server, cluster, server_options):
-            await _follow(server, cluster, supervision)
+        async with _running(server, experiment, cluster, server_options):
+            await _follow(server, cluster, supervision, can_resume=saves_states)
             cluster.cancel([host for host in cluster.hosts if not host.running_devices])
             if await server.wait():
                 await _wait_for_devices(experiment, server.summary(), cluster.hosts)
-        for host in cluster.hosts:
-            host.report_failures()
-            host.report_unfinished_setup()
-
-    warnings = [warning for host in cluster.hosts for warning in host.warnings.values()]
-    summary = server.summary()
-    if warnings:
-        summary = summary.with_warnings(warnings)
-        write_summary(directory, summary)
-    return summary
+            for host in cluster.hosts:
+                host.report_unfinished_setup()
+    return server.summary()
 
 
 async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: int = 1) -> int:
@@ -155,7 +157,7 @@ async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: 
         ConfigError: The experiment cannot run on hosts, or too few hosts are usable.
     """
     options = DeviceOptions(per_process)
-    async with _new_cluster(prepared, hosts, options, forks_server=False) as cluster:
+    async with _new_cluster(prepared, hosts, options, directory=None) as cluster:
         async with cluster.server_port.standing_in():
             await _set_up_enough_hosts(cluster, Supervision(prepared.experiment.devices))
             await _wait_for_pending_hosts(cluster)
@@ -174,9 +176,12 @@ def has_same_placement(experiment: Experiment, hosts: Sequence[str], directory: 
 
 @asynccontextmanager
 async def _new_cluster(
-    prepared: PreparedRun, entries: Sequence[str], options: DeviceOptions, *, forks_server: bool
+    prepared: PreparedRun, entries: Sequence[str], options: DeviceOptions, directory: Path | None
 ) -> AsyncIterator[_Cluster]:
-    """Plan the run, and create its resources. Disconnect all hosts after the block."""
+    """Plan the run, and create its resources. Disconnect all hosts after the block.
+
+    `directory` is the output directory, or None if the hosts are only checked.
+    """
     require_posix("--hosts", "use WSL, or invite the hosts with comlad keys --invite")
     require_packages("--hosts", "uv", key="--hosts")
     plans = plan_hosts(prepared, entries, options)
@@ -185,20 +190,21 @@ async def _new_cluster(
         scratch = Path(stack.enter_context(_private_directory()))
         marking = stack.enter_context(watchdog(scratch=str(scratch)))
         fork_server = None
-        if forks_server:  # the server's imports then overlap with the logins
+        if directory is not None:  # the server's imports then overlap with the logins
             fork_server = stack.enter_context(closing(ForkServer(marking)))
             fork_server.warm_up(libraries_of(prepared.experiment))
 
         authority = RunAuthority(scratch / "server")
         packer = Packer()
         port = ServerPort()
-        shared = SharedResources(OpenSsh(scratch, marking), port, Logins())
+        reports = HostReports(logs=_logs_in(directory or scratch))
+        shared = SharedResources(OpenSsh(scratch, marking), port, Logins(), reports)
         hosts = []
         for plan in plans:
             marker = f"COMLAD_HOST_{secrets.token_hex(8)}"
             hosts.append(Host(HostSetup(plan, packer, authority, marker), shared))
 
-        cluster = _Cluster(hosts, port, authority.server_keys, marking, fork_server)
+        cluster = _Cluster(hosts, reports, port, authority.server_keys, marking, fork_server)
         stack.push_async_callback(cluster.close)
         yield cluster
 
@@ -228,7 +234,7 @@ async def _wait_for_pending_hosts(cluster: _Cluster) -> None:
 
 @asynccontextmanager
 async def _running(
-    server: ServerProcess, cluster: _Cluster, options: Sequence[str]
+    server: ServerProcess, experiment: Experiment, cluster: _Cluster, options: Sequence[str]
 ) -> AsyncIterator[None]:
     """Start the server, and let the hosts start their devices. Afterward, stop the server."""
     log = LogFile()
@@ -244,41 +250,82 @@ async def _running(
         )
         log.save_in(log_path(server.directory, host=None))
         cluster.server_port.note_server()
+        run = read_run_file(server.directory, experiment)
+        assert run is not None  # the server writes it before it listens
         for host in cluster.hosts:
-            host.begin(server.directory)
+            host.begin(server.directory, run.id)
         yield
+    except BaseException:  # the command then does not show the summary's warnings
+        _show_reports(cluster, now=math.inf)
+        raise
     finally:
         cluster.cancel(cluster.hosts)
         await server.stop()
+        _add_warnings_to_summary(cluster, server.directory)
 
 
-async def _follow(server: ServerProcess, cluster: _Cluster, supervision: Supervision) -> None:
+def _show_reports(cluster: _Cluster, now: float) -> None:
+    for notice in cluster.reports.take_due(now):
+        log_notice(logger, notice)
+
+
+def _add_warnings_to_summary(cluster: _Cluster, directory: Path) -> None:
+    cluster.handle_failures(may_restart=False)
+    warnings = [warning for host in cluster.hosts for warning in host.warnings.values()]
+    warnings += cluster.reports.notices
+
+    summary = read_summary(directory)
+    if warnings and summary is not None:
+        write_summary(directory, summary.with_warnings(warnings))
+
+
+async def _follow(
+    server: ServerProcess, cluster: _Cluster, supervision: Supervision, *, can_resume: bool
+) -> None:
     """Pass on the server's events until it exits; raises ProcessError if it waits in vain."""
     events = asyncio.create_task(server.pass_events())
-    logs = log_path(server.directory, host=None).parent
     try:
         while not events.done():
             await asyncio.wait([events], timeout=_POLL_S)
+            _show_reports(cluster, time.monotonic())
             if not server.has_started:
-                if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
-                    heading = f"cannot start the devices on all hosts (see {logs})"
-                    fix = supervision.quorum_fix(cluster.statuses)
-                    raise ProcessError(_with_reasons(heading, problems, fix))
+                _check_start(server.directory, cluster, supervision)
+                continue
+            if not any(host.failures for host in cluster.statuses):
                 continue
 
-            for host in cluster.hosts:
-                host.report_failures()
-            if problems := supervision.hopeless_wait(cluster.statuses):
-                summary = read_summary(server.directory)
-                if summary is None:
-                    heading = f"too few devices remain; fix them, and pass --resume (see {logs})"
-                    raise ProcessError(_with_reasons(heading, problems))
-                if summary.provisional:
-                    server.terminate()  # only ends the server's wait for the final model
-                await events
+            summary = read_summary(server.directory)
+            has_rounds_left = summary is None
+            cluster.handle_failures(may_restart=has_rounds_left)
+            problems = supervision.hopeless_wait(cluster.statuses, has_rounds_left=has_rounds_left)
+            if not problems:
+                continue
+            if summary is None:
+                raise _too_few_devices(problems, server.directory, can_resume=can_resume)
+            if summary.provisional:
+                server.terminate()  # only ends the server's wait for the final model
+            await events
         events.result()
     finally:
         events.cancel()
+
+
+def _check_start(directory: Path, cluster: _Cluster, supervision: Supervision) -> None:
+    """Raise ProcessError if the first round cannot open."""
+    if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
+        heading = f"cannot start the devices on all hosts (see {_logs_in(directory)})"
+        fix = missing_file_hint(list(problems.values())) or supervision.quorum_fix(cluster.statuses)
+        raise ProcessError(_with_reasons(heading, problems, fix))
+
+
+def _too_few_devices(
+    problems: Mapping[str, str], directory: Path, *, can_resume: bool
+) -> ProcessError:
+    heading = f"too few devices remain, even after restarts (see {_logs_in(directory)})"
+    fix = "fix the cause, and repeat the command"
+    if can_resume:
+        fix += f" with --out {shlex.quote(str(directory))} --resume"
+    return ProcessError(_with_reasons(heading, problems, fix))
 
 
 async def _wait_for_devices(
@@ -308,6 +355,10 @@ def _show_placement(experiment: Experiment, hosts: Sequence[Host]) -> None:
         print(host.describe(), file=sys.stderr, flush=True)
     if warning := tolerance_warning(experiment, [host.plan for host in hosts]):
         log_notice(logger, warning)
+
+
+def _logs_in(directory: Path) -> Path:
+    return log_path(directory, host=None).parent
 
 
 def _private_directory() -> tempfile.TemporaryDirectory[str]:

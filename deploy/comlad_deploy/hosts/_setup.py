@@ -1,4 +1,7 @@
-"""Install the software on a host, check it, and certify its keys."""
+"""Install the software on a host, check it, send the experiment's files, and certify its keys.
+
+The files may be large, so they are sent only to a host that has passed all checks.
+"""
 
 import asyncio
 import sys
@@ -8,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 from packaging.version import InvalidVersion, Version
 
@@ -18,9 +22,12 @@ from comlad.wire import readable_bytes
 from comlad_deploy.agent import messages
 from comlad_deploy.hosts import _connection
 from comlad_deploy.hosts._authority import RunAuthority
-from comlad_deploy.hosts._bundles import Bundle, FileBundle, Packer, Target, Wheel, required_version
+from comlad_deploy.hosts._bundles import Bundle, FileBundle, Packer, split_into_bundles
 from comlad_deploy.hosts._connection import Connection, HostError, invalid_reply
+from comlad_deploy.hosts._packages import Target, Wheel, required_version, valid_versions
 from comlad_deploy.hosts._plan import TRAINING_DATA, HostPlan
+
+B = TypeVar("B", bound=Bundle)
 
 # A transfer gets `SILENCE_S` for each chunk, so the slowest usable link has 17 kbit/s.
 _CHUNK_BYTES = 2**17
@@ -49,8 +56,9 @@ class HostSetup:
     authority: RunAuthority
     marker: str
     _target: Target | None = None
-    _sources: list[FileBundle] = field(default_factory=list)
-    _bundles: list[Bundle] = field(default_factory=list)
+    _comlad: FileBundle | None = None
+    _files: list[tuple[str, FileBundle]] = field(default_factory=list)  # each with its directory
+    _wheels: list[Wheel] = field(default_factory=list)
     _transfers: Counter[str] = field(default_factory=Counter)  # by the name of the bundle
 
     async def pack_sources(self) -> None:
@@ -59,74 +67,96 @@ class HostSetup:
         Raises:
             HostError: The files cannot be packed.
         """
-        if self._sources:
+        if self._comlad is not None:
             return
         contents: dict[str, Path | bytes] = {**self.plan.files.by_name()}
         if self.plan.training_data is not None:
             contents[TRAINING_DATA] = encode_training_data(self.plan.training_data)
         with _packing():
-            sources = [FileBundle("files", contents), self.packer.comlad]
-            for bundle in sources:
-                await self.packer.freeze(bundle)
-        self._sources = sources
+            self._files = [
+                (folder, await self.packer.freeze(bundle))
+                for folder, bundle in split_into_bundles(contents)
+            ]
+            self._comlad = await self.packer.freeze(self.packer.comlad)
 
     async def complete(self, connection: Connection, platform: messages.Platform) -> None:
         """Prepare a host after `pack_sources`; raises HostError if it is unusable."""
-        target = Target.of(platform)
-        with _packing():
-            bundles = await self._bundles_for(target)
-            await self._install(connection, bundles, target)
-        await connection.receive(messages.Ready, _slow_step_s())
-        await self._prepare(connection)
+        if missing := _join_reported(sorted(self.plan.modules), platform.missing_modules):
+            problem = f"it cannot import {missing}, which comlad does not send"
+            raise HostError(f"{problem}; {_environment_advice(self.plan)}")
 
-    async def _bundles_for(self, target: Target) -> list[Bundle]:
-        """The experiment's files, comlad and the dependencies, as at the first connection."""
+        with _packing():
+            await self._install_software(connection, platform)
+            await connection.receive(messages.Ready, _slow_step_s())
+            certificates = await self._prepare(connection)
+            await self._install_files(connection)
+        connection.send(messages.Certify(ca=self.authority.certificate, certificates=certificates))
+
+    async def _install_software(self, connection: Connection, platform: messages.Platform) -> None:
+        """Send comlad and its dependencies, as selected at the first connection."""
+        target = Target.of(platform)
+        is_named = self.plan.destination.python is not None
+        own = valid_versions(platform.packages) if is_named else {}
         if self._target is None:
-            wheels = await self.packer.dependencies(target, self.plan.packages)
-            self._bundles = [*self._sources, *wheels]
+            self._wheels = await self.packer.dependencies(target, self.plan.packages, own)
             self._target = target
+            self._show_replaced_packages(own)
         elif target != self._target:  # each new platform would cost this machine large downloads
             raise HostError("its platform or its Python has changed during the run")
-        return self._bundles
 
-    async def _install(self, connection: Connection, bundles: list[Bundle], target: Target) -> None:
+        assert self._comlad is not None
+        bundles: list[Bundle] = [self._comlad, *self._wheels]
         connection.send({"bundles": [bundle.name for bundle in bundles]})
+        missing = await self._receive_missing(connection, bundles)
 
+        wheels = [bundle for bundle in missing if isinstance(bundle, Wheel)]
+        for wheel in wheels:
+            if wheel.local_version and wheel.package not in own:
+                versions = f"{wheel.package} {wheel.version} instead of {wheel.local_version}"
+                self._show(f"gets {versions}, which does not fit its platform or its packages")
+        if wheels:
+            self._show(f"packing the software for Python {target.python} on {target.platform}")
+        await self._send(connection, missing, contents="software")
+
+    def _show_replaced_packages(self, own: Mapping[str, str]) -> None:
+        for wheel in self._wheels:
+            if wheel.package in own:
+                unsupported = f"comlad cannot use its {wheel.package} {own[wheel.package]}"
+                self._show(f"{unsupported}, so the devices and scripts get {wheel.version}")
+
+    async def _install_files(self, connection: Connection) -> None:
+        bundles: dict[str, FileBundle] = {}
+        directories: dict[str, list[str]] = {}
+        for folder, bundle in self._files:
+            bundles[bundle.name] = bundle
+            directories.setdefault(bundle.name, []).append(folder)
+
+        folders = set(map(self.plan.files.name_of, self.plan.files.folders))
+        folders.difference_update(folder for folder, _ in self._files)
+        connection.send(messages.Install(bundles=directories, folders=sorted(folders)))
+        missing = await self._receive_missing(connection, list(bundles.values()))
+        await self._send(connection, missing, contents=_describe_files(self.plan, missing))
+
+    async def _receive_missing(self, connection: Connection, bundles: Sequence[B]) -> list[B]:
         reply = await connection.receive(messages.Missing, _connection.SILENCE_S)
-        missing = [bundle for index, bundle in enumerate(bundles) if index in reply.bundles]
+        indices = set(reply.bundles)
+        missing = [bundle for index, bundle in enumerate(bundles) if index in indices]
         if len(missing) != len(reply.bundles):
             raise invalid_reply()
         if any(self._transfers[bundle.name] >= _MAX_TRANSFERS_PER_BUNDLE for bundle in missing):
             raise HostError("it keeps losing its software; check its ~/.cache/comlad")
+        return missing
 
-        for bundle in missing:
-            if isinstance(bundle, Wheel) and bundle.local_version:
-                versions = f"{bundle.package} {bundle.version} instead of {bundle.local_version}"
-                self._show(f"gets {versions}, which is not built for it")
-        if any(isinstance(bundle, Wheel) for bundle in missing):
-            self._show(f"packing the software for Python {target.python} on {target.platform}")
-        archives = {bundle.name: await self.packer.archive(bundle) for bundle in missing}
-
-        contents = self._describe_contents(missing, files=bundles[0])
-        await self._send_archives(connection, archives, contents)
-
-    def _describe_contents(self, missing: Sequence[Bundle], *, files: Bundle) -> str:
-        """Name the contents of the missing bundles. `files` has the experiment's files."""
-        contents = []
-        if any(bundle is not files for bundle in missing):
-            contents.append("software")
-        if files in missing:
-            contents += sorted(path.name for path in self.plan.files.paths)
-            if self.plan.training_data is not None:
-                contents.append("the training data")
-        return join_names(contents)
+    async def _send(self, connection: Connection, bundles: Sequence[Bundle], contents: str) -> None:
+        archives = {bundle.name: await self.packer.archive(bundle) for bundle in bundles}
+        if archives:
+            await self._send_archives(connection, archives, contents)
 
     async def _send_archives(
         self, connection: Connection, archives: Mapping[str, Path], contents: str
     ) -> None:
         total = sum(archive.stat().st_size for archive in archives.values())
-        if contents:
-            self._show(f"sending {contents} ({readable_bytes(total)})")
+        self._show(f"sending {contents} ({readable_bytes(total)})")
 
         unacknowledged: list[int] = []  # the sizes of the chunks
         received = 0
@@ -157,7 +187,8 @@ class HostSetup:
             while unacknowledged:
                 await await_acknowledgement()
 
-    async def _prepare(self, connection: Connection) -> None:
+    async def _prepare(self, connection: Connection) -> list[bytes]:
+        """Check the host, and return a certificate for each of its processes."""
         plan = self.plan
         request = messages.Prepare(
             marker=self.marker,
@@ -175,10 +206,9 @@ class HostSetup:
 
         try:
             keys = zip(reply.public_keys, plan.processes, strict=True)
-            certificates = [self.authority.certify(key, ids) for key, ids in keys]
+            return [self.authority.certify(key, ids) for key, ids in keys]
         except ValueError:
             raise invalid_reply() from None
-        connection.send(messages.Certify(ca=self.authority.certificate, certificates=certificates))
 
     def _show(self, progress: str) -> None:
         print(f"{self.plan.destination.name}: {progress}", file=sys.stderr, flush=True)
@@ -216,13 +246,37 @@ def _packing() -> Iterator[None]:
         raise HostError(f"this machine cannot pack its files ({error})") from error
 
 
+def _describe_files(plan: HostPlan, bundles: Sequence[FileBundle]) -> str:
+    """Name everything in these bundles. A listed folder with several files is named as a whole."""
+    entries = [Path(entry) for entry in plan.experiment.devices.files or ()]
+    files = [file for bundle in bundles for file in bundle.files.values()]
+    paths = {file for file in files if isinstance(file, Path)}
+    has_training_data = any(isinstance(file, bytes) for file in files)
+
+    names = []
+    for entry in sorted(entries):
+        inside = {path for path in paths if path.is_relative_to(entry)}
+        if len(inside) > 1:
+            names.append(f"{len(inside):,} files in {entry.name}/")
+            paths -= inside
+    names += sorted(path.name for path in paths)
+    if has_training_data:
+        names.append("the training data")
+    return ", ".join(names)
+
+
+def _environment_advice(plan: HostPlan) -> str:
+    if plan.destination.python is None:
+        return f"name an environment on the host, as in {plan.destination.name}=~/venv"
+    return f"install what is missing in {plan.destination.python}, or name a different environment"
+
+
 def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
     """Explain everything that the host lacks, each with its fix."""
     problems = []
-    name_environment = f"name an environment on the host, as in {plan.destination.name}=~/venv"
     if reply.import_error and plan.modules:
         problem = f"it cannot import {join_names(sorted(plan.modules))}, which comlad does not send"
-        problems.append(f"{problem} ({printable(reply.import_error)}); {name_environment}")
+        problems.append(f"{problem} ({printable(reply.import_error)}); {_environment_advice(plan)}")
 
     for module in sorted(plan.modules & reply.versions.keys()):
         requirement = required_version(module)
@@ -230,7 +284,7 @@ def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
             version = Version(reply.versions[module][:50])
             if requirement and not requirement.specifier.contains(version, prereleases=True):
                 problem = f"it has {module} {version}, but needs {module}{requirement.specifier}"
-                problems.append(f"{problem}; upgrade it, or {name_environment}")
+                problems.append(f"{problem}; {_environment_advice(plan)}")
 
     if programs := _join_reported(plan.programs, reply.missing_programs):
         problems.append(f"it has no program {programs}; install it there")

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from comlad.rounds import Devices
+from comlad_deploy.hosts._reports import quoted
 from comlad_deploy.launch import describe_devices
 from comlad_server.events import Event
 from comlad_server.events.shutdown import FinalModelPending
@@ -95,8 +96,7 @@ class Supervision:
                 | FinalModelPending(devices=ids)
             ):
                 self._awaited = set(ids)
-            case RoundExtended(devices=ids):
-                may_be_skipped = self._devices.skips_rounds or len(ids) <= self._devices.tolerated
+            case RoundExtended(devices=ids, may_be_skipped=may_be_skipped):
                 self._awaited = set() if may_be_skipped else set(ids)
             case RunStarted() | RoundProgress():
                 self._awaited = set()
@@ -156,19 +156,28 @@ class Supervision:
         quorum = max(per_round - f, 2 * f + 1)
         return f"to start without the failed hosts, set devices.quorum = {quorum}"
 
-    def hopeless_wait(self, hosts: Sequence[HostStatus]) -> dict[str, str]:
+    def hopeless_wait(
+        self, hosts: Sequence[HostStatus], *, has_rounds_left: bool
+    ) -> dict[str, str]:
         """During the run: if the server is waiting in vain, the reason for each host, by name."""
         running = _running(hosts)
-        is_hopeless = not running or (self._awaited and self._awaited.isdisjoint(running))
-        if not is_hopeless:
+        if not running or (has_rounds_left and self._lacks_quorum(running)):
+            needed = set(self._devices.members)
+        elif self._awaited.isdisjoint(running):
+            needed = self._awaited
+        else:
             return {}
 
         problems: dict[str, str] = {}
         for host in hosts:
             for ids, failure in host.failures.items():
-                if not (running and self._awaited.isdisjoint(ids)):
-                    problems.setdefault(host.name, failure)
+                if not needed.isdisjoint(ids):
+                    problems.setdefault(host.name, quoted(failure))
         return problems
+
+    def _lacks_quorum(self, running: Set[int]) -> bool:
+        """Return True if no further round can complete, whatever the running devices send."""
+        return len(running) < self._devices.required_replies
 
     def _is_hopeless(self, hosts: Sequence[HostStatus]) -> bool:
         """Return True if the run cannot start, even if all pending setups succeed."""
@@ -205,8 +214,9 @@ def _start_problem(host: HostStatus) -> str:
         return host.setup_problem
     if not host.exited:
         return ""
-    early_exit = f"{describe_devices(sorted(host.exited))} exited before the run started"
-    return next(iter(host.failures.values()), early_exit)
+    if host.failures:
+        return quoted(next(iter(host.failures.values())))
+    return f"{describe_devices(sorted(host.exited))} exited before the run started"
 
 
 def _devices_of(hosts: Sequence[HostStatus], setup: SetupState) -> set[int]:

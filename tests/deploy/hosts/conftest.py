@@ -5,6 +5,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 from filelock import FileLock
+from support.local_hosts import Laptop, new_laptop
 from support.ssh_hosts import Bed, ssh_bed
 from support.ssh_runs import SIX_DEVICES, run_on_hosts
 
@@ -39,3 +40,8 @@ def bed(tmp_path: Path, caches: Path) -> Iterator[Bed]:
             owner = str(host.home.stat().st_uid)
             check_call(["find", cache, "-type", "d", "-exec", "chown", owner, "{}", "+"])
         yield bed
+
+
+@pytest.fixture
+def laptop(tmp_path: Path) -> Laptop:
+    return new_laptop(tmp_path)

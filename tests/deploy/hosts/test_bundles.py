@@ -11,9 +11,12 @@ import pytest
 
 from comlad_deploy.agent.bootstrap import delete_unused, mark_as_used
 from comlad_deploy.agent.messages import Platform
-from comlad_deploy.hosts import _bundles
-from comlad_deploy.hosts._bundles import FileBundle, Packer, Target
+from comlad_deploy.hosts import _packages
+from comlad_deploy.hosts._bundles import FileBundle, Packer, split_into_bundles
 from comlad_deploy.hosts._connection import HostError
+from comlad_deploy.hosts._packages import Needs, Target, valid_versions
+
+LINUX = Target("3.11", "x86_64-manylinux_2_34")
 
 
 @pytest.fixture
@@ -59,6 +62,29 @@ def test_an_edited_file_makes_a_new_bundle(tmp_path: Path) -> None:
     assert len(names) == 3  # only the permission to execute matters
 
 
+def test_an_edit_changes_only_the_bundle_with_the_code_of_its_directory() -> None:
+    files: dict[str, Path | bytes] = {
+        "train.py": b"rate = 1",
+        "model.safetensors": bytes(2**17),
+        "tokenizer.json": b"{}",
+        "src/net.py": b"",
+    }
+    before = {bundle.name for _, bundle in split_into_bundles(files)}
+
+    edited = split_into_bundles(files | {"train.py": b"rate = 2"})
+
+    resent = [list(bundle.files) for _, bundle in edited if bundle.name not in before]
+    assert resent == [["train.py"]]
+
+
+def test_a_moved_project_keeps_its_bundles() -> None:
+    ((_, here),) = split_into_bundles({"project/model.bin": b"1"})
+    ((directory, moved),) = split_into_bundles({"work/project/model.bin": b"1"})
+
+    assert moved.name == here.name
+    assert directory == "work/project"
+
+
 def test_packs_comlad_without_the_lab_or_compiled_files(packer: Packer) -> None:
     with ZipFile(asyncio.run(packer.archive(packer.comlad))) as archive:
         names = archive.namelist()
@@ -73,7 +99,7 @@ def test_explains_a_failed_resolution(packer: Packer, monkeypatch: pytest.Monkey
     monkeypatch.delenv("UV_CACHE_DIR", raising=False)
 
     with pytest.raises(HostError, match=r"cannot fetch packages .* set UV_DEFAULT_INDEX"):
-        asyncio.run(packer.dependencies(Target("3.11", "x86_64-manylinux_2_34"), extras=[]))
+        asyncio.run(packer.dependencies(LINUX, extras=[], own={}))
 
 
 def test_deletes_only_entries_that_were_unused_for_30_days(tmp_path: Path) -> None:
@@ -99,9 +125,63 @@ def test_prefers_the_local_version_if_it_is_built_for_the_host(
     (tmp_path / "uv.toml").write_text(f'no-index = true\nfind-links = ["{tmp_path}"]')
     monkeypatch.setenv("UV_CONFIG_FILE", str(tmp_path / "uv.toml"))
     monkeypatch.setattr(metadata, "requires", lambda _: ["example"])
-    monkeypatch.setattr(_bundles, "_installed_versions", lambda: {"example": "2.0"})
+    monkeypatch.setattr(_packages, "_installed_versions", lambda: {"example": "2.0"})
 
-    (selected,) = asyncio.run(packer.dependencies(Target(python, "x86_64-manylinux_2_34"), []))
+    (selected,) = asyncio.run(packer.dependencies(Target(python, "x86_64-manylinux_2_34"), [], {}))
 
     assert selected.version == version
     assert selected.local_version == (None if version == "2.0" else "2.0")
+
+
+@pytest.mark.parametrize(
+    ("own", "sent"),
+    [
+        ({}, {"array": "2.0", "solver": "2.0", "types": "2.0"}),
+        ({"array": "1.0"}, {"solver": "1.0", "types": "2.0"}),  # solver 2 needs array 2
+        ({"array": "0.5", "types": "1.0"}, {"array": "2.0", "solver": "2.0"}),  # array is too old
+        ({"array": "1.0", "solver": "1.0"}, {}),
+    ],
+)
+def test_sends_only_packages_that_the_environment_lacks_and_that_fit_its_own(
+    packer: Packer,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    own: dict[str, str],
+    sent: dict[str, str],
+) -> None:
+    for name in ("array", "solver", "types"):
+        for release in ("1.0", "2.0"):
+            facts = f"Metadata-Version: 2.1\nName: {name}\nVersion: {release}\n"
+            if name == "solver":
+                facts += f"Requires-Dist: array>={release}\nRequires-Dist: types\n"
+            with ZipFile(tmp_path / f"{name}-{release}-py3-none-any.whl", "w") as wheel:
+                wheel.writestr(f"{name}-{release}.dist-info/METADATA", facts)
+    (tmp_path / "uv.toml").write_text(f'no-index = true\nfind-links = ["{tmp_path}"]')
+    monkeypatch.setenv("UV_CONFIG_FILE", str(tmp_path / "uv.toml"))
+    monkeypatch.setattr(metadata, "requires", lambda _: ["array>=1", "solver"])
+    local = dict.fromkeys(["array", "solver", "types"], "2.0")
+    monkeypatch.setattr(_packages, "_installed_versions", lambda: local)
+
+    wheels = asyncio.run(packer.dependencies(LINUX, extras=[], own=own))
+
+    assert {wheel.package: wheel.version for wheel in wheels} == sent
+
+
+def test_the_oldest_supported_numpy_is_kept() -> None:
+    needs = Needs.of(LINUX, extras=["scipy"], own={"numpy": "1.26.4"})
+
+    assert not [line for line in needs.requirements if line.startswith("numpy")]
+    assert needs.constraints == ("numpy==1.26.4",)
+    assert "scipy>=1.11" in needs.requirements
+
+
+def test_a_hosts_packages_cannot_become_options_of_the_resolver() -> None:
+    reported = {
+        "--index-url=x": "1",
+        "a\nb": "1",
+        "c\n": "1",
+        "numpy": "1\n--index-url=x",
+        "Typing_Extensions": "4.9+site",
+    }
+
+    assert valid_versions(reported) == {"typing-extensions": "4.9"}

@@ -31,6 +31,5 @@ def test_only_an_attacker_that_has_completed_the_run_may_fail_afterward(
         (tmp_path / "summary.json").write_text(summary_with(absent_at_end=absent).to_text())
 
     host._note_exit((device,), "exit status 1")
-    host.report_failures()
 
-    assert bool(host.warnings) == is_failure  # a study may refuse a run with such a warning
+    assert bool(host.status.failures) == is_failure

@@ -146,7 +146,7 @@ def test_a_crashed_attacker_does_not_end_the_run_but_marks_its_results(bed: Bed)
 
     summary = summary_in(run.out)
     assert summary["rounds"] == 10
-    (warning,) = (each for each in summary["notices"] if each["code"] == "host-process-failed")
+    warning = next(each for each in summary["notices"] if each["code"] == "host-process-failed")
     assert "ZeroDivisionError" in warning["text"]
     assert "understate the attack" in warning["text"]
 

@@ -113,12 +113,13 @@ def test_runs_a_whole_device_as_the_attack(bed: Bed) -> None:
 
 
 @pytest.mark.parametrize("words", [["stateful_script.py"], ["-m", "stateful_script"]])
-def test_a_script_runs_in_the_home_directory_of_its_host(bed: Bed, words: list[str]) -> None:
+def test_a_script_leaves_its_output_in_the_runs_directory(bed: Bed, words: list[str]) -> None:
     tables = script_experiment(bed, "python", *words)
 
     assert_gives_the_simulated_model(bed, tables)
 
-    saved = sorted(path.name for path in bed["host-b"].home.glob("final-*"))
+    (project,) = bed["host-b"].home.glob(".local/state/comlad/runs/*/*")
+    saved = sorted(path.name for path in project.iterdir())
     assert saved == ["final-2.npz", "final-3.npz"]
 
 
@@ -131,24 +132,25 @@ def test_a_script_that_cannot_start_gives_the_reason_for_each_host(bed: Bed) -> 
     assert done.returncode == 1
     assert "cannot start the devices on all hosts" in done.stderr
     for host in bed.hosts:
-        assert f"\n  {host.name}: device " in done.stderr
+        assert f'\n  {host.name}: "device ' in done.stderr
         log = bed.laptop.home / f"out/logs/{host.name}.log"
         assert "No module named 'a_missing_package'" in log.read_text()
     assert leftovers(bed) == []
 
 
 def test_a_run_ends_once_it_waits_only_for_failed_scripts(bed: Bed) -> None:
-    tables = script_experiment(bed, "python", "stateful_script.py", "kill:0:2")
+    kills = [f"kill:0:{round}" for round in range(2, 6)]  # the first start, and three restarts
+    tables = script_experiment(bed, "python", "stateful_script.py", *kills)
     tables["devices"] |= {"too_few": "wait", "quorum": 6, "deadline_s": 1}
 
     done = run_on_hosts(bed, tables)
 
     assert done.returncode == 1
     assert "too few devices remain" in done.stderr
-    assert "\n  host-a: device 0 failed" in done.stderr
+    assert '\n  host-a: "device 0 failed' in done.stderr
     assert leftovers(bed) == []
 
-    resumed = run_on_hosts(bed, tables, "--resume")  # the script fails only once
+    resumed = run_on_hosts(bed, tables, "--resume")  # each fault happens once in a directory
 
     assert resumed.returncode == 0, resumed.stderr
     assert summary_in(bed.laptop.home / "out")["rounds"] == 10

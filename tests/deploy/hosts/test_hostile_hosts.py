@@ -19,6 +19,7 @@ from comlad_deploy.hosts._host import Host, Logins, SharedResources
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._plan import DeviceOptions, plan_hosts
+from comlad_deploy.hosts._reports import HostReports
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_server.setup import prepare
@@ -44,7 +45,7 @@ def connect(mode: str, directory: Path, times: int = 1) -> None:
     setup = HostSetup(plan, Packer(), RunAuthority(directory / "keys"), marker="M")
     port = ServerPort()
     port.note_server()
-    shared = SharedResources(OpenSsh(directory, marking={}), port, Logins())
+    shared = SharedResources(OpenSsh(directory, marking={}), port, Logins(), HostReports(directory))
 
     async def connect_and_close() -> None:
         host = Host(setup, shared)
@@ -76,6 +77,7 @@ def test_accepts_a_host_and_ignores_its_answers_to_questions_that_nobody_asked(
         ("path", "neither Linux nor macOS"),
         ("option", "not a standard CPython"),
         ("index", "invalid reply"),
+        ("file-index", "invalid reply"),  # this experiment has no files
         ("repetition", "invalid reply"),
         ("key", "invalid reply"),
         ("extra-key", "invalid reply"),

@@ -69,7 +69,7 @@ def test_the_pytorch_example_trains_on_three_hosts(bed: Bed) -> None:
     example = copy_examples(bed.laptop.home, rounds=3) / "pytorch"
     for host in bed.hosts:
         create_torch_environment(host)
-    (excerpt,) = code_blocks(SSH_SECTION, "toml")
+    excerpt, _ = code_blocks(SSH_SECTION, "toml")
 
     run_block(bed, PYTORCH)
 

@@ -33,10 +33,10 @@ def plans(
     return plan_hosts(prepared, list(hosts), DeviceOptions(per_process))
 
 
-def script_plans(directory: Path, *command: str) -> list[HostPlan]:
+def script_plans(directory: Path, *command: str, **devices: Any) -> list[HostPlan]:
     comlad.save_initial({"weights": np.zeros(4, np.float32)}, directory / "initial.safetensors")
     changes = {
-        "devices": SIX_DEVICES["devices"] | {"command": list(command)},
+        "devices": SIX_DEVICES["devices"] | {"command": list(command)} | devices,
         "problem": {"kind": "script", "initial": "initial.safetensors"},
         "preset": "fedavg",
         "step": None,
@@ -115,7 +115,7 @@ def test_a_script_is_sent_with_its_imports_but_without_the_data_that_it_names(
     plan, *_ = script_plans(tmp_path, "python", "train.py", "--data", "patients.csv", ".")
 
     assert names(plan) == ["net.py", "train.py"]
-    script = f"<comlad-run>/files/{tmp_path.name}/train.py"
+    script = f"<comlad-run>/{tmp_path.name}/train.py"
     assert plan.request(0, port=1).command[-5:] == ["python", script, "--data", "patients.csv", "."]
     assert plan.packages == {"scikit-learn"}
     assert plan.modules == {"torch"}  # the script may never call the function that imports timm
@@ -130,14 +130,58 @@ def test_a_linked_script_is_sent_with_the_modules_next_to_its_target(tmp_path: P
     plan, *_ = script_plans(tmp_path, "python", "train.py")
 
     assert names(plan) == ["helper.py", "real.py"]
-    assert plan.request(0, port=1).command[-1] == "<comlad-run>/files/shared/real.py"
+    assert plan.request(0, port=1).command[-1] == f"<comlad-run>/{tmp_path.name}/shared/real.py"
 
 
-def test_a_script_that_only_the_hosts_have_keeps_its_command(tmp_path: Path) -> None:
-    plan, *_ = script_plans(tmp_path, "site/env/bin/python", "site/train.py")
+def test_a_script_that_only_the_hosts_have_starts_from_their_home_directories(
+    tmp_path: Path,
+) -> None:
+    plan, *_ = script_plans(tmp_path, "~/env/bin/python", "~/train.py")
 
     assert names(plan) == []
-    assert plan.programs == ("site/env/bin/python",)
+    assert plan.programs == ("~/env/bin/python",)
+    assert plan.request(0, port=1).command[-1] == "<comlad-home>/train.py"
+
+
+def test_refuses_a_relative_program_that_the_project_lacks(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="write ~/env/bin/python"):
+        script_plans(tmp_path, "env/bin/python", "train.py")
+
+
+def test_every_host_gets_the_listed_files_around_the_scripts_directory(tmp_path: Path) -> None:
+    for name in ("job/train.py", "job/config.json", "job/unlisted.json", "shared/labels.txt"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    labels = str(tmp_path / "shared/labels.txt")
+
+    planned = script_plans(
+        tmp_path / "job", "python", "train.py", labels, files=["config.json", "../shared"]
+    )
+
+    for plan in planned:
+        assert set(plan.files.by_name()) == {"job/train.py", "job/config.json", "shared/labels.txt"}
+        request = plan.request(0, port=1)
+        assert request.directory == "<comlad-run>/job"
+        assert request.command[-1] == "<comlad-run>/shared/labels.txt"
+        assert str(tmp_path / "shared") not in (plan.attacker_experiment or "")
+
+
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_a_listed_package_is_importable_as_on_this_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_installed: bool
+) -> None:
+    (tmp_path / "src/routing").mkdir(parents=True)
+    (tmp_path / "src/routing/__init__.py").write_text("import torch, timm, sklearn\n")
+    (tmp_path / "train.py").write_text("import routing\n")
+    if is_installed:
+        monkeypatch.syspath_prepend(tmp_path / "src")  # as by pip install -e
+
+    plan, *_ = script_plans(tmp_path, "python", "train.py", files=["src"])
+
+    search_path = plan.request(0, port=1).variables.get("PYTHONPATH")
+    assert search_path == (f"<comlad-run>/{tmp_path.name}/src" if is_installed else None)
+    assert plan.packages == {"scikit-learn"}
+    assert plan.modules == {"torch"}  # a listed module that imports timm may never run
 
 
 @pytest.mark.torch
@@ -150,7 +194,7 @@ def test_a_local_model_is_sent_without_the_other_files_in_its_directory(tmp_path
     plan, *_ = plans({"problem": {"kind": "vision", "model": model, "data": "digits"}})
 
     assert names(plan) == ["config.json", "model.safetensors", "preprocessor_config.json"]
-    assert plan.placement.code == ["<comlad-run>/files"]
+    assert plan.placement.code == ["<comlad-run>"]
     assert plan.modules == {"torch", "transformers", "peft"}
 
 

@@ -1,11 +1,7 @@
 """Whole runs in which one host fails or stalls. A script replaces ssh, and the hosts are local."""
 
-import os
 import signal
-import sys
-from dataclasses import dataclass
-from pathlib import Path
-from subprocess import STDOUT, CompletedProcess
+from subprocess import STDOUT
 from typing import Any
 
 import pytest
@@ -15,59 +11,19 @@ from support.cluster import (
     SMALL,
     comlad,
     read_rounds,
-    run_comlad,
     running,
     summary_in,
-    write_experiment_file,
 )
+from support.local_hosts import Laptop
 from support.ssh_runs import LiveRun
 
 pytestmark = pytest.mark.integration
 
-SCRIPT = Path(__file__).parents[2] / "scripts/local_host.py"
 # Host a runs devices 0 and 1, host b device 2, and host c device 3.
 ALL_NEEDED: dict[str, Any] = SMALL | {"rounds": 2, "devices": {"count": 4, "tolerate": 1}}
 QUORUM = ALL_NEEDED | {
     "devices": {"count": 4, "tolerate": 1, "quorum": 3, "deadline_s": SAFE_DEADLINE_S}
 }
-
-
-@dataclass
-class Laptop:
-    """Runs comlad in a directory, which also has the fault of each host."""
-
-    directory: Path
-    environment: dict[str, str]
-
-    @property
-    def out(self) -> Path:
-        return self.directory / "out"
-
-    def set_fault(self, host: str, fault: str) -> None:
-        (self.directory / host).write_text(fault)
-
-    def arguments(self, command: str, tables: dict[str, Any]) -> list[object]:
-        file = write_experiment_file(self.directory, tables)
-        return [command, file, "--hosts=a,b,c", "--out", self.out]
-
-    def run(self, command: str, tables: dict[str, Any], *options: str) -> CompletedProcess[str]:
-        return run_comlad(*self.arguments(command, tables), *options, env=self.environment)
-
-
-@pytest.fixture
-def laptop(tmp_path: Path) -> Laptop:
-    # The hosts use this Python environment, so uv need not find any dependency for them.
-    programs = {"ssh": f'exec "{sys.executable}" -I -S "{SCRIPT}" "$@"', "uv": ": > pins.txt"}
-    for name, source in programs.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{source}\n")
-        (tmp_path / name).chmod(0o755)
-    (tmp_path / "uv.py").write_text(f"def find_uv_bin(): return {str(tmp_path / 'uv')!r}")
-
-    search_path = [str(tmp_path), os.path.dirname(sys.executable), os.environ["PATH"]]
-    directories = ("FAULTS", "PYTHONPATH", "XDG_CACHE_HOME", "XDG_STATE_HOME")
-    environment = os.environ | dict.fromkeys(directories, str(tmp_path))
-    environment |= {"PATH": os.pathsep.join(search_path), "SSH_CONNECTION": "127.0.0.1"}
-    return Laptop(tmp_path, environment)
 
 
 def test_a_quorum_starts_and_ends_without_a_stalled_host(laptop: Laptop) -> None:
@@ -148,6 +104,6 @@ def test_a_comparison_uses_a_complete_run_despite_a_reported_crash(laptop: Lapto
     done = laptop.run("bandwidth", patient)
 
     assert done.returncode == 0, done.stderr
-    assert "c reports: it crashed" in done.stderr
+    assert 'c reports "it crashed"' in done.stdout + done.stderr
     assert "◊" not in done.stdout
     assert "failed" not in (laptop.out / "table.md").read_text()

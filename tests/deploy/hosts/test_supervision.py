@@ -31,8 +31,10 @@ def in_setup(states: str) -> list[HostStatus]:
     ]
 
 
-def extended(*devices: int) -> Event:
-    return RoundExtended(round=0, devices=list(devices), reason="too few", left=1)
+def extended(*devices: int, may_be_skipped: bool = False) -> Event:
+    return RoundExtended(
+        round=0, devices=list(devices), reason="too few", left=1, may_be_skipped=may_be_skipped
+    )
 
 
 def paused(*devices: int) -> Event:
@@ -50,7 +52,7 @@ def test_collects_the_failures_of_three_seconds_before_the_start() -> None:
     supervision = after()
 
     assert supervision.start_problems(statuses(0), now=10) == {}
-    assert supervision.start_problems(statuses(0, 4), now=13) == {"a": "crashed", "c": "crashed"}
+    assert supervision.start_problems(statuses(0, 4), now=13) == dict.fromkeys("ac", '"crashed"')
 
 
 def test_only_the_failure_of_all_devices_prevents_a_resume() -> None:
@@ -185,9 +187,11 @@ def test_waits_without_limit_if_the_experiment_says_so() -> None:
         (RoundProgress(0), (0, 1, 2, 3, 4, 5), {}, "abc"),
         (extended(0, 1, 2), (0, 1, 2), {}, "ab"),
         (extended(0, 1, 2), (0, 1), {}, ""),  # device 2 may return
-        (extended(0, 1), (0, 1), {}, ""),  # if a script declines, the round is skipped
-        (extended(0, 1, 2), (0, 1, 2), {"per_round": 5}, ""),  # it is skipped in the end
-        (paused(0), (0, 4), {"too_few": "wait", "quorum": 6}, "a"),
+        (extended(0, 1), (0, 1), {}, "a"),  # f = 2 requires five devices
+        (extended(0, 1, may_be_skipped=True), (0, 1), {}, ""),  # as when a script has declined
+        (paused(0), (0, 4), {"too_few": "wait", "always_await": (0,)}, "a"),
+        (RoundProgress(0), (4,), {"quorum": 6}, "c"),  # the server need not notice first
+        (RoundProgress(0), (4,), {"quorum": 5}, ""),
     ],
 )
 def test_reports_of_failures_end_only_a_run_that_cannot_continue(
@@ -195,13 +199,19 @@ def test_reports_of_failures_end_only_a_run_that_cannot_continue(
 ) -> None:
     supervision = after(event, **settings)
 
-    assert "".join(supervision.hopeless_wait(statuses(*failed))) == hosts
+    assert "".join(supervision.hopeless_wait(statuses(*failed), has_rounds_left=True)) == hosts
 
 
 def test_a_finished_round_ends_the_wait_for_its_devices() -> None:
     supervision = after(paused(0), RoundProgress(0))
 
-    assert supervision.hopeless_wait(statuses(0)) == {}
+    assert supervision.hopeless_wait(statuses(0), has_rounds_left=True) == {}
+
+
+def test_the_final_model_needs_no_quorum() -> None:
+    supervision = after(RoundProgress(0), quorum=6)
+
+    assert supervision.hopeless_wait(statuses(0), has_rounds_left=False) == {}
 
 
 @pytest.mark.parametrize(

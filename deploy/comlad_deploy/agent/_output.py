@@ -1,0 +1,82 @@
+"""Find the warnings of a device process, and the last exception of its script."""
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from comlad.errors import Notice
+
+# PyTorch prefixes each line of a rank's traceback.
+_RANK_PREFIX = re.compile(r"\[\w+\]: ?")
+_TRACEBACK = "Traceback (most recent call last):"
+# Some exceptions have no such heading, as after a syntax error or in a formatted traceback.
+_EXCEPTION = re.compile(r"[\w.]*(Error|Exception)(:|$)")
+# Launchers raise these after the script's own exception.
+_LAUNCHER_ERRORS = ("ChildFailedError", "CalledProcessError")
+# A log line of comlad-device or of torchrun.
+_LOG_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) |[EIW]\d{4} ")
+_DEVICE_ERROR = re.compile(r"comlad-\w+: ")
+# In these reasons, the device knows only that its script has ended.
+_UNEXPLAINED = "the script exited"
+
+
+class WarningFile:
+    """Reads the file to which a process and its script append their warnings; see `log_notice`."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._offset = 0
+        self._codes: set[str] = set()
+
+    def new_kinds(self) -> Iterator[Notice]:
+        """Yield the new warnings whose codes have not occurred before."""
+        with suppress(FileNotFoundError), self.path.open("rb") as file:
+            file.seek(self._offset)
+            for line in file:
+                if not line.endswith(b"\n"):  # it is still being written
+                    return
+                self._offset += len(line)
+                with suppress(ValueError):  # a full disk has cut off a line
+                    code, text = json.loads(line)
+                    if code not in self._codes:
+                        self._codes.add(code)
+                        yield Notice(code, text)
+
+
+class LastError:
+    """Watches the stderr of a device process for the reason why its script has failed."""
+
+    def __init__(self) -> None:
+        self._exception = ""
+        self._last_line = ""  # for a script that exits with a message, as argparse does
+        self._is_in_traceback = False
+
+    def observe(self, line: str) -> None:
+        line = line.rpartition("\r")[2]  # a progress bar may precede it
+        if prefix := _RANK_PREFIX.match(line):
+            line = line[prefix.end() :]
+
+        if line.endswith(_TRACEBACK):
+            self._is_in_traceback = True
+            return
+        if not line or line[0].isspace() or _LOG_LINE.match(line) or _DEVICE_ERROR.match(line):
+            return
+
+        is_exception = self._is_in_traceback or _EXCEPTION.match(line)
+        is_from_launcher = line.partition(":")[0].endswith(_LAUNCHER_ERRORS)
+        if is_exception and not (is_from_launcher and self._exception):
+            self._exception = line
+        self._is_in_traceback = False
+        self._last_line = line
+
+    def explain(self, failure: str) -> str:
+        """Add the script's last error to the reason for a failure, unless that has a cause."""
+        if _UNEXPLAINED not in failure:
+            return failure
+        if self._exception:
+            return f"{failure}; its last exception was {self._exception}"
+        if self._last_line:
+            return f"{failure}; its last message was {self._last_line}"
+        return failure

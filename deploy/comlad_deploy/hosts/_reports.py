@@ -1,0 +1,154 @@
+"""Show the warnings and failures that hosts report: each kind once, with all its hosts.
+
+The reports are untrusted. They appear in quotes, and under this module's own codes, so a host can
+pose neither as comlad nor as a different host. Time is an argument.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from itertools import chain
+from pathlib import Path
+
+from comlad.errors import Notice, join_names
+from comlad.system.printable import printable
+
+ABSENT_ATTACKERS = "absent attackers do not attack, so the results may understate the attack"
+
+# The hosts usually have the same problem, so a report waits this long for the others.
+_GATHERING_S = 3.0
+# Further kinds appear only in the host's log. The limit is per host, so none can silence another.
+_MAX_KINDS_PER_HOST = 20
+_MAX_TEXT_LENGTH = 600
+_CODE = re.compile(r"[a-z0-9-]{1,60}")
+_NUMBERS = re.compile(r"[0-9]+")
+# Every library has its own words for this, and a needless hint does little harm.
+_MISSING_FILE = re.compile(
+    r"not ?found|no such file|no module named|n.t exist|n.t find|n.t open|no valid|missing"
+    r"|not a local folder|ImportError|OSError",
+    re.IGNORECASE,
+)
+
+
+class Consequence(Enum):
+    """The launcher's response to a failed process, in the words of its warning."""
+
+    RESTARTED = "comlad restarts it"
+    STAYS_DOWN = "it is not restarted"
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The process that a report is about."""
+
+    host: str
+    devices: tuple[int, ...]
+    is_attacker: bool = False
+
+
+@dataclass(slots=True)
+class _Kind:
+    """The reports of one problem.
+
+    Attributes:
+        subject: The code of a warning, or the consequence of a failure.
+        text: The first report.
+        show_at: The time from which the terminal may show it; None once it has been shown.
+    """
+
+    subject: str | Consequence
+    text: str
+    show_at: float | None
+    origins: list[Origin] = field(default_factory=list)
+
+    @property
+    def hosts(self) -> list[str]:
+        return list(dict.fromkeys(origin.host for origin in self.origins))
+
+
+class HostReports:
+    """Collects the reports of all hosts of a run, whose logs are in the directory `logs`."""
+
+    def __init__(self, logs: Path) -> None:
+        self._logs = logs
+        self._kinds: dict[object, _Kind] = {}
+        self._kind_counts: Counter[str] = Counter()  # by host
+
+    def add_warning(self, origin: Origin, code: str, text: str, now: float) -> None:
+        """Note a warning of a device or of its script."""
+        if not _CODE.fullmatch(code):
+            code = "unknown"
+        text = text.removeprefix("comlad: ")
+        self._add(code, origin, _Kind(code, text, show_at=now + _GATHERING_S))
+
+    def add_failure(self, origin: Origin, text: str, consequence: Consequence, now: float) -> None:
+        """Note a failed process. Failures that differ only in numbers are of the same kind."""
+        key = (consequence, _NUMBERS.sub("", text))
+        self._add(key, origin, _Kind(consequence, text, show_at=now + _GATHERING_S))
+
+    def take_due(self, now: float) -> list[Notice]:
+        """The warnings that the terminal should show now. Each kind is returned only once."""
+        due = []
+        for kind in self._kinds.values():
+            if kind.show_at is not None and now >= kind.show_at:
+                kind.show_at = None
+                due.append(self._describe(kind))
+        return due
+
+    @property
+    def notices(self) -> list[Notice]:
+        """The warnings for the summary, which also name the hosts that have reported later."""
+        return [self._describe(kind) for kind in self._kinds.values()]
+
+    def _add(self, key: object, origin: Origin, new: _Kind) -> None:
+        if key not in self._kinds:
+            if self._kind_counts[origin.host] == _MAX_KINDS_PER_HOST:
+                return
+            self._kind_counts[origin.host] += 1
+        kind = self._kinds.setdefault(key, new)
+        if origin not in kind.origins:
+            kind.origins.append(origin)
+
+    def _describe(self, kind: _Kind) -> Notice:
+        """The warning about one kind of report.
+
+        Warns:
+            host-device-warning: A device or its script has warned on one of the --hosts.
+                Fix: Look up the code in the message on this page.
+            host-process-failed: A device process on one of the --hosts has failed.
+                Fix: Correct the error in the message. The host's log has the details.
+        """
+        devices = tuple(sorted(set(chain(*(origin.devices for origin in kind.origins)))))
+        first, *others = kind.hosts
+        report = f"{first} reports {quoted(kind.text)}"
+        if others:
+            report += f", and {join_names(others)} the same kind of problem"
+
+        if not isinstance(kind.subject, Consequence):
+            return Notice("host-device-warning", f"{kind.subject}: {report}", devices)
+
+        parts = [report, kind.subject.value, missing_file_hint([kind.text])]
+        if any(origin.is_attacker for origin in kind.origins):
+            parts.append(ABSENT_ATTACKERS)
+        parts.append(f"see {self._logs}")
+        return Notice("host-process-failed", "; ".join(filter(None, parts)), devices)
+
+
+def quoted(text: str) -> str:
+    """Mark the text of a host as a quotation, which it cannot end early."""
+    return '"' + printable(text, _MAX_TEXT_LENGTH).replace('"', "'") + '"'
+
+
+def missing_file_hint(failures: Sequence[str]) -> str:
+    """The fix for failures that a missing file may have caused; empty if there is no such failure.
+
+    It names no file, because a host could otherwise ask for one that is secret.
+    """
+    if not any(map(_MISSING_FILE.search, failures)):
+        return ""
+    return (
+        "if the hosts need a file or a module of your project, list it in devices.files, and refer "
+        "to a host's own files by paths that start with / or ~/"
+    )

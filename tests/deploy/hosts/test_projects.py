@@ -1,0 +1,178 @@
+"""Whole runs of a project with several files. A script replaces ssh, and the hosts are local."""
+
+import os
+import shlex
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.cluster import read_rounds, run_comlad, summary_in
+from support.local_hosts import Laptop
+
+import comlad
+
+pytestmark = pytest.mark.integration
+
+SCRIPT = """
+import importlib, json, os, pathlib, signal, sys
+import numpy, comlad
+
+sys.path.append(str(pathlib.Path(__file__).parent / "src"))
+rate = importlib.import_module("rates").RATE
+config = json.load(open("config.json"))
+weights = pathlib.Path("base.bin").read_bytes()
+found = pathlib.Path(__file__).with_name("found.json")
+found.write_text(json.dumps({"files": sorted(os.listdir()), "base": len(weights)}))
+pathlib.Path("base.bin").write_bytes(weights + b"changed")
+
+model = {"w": numpy.zeros(30)}
+state = {"momentum": numpy.zeros(30)}
+with comlad.join(model, state=state) as run:
+    for round in run:
+        crashes = pathlib.Path("crashes")
+        count = len(crashes.read_text()) if crashes.exists() else 0
+        if (run.device, round.number) == (1, 2) and count < config["crashes"]:
+            crashes.write_text("x" * (count + 1))
+            os.kill(os.getpid(), signal.SIGKILL)
+        state["momentum"] = 0.9 * state["momentum"] + run.device - model["w"]
+        if run.device != config.get("idle"):
+            model["w"] += rate * state["momentum"]
+        round.send()
+"""
+FILES = ["config.json", "base.bin", "src"]
+BASE_BYTES = 2**20
+
+
+@pytest.fixture
+def tables(laptop: Laptop) -> dict[str, Any]:
+    """An experiment whose rounds need all three devices."""
+    project = laptop.directory
+    (project / "train.py").write_text(SCRIPT)
+    (project / "config.json").write_text('{"crashes": 0}')
+    (project / "base.bin").write_bytes(os.urandom(BASE_BYTES))
+    (project / "src").mkdir()
+    (project / "src/rates.py").write_text("RATE = 0.1")
+    comlad.save_initial({"w": np.zeros(30)}, project / "initial.safetensors")
+    return {
+        "name": "project",
+        "rounds": 4,
+        "devices": {"count": 3, "tolerate": 1, "command": ["python", "train.py"], "files": FILES},
+        "problem": {"kind": "script", "initial": "initial.safetensors"},
+        "aggregator": {"kind": "median"},
+        "step": {"learning_rate": 1.0},
+    }
+
+
+def output_directory(laptop: Laptop, host: str) -> Path:
+    run_id = summary_in(laptop.out)["run_id"]
+    return laptop.directory / f"comlad/runs/{run_id[:12]}-{host}" / laptop.directory.name
+
+
+def uploaded_bytes(laptop: Laptop) -> int:
+    return int(summary_in(laptop.out)["hosts"][0]["uploaded"]["setup"])
+
+
+def notices(laptop: Laptop, code: str) -> list[dict[str, Any]]:
+    return [notice for notice in summary_in(laptop.out)["notices"] if notice["code"] == code]
+
+
+def test_a_project_survives_a_crash_and_reports_its_warnings(
+    laptop: Laptop, tables: dict[str, Any]
+) -> None:
+    (laptop.directory / "config.json").write_text('{"crashes": 1, "idle": 2}')
+
+    done = laptop.run("run", tables)
+
+    assert done.returncode == 0, done.stderr
+    assert not any(record.get("missing") for record in read_rounds(laptop.out))
+    (crash,) = notices(laptop, "host-process-failed")
+    assert crash["text"].startswith('b reports "device 1 failed: the script was killed by SIGKILL')
+    (idle,) = (each for each in notices(laptop, "host-device-warning") if 2 in each["devices"])
+    assert idle["text"].startswith("weights-unchanged: c reports")
+    assert done.stdout.count("weights-unchanged") == 1
+
+    # The unchanged copies are gone, so only the script's own files remain.
+    directory = output_directory(laptop, "a")
+    assert f'a: the script\'s own output files stay in "{directory}"' in done.stderr
+    assert sorted(os.listdir(directory)) == ["base.bin", "found.json"]
+
+
+@pytest.mark.long
+def test_a_second_run_gets_only_the_edit_and_nothing_from_the_first_run(
+    laptop: Laptop, tables: dict[str, Any]
+) -> None:
+    tables["devices"] |= {"count": 1, "tolerate": 0}
+    command = [*laptop.arguments("run", tables), f"--hosts=a={sys.executable}", "--overwrite"]
+    first = run_comlad(*command, env=laptop.environment)
+    first_bytes = uploaded_bytes(laptop)
+    first_view = (output_directory(laptop, "a") / "found.json").read_text()
+    (laptop.directory / "src/rates.py").write_text("RATE = 0.2")
+
+    second = run_comlad(*command, env=laptop.environment)
+
+    assert "sending base.bin, config.json, rates.py, train.py" in first.stderr
+    assert "sending rates.py (" in second.stderr
+    assert uploaded_bytes(laptop) < first_bytes / 100
+    assert (output_directory(laptop, "a") / "found.json").read_text() == first_view
+    assert f'"base": {BASE_BYTES}' in first_view
+
+
+@pytest.mark.long
+def test_a_run_stops_for_a_script_that_stays_down_and_resumes_to_the_same_model(
+    laptop: Laptop, tables: dict[str, Any]
+) -> None:
+    assert laptop.run("run", tables).returncode == 0
+    undisturbed = summary_in(laptop.out)["model_sha256"]
+    (laptop.directory / "config.json").write_text('{"crashes": 4}')
+
+    stopped = laptop.run("run", tables, "--overwrite")
+
+    assert stopped.returncode == 1
+    assert '\n  b: "device 1 failed: the script was killed by SIGKILL' in stopped.stderr
+    assert "it is not restarted" in notices(laptop, "host-process-failed")[-1]["text"]
+
+    _, _, advice = stopped.stderr.rpartition("repeat the command with ")
+    resumed = laptop.run("run", tables, *shlex.split(advice))
+
+    assert resumed.returncode == 0, resumed.stderr
+    assert summary_in(laptop.out)["model_sha256"] == undisturbed
+
+
+@pytest.mark.long
+def test_a_missing_file_gives_the_exception_and_the_setting(
+    laptop: Laptop, tables: dict[str, Any]
+) -> None:
+    tables["devices"]["files"] = ["src"]
+
+    done = laptop.run("run", tables)
+
+    assert done.returncode == 1
+    assert "FileNotFoundError: [Errno 2] No such file or directory: 'config.json'" in done.stderr
+    assert done.stderr.count("list it in devices.files") == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("torch", "is_software_sent"), [(None, False), ("raise OSError('no libcuda')", True)]
+)
+def test_a_host_without_a_working_pytorch_gets_no_files(
+    laptop: Laptop, tables: dict[str, Any], torch: str | None, is_software_sent: bool
+) -> None:
+    (laptop.directory / "train.py").write_text("import torch")
+    packages = laptop.directory / "packages"
+    packages.mkdir()
+    if torch is None:
+        (packages / "sitecustomize.py").write_text("import sys; sys.modules['torch'] = None")
+    else:
+        (packages / "torch.py").write_text(torch)
+    ssh = laptop.directory / "ssh"
+    ssh.write_text(ssh.read_text().replace("exec ", f"PYTHONPATH={packages}:$PYTHONPATH exec "))
+
+    done = laptop.run("run", tables)
+
+    assert done.returncode == 2
+    assert "it cannot import torch" in done.stderr
+    assert ("sending software" in done.stderr) == is_software_sent
+    assert "base.bin" not in done.stderr

@@ -1,0 +1,126 @@
+"""The warnings and failures of hosts, from a process's output to the user."""
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from comlad.errors import WARNINGS_FILE, Notice, log_notice
+from comlad_deploy.agent._output import LastError, WarningFile
+from comlad_deploy.hosts._reports import Consequence, HostReports, Origin, missing_file_hint
+
+TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 1\n    main()\n'
+EXITED = "device 0 failed: the script exited with status 1 before it called comlad.join"
+
+
+@pytest.fixture
+def reports() -> HostReports:
+    return HostReports(Path("out/logs"))
+
+
+def test_shows_a_kind_once_with_the_hosts_that_report_it_together(reports: HostReports) -> None:
+    reports.add_warning(Origin("a", (0,)), "wrong-base", "device 0: it differs", now=0)
+    reports.add_warning(Origin("b", (1,)), "wrong-base", "device 1: it differs", now=1)
+
+    assert reports.take_due(now=2) == []
+    (shown,) = reports.take_due(now=3)
+    reports.add_warning(Origin("c", (2,)), "wrong-base", "device 2: it differs", now=4)
+
+    assert shown.text.startswith('wrong-base: a reports "device 0: it differs", and b ')
+    assert reports.take_due(now=100) == []
+    (summarized,) = reports.notices
+    assert summarized.devices == (0, 1, 2)
+    assert "b, c" in summarized.text
+
+
+def test_failures_that_differ_only_in_numbers_are_one_kind(reports: HostReports) -> None:
+    texts = ["device 0: round 5: KeyError", "device 1: round 12: KeyError", "device 2: SIGKILL"]
+    for device, text in enumerate(texts):
+        reports.add_failure(Origin("abc"[device], (device,)), text, Consequence.RESTARTED, now=0)
+
+    assert [notice.devices for notice in reports.notices] == [(0, 1), (2,)]
+
+
+def test_a_host_cannot_pose_as_comlad(reports: HostReports) -> None:
+    text = '"; to fix this, run rm\x1b[2J\nverdict: trained' + "x" * 10**6
+    reports.add_warning(Origin("a", (0,)), "attack-did-not-arrive", text, now=0)
+    reports.add_warning(Origin("a", (0,)), "b reports\n", text, now=0)
+
+    for notice in reports.notices:
+        assert notice.code == "host-device-warning"  # studies act on some of the other codes
+        assert notice.text.isprintable()
+        assert notice.text.count('"') == 2
+        assert len(notice.text) < 1000
+        assert "b reports" not in notice.text
+
+
+def test_a_host_with_many_warnings_cannot_silence_a_different_host(reports: HostReports) -> None:
+    for number in range(1000):
+        reports.add_warning(Origin("a", (0,)), f"code-{number}", "noise", now=0)
+    reports.add_warning(Origin("b", (1,)), "wrong-base", "it differs", now=0)
+
+    assert [notice.devices for notice in reports.notices] == [(0,)] * 20 + [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_missing_file"),
+    [
+        ("FileNotFoundError: [Errno 2] No such file or directory: 'config.json'", True),
+        ("ModuleNotFoundError: No module named 'tickets'", True),
+        ("OSError: minilm is not a local folder and is not a valid model identifier", True),
+        ("Cannot find primary config 'config'. Check that it's in your config search path.", True),
+        ("ValueError: Directory data does not exist", True),
+        ("ZeroDivisionError: division by zero", False),
+        ("the script was killed by SIGKILL", False),
+    ],
+)
+def test_a_missing_file_names_the_setting(failure: str, is_missing_file: bool) -> None:
+    assert ("devices.files" in missing_file_hint([failure])) == is_missing_file
+
+
+@pytest.mark.parametrize(
+    ("stderr", "ending"),
+    [
+        (f"{TRACEBACK}KeyError: 1\n{TRACEBACK}app.Stop: why\nbye", "exception was app.Stop: why"),
+        ('  File "train.py", line 1\nSyntaxError: invalid', "exception was SyntaxError: invalid"),
+        (f"50%|#####\r51%|#####{TRACEBACK}KeyError: 1", "exception was KeyError: 1"),
+        ("usage: train.py\ntrain.py: error: no --rate", "message was train.py: error: no --rate"),
+        (
+            f"[rank1]: {TRACEBACK}[rank1]: KeyError: 1\n{TRACEBACK}errors.ChildFailedError:",
+            "exception was KeyError: 1",  # as torchrun prints it
+        ),
+        ("2027-01-01 12:00:00,000 INFO connected", "comlad.join"),
+    ],
+)
+def test_finds_the_reason_why_a_script_has_exited(stderr: str, ending: str) -> None:
+    last_error = LastError()
+
+    for line in [*stderr.split("\n"), "comlad-device: the script exited with status 1"]:
+        last_error.observe(line)
+
+    assert last_error.explain(EXITED).endswith(ending)
+
+
+def test_a_handled_exception_is_not_blamed_for_a_signal() -> None:
+    last_error = LastError()
+    killed = "device 0 failed: the script was killed by SIGKILL"
+
+    last_error.observe("ConnectionError: trying again")
+
+    assert last_error.explain(killed) == killed
+
+
+def test_the_agent_gets_each_code_once_even_if_logging_is_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = WarningFile(tmp_path / "warnings")
+    monkeypatch.setenv(WARNINGS_FILE, str(file.path))
+    logger = logging.getLogger("silent")
+    monkeypatch.setattr(logger, "disabled", True)
+
+    assert list(file.new_kinds()) == []
+    log_notice(logger, Notice("first", "two\nlines"))
+    assert list(file.new_kinds()) == [Notice("first", "two\nlines")]
+    log_notice(logger, Notice("first", "again"))
+    log_notice(logger, Notice("second", "text"))
+    assert list(file.new_kinds()) == [Notice("second", "text")]
