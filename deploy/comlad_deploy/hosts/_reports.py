@@ -124,7 +124,7 @@ class HostReports:
         first, *others = kind.hosts
         report = f"{first} reports {quoted(kind.text)}"
         if others:
-            report += f", and {join_names(others)} the same kind of problem"
+            report += f" (also reported by {join_names(others)})"
 
         if not isinstance(kind.subject, Consequence):
             return Notice("host-device-warning", f"{kind.subject}: {report}", devices)

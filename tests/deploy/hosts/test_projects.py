@@ -36,7 +36,7 @@ with comlad.join(model, state=state) as run:
         if (run.device, round.number) == (1, 2) and count < config["crashes"]:
             crashes.write_text("x" * (count + 1))
             os.kill(os.getpid(), signal.SIGKILL)
-        state["momentum"] = 0.9 * state["momentum"] + run.device - model["w"]
+        state["momentum"] = 0.9 * state["momentum"] + 1 + run.device - model["w"]
         if run.device != config.get("idle"):
             model["w"] += rate * state["momentum"]
         round.send()

@@ -26,7 +26,9 @@ def test_shows_a_kind_once_with_the_hosts_that_report_it_together(reports: HostR
     (shown,) = reports.take_due(now=3)
     reports.add_warning(Origin("c", (2,)), "wrong-base", "device 2: it differs", now=4)
 
-    assert shown.text.startswith('wrong-base: a reports "device 0: it differs", and b ')
+    assert shown.text.startswith(
+        'wrong-base: a reports "device 0: it differs" (also reported by b)'
+    )
     assert reports.take_due(now=100) == []
     (summarized,) = reports.notices
     assert summarized.devices == (0, 1, 2)
