@@ -11,6 +11,7 @@ import numpy as np
 
 from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.arrays.blocks import blocks
+from comlad.arrays.exact import bits_differ
 from comlad.arrays.tensors import Array, Layout, views
 from comlad.config import require
 from comlad.errors import ComladError, Notice, log_notice
@@ -305,6 +306,9 @@ class Run:
             self._inspection.begin_round(message.fields["number"], message.fields["varied"])
         self._round = Round(self, message.fields, start, restored=is_restored)
         self._buffers = buffers
+        self._rounded_buffers = self._communicator.read(
+            ModelTensors.read_rounded_into, tensors, self._layout.buffers, buffers.copy()
+        )
         return self._round
 
     def _require_current_setup(self) -> None:
@@ -501,6 +505,8 @@ class Round:
         buffers = run._buffers.copy()
         with np.errstate(over="ignore", invalid="ignore"):
             run._communicator.read(ModelTensors.read_into, tensors, layout.buffers, buffers)
+        # A buffer of a narrower type has rounded the server's values, which is not a change.
+        np.copyto(buffers, run._buffers, where=~bits_differ(buffers, run._rounded_buffers))
 
         name = run._communicator.decide(lambda: _first_non_finite(layout, change, buffers))
         if name is not None:

@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from numpy.random import Generator, SeedSequence
 
+from comlad.arrays.exact import with_unanimous
 from comlad.arrays.tensors import Shapes, to_numpy
 from comlad.arrays.torch_internals import tree_map
 from comlad.config import is_reference, loaded_function
@@ -185,8 +186,9 @@ class TorchObjective(SampleObjective):
         """
         if not self._buffers_by_subset:
             return None
-        buffers = [self._buffers_by_subset[subset] for subset in sorted(self._buffers_by_subset)]
-        return np.asarray(np.mean(buffers, axis=0))
+        by_subset = self._buffers_by_subset
+        rows = np.array([by_subset[subset] for subset in sorted(by_subset)])
+        return with_unanimous(rows.mean(axis=0), rows)
 
     def gradients(self, model: Vector, subsets: Indices) -> Vector:
         all_samples = [np.arange(size) for size in self.sizes[subsets].tolist()]
