@@ -31,7 +31,14 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.estimators import fingerprint
 from comlad.rng import keyed_generator, keyed_numbers
-from comlad.rounds import data_digests, state_digest
+from comlad.rounds import (
+    EncodedBuffers,
+    buffers_id,
+    data_digests,
+    decode_buffers,
+    encode_buffers,
+    state_digest,
+)
 from comlad.rounds._arithmetic import array_digest
 from comlad.rounds.stages import SentModel, model_checksum
 from comlad.v1 import training_pb2 as pb
@@ -138,6 +145,17 @@ def test_applies_a_model_update(case: Case) -> None:
     result = copy.updated(pb.ModelUpdates(base_id=copy.id, updates=[update], crc32=case["crc32"]))
 
     assert result.tolist() == case["result"]
+
+
+@for_each("buffer_changes")
+def test_encodes_and_applies_a_change_of_the_buffers(case: Case) -> None:
+    base = np.array(case["base"], case["dtype"])
+    result = np.array(case["result"], case["dtype"])
+    fields = EncodedBuffers(bytes_in(case, "buffers"), bytes_in(case, "buffer_indices"))
+
+    assert encode_buffers(result, changed=result != base) == fields
+    assert decode_buffers(fields, base).tobytes() == result.tobytes()
+    assert buffers_id(result) == int(case["buffers_id"])
 
 
 @for_each("checksums")

@@ -98,7 +98,7 @@ class ScriptProblem(Validated):
             arrays = TensorFiles(Path(self.initial))
             buffers = flatten(layout.buffers, arrays, layout.dtype)
         else:
-            # A device receives the buffers with each round, so allocate no memory for them.
+            # A device receives the buffers from the server, so allocate no memory for them.
             buffers = np.broadcast_to(np.zeros(1, layout.dtype), total_size(layout.buffers))
         return ScriptObjective(
             problem=self, layout=layout, buffers=buffers, dtype=np.dtype(layout.dtype)

@@ -23,7 +23,7 @@ _LARGE_FIELDS = {
     "TrainResponse": {"round", "chunk"},
     "Chunk": {"data"},
     "Reply": {"parts"},
-    "DevicePart": {"values", "indices", "buffers"},
+    "DevicePart": {"values", "indices", "buffers", "buffer_indices"},
     "Round": {
         "model_float64",
         "model_float32",
@@ -31,6 +31,7 @@ _LARGE_FIELDS = {
         "model_change",
         "model_updates",
         "buffers",
+        "buffer_indices",
     },
     "ModelChange": {"indices", "float64", "float32", "float16"},
     "ModelUpdates": {"updates"},

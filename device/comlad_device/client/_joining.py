@@ -78,6 +78,7 @@ async def join_run(
         dtype,
         copy=run.model,
         buffers=group.method.initial_buffers,
+        buffer_copy=run.buffers,
     )
     return Admission(run=run, welcome=welcome, claims=claims, group=group, decoder=decoder)
 

@@ -11,6 +11,8 @@ from pathlib import Path
 from textwrap import fill
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from comlad.arrays.tensors import Layout, read_layout, total_size
 from comlad.config import Override, error_context, invalid_value_error, require
 from comlad.errors import ConfigError
@@ -18,7 +20,11 @@ from comlad.experiment import Experiment, describe_overridden, read_experiment_f
 from comlad.experiment.network import Network
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth._estimated_times import TransferTimes
-from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
+from comlad_lab.bandwidth.expected_sizes import (
+    MessageSizes,
+    expected_message_sizes,
+    usually_changing_buffers,
+)
 from comlad_lab.bandwidth.links import network_table
 from comlad_lab.bandwidth.traffic import RANGE_NOTE, Federation, readable_download, readable_range
 from comlad_lab.output.tables import Table
@@ -48,8 +54,8 @@ _EXPERIMENTS_NOTE = (
 )
 _DOWNLOADS_NOTE = (
     "The first and the final download are the whole model. With a compressed downlink, a device "
-    "that already has the initial weights skips the first. The server's link is unlimited unless "
-    "--link sets server.egress or server.ingress."
+    "that already has the initial weights skips the first, except for buffers. The server's link "
+    "is unlimited unless --link sets server.egress or server.ingress."
 )
 
 
@@ -99,11 +105,12 @@ def estimate_bandwidth(
         devices = _common_device_count(experiments) if experiments else ESTIMATED_DEVICES
     requirement = f"must be from 1 to {_MAX_DEVICES:,}"
     require(1 <= devices <= _MAX_DEVICES, "--devices", devices, requirement)
-    federation = Federation(_layout(model), devices)
+    layout = _layout(model)
+    federation = Federation(layout, devices, usually_changing_buffers(layout))
     times = {link: _transfer_times(link, devices) for link in links or _DEFAULT_LINKS}
 
     if experiments:
-        sizes = _traffic_of_experiments(experiments, federation.layout)
+        sizes = _traffic_of_experiments(experiments, federation)
     else:
         sizes = federation.traffic_of_presets()
     report = _Report(federation, sizes, times, has_experiments=bool(experiments))
@@ -126,7 +133,7 @@ def _common_device_count(experiments: Mapping[Path, Experiment]) -> int:
 
 
 def _traffic_of_experiments(
-    experiments: Mapping[Path, Experiment], layout: Layout
+    experiments: Mapping[Path, Experiment], federation: Federation
 ) -> dict[str, MessageSizes]:
     """The message sizes by file, if each experiment trained a model with these tensors."""
     sizes = {}
@@ -134,7 +141,8 @@ def _traffic_of_experiments(
         if overridden := describe_overridden(experiment):
             print(f"{file}: {overridden}", file=sys.stderr)
         with error_context(f"{file}:"):
-            sizes[str(file)] = expected_message_sizes(method_for_layout(experiment, layout))
+            method = method_for_layout(experiment, federation.layout)
+            sizes[str(file)] = expected_message_sizes(method, federation.changing_buffers)
     return sizes
 
 
@@ -188,6 +196,7 @@ class _Report:
             "note": _ESTIMATE_NOTE,
             "parameters": total_size(layout.parameters),
             "buffers": total_size(layout.buffers),
+            "changing_buffers": self.federation.changing_buffers,
             "dtype": layout.dtype,
             "devices": devices,
             "layer": "message",
@@ -249,10 +258,23 @@ class _Report:
                 "preset.bits = 16 halves the bytes per round."
             )
         if layout.buffers:
-            yield (
-                "Buffers, which include all integer tensors, are sent uncompressed in every round. "
-                "To leave out constant tensors, list them in keep_local of comlad.save_initial."
-            )
+            yield _buffers_note(layout, self.federation.changing_buffers)
+
+
+def _buffers_note(layout: Layout, changing: int) -> str:
+    note = (
+        "Buffers, which include all integer tensors, are sent uncompressed whenever they change. "
+        f"Normalization statistics and scalars ({changing:,} values) are assumed to change in "
+        "every round."
+    )
+    constant = total_size(layout.buffers) - changing
+    if not constant:
+        return note
+    size = readable_bytes(constant * np.dtype(layout.dtype).itemsize)
+    return (
+        f"{note} The other {constant:,} values are assumed to be constant; otherwise they add up "
+        f"to {size} per round in each direction. comlad check measures a script's changes."
+    )
 
 
 def _readable_time(seconds: float) -> str:

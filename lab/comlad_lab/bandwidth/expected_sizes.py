@@ -5,11 +5,14 @@ around them, as `comlad_server.messages.Broadcast` writes them. Sizes are those 
 layer.
 """
 
+import re
+from math import prod
 from typing import NamedTuple
 
 import numpy as np
 
-from comlad.algorithms.compression import MASK_KEY_BYTES, mask_scope, mean_index_bytes
+from comlad.algorithms.compression import MASK_KEY_BYTES, PayloadSize, mask_scope, mean_index_bytes
+from comlad.arrays.tensors import BUFFERS, Layout
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MODEL_FIELDS, encode_permutation, field_size, final_model_size, index_type
 from comlad_server.messages import expected_reply_size
@@ -44,29 +47,58 @@ class MessageSizes(NamedTuple):
         return self.down_if_same_coordinates != self.down
 
 
-def expected_message_sizes(method: Method) -> MessageSizes:
+def expected_message_sizes(method: Method, changing_buffers: int) -> MessageSizes:
     """Predict the message bytes of each device if all devices reply in every round.
 
-    Training is assumed to change every parameter. The time and memory that this function needs do
-    not depend on the size of the model.
+    Training is assumed to change every parameter, and `changing_buffers` of the B buffer values.
+    The time and memory that this function needs do not depend on the size of the model.
     """
     objective = method.local.objective
     model_dtype = np.dtype(objective.dtype)
+    buffers = _buffer_change_size(method, changing_buffers)
+    all_buffers = PayloadSize(method.initial_buffers.nbytes)
+    change = _change_size(method, senders=method.device_count)
+    smallest_change = _change_size(method, senders=1)
     return MessageSizes(
-        up=expected_reply_size(method, _ROUND),
-        down=_round_size(method, _ROUND, _change_size(method, senders=method.device_count)),
-        down_if_same_coordinates=_round_size(method, _ROUND, _change_size(method, senders=1)),
-        first=_round_size(method, round=0, model_bytes=_whole_model_size(method)),
+        up=expected_reply_size(method, _ROUND, buffers),
+        down=_round_size(method, _ROUND, change, buffers),
+        down_if_same_coordinates=_round_size(method, _ROUND, smallest_change, buffers),
+        first=_round_size(
+            method, round=0, model_bytes=_whole_model_size(method), buffers=all_buffers
+        ),
         final=final_model_size(objective.dimension, len(method.initial_buffers), model_dtype),
     )
 
 
-def _round_size(method: Method, round: int, model_bytes: int) -> int:
+def usually_changing_buffers(layout: Layout) -> int:
+    """Count the buffer values in normalization statistics and in scalars, such as counters."""
+    count = 0
+    for name, shape in layout.buffers.items():
+        if prod(shape) == 1 or re.search(BUFFERS, name):
+            count += prod(shape)
+    return count
+
+
+def _buffer_change_size(method: Method, changed: int) -> PayloadSize:
+    """The size of the result of `encode_buffers` for this many changed values."""
+    buffers = method.initial_buffers
+    if changed == 0:
+        return PayloadSize(0)
+    values = changed * buffers.itemsize
+    indices = mean_index_bytes(len(buffers), changed)
+    if values + indices < buffers.nbytes:
+        return PayloadSize(values, indices)
+    return PayloadSize(buffers.nbytes)
+
+
+def _round_size(method: Method, round: int, model_bytes: int, buffers: PayloadSize) -> int:
     """The size of a Round message whose field `model` takes `model_bytes`."""
     downlink = method.downlink
     message = pb.Round(round=round, plan_id=_ID, tasks=[0])
     if downlink.settings.bits is not None:
         message.model_id = _ID
+    if len(method.initial_buffers):
+        message.buffers_id = _ID
     if method.state.needs_last_accepted:
         message.last_accepted.append(round)
         message.state_checksums.append(_ID)
@@ -85,8 +117,9 @@ def _round_size(method: Method, round: int, model_bytes: int) -> int:
     elif not (downlink.omits_identity(coding) or downlink.announces_permutation(coding)):
         message.permutation = encode_permutation(identity)
 
-    buffers = _optional_field_size(pb.Round.BUFFERS_FIELD_NUMBER, method.initial_buffers.nbytes)
-    size = message.ByteSize() + buffers + model_bytes
+    size = message.ByteSize() + model_bytes
+    size += _optional_field_size(pb.Round.BUFFERS_FIELD_NUMBER, buffers.values)
+    size += _optional_field_size(pb.Round.BUFFER_INDICES_FIELD_NUMBER, buffers.indices)
     return field_size(pb.TrainResponse.ROUND_FIELD_NUMBER, size)
 
 

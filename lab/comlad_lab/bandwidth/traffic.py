@@ -26,10 +26,12 @@ class Federation:
     Attributes:
         layout: The model's tensors.
         devices: The number of devices, all of which reply in every round.
+        changing_buffers: The number of buffer values that a round changes.
     """
 
     layout: Layout
     devices: int
+    changing_buffers: int = 0
 
     def traffic_of_presets(self) -> dict[str, MessageSizes]:
         """Estimate the message bytes of one device with the defaults of each built-in preset."""
@@ -47,7 +49,8 @@ class Federation:
         """
         run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "script"}}
         experiment = read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR}, directory)
-        return expected_message_sizes(method_for_layout(experiment, self.layout))
+        method = method_for_layout(experiment, self.layout)
+        return expected_message_sizes(method, self.changing_buffers)
 
 
 def readable_download(sizes: MessageSizes, copies: int = 1) -> str:

@@ -58,7 +58,9 @@ def check_script(
     with interrupt_on_signals(), TemporaryDirectory(prefix="comlad-check-") as directory:
         initial = setup.initial or Path(directory, "initial.safetensors")
         observations = Rehearsal(setup, initial, verbose=verbose, announce=_announce).run()
-        traffic = [] if observations.update is None else estimate_traffic(setup, initial)
+        traffic = []
+        if observations.update is not None:
+            traffic = estimate_traffic(setup, initial, observations.changing_buffers)
 
     report = CheckReport(
         tensors=observations.tensors,

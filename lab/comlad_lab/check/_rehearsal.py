@@ -14,6 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from comlad.algorithms.estimators import StateVectors
+from comlad.arrays.exact import bits_differ
 from comlad.arrays.tensors import Array
 from comlad.experiment import read_experiment
 from comlad.rounds import draw_tasks
@@ -58,6 +59,7 @@ class Observations:
         ranks: The number of processes that run the script.
         seconds: The duration of each round of the uninterrupted script.
         update: An update from unperturbed weights, a nonzero one if possible; None if it sent none.
+        changed_buffers: The number of buffer values that each round with an update has changed.
         survivals: One measurement for each round that had a tracer and an update.
         restart: None if the script was not restarted.
         unsaved: The class names of the optimizers and schedulers that `state` lacks.
@@ -68,10 +70,16 @@ class Observations:
     ranks: int = 1
     seconds: list[float] = field(default_factory=list)
     update: ScriptResult | None = None
+    changed_buffers: list[int] = field(default_factory=list)
     survivals: list[Survival] = field(default_factory=list)
     restart: RestartResult | None = None
     unsaved: list[str] = field(default_factory=list)
     warnings: list[LoggedWarning] = field(default_factory=list)
+
+    @property
+    def changing_buffers(self) -> int:
+        """The most buffer values that a round changes. The first round may only initialize them."""
+        return max(self.changed_buffers[1:] or self.changed_buffers, default=0)
 
 
 class Rehearsal:
@@ -174,6 +182,7 @@ class Rehearsal:
             elif observations.update is None or result.change.any():
                 observations.update = result._replace(state={})
             weights = task.weights - result.change
+            observations.changed_buffers.append(int(bits_differ(result.buffers, buffers).sum()))
             buffers = result.buffers
             tracer = Tracer.draw(weights, own_change, rng)
 

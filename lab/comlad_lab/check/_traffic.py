@@ -20,9 +20,9 @@ class PresetTraffic(NamedTuple):
     sizes: MessageSizes
 
 
-def estimate_traffic(setup: Setup, initial: Path) -> list[PresetTraffic]:
+def estimate_traffic(setup: Setup, initial: Path, changing_buffers: int) -> list[PresetTraffic]:
     """Return the traffic with each preset, and with the user's own settings if there are any."""
-    federation = Federation(read_layout(initial), setup.experiment.devices.count)
+    federation = Federation(read_layout(initial), setup.experiment.devices.count, changing_buffers)
     rows = federation.traffic_of_presets()
 
     own = {name: table for name, table in setup.tables.items() if name in _METHOD_TABLES}

@@ -20,6 +20,7 @@ _MAX_QUEUED = 32
 
 class _QueuedRound(NamedTuple):
     model_id: int
+    buffers_id: int
     messages: Iterator[tuple[bytes, bool]]  # the flag marks the last message
 
 
@@ -34,6 +35,9 @@ class Outbox:
         devices: The ids of the process's devices.
         write: Sends one encoded message. It raises `grpc.aio.BaseError` if the peer is gone.
         transfer: Counts the messages that were sent, and chooses the size of chunks.
+
+    Attributes:
+        buffers_id: The id of the buffers that the process has; None if it does not keep them.
     """
 
     def __init__(
@@ -50,15 +54,17 @@ class Outbox:
         self._round: _QueuedRound | None = None
         self._model_id: int | None = None  # of the last model that was sent completely
         self._supports_compression = False
+        self.buffers_id: int | None = None
         self._writer: asyncio.Task[None] | None = None
 
-    def start_from(self, model_id: int | None) -> None:
-        """Note the model that the process already has, according to its `Ready` message.
+    def start_from(self, model_id: int | None, buffers_id: int | None = None) -> None:
+        """Note the model and the buffers that the process has, according to its `Ready` message.
 
         By sending a model id, the process also declares that it supports a compressed downlink.
         """
         self._model_id = model_id
         self._supports_compression = model_id is not None
+        self.buffers_id = buffers_id
 
     def base_id_for(self, broadcast: Broadcast) -> int | None:
         """Return the id of the base model for a delta; None if the process needs the full model."""
@@ -84,7 +90,7 @@ class Outbox:
         messages = broadcast.messages(
             self._devices, base_id, count, offset, self._transfer.chunk_sizer.next_size
         )
-        self._round = _QueuedRound(broadcast.model_id, messages)
+        self._round = _QueuedRound(broadcast.model_id, broadcast.buffers_id, messages)
         self._wake_writer()
 
     def drop_round(self) -> None:
@@ -149,5 +155,7 @@ class Outbox:
         # Record the model before the write returns, because the reply may arrive even earlier.
         if is_last:
             self._model_id = self._round.model_id
+            if self.buffers_id is not None:
+                self.buffers_id = self._round.buffers_id
             self._round = None
         return message

@@ -98,7 +98,7 @@ class Stream:
     def receive_ready(self, claims: ReadyClaims) -> None:
         """Apply the `Ready` message, which names the model that the process already has."""
         self.wants_unused = claims.wants_unused
-        self.outbox.start_from(claims.model_id)
+        self.outbox.start_from(claims.model_id, claims.buffers_id)
 
     def send_round(
         self,

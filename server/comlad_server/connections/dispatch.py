@@ -208,15 +208,16 @@ class Dispatcher:
             return
 
         stream = self._streams[process[0]]
-        base = stream.outbox.base_id_for(opened.broadcast)
+        broadcast = opened.broadcast.given_buffers(stream.outbox.buffers_id)
+        base = stream.outbox.base_id_for(broadcast)
         self._owed[process] = ExchangeTraffic(
             exchange=self._coordinator.owed[process],
             process_key=stream.process_key,
             plan_id=opened.plan.plan_id,
             base=base,
-            down_bytes=opened.broadcast.size(process, base),
-            broadcast=opened.broadcast,
-            purpose=self._purposes.begin(process, opened.broadcast, base),
+            down_bytes=broadcast.size(process, base),
+            broadcast=broadcast,
+            purpose=self._purposes.begin(process, broadcast, base),
         )
         self._down_bytes[process] = self._owed[process].down_bytes
         self._send_round(stream, self._owed[process])

@@ -1,8 +1,8 @@
 """Decide the purpose of each Round message. Both engines use these rules.
 
-A downlink is *incremental* if it sends changes to a model that the device has. The first download
-then costs much more, or much less, than a round does. Otherwise every round sends the whole model,
-and the first one is no exception.
+A downlink is *incremental* if it sends changes to a model or to buffers that the device has. The
+first download may then cost much more, or much less, than a round does. Otherwise every round sends
+the whole model, and the first one is no exception.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,7 +15,10 @@ class RoundMessage(Protocol):
     """The facts of a `Broadcast` that decide the purpose."""
 
     plan_id: int
-    is_incremental: bool
+
+    @property
+    def is_incremental(self) -> bool:
+        """True if the device's later rounds may send only changes."""
 
     def follows(self, model_id: int | None) -> bool:
         """Return True if a device with this model has missed no round."""

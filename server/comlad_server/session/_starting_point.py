@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from comlad.arrays.memory import pooled
-from comlad.rounds import RoundPlan, ServerState
+from comlad.rounds import BufferHistory, RoundPlan, ServerState
 from comlad_server.coordinator import Coordinator, Membership
 from comlad_server.records import AttackReplies, Metrics, Totals, from_json_values
 from comlad_server.rounds import Entropy, HookContext, RoundHook
@@ -43,7 +43,9 @@ def new_run(job: Job, method: Method, entropy: Entropy | None) -> StartingPoint:
     coordinator = job.coordinator()
     model = pooled(job.initial_model())
     sent = method.downlink.start(model, saved={})
-    state = ServerState(round=0, model=model, sent=sent, buffers=job.initial_buffers())
+    buffers = job.initial_buffers()
+    history = BufferHistory.start(buffers, saved={})
+    state = ServerState(round=0, model=model, sent=sent, buffers=buffers, buffer_history=history)
     context = HookContext(coordinator=coordinator, start=state, saved={}, entropy=entropy)
     hooks = job.hooks(context)
     metrics = job.evaluate(state.model, buffers=state.buffers)

@@ -13,6 +13,7 @@ def test_an_assignment_has_only_the_fields_of_the_protocol() -> None:
             "plan_id",
             "model",
             "buffers",
+            "buffers_id",
             "discarded",
             "permutation",
             "tasks",

@@ -10,12 +10,16 @@ import pytest
 
 from comlad import save_initial
 from comlad.algorithms.estimators import Vector
-from comlad.arrays.tensors import read_layout
+from comlad.arrays.tensors import Layout, read_layout, views
 from comlad.experiment import PRESETS, read_experiment
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds.stages import ScriptResult, ScriptUpdate
 from comlad.wire import encode_final_model
-from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
+from comlad_lab.bandwidth.expected_sizes import (
+    MessageSizes,
+    expected_message_sizes,
+    usually_changing_buffers,
+)
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.setup import method_for_layout, prepare
 
@@ -59,10 +63,14 @@ def compare(
     dtype: str = "float32",
     same_updates: bool = False,
     rounds: int = 2,
+    constants: int = 0,
 ) -> tuple[MessageSizes, dict[str, int]]:
     """The prediction, and the sizes for device 0 in a simulation with random updates."""
     initial = directory / "initial.safetensors"
-    save_initial({"w": np.zeros(Q, dtype), "norm/var": np.ones(40, dtype)}, initial)
+    model = {"w": np.zeros(Q, dtype), "norm/var": np.ones(40, dtype)}
+    if constants:
+        model["projection"] = np.ones(constants, dtype)
+    save_initial(model, initial, buffers=list(model)[1:])
     run = {
         "rounds": rounds,
         "devices": {"count": DEVICES, "command": ["unused"]},
@@ -71,7 +79,9 @@ def compare(
     }
     step = {} if "preset" in tables else {"step": {"learning_rate": 1.0}}
     experiment = read_experiment({**run, **step, **tables})
-    expected = expected_message_sizes(method_for_layout(experiment, read_layout(initial)))
+    layout = read_layout(initial)
+    method = method_for_layout(experiment, layout)
+    expected = expected_message_sizes(method, usually_changing_buffers(layout))
 
     prepared = prepare(experiment)
     buffers = prepared.initial_buffers()
@@ -80,7 +90,7 @@ def compare(
         rng = np.random.default_rng(0 if same_updates else device)
         script = Mock(initial=None, has_local_tensors=False, wants_best=False, version="")
         script.lacks_state.return_value = False
-        script.result.side_effect = _random_results(rng, samples, buffers)
+        script.result.side_effect = _random_results(rng, samples, buffers, layout)
         cast("ScriptUpdate", prepared.method.local).scripts[device] = script
 
     simulation = Simulation(prepared)
@@ -95,9 +105,11 @@ def compare(
 
 
 def _random_results(
-    rng: np.random.Generator, samples: int, buffers: Vector
+    rng: np.random.Generator, samples: int, buffers: Vector, layout: Layout
 ) -> Iterator[ScriptResult]:
     while True:
+        buffers = buffers.copy()
+        dict(views(layout.buffers, buffers))["norm/var"][:] = rng.uniform(size=40)
         yield ScriptResult({}, samples, rng.normal(size=Q).astype(buffers.dtype), buffers)
 
 
@@ -117,6 +129,15 @@ def test_is_close_for_independent_updates(name: str, tmp_path: Path) -> None:
 
     assert expected.up == pytest.approx(real["up"], rel=0.02)
     assert expected.down == pytest.approx(real["down"], rel=0.02)
+
+
+def test_counts_constant_buffers_only_in_the_first_download(tmp_path: Path) -> None:
+    expected, real = compare({"preset": "fedavg"}, tmp_path, constants=50_000)
+
+    assert expected.first == real["first"] > 4 * (Q + 50_000)
+    # The Rice code of the 40 positions varies by less than two bits each.
+    assert expected.up == pytest.approx(real["up"], abs=10)
+    assert expected.down == pytest.approx(real["down"], abs=10)
 
 
 def test_equal_updates_give_the_lower_end_of_the_range(tmp_path: Path) -> None:

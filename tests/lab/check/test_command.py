@@ -32,6 +32,16 @@ with comlad.join(model) as run:
         model.bias.data += rank
         round.send()
 """
+BUFFERS_SCRIPT = """
+import comlad, numpy as np
+sizes = {"weights": 10, "queue": 1000, "projection": 50_000}
+model = {name: np.ones(size, np.float32) for name, size in sizes.items()}
+with comlad.join(model, buffers=["queue", "projection"]) as run:
+    for round in run:
+        model["weights"] -= 0.01
+        model["queue"] += 1
+        round.send()
+"""
 
 
 class Outcome(NamedTuple):
@@ -88,6 +98,16 @@ def test_passes_a_correct_script_and_leaves_no_file(check: Check, tmp_path: Path
     assert "weights ok training continues from the weights that comlad loads" in lines
     assert "restart ok a restarted script sends the same updates" in lines
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.long
+def test_estimates_the_bytes_of_the_buffers_that_really_change(check: Check) -> None:
+    outcome = check("--json", "--", "python", "-c", BUFFERS_SCRIPT)
+
+    traffic = {row["settings"]: row for row in json.loads(outcome.output)["bytes_per_round"]}
+    # The weights and the queue have 1,010 float32 values. Each position takes about a byte.
+    assert 4 * 1010 < traffic["fedavg"]["up"] < 5.5 * 1010
+    assert 4 * 1010 < traffic["fedavg"]["down"] < 5.5 * 1010
 
 
 @pytest.mark.long

@@ -15,7 +15,7 @@ from support.summaries import session_summary
 
 from comlad.algorithms.attacks import StatefulAttack
 from comlad.experiment import fixed_settings, read_experiment
-from comlad.rounds import DeviceState, LastAccepted, ServerState
+from comlad.rounds import BufferHistory, DeviceState, LastAccepted, ServerState
 from comlad.rounds.stages import ModelUpdate, SentModel
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.records import Participation
@@ -144,6 +144,7 @@ def test_restores_every_field_of_the_servers_state(monkeypatch: pytest.MonkeyPat
         "sent": SentModel(np.full(6, 4.0), 2**64 - 1, (update,)),
         "buffers": np.array([5.0, 6.0]),
         "discarded": 7,
+        "buffer_history": BufferHistory(np.array([2**64 - 1, 8], "u8"), np.array([0, 1], "u1")),
     }
     assert values.keys() == {field.name for field in fields(ServerState)}
     state = ServerState(**values)

@@ -46,6 +46,7 @@ class Attachments(NamedTuple):
     buffers: bytes = b""
     commitment: bytes = b""
     samples: int = 0
+    buffer_indices: bytes = b""
 
 
 NO_ATTACHMENTS = Attachments()
@@ -69,6 +70,7 @@ class Payload:
         commitment: In an audited run, the digests of the device's private state before and after
             this reply; empty if it has no private state.
         samples: The number of samples that a training script has stated; 0 if it has stated none.
+        buffer_indices: The Rice-coded positions of the values in `buffers`; empty if it has all.
     """
 
     values: NDArray[Any]
@@ -79,10 +81,13 @@ class Payload:
     buffers: bytes = b""
     commitment: bytes = b""
     samples: int = 0
+    buffer_indices: bytes = b""
 
     @property
     def attachments(self) -> Attachments:
-        return Attachments(self.steps, self.buffers, self.commitment, self.samples)
+        return Attachments(
+            self.steps, self.buffers, self.commitment, self.samples, self.buffer_indices
+        )
 
     def check(self, dimension: int) -> None:
         """Raise MessageError unless the values and indices form a vector of this length."""
