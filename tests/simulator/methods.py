@@ -19,6 +19,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.experiment._presets import PRESETS
 from comlad_server.setup import PreparedRun, prepare
+from simulator.buffers import INITIAL_BUFFERS
 
 Tables = dict[str, Any]
 
@@ -79,7 +80,8 @@ def prepare_in(directory: Path, tables: Tables, dimension: int) -> PreparedRun:
     problem = dict(tables["problem"])
     if "initial" in problem:
         problem["initial"] = str(directory / problem["initial"])
-        save_initial({"weight": np.zeros(dimension)}, problem["initial"])
+        model = {"weight": np.zeros(dimension), "buffers": INITIAL_BUFFERS}
+        save_initial(model, problem["initial"], buffers=["buffers"])
     if "data" in problem:
         rng = np.random.default_rng(tables["seed"])
         for key, name in (("data", "data.npz"), ("validation", "held.npz")):

@@ -45,6 +45,7 @@ from comlad_server.session import ClosedRound, OpenRound, Session
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.recorder import RunRecorder
 from comlad_server.storage.run_file import RUN_FILE
+from simulator.buffers import BufferOracle
 from simulator.byte_counts import ByteOracle
 from simulator.coverage import Coverage
 from simulator.downloads import DownloadOracle
@@ -100,6 +101,7 @@ class Oracles:
         self.traffic = ByteOracle(scenario, self._violate)
         self.progress = ProgressOracle(scenario, self.members, coverage, self._violate)
         self.may_blame_server = False
+        self._buffers = BufferOracle(partial(self._violate, "buffers"))
         self._downloads = DownloadOracle(partial(self._violate, "downloads"))
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
         self._verdicts = VerdictOracle(scenario, partial(self._violate, "promise 4"))
@@ -140,6 +142,7 @@ class Oracles:
 
     def device_assigned(self, group: DeviceGroup, assignment: Assignment) -> None:
         """Check the subsets and the mask, which a device may have derived from earlier messages."""
+        self._buffers.assigned(group.devices, assignment)
         rows = assignment.task_subsets(group.method.coding).tolist()
         for row, (device, subsets) in enumerate(zip(group.devices, rows, strict=True)):
             task = (assignment.round, device, tuple(subsets), assignment.mask_key(row))
@@ -298,6 +301,7 @@ class Oracles:
         self._trace.add("server", f"opens round {number}")
         self._round = _Round(number)
         self.progress.opened(opened.cohort)
+        self._buffers.opened(opened.plan)
         self.subsets.opened(opened.plan, session.method.coding)
         self._is_training = True
         state = session.state
@@ -345,6 +349,7 @@ class Oracles:
         if not skipped:
             assert round.tally is not None
             self._check_honest_majority(round.tally)
+            self._buffers.stepped(closed, round.tally, self._attackers)
             self.members.stepped(round.number, round.tally)
             self._check_base_models(round, round.tally)
         self.progress.closed(skipped)

@@ -50,6 +50,7 @@ from comlad_server.events import Event, measurements
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoint_files import checkpoint_path
 from simulator.attackers import Attacker
+from simulator.buffers import trained_buffers
 from simulator.datasets import draw_sample_sources
 from simulator.delays import STAY_AWAY_AT_RESUME, TRICKLE_FINAL_MODEL, Delays
 from simulator.joins import has_certificates, with_false_claims
@@ -554,6 +555,7 @@ class _Script(ScriptProcess):
             "samples": site.samples_in(round),
             "seen_facts": dict(self._reader.seen),
         }
+        buffers = trained_buffers(buffers, round, site.devices[0], is_honest=site.is_honest)
         self._answers.append(Message("reply", reply, [(model - optimum) / 2, buffers]))
         if site.keeps_state:
             self._answers.append(Message("snapshot", {}, [np.frombuffer(self.state, np.uint8)]))
