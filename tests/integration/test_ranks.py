@@ -435,6 +435,28 @@ def test_all_ranks_skip_a_round_if_one_of_them_has_no_update() -> None:
     assert [bool(line.get("skipped")) for line in read_rounds(Path("out"))] == [1, 1, 1, 0]
 
 
+def _load_a_different_base(rank: int) -> None:
+    init_process_group()
+    network = Network()
+    model = wrap(network, "fsdp")
+    if rank == 1:
+        model.first.bias.to_local()[-1] += 1
+        network.table.neg_()
+
+    with comlad.join(model, keep_local=KEEP_LOCAL) as run:
+        for round in run:
+            train(model, new_optimizer(model), run.device)
+            round.send(samples=24)
+
+
+def test_compares_every_shard_with_the_initial_model() -> None:
+    leader, other = run_one_device(_load_a_different_base, rounds=1)
+
+    assert other.log == []
+    [warning] = leader.log
+    assert "'first.bias' has different values (the first of 2)" in warning
+
+
 def _forget_ddp(rank: int) -> None:
     init_process_group()
     network = Network()

@@ -27,6 +27,7 @@ class Network(nn.Module):  # type: ignore[misc]
 
     input_mean: torch.Tensor
     steps: torch.Tensor
+    table: torch.Tensor
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,6 +40,7 @@ class Network(nn.Module):  # type: ignore[misc]
         self.head = nn.Linear(7, 1)
         self.register_buffer("input_mean", torch.zeros(8))
         self.register_buffer("steps", torch.tensor(0))
+        self.register_buffer("table", torch.arange(4.0), persistent=False)
 
     def forward(self, features: torch.Tensor) -> Any:
         if self.training:

@@ -46,9 +46,11 @@ class Layout:
         buffers: Maps the name of each buffer to its shape, in the vector's order.
         integers: Maps the name of each integer or boolean buffer to its original dtype.
         dtype: The dtype of both vectors, "float32" or "float64".
-        frozen: A checksum of the frozen tensors, which all devices should have in common. It is
-            None if it is unknown.
+        frozen: The checksum of the frozen tensors in an initial file of version 0.4.0. Only devices
+            of that version read it, and they require the key.
         half_precision: Whether the user's model stores most of its parameters in 16 bits.
+        unsent: A summary of the tensors that are never sent, which only training scripts decode.
+            It is None if the initial file has none.
     """
 
     parameters: Shapes
@@ -57,9 +59,13 @@ class Layout:
     dtype: str = "float32"
     frozen: int | None = None
     half_precision: bool = False
+    unsent: str | None = None
 
     def to_json(self) -> str:
-        return json.dumps(asdict(self))
+        table = asdict(self)
+        if self.unsent is None:  # a resume requires the same text as at the start of the run
+            del table["unsent"]
+        return json.dumps(table)
 
     @classmethod
     def from_json(cls, text: str | bytes) -> "Layout":
@@ -82,6 +88,7 @@ class Layout:
                 dtype=table["dtype"],
                 frozen=table["frozen"],
                 half_precision=bool(table.get("half_precision")),
+                unsent=table.get("unsent"),
             )
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             raise ConfigError(f"the list of the model's tensors is malformed: {error}") from error
@@ -124,7 +131,7 @@ def is_buffer(name: str, array: Any, pattern: str = BUFFERS) -> bool:
 
 
 def save_tensors(
-    path: Path, tensors: Mapping[str, Any], buffers: Collection[str], frozen: int | None
+    path: Path, tensors: Mapping[str, Any], buffers: Collection[str], unsent: str | None
 ) -> None:
     """Write a safetensors file from which `read_tensors` can restore the `Layout`.
 
@@ -132,9 +139,9 @@ def save_tensors(
         path: The file to write.
         tensors: The parameters and the buffers by name, as arrays or PyTorch tensors.
         buffers: The names of the tensors that are buffers.
-        frozen: The checksum of the frozen tensors, or None if it is unknown.
+        unsent: The summary of the tensors that are never sent, if any.
     """
-    metadata: dict[str, Any] = {"buffers": sorted(buffers), "frozen": frozen}
+    metadata: dict[str, Any] = {"buffers": sorted(buffers), "unsent": unsent}
     half_precision = sorted(name for name, tensor in tensors.items() if is_half_precision(tensor))
     if half_precision:  # the file itself has float32 instead of bfloat16
         metadata["half_precision"] = half_precision
@@ -215,6 +222,7 @@ def _layout_of(files: TensorFiles, path: Path) -> Layout:
         dtype=np.result_type(np.float32, *parameter_dtypes).name,
         frozen=metadata.get("frozen"),
         half_precision=2 * half_precision_size > total_size(parameters),
+        unsent=metadata.get("unsent"),
     )
 
 

@@ -12,7 +12,7 @@ from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad.errors import Notice
 from comlad_device.script._communicator import Communicator
-from comlad_device.script.model import ModelTensors, plain_parts
+from comlad_device.script.model import ModelTensors, plain_parts, unsent_differences
 
 # `comlad check` recognizes the warnings about frozen tensors by the name of their logger.
 FROZEN_LOGGER = "comlad.frozen"
@@ -66,20 +66,27 @@ class Guards:
         )
 
     def initial_frozen_warning(self, tensors: ModelTensors) -> Notice | None:
-        """Warn if the frozen tensors of any rank differ from those of the initial model.
+        """Warn if a tensor that is never sent differs from the initial model's, on any rank.
 
         Warns:
-            frozen-tensors-differ: The script's frozen tensors differ from those of the initial
-                model, and are never synchronized.
-                Fix: Load the same pretrained weights, or use the same seed, on every device.
+            frozen-tensors-differ: A frozen parameter or a non-persistent buffer differs from the
+                initial model's by more than rounding, and is never synchronized.
+                Fix: Load the same pretrained weights, or use the same seed, on every device. If
+                the tensor may differ, add it to `keep_local`.
         """
-        checksums = self._communicator.exchange(tensors.frozen_checksum())
-        if self._layout.frozen is None or set(checksums) == {self._layout.frozen}:
+        by_rank = self._communicator.exchange(unsent_differences(tensors, self._layout))
+        differences = max(by_rank, key=len)
+        if not differences:
             return None
+
+        found = differences[0]
+        if len(differences) > 1:
+            found += f" (the first of {len(differences)})"
         return Notice(
             "frozen-tensors-differ",
-            "the frozen tensors differ from those of the initial model and are never sent; "
-            "load the same pretrained weights, or seed their initialization, on every device",
+            "the frozen tensors differ from those of the initial model and are never sent: "
+            f"{found}; load the same pretrained weights, or seed their initialization, on every "
+            "device; if the tensor may differ, add it to keep_local",
         )
 
     def begin_round(self, tensors: ModelTensors, start: Array) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from comlad.arrays.tensors import save_tensors
 from comlad_device.script._launch import process_group_rank, wait_for_ranks
-from comlad_device.script.model import ModelTensors, full_value, is_sharded
+from comlad_device.script.model import ModelTensors, full_value, is_sharded, summarize_unsent
 
 
 def save_initial(
@@ -20,7 +20,8 @@ def save_initial(
     """Write the initial model for `[problem] kind = "script"` as a safetensors file.
 
     The file contains the tensors that devices send to the server, and records which of them are
-    buffers. Tied weights are stored once. Frozen parameters and local tensors are left out.
+    buffers. Tied weights are stored once. Local tensors are left out. Of frozen parameters and
+    non-persistent buffers, it contains only a summary, with which each device compares its own.
 
     In a `torch.distributed` job, only rank 0 writes the file. If the model is sharded, every rank
     must call this function.
@@ -36,7 +37,7 @@ def save_initial(
         ConfigError: The model has an unsupported type, or a pattern matches no tensor.
     """
     tensors = ModelTensors(model, keep_local, buffers)
-    if any(is_sharded(tensor) for tensor in tensors.by_name.values()):
+    if any(is_sharded(tensor) for tensor in (tensors.by_name | tensors.unsent).values()):
         wait_for_ranks("comlad.save_initial")
     write_initial(tensors, Path(path), is_writer=process_group_rank() == 0)
 
@@ -49,7 +50,7 @@ def write_initial(tensors: ModelTensors, path: Path, *, is_writer: bool) -> None
         whole = full_value(tensor)
         if is_writer:  # the whole of a sharded model may fit only into host memory
             sent[name] = whole.cpu() if is_sharded(tensor) else whole
-    frozen = tensors.frozen_checksum()
+    unsent = summarize_unsent(tensors)
 
     if is_writer:
-        save_tensors(path, sent, tensors.buffers & sent.keys(), frozen)
+        save_tensors(path, sent, tensors.buffers & sent.keys(), unsent)

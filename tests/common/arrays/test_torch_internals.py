@@ -91,11 +91,11 @@ def test_scripted_class_name_is_that_of_the_source(torch: Any) -> None:
 
 
 @pytest.mark.long
-def test_uncompiled_name_is_that_of_the_plain_model(torch: Any) -> None:
+def test_unwrapped_name_is_that_of_the_plain_model(torch: Any) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(1, 1))
     compiled = torch.compile(model, backend="eager")
 
-    names = map(torch_internals.uncompiled_name, compiled.state_dict())
+    names = map(torch_internals.unwrapped_name, compiled.state_dict())
 
     assert list(names) == list(model.state_dict())
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from comlad.arrays.tensors import is_buffer, is_floating, is_torch
-from comlad.arrays.torch_internals import uncompiled_name
+from comlad.arrays.torch_internals import unwrapped_name
 from comlad.errors import ConfigError
 
 
@@ -22,6 +22,9 @@ class ClassifiedTensors(NamedTuple):
     by_name: dict[str, Any]
     buffer_names: set[str]
     frozen_names: set[str]
+    # The frozen parameters and the buffers that a module's `state_dict` omits.
+    omitted_parameters: dict[str, Any]
+    omitted_buffers: dict[str, Any]
 
 
 def classify(model: Any, buffers: Iterable[str] | None) -> ClassifiedTensors:
@@ -55,7 +58,7 @@ def _classify_module(model: Any) -> ClassifiedTensors:
     parameters_by_identity = {_identity(tensor): tensor for tensor in parameters.values()}
     parameter_ids = {id(tensor) for tensor in parameters.values()}
 
-    classified = ClassifiedTensors({}, buffer_names=set(), frozen_names=set())
+    classified = _unclassified({})
     for name, entry in saved.items():
         tensor = entry
         if id(entry) not in parameter_ids:  # a buffer, or a detached or copied parameter
@@ -70,7 +73,29 @@ def _classify_module(model: Any) -> ClassifiedTensors:
             raise _dtype_error(name, tensor)
 
     _require_saved(parameters, classified.by_name)
-    return classified
+    buffers = _tensors_by_name(model.named_buffers(remove_duplicate=False), wrapped)
+    return classified._replace(
+        omitted_parameters=_omitted(parameters, classified.by_name),
+        omitted_buffers=_omitted(buffers, classified.by_name),
+    )
+
+
+def _unclassified(by_name: dict[str, Any]) -> ClassifiedTensors:
+    return ClassifiedTensors(
+        by_name, buffer_names=set(), frozen_names=set(), omitted_parameters={}, omitted_buffers={}
+    )
+
+
+def _omitted(tensors: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Select the initialized tensors that are not among the `saved` ones under any name."""
+    is_lazy = sys.modules["torch"].nn.parameter.is_lazy
+    candidates = {
+        name: tensor for name, tensor in tensors.items() if not (name in saved or is_lazy(tensor))
+    }
+    if not candidates:
+        return {}
+    identities = {_identity(tensor) for tensor in saved.values() if not is_lazy(tensor)}
+    return {name: each for name, each in candidates.items() if _identity(each) not in identities}
 
 
 def _identity(tensor: Any) -> Hashable:
@@ -101,7 +126,7 @@ def _classify_dict(model: Mapping[str, Any], buffers: Iterable[str] | None) -> C
     else:
         integers = {name for name, tensor in tensors.items() if not is_floating(tensor)}
         buffer_names = integers | matching_names(list(tensors), buffers, argument="buffers")
-    return ClassifiedTensors(tensors, buffer_names=buffer_names, frozen_names=set())
+    return _unclassified(tensors)._replace(buffer_names=buffer_names)
 
 
 def _wrapped_module_paths(model: Any) -> list[str]:
@@ -118,7 +143,7 @@ def _wrapped_module_paths(model: Any) -> list[str]:
             message = "FullyShardedDataParallel (FSDP1) is not supported; use fully_shard (FSDP2)"
             raise ConfigError(message, key="model", code="wrong-type")
         if is_ddp(module):
-            paths.append(f"{path}." if path else "")
+            paths.append(unwrapped_name(f"{path}.") if path else "")
     return paths
 
 
@@ -134,11 +159,12 @@ def _tensors_by_name(entries: Iterable[tuple[str, Any]], wrapped: list[str]) -> 
 
 
 def _plain_name(name: str, wrapped: list[str]) -> str:
-    """Remove what DistributedDataParallel and torch.compile add to a name."""
+    """Remove what DistributedDataParallel and PyTorch's other wrappers add to a name."""
+    name = unwrapped_name(name)
     for path in reversed(wrapped):
         if name.startswith(f"{path}module."):
             name = path + name.removeprefix(f"{path}module.")
-    return uncompiled_name(name)
+    return name
 
 
 def _to_real_tensor(name: object, value: Any) -> Any:

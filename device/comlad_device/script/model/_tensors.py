@@ -6,8 +6,7 @@ imported here. Reading a sharded tensor is a collective, in which all ranks must
 """
 
 import sys
-import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -22,7 +21,6 @@ from comlad_device.script.model._sharded import assign, full_value
 _RECREATE_HINT = (
     "create the server's initial file with comlad.save_initial(model, path, keep_local=...)"
 )
-_CHECKED_VALUES = 1024  # the number of values of each frozen tensor that its checksum covers
 # A tensor is read in blocks of this many values. Smaller transfers from an accelerator are slow.
 _BLOCK_VALUES = 2**20
 
@@ -34,11 +32,16 @@ class ModelTensors:
     """The current tensors of a model.
 
     Attributes:
-        by_name: All tensors by name. A tied tensor appears under each of its names.
+        by_name: The tensors of a dict, or of a module's `state_dict`. A tied tensor appears under
+            each of its names.
+        names: The names in `by_name`, and those of the tensors that `state_dict` omits.
+        is_module: Whether the model is a PyTorch module.
         buffers: The names of the buffers, such as BatchNorm statistics.
         frozen: The names of the parameters that do not require gradients.
-        local: The names that match `keep_local`, or are tied to a name that does.
+        non_persistent: The names of the buffers that `state_dict` omits.
+        local: The names in `by_name` that match `keep_local`, or are tied to a name that does.
         sent_names: One list of names per tensor that is sent. A tied tensor has several names.
+        unsent: The frozen parameters and non-persistent buffers by name, unless they are local.
     """
 
     def __init__(
@@ -49,12 +52,17 @@ class ModelTensors:
         self.by_name = classified.by_name
         self.buffers = classified.buffer_names
         self.frozen = classified.frozen_names
+        self.non_persistent = set(classified.omitted_buffers)
+        self.is_module = not isinstance(model, Mapping)
+
+        all_tensors = self.by_name | classified.omitted_parameters | classified.omitted_buffers
+        self.names = all_tensors.keys()
 
         names_by_tensor: dict[int, list[str]] = {}
         for name, tensor in self.by_name.items():
             names_by_tensor.setdefault(id(tensor), []).append(name)
 
-        matched = matching_names(list(self.by_name), keep_local, argument="keep_local")
+        matched = matching_names(list(self.names), keep_local, argument="keep_local")
         self.local: set[str] = set()
         self.sent_names: list[list[str]] = []
         for names in names_by_tensor.values():
@@ -62,6 +70,13 @@ class ModelTensors:
                 self.local.update(names)
             elif names[0] not in self.frozen:
                 self.sent_names.append(names)
+
+        local_ids = {id(all_tensors[name]) for name in matched}
+        self.unsent = {
+            name: tensor
+            for name, tensor in all_tensors.items()
+            if (name in self.frozen or name not in self.by_name) and id(tensor) not in local_ids
+        }
 
     def check(self, layout: Layout) -> None:
         """Raise ConfigError unless the model has the server's tensors, and trains no others."""
@@ -185,19 +200,6 @@ class ModelTensors:
         for block in blocks(view.size, _BLOCK_VALUES):
             yield flat_view[block], to_numpy(flat_tensor[block])
 
-    def frozen_checksum(self) -> int | None:
-        """A CRC-32 of the leading elements of each frozen tensor; None without frozen tensors."""
-        names = sorted(self.frozen - self.local)
-        if not names:
-            return None
-
-        checksum = 0
-        for name in names:
-            for part in plain_parts(full_value(self.by_name[name])):
-                leading_values = to_numpy(part.reshape(-1)[:_CHECKED_VALUES])
-                checksum = zlib.crc32(leading_values.astype("<f4").tobytes(), checksum)
-        return checksum
-
 
 def _is_plain(tensor: Any) -> bool:
     """Return False for a subclass of PyTorch's tensor, such as a sharded or quantized one."""
@@ -225,9 +227,11 @@ def plain_parts(tensor: Any) -> Iterator[Any]:
     if part.is_quantized:
         yield part.int_repr()
     elif part.layout != torch.strided:  # a sparse tensor
-        yield from plain_parts(part.to_sparse_coo().coalesce().values())
+        entries = part.to_sparse_coo().coalesce()
+        yield entries.indices()
+        yield from plain_parts(entries.values())
     elif part.is_complex():
-        yield torch.view_as_real(part)
+        yield torch.view_as_real(part.resolve_conj())
     elif not part.is_meta:  # an offloaded weight has no values here
         yield part
 

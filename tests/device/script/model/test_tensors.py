@@ -10,7 +10,7 @@ from support.expected_errors import raises
 
 import comlad
 from comlad.arrays.tensors import Layout, flatten, read_tensors, total_size
-from comlad_device.script.model._tensors import ModelTensors
+from comlad_device.script.model import ModelTensors, unsent_differences
 
 
 def layout_of(model: Any, directory: Path, keep_local: list[str] | None = None) -> Layout:
@@ -223,11 +223,13 @@ class TestPyTorch:
 
         quantize(model[3])
         layout = layout_of(model, tmp_path)
-        same = ModelTensors(model, []).frozen_checksum()
+        before = unsent_differences(ModelTensors(model, []), layout)
         model[3].weight.integers[0, 0] += 1
 
         assert "3.weight" not in {*layout.parameters, *layout.buffers}
-        assert same == layout.frozen != ModelTensors(model, []).frozen_checksum()
+        assert before == []
+        after = unsent_differences(ModelTensors(model, []), layout)
+        assert after == ["'3.weight' has different values"]
 
     def test_keeps_a_tensor_local_under_all_its_names(self, model: Any, tmp_path: Path) -> None:
         assert "0.weight" not in layout_of(model, tmp_path, ["2.*"]).parameters
@@ -276,13 +278,6 @@ class TestPyTorch:
 
         with raises("mismatch"):
             ModelTensors(model, []).check(layout)
-
-    def test_notices_different_frozen_weights(self, model: Any, tmp_path: Path) -> None:
-        layout = layout_of(model, tmp_path)
-        same = ModelTensors(model, []).frozen_checksum()
-        model[3].weight += 1
-
-        assert same == layout.frozen != ModelTensors(model, []).frozen_checksum()
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float16", "float64"])
