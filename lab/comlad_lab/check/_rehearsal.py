@@ -15,7 +15,7 @@ import numpy as np
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.exact import bits_differ
-from comlad.arrays.tensors import Array
+from comlad.arrays.tensors import Array, read_layout
 from comlad.experiment import read_experiment
 from comlad.rounds import draw_tasks
 from comlad.rounds.stages import ScriptResult
@@ -64,6 +64,7 @@ class Observations:
         restart: None if the script was not restarted.
         unsaved: The class names of the optimizers and schedulers that `state` lacks.
         warnings: The warnings that comlad has logged in the script.
+        has_unsent_summary: Whether the initial file summarizes the tensors that are never sent.
     """
 
     tensors: list[TensorEntry] = field(default_factory=list)
@@ -75,6 +76,7 @@ class Observations:
     restart: RestartResult | None = None
     unsaved: list[str] = field(default_factory=list)
     warnings: list[LoggedWarning] = field(default_factory=list)
+    has_unsent_summary: bool = True
 
     @property
     def changing_buffers(self) -> int:
@@ -128,6 +130,7 @@ class Rehearsal:
             script.admit(prepared, self._facts, ScriptNotes())
             self._train_without_interruption(script, prepared)
         observations.tensors = script.tensors
+        observations.has_unsent_summary = read_layout(self._initial).unsent is not None
         observations.ranks = script.ranks
         observations.unsaved = sorted(script.unsaved)
         observations.warnings += script.warnings

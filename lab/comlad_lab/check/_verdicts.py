@@ -76,6 +76,11 @@ def _judge_frozen(observations: Observations) -> tuple[Status, str]:
         return "skipped", "the model has no frozen tensors"
     if observations.update is None:
         return "skipped", "the script sent no update"
+    if not observations.has_unsent_summary:
+        return "ok", (
+            "the frozen tensors stay unchanged, but the initial file has no summary to compare "
+            "them with; write it again with comlad.save_initial"
+        )
     return "ok", "the frozen tensors stay unchanged"
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from comlad.rounds.stages import ScriptResult
-from comlad_device.script import FROZEN_LOGGER, LoggedWarning
+from comlad_device.script import FROZEN_LOGGER, LoggedWarning, TensorEntry
 from comlad_lab.check._rehearsal import Observations, RestartResult
 from comlad_lab.check._tracer import Survival
 from comlad_lab.check._verdicts import CheckVerdict, judge
@@ -65,6 +65,16 @@ def test_judges_the_weights_by_the_conclusive_rounds(
 @pytest.mark.parametrize("update", [None, ScriptResult({}, change=np.zeros(2))])
 def test_fails_a_script_that_never_trains(update: ScriptResult | None) -> None:
     assert [verdict.status for verdict in verdicts("updates", update=update)] == ["failed"]
+
+
+@pytest.mark.parametrize("has_summary", [True, False])
+def test_says_if_the_frozen_tensors_could_not_be_compared(has_summary: bool) -> None:
+    tensors = [TensorEntry("base", "frozen", size=4, dtype="float32")]
+
+    [verdict] = verdicts("frozen", tensors=tensors, has_unsent_summary=has_summary)
+
+    assert verdict.status == "ok"
+    assert ("comlad.save_initial" in verdict.text) != has_summary
 
 
 def test_shows_each_logged_warning_once() -> None:
