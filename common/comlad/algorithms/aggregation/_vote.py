@@ -21,7 +21,8 @@ class MajorityVote(NeedsHonestMajority):
     Bernstein et al., ICLR 2019, arXiv 1810.05291. Each coordinate of the result is 1, −1, or 0 for
     a tie. A zero abstains. Magnitudes have no effect, so the result does not estimate the mean, and
     needs its own learning rate. The preset `low-bandwidth` sets one. With sample weights, a vector
-    has one vote per sample.
+    has one vote per sample. A coordinate with at most f votes is 0, so that attackers cannot move a
+    weight on which all honest devices abstain.
 
     Attackers decide every coordinate in which the honest majority is smaller than their number.
     The vote is therefore robust only if the honest vectors are similar. Requires n > 2f.
@@ -34,8 +35,8 @@ class MajorityVote(NeedsHonestMajority):
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
         if vectors.dtype == np.int8:  # the server passes one block of signs at a time
-            return _majority(vectors, context.weights)
-        return map_column_blocks(lambda block: _majority(signs(block), context.weights), vectors)
+            return _majority(vectors, context)
+        return map_column_blocks(lambda block: _majority(signs(block), context), vectors)
 
     @np.errstate(over="ignore")  # the influence of a subnormal value stays unknown
     def column_coefficients(self, block: Floats, context: Context) -> Floats:
@@ -53,10 +54,16 @@ def signs(values: NDArray[Any]) -> NDArray[np.int8]:
     return is_positive.view(np.int8) - is_negative.view(np.int8)
 
 
-def _majority(votes: NDArray[Any], weights: NDArray[np.int64] | None) -> Floats:
+def _majority(votes: NDArray[Any], context: Context) -> Floats:
+    weights = context.weights
     if weights is None:
         # The narrowest type that holds both n and −n is the fastest.
         margins = votes.sum(axis=0, dtype=np.min_scalar_type(-len(votes) - 1))
     else:
         margins = np.einsum("i,ij->j", weights, votes)
+
+    if context.f and not votes.all():
+        has_voted = votes != 0
+        turnout = has_voted.sum(axis=0) if weights is None else weights @ has_voted
+        margins[turnout <= context.f] = 0
     return signs(margins).astype(np.float64)
