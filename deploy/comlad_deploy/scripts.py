@@ -130,6 +130,7 @@ def running_scripts(
                     facts,
                     notes=ScriptNotes(state, run.id, device),
                     evaluation_every=experiment.evaluation.every or 1,
+                    signs=prepared.script_signs,
                 )
         stage.scripts.update(scripts)
         if warning := describe_versions(stage.script_versions(), experiment.devices):

@@ -137,7 +137,8 @@ class LowBandwidth:
     - All devices send the same part of the coordinates, and receive one bit for each of them.
 
     No learning rate is needed. A vote first moves one of Q parameters by about 2/√Q, and this step
-    decays to zero. The momentum is 1 − 12/rounds, but at least 0.8 and at most 0.98.
+    decays to zero. The momentum is 1 − 12/rounds, but at least 0.8 and at most 0.98. A local
+    optimizer has no weight decay by default.
 
     Args:
         bits_per_parameter: The size of a message in either direction, without its scales. This is
@@ -158,6 +159,7 @@ class LowBandwidth:
         # The momentum averages over a twelfth of the run, and at least one rotation of the tasks.
         averaged_rounds = min(max(settings.rounds / 12, 5), 50)
         return {
+            "local": {"optimizer": {"weight_decay": 0.0}} if settings.local.optimizer else {},
             "coding": {"load": load, "tasks": "rotating"} if settings.has_cyclic_coding else {},
             "estimator": {
                 "kind": "momentum",

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 
 async def join_run(
-    attempt: Attempt, stream: TrainStream, connector: Connector, sent: pb.Welcome
+    attempt: Attempt, stream: TrainStream, connector: Connector, response: pb.TrainResponse
 ) -> Admission:
     """Read the Welcome, fetch the dataset, send Ready, and load the devices' saved states.
 
@@ -36,7 +36,8 @@ async def join_run(
     process = attempt.process
     await process.pending.discard()
     await process.ahead.take()
-    welcome, run = attempt.accept_welcome(sent)
+    signs = response.signs if response.HasField("signs") else None
+    welcome, run = attempt.accept_welcome(response.welcome, signs)
     options = process.options  # a new run may have replaced them
     connector.admitted()  # --connect-timeout must not include a long download
     welcome.local.import_optimizer()

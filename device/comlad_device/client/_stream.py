@@ -84,7 +84,7 @@ class Stream:
         if admission is not None and welcome.HasField("resume"):
             await self._resume(admission, welcome.resume)
         else:
-            admission = await join_run(self._attempt, self._call, self._connector, welcome)
+            admission = await join_run(self._attempt, self._call, self._connector, response)
             self._attempt.admission = admission
         return await self._reply_to_rounds(admission)
 

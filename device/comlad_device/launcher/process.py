@@ -21,7 +21,14 @@ from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rng import DeviceRandomStream, device_generator
-from comlad.rounds.stages import Failure, FailureReason, ScriptResult, ScriptUpdate, TrainedModel
+from comlad.rounds.stages import (
+    Failure,
+    FailureReason,
+    ScriptResult,
+    ScriptUpdate,
+    Signs,
+    TrainedModel,
+)
 from comlad.system.watchdog import kill_descendants
 from comlad_device.script import (
     INVITATION,
@@ -151,12 +158,14 @@ class ScriptProcess:
         *,
         notes: ScriptNotes,
         evaluation_every: int = 1,
+        signs: Signs | None = None,
     ) -> None:
         """Let the script compare its model with the server's. Call this after each connection.
 
         Args:
             notes: The notes of earlier scripts in this run. The script adds its own to them.
             evaluation_every: The rounds between two calls of the script's `evaluate`.
+            signs: Set if the run keeps only the signs of the updates.
 
         Raises:
             RunReplacedError: The script has joined a different run.
@@ -188,7 +197,9 @@ class ScriptProcess:
         if self._channel is not None and self._can_pass_files:
             with suppress(OSError):  # `_read` notices that the script has left
                 self._channel.share(objective.dimension, objective.layout.dtype)
-        self._send_with_facts("welcome", *self.notes.vectors(), **fields, device=device)
+        self._send_with_facts(
+            "welcome", *self.notes.vectors(), **fields, device=device, signs=signs and asdict(signs)
+        )
         ready = self._expect()
         self.initial = ready.vectors[0]
         self.has_local_tensors = ready.fields["has_local_tensors"]

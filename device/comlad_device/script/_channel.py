@@ -5,7 +5,7 @@ exchange these messages, in order:
 
     script   join      the arguments of `comlad.join`
     device   share     the descriptor of the shared vector, on Linux
-    device   welcome   the layout of the model, and the facts about the run
+    device   welcome   the layout of the model, the facts about the run, and its `Signs`
     script   ready     the model matches the layout; its own weights; whether it evaluates
     device   round     the model, the buffers, the subsets and the seed    (these two repeat)
     script   reply     metrics; the change of the model and the new buffers, unless skipped

@@ -15,7 +15,7 @@ from comlad.arrays.exact import bits_differ
 from comlad.arrays.tensors import Array, Layout, views
 from comlad.config import require
 from comlad.errors import ComladError, Notice, log_notice
-from comlad.rounds.stages import Failure, FailureReason
+from comlad.rounds.stages import Failure, FailureReason, Signs
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, Readings, RunConfig, ScriptFacts
 from comlad_device.script._failures import failure_of_error, is_clean_exit
@@ -23,6 +23,7 @@ from comlad_device.script._guards import FROZEN_LOGGER, Guards
 from comlad_device.script._inspection import Inspection
 from comlad_device.script._launch import check_all_ranks_joined, find_communicator
 from comlad_device.script._scores import Evaluate, Scores
+from comlad_device.script._signs import SignGuard
 from comlad_device.script._subsets import SubsetReader
 from comlad_device.script._undo import StateKeeper
 from comlad_device.script._version import script_version
@@ -203,6 +204,8 @@ class Run:
             self._is_weighted = welcome["weighs"]
             self._subsets = SubsetReader(self._communicator, is_coded=welcome["is_coded"])
             self._guards = Guards(self._communicator, self._layout)
+            signs = welcome["signs"] and Signs(**welcome["signs"])
+            self._sign_guard = SignGuard(signs, self._layout.parameters, self._cleanup)
             self._send_ready(tensors, state_signature=self._state.welcome(message))
         except BaseException as error:
             self._close(error)
@@ -302,6 +305,7 @@ class Run:
         shapes = self._layout.parameters
         start = self._communicator.read(ModelTensors.read_rounded_into, tensors, shapes, weights)
         self._guards.begin_round(tensors, start)
+        self._sign_guard.begin_round(tensors)
         if self._inspection is not None:
             self._inspection.begin_round(message.fields["number"], message.fields["varied"])
         self._round = Round(self, message.fields, start, restored=is_restored)
@@ -518,6 +522,8 @@ class Round:
             self._warn(warning)
         if warning := run._guards.frozen_warning(tensors):
             self._warn(warning, frozen_logger)
+        for warning in run._sign_guard.end_round(tensors, change):
+            self._warn(warning)
         self._reply(change, buffers, samples=count)
         run._state.is_snapshot_due = True
 

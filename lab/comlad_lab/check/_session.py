@@ -87,7 +87,8 @@ class InspectedScript(ScriptProcess):
         """Let `comlad.join` return; raises ScriptError if the model does not match."""
         device = self._setup.device
         key = device_key(prepared.experiment.seed, device)
-        self.welcome(cast("ScriptUpdate", prepared.method.local), device, key, facts, notes=notes)
+        stage = cast("ScriptUpdate", prepared.method.local)
+        self.welcome(stage, device, key, facts, notes=notes, signs=prepared.script_signs)
 
     def train(
         self, task: RoundInput, state: StateVectors, varied: Sequence[str] = ()

@@ -87,7 +87,7 @@ def read_setup(
         require(device_count >= 1, "--devices", device_count, "must be at least 1")
         overrides = [*overrides, Override("devices.count", device_count)]
     all_tables = changed_tables(tables, overrides, tables_directory)
-    tables = _device_side_tables(all_tables)
+    tables = _with_vote(all_tables, tables_directory) or _device_side_tables(all_tables)
 
     with error_context(f"{path}:") if path else nullcontext():
         experiment = read_experiment(tables, tables_directory)
@@ -130,16 +130,31 @@ def _device_side_tables(tables: Tables) -> Tables:
     return used | PLACEHOLDER_AGGREGATOR
 
 
+def _with_own_aggregator(tables: Tables) -> Tables:
+    """Like `_device_side_tables`, but with the aggregator of the experiment or of its preset."""
+    used = _device_side_tables(tables)
+    del used["aggregator"]
+    if tables.get("aggregator"):
+        used["aggregator"] = tables["aggregator"]
+    return used
+
+
+def _with_vote(tables: Tables, directory: Path) -> Tables | None:
+    """The tables of the check if the aggregator is a vote, which affects the script."""
+    used = _with_own_aggregator(tables)
+    try:
+        return used if read_experiment(used, directory).votes else None
+    except ConfigError:
+        return None  # the server's aggregator need not be valid on this machine
+
+
 def _default_defense(tables: Tables, directory: Path) -> str | None:
     """Describe the aggregator that f > 0 selects on the server, or why one must be named."""
     aggregator = tables.get("aggregator", {})
     if not isinstance(aggregator, dict) or "kind" in aggregator:
         return None
 
-    with_defense = _device_side_tables(tables)
-    del with_defense["aggregator"]
-    if aggregator:
-        with_defense["aggregator"] = aggregator
+    with_defense = _with_own_aggregator(tables)
     try:
         devices = read_fields(Devices, tables["devices"])
         f = devices.tolerate or devices.tolerated

@@ -71,6 +71,7 @@ NEEDS = {
     "runs_program",
     "scales_chunks",
     "sends_floats",
+    "sends_signs",
     "steps_fragments",
     "uses_gradients",
     "uses_honest_vectors",

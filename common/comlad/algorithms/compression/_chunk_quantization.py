@@ -7,7 +7,7 @@ satisfies ‖C(g) − g‖² ≤ (1 − α)‖g‖².
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any, ClassVar
 
@@ -51,6 +51,12 @@ _FLOAT32_EPS = 2.0**-23
 # Truncating a scale to bfloat16 multiplies it by a factor in this interval.
 _BFLOAT16_TRUNCATION = np.array([[1 - 2.0**-7], [1]])
 
+# No tolerance: near zero, a tiny change flips a sign, and with it the offset of the chunk.
+_WITH_ZERO = CompressorCapabilities(
+    lazy_input=True, separable=True, reads_signs=True, scales_chunks=True, checks_intervals=True
+)
+_WITHOUT_ZERO = replace(_WITH_ZERO, sends_signs=True)
+
 
 @dataclass(frozen=True, slots=True)
 class ChunkQuantization(Quantizer):
@@ -84,10 +90,9 @@ class ChunkQuantization(Quantizer):
     bits: int = 2
     chunk: int = 256
 
-    # No tolerance: near zero, a tiny change flips a sign, and with it the offset of the chunk.
-    capabilities = CompressorCapabilities(
-        lazy_input=True, separable=True, reads_signs=True, scales_chunks=True, checks_intervals=True
-    )
+    @property
+    def capabilities(self) -> CompressorCapabilities:  # type: ignore[override]
+        return _WITHOUT_ZERO if self.bits <= 2 else _WITH_ZERO
 
     def __post_init__(self) -> None:
         require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8")

@@ -220,6 +220,8 @@ class CompressorCapabilities(Capabilities):
             Q/k if `scaled` is true. Warnings and attacks use this.
         sends_floats: The values are sent as floats of the type `dtype`, and any indices as the
             result of `encode_indices`. A `dtype` of None becomes the type of the gradients.
+        sends_signs: Zero has no code, so a tiny value is sent as large as a typical one. Without
+            error feedback, local training then reports no change for weights without a gradient.
         scales_chunks: Every `chunk` values have their own scales, and the codes do not depend on
             the norm. `byte_ranges(dimension, block)` locates the bytes of a block of whole chunks.
         checks_intervals: The compressor can tell whether a payload may come from a vector that is
@@ -243,6 +245,7 @@ class CompressorCapabilities(Capabilities):
     keeps_largest: bool = need()
     keeps_random: bool = need(requires=["scaled"])
     sends_floats: bool = need(requires=["dtype"])
+    sends_signs: bool = need()
     scales_chunks: bool = need(requires=["chunk", "byte_ranges"])
     checks_intervals: bool = promise()
     tolerates_rounding: bool = promise()

@@ -304,7 +304,7 @@ class ScaledSign(Quantizer):
     preserves: ClassVar[Preserved] = "equality"
 
     # No tolerance: near zero, a tiny change flips a sign, which is as large as any other value.
-    capabilities = CompressorCapabilities(checks_intervals=True)
+    capabilities = CompressorCapabilities(sends_signs=True, checks_intervals=True)
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)

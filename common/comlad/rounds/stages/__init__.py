@@ -35,6 +35,7 @@ from comlad.rounds.stages._method import (
     split_keys,
 )
 from comlad.rounds.stages._script_settings import ScriptSettings
+from comlad.rounds.stages._signs import Signs, ignored_setting_notice, skipped_decay_notice
 from comlad.rounds.stages._start import OverlappedStart
 from comlad.rounds.stages._tasks import Sampling, Steps, TaskBatch
 from comlad.rounds.stages._update_digests import compares_updates, is_distinctive
@@ -57,6 +58,7 @@ __all__ = [
     "ScriptUpdate",
     "Scripts",
     "SentModel",
+    "Signs",
     "StateLayout",
     "Steps",
     "TaskBatch",
@@ -64,9 +66,11 @@ __all__ = [
     "compares_updates",
     "compressor_for_model",
     "device_method",
+    "ignored_setting_notice",
     "is_distinctive",
     "model_checksum",
     "optimizer_tensors",
     "rows_share_mask",
+    "skipped_decay_notice",
     "split_keys",
 ]

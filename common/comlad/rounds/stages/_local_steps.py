@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar, cast
 
 import numpy as np
@@ -13,7 +13,14 @@ from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.algorithms.optimizers import LocalStep, Optimizer
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.arrays.tensors import Shapes
-from comlad.config import PositiveFloat, PositiveInt32, Validated, require, temporary_copy
+from comlad.config import (
+    NOT_A_KEY,
+    PositiveFloat,
+    PositiveInt32,
+    Validated,
+    require,
+    temporary_copy,
+)
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rounds.stages._tasks import Samples, Steps
 
@@ -47,6 +54,9 @@ class Local(Validated):
     learning_rate: PositiveFloat | None = None
     optimizer: Optimizer | None = None
     budget_s: PositiveFloat | None = None
+    # The optimizer's change of a weight without a gradient in the round is dropped, as `_signs.py`
+    # explains. `Experiment` fills this in.
+    keeps_unused: bool = field(default=False, metadata=NOT_A_KEY)
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
@@ -229,11 +239,11 @@ class LocalTraining(Objective):
         skipped_steps = state.get(_SKIPPED_STEPS, np.zeros(1, model.dtype))
         steps_done = _steps_done(trained_rounds, skipped_steps, full_steps)
 
+        keeps_unused = self._local.keeps_unused
+        start = model.copy() if steps is not None or keeps_unused else model  # otherwise never read
+        is_unused = np.ones(len(model), bool) if keeps_unused else None
         if steps is None:
             steps = self._all_steps
-            start = model  # never read, because no step is skipped
-        else:
-            start = model.copy()
 
         # Dividing the d gradients by these numbers and adding them gives their mean. Shape (d, 1).
         divisors = np.array([[self._weight(k) * len(subsets)] for k in subsets], model.dtype)
@@ -242,11 +252,15 @@ class LocalTraining(Objective):
             if (divisors != 1).any():
                 gradients /= divisors
             gradient = gradients[0] if len(gradients) == 1 else gradients.sum(axis=0)
+            if is_unused is not None:
+                is_unused &= gradient == 0
             done = steps_done + step
             rate = optimizer.rate(done, self._first_position + step, full_steps)
             optimizer.step(LocalStep(model, gradient, moments, done, rate, tensors))
             del gradient, gradients  # the next gradient can reuse their memory
 
+        if is_unused is not None:
+            np.copyto(model, start, where=is_unused)
         if len(steps) < full_steps:  # scale the change in the model by K / k
             model -= start
             model *= full_steps / len(steps)

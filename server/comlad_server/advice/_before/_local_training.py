@@ -8,6 +8,7 @@ from comlad.algorithms.estimators import aggregates_messages, keeps_own_model, l
 from comlad.algorithms.optimizers import StepCapabilities
 from comlad.errors import Notice
 from comlad.experiment import Experiment
+from comlad.rounds.stages import skipped_decay_notice
 from comlad_server.setup import sends_model_changes, sgd_step, trains_locally
 
 USE_ROUND_ROBIN = 'use preset = "robust-fine-tuning"'
@@ -19,6 +20,11 @@ def local_training_warnings(experiment: Experiment) -> Iterator[Notice]:
         return
     yield from _learning_rate_warnings(experiment)
     yield from _compression_warnings(experiment)
+
+    chosen_optimizer = experiment.chosen.get("local", {}).get("optimizer", {})
+    if experiment.local.keeps_unused and "weight_decay" in chosen_optimizer:
+        notice = skipped_decay_notice(chosen_optimizer["weight_decay"])
+        yield notice.with_prefix("[local.optimizer] ")
 
 
 def _learning_rate_warnings(experiment: Experiment) -> Iterator[Notice]:

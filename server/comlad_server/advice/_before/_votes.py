@@ -10,7 +10,7 @@ from typing import cast
 
 import numpy as np
 
-from comlad.algorithms.aggregation import AggregatorCapabilities, PreAggregatorCapabilities
+from comlad.algorithms.aggregation import PreAggregatorCapabilities
 from comlad.algorithms.coding import cyclic_load, task_mode
 from comlad.algorithms.compression import stage_overlaps
 from comlad.algorithms.optimizers import Sgd, StepCapabilities
@@ -36,7 +36,7 @@ _MAX_IID_DIVERGENCE = 0.1
 def vote_warnings(prepared: PreparedRun) -> Iterator[Notice]:
     """Warn if the aggregator is a vote, and the other settings do not suit it."""
     experiment = prepared.experiment
-    if experiment.rounds == 0 or not AggregatorCapabilities.of(experiment.aggregator.rule).votes:
+    if experiment.rounds == 0 or not experiment.votes:
         return
     yield from _non_iid_warnings(prepared)
     yield from _short_run_warnings(experiment, prepared.method)
