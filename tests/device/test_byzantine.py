@@ -8,15 +8,19 @@ from support.expected_errors import raises
 from support.samples import small, tables
 
 from comlad.algorithms.attacks._hiding import ALittleIsEnough
+from comlad.algorithms.attacks._poisoning import Backdoor
 from comlad.algorithms.attacks._reversed import InnerProductManipulation, SignFlip
 from comlad.config import parse_overrides
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment, read_experiment_file
+from comlad.experiment import read_experiment, read_experiment_file, secrets_of
 from comlad.rng import device_key
 from comlad.rounds import byzantine_devices
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import decode_welcome, encode_dataset
 from comlad_device.byzantine import _byzantine_options, _parser
 from comlad_device.client import ClientOptions
-from comlad_server.messages import shared_welcome
+from comlad_server.messages import encode_welcome, shared_welcome
+from comlad_server.setup import subsets_for, training_data
 
 PEER = ("--server", "localhost:1", "--device", "3")
 
@@ -151,3 +155,21 @@ def test_the_server_does_not_send_the_command_of_its_filter() -> None:
     prepared = small(attack={"kind": "filter", "command": ["echo", "a marker"]})
 
     assert "a marker" not in str(shared_welcome(prepared))
+
+
+@pytest.mark.parametrize(
+    "change", ["problem.standardize=false", "problem.data_seed=9", "problem.data=wine"]
+)
+def test_a_backdoor_refuses_a_file_with_different_data(change: str) -> None:
+    """The trigger takes its classes and feature scales from the attacker's own [problem]."""
+    shared = ("problem={kind='softmax-regression', data='iris'}", "attack.kind=backdoor")
+    prepared = small(*shared, "devices.byzantine=[0]")
+    sent = encode_welcome(prepared, [0], encode_dataset({}).digest())
+    welcome = decode_welcome(pb.TrainResponse.FromString(sent).welcome)
+    arrays = training_data(prepared, subsets_for(prepared, [0]))
+    attack = Backdoor()
+    changed = read_experiment(tables(*shared, "devices.byzantine=[0]", change))
+
+    welcome.group(arrays, attack, secrets_of(prepared.experiment))
+    with raises("mismatch", "problem"):
+        welcome.group(arrays, attack, secrets_of(changed))
