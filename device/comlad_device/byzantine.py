@@ -12,6 +12,7 @@ from comlad.config import Override, error_context, load_references, parse_overri
 from comlad.errors import ConfigError
 from comlad.experiment import (
     ExternalAttack,
+    attack_claim,
     is_experiment_key,
     read_attack_options,
     read_experiment_file,
@@ -69,7 +70,8 @@ def _with_attack_from_options(
         message = f"{options.attack} needs the ids of all attackers; pass --experiment FILE"
         raise ConfigError(message, key="--experiment", code="missing")
 
-    return replace(honest, attack=attack, attack_options=attack_options)
+    claim = attack_claim(attack, attack_options)
+    return replace(honest, attack=attack, attack_options=attack_options, attack_claim=claim)
 
 
 def _with_attack_from_experiment(
@@ -99,6 +101,7 @@ def _with_attack_from_experiment(
         honest,
         attack=experiment.attack,
         attack_options=experiment.attack_options,
+        attack_claim=attack_claim(experiment.attack, experiment.attack_options, experiment),
         secrets=secrets_of(experiment, options.training_data),
     )
 

@@ -17,7 +17,13 @@ from typing import Any
 from uvloop import new_event_loop
 
 from comlad.errors import RoundError
-from comlad.experiment import ExternalAttack, code_directories, read_experiment, secrets_of
+from comlad.experiment import (
+    ExternalAttack,
+    attack_claim,
+    code_directories,
+    read_experiment,
+    secrets_of,
+)
 from comlad.rounds import process_groups
 from comlad.system.tls import PeerIdentity, read_keys
 from comlad_device.client import Client, ClientOptions
@@ -166,11 +172,13 @@ class LoopbackServer:
             options = replace(options, reports=True, final=FinalModelRequest())
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
+            assert experiment.attack is not None
             assert not isinstance(experiment.attack, ExternalAttack)
             options = replace(
                 options,
                 attack=experiment.attack,
                 attack_options=experiment.attack_options,
+                attack_claim=attack_claim(experiment.attack, experiment.attack_options, experiment),
                 secrets=secrets_of(experiment),
             )
         return options

@@ -5,6 +5,7 @@ from TOML tables, and _files.py from a file. `comlad_server.setup` then loads it
 a run that is ready to start.
 """
 
+from comlad.experiment._attack_settings import attack_claim, attack_settings, comparable_value
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._defense import ROBUST_LINE, naming_default_defense, robust_aggregator
 from comlad.experiment._descriptions import (
@@ -47,10 +48,13 @@ __all__ = [
     "HeldOutEvaluator",
     "Setup",
     "as_control",
+    "attack_claim",
+    "attack_settings",
     "can_evaluate",
     "changed_tables",
     "check_compatibility",
     "code_directories",
+    "comparable_value",
     "describe_default_defense",
     "describe_filled_in",
     "describe_overridden",

@@ -1,4 +1,4 @@
-"""The version and the role that a device process states in Join."""
+"""The version, the role and the attack that a device process states in Join."""
 
 import re
 from typing import Final, Literal, NamedTuple
@@ -11,6 +11,7 @@ UNKNOWN: Final = "unknown"
 # Stands for a stated version that is not a version number.
 _INVALID = "invalid"
 
+_MAX_ATTACK_BYTES = 2**14
 _MAX_VERSION_LENGTH = 32
 # A normalized version of PEP 440, without an epoch. Versions appear in warnings, so any other text
 # could pose as the server's own.
@@ -31,22 +32,26 @@ class ProgramClaim(NamedTuple):
     Attributes:
         version: The version of comlad.
         role: "byzantine" if the process runs an attack.
+        attack: The JSON text of its `attack_settings`; empty if it states none.
     """
 
     version: str = UNKNOWN
     role: Role = UNKNOWN
+    attack: str = ""
 
 
 def set_program_claim(join: pb.Join, claim: ProgramClaim) -> None:
     """Write a claim into a Join."""
     join.comlad_version = "" if claim.version == UNKNOWN else claim.version
     join.role = _ROLE_NUMBERS[claim.role]
+    join.attack = claim.attack
 
 
 def parse_program_claim(join: pb.Join) -> ProgramClaim:
     """Return the claim of a Join. A malformed claim is replaced, so it never prevents a join."""
     role = _ROLES_BY_NUMBER.get(join.role, UNKNOWN)
-    return ProgramClaim(_parse_version(join.comlad_version), role)
+    attack = join.attack if len(join.attack.encode()) <= _MAX_ATTACK_BYTES else ""
+    return ProgramClaim(_parse_version(join.comlad_version), role, attack)
 
 
 def _parse_version(text: str) -> str:

@@ -57,7 +57,8 @@ class Stream:
         Raises:
             grpc.aio.AioRpcError: The connection broke, or the server refused the devices.
             MessageError: The server sent an invalid message.
-            ChangedScriptError, ModelMismatchError, UnknownStateError: A new stream is needed.
+            ChangedAttackError, ChangedScriptError, ModelMismatchError, UnknownStateError: A new
+                stream is needed.
         """
         process = self._attempt.process
         role: Role = "honest" if process.options.attack is None else "byzantine"
@@ -66,7 +67,7 @@ class Stream:
             process.key,
             wants_model=self._final is not None,
             last_run=process.finished_run,
-            claim=ProgramClaim(__version__, role),
+            claim=ProgramClaim(__version__, role, process.options.attack_claim),
         )
         await self._call.write([join])
 

@@ -40,3 +40,11 @@ def test_a_malformed_claim_is_replaced(version: str, expected: str) -> None:
     join = pb.Join.FromString(pb.Join(comlad_version=version).SerializeToString() + role_77)
 
     assert parse_program_claim(join) == ProgramClaim(expected, "unknown")
+
+
+@pytest.mark.parametrize(("size", "is_kept"), [(16_384, True), (16_386, False)])
+def test_an_attack_is_kept_up_to_its_limit_in_bytes(size: int, is_kept: bool) -> None:
+    attack = "é" * (size // 2)  # two bytes each
+    request = pb.TrainRequest.FromString(encode_join([0], claim=ProgramClaim(attack=attack)))
+
+    assert parse_program_claim(request.join).attack == (attack if is_kept else "")
