@@ -1,19 +1,23 @@
 """The results name each device's address, version and role, and two processes with one key."""
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from scripts.stranger import Stranger
-from support.cluster import PATIENCE_S, SMALL, devices, serving, wait_until
-from support.loopback import loopback_server, run_on_loopback
+from support.clients import attacker_options
+from support.cluster import PATIENCE_S, SMALL, devices, serving, wait_until, write_experiment_file
+from support.loopback import LoopbackServer, loopback_server, run_on_loopback
 from support.notices import codes, only_notice
 from support.parity import run_simulated
 
 from comlad import __version__
+from comlad.errors import Notice
 from comlad.experiment import read_experiment
 from comlad.wire import ProgramClaim
+from comlad_device.client import Client, ClientOptions
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.commands.report import report
 from comlad_server.events.training import WarningIssued
@@ -46,7 +50,7 @@ def test_an_ordinary_local_run_is_recorded_quietly(tmp_path: Path) -> None:
 def test_false_claims_cause_warnings_but_do_not_change_the_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def opposite(_: str, role: str) -> ProgramClaim:
+    def opposite(_: str, role: str, _attack: str) -> ProgramClaim:
         return ProgramClaim("0.0.9", "honest" if role == "byzantine" else "byzantine")
 
     monkeypatch.setattr("comlad_device.client._stream.ProgramClaim", opposite)
@@ -62,6 +66,72 @@ def test_false_claims_cause_warnings_but_do_not_change_the_model(
     assert only_notice(summary, "roles-differ").text in text
     assert "* configured as Byzantine, but" in text
     assert "  1-4  from 127.0.0.1; version 0.0.9; role byzantine\n" in text
+
+
+def logged_attack_warnings(server: LoopbackServer) -> list[Notice]:
+    notices = [event.notice for event in server.events if isinstance(event, WarningIssued)]
+    return [notice for notice in notices if notice.code == "attack-differs"]
+
+
+def finish_with(server: LoopbackServer, attacker: ClientOptions) -> dict[str, Any]:
+    """Run `ATTACKED` to its end with this process as its attacker."""
+    with server.devices([1, 2, 3, 4]):
+        server.run(Client(replace(attacker, server=server.address))).result(PATIENCE_S)
+        return server.finish()
+
+
+def test_a_different_attack_is_named_and_the_advice_gives_the_right_model(tmp_path: Path) -> None:
+    file = write_experiment_file(tmp_path, ATTACKED)
+    mistaken = attacker_options("--attack=sign-flip", "--set=factor=-10")
+
+    with loopback_server(ATTACKED, tmp_path / "wrong") as server:
+        wrong = finish_with(server, mistaken)
+    with loopback_server(ATTACKED, tmp_path / "fixed") as fixed_server:
+        fixed = finish_with(fixed_server, attacker_options(f"--experiment={file}"))
+
+    warning = only_notice(wrong, "attack-differs")
+    assert warning.text.startswith("device 0 stated attack.factor = -10 (experiment: -2); ")
+    assert logged_attack_warnings(server) == [warning]
+    assert warning.text in report_of(server.out)
+    assert wrong["joined"][0]["attack_mismatches"] == [
+        {"setting": "attack.factor", "device": "-10", "server": "-2"}
+    ]
+    simulated = run_simulated(prepare(read_experiment(ATTACKED)), tmp_path / "simulated")
+    assert codes(fixed) == codes(simulated)
+    assert fixed["model_sha256"] == simulated["model_sha256"] != wrong["model_sha256"]
+
+
+def test_a_stated_attack_changes_neither_the_model_nor_the_message_bytes(tmp_path: Path) -> None:
+    attacker = attacker_options("--attack=sign-flip")
+    false_claim = '{"attack.kind": "zero"}' + " " * 10_000
+
+    with loopback_server(ATTACKED, tmp_path / "silent") as server:
+        silent = finish_with(server, replace(attacker, attack_claim=""))
+    with loopback_server(ATTACKED, tmp_path / "lying") as server:
+        lying = finish_with(server, replace(attacker, attack_claim=false_claim))
+
+    assert codes(lying) == ["attack-differs", *codes(silent)]
+    assert lying["model_sha256"] == silent["model_sha256"]
+    before, after = (run["traffic"]["purposes"] for run in (silent, lying))
+    assert after["rounds"]["bytes"]["up"]["message"] == before["rounds"]["bytes"]["up"]["message"]
+    # The claim is setup traffic. The framing of the rest varies by far less than 1,000 bytes.
+    added = after["setup"]["bytes"]["up"]["tcp"] - before["setup"]["bytes"]["up"]["tcp"]
+    assert added == pytest.approx(len(false_claim), abs=1000)
+
+
+@pytest.mark.parametrize(("before", "after"), [("zero", "sign-flip"), ("sign-flip", "zero")])
+def test_an_attacker_that_keeps_running_states_its_edited_attack(
+    tmp_path: Path, before: str, after: str
+) -> None:
+    file = write_experiment_file(tmp_path, ATTACKED | {"attack": {"kind": before}})
+    attacker = attacker_options(f"--experiment={file}", "--keep-running")
+    write_experiment_file(tmp_path, ATTACKED | {"attack": {"kind": after}})
+
+    with loopback_server(ATTACKED, tmp_path) as server:
+        summary = finish_with(server, attacker)
+
+    assert ("attack-differs" in codes(summary)) == (after != "sign-flip")
+    assert len(logged_attack_warnings(server)) == (after != "sign-flip")
 
 
 def test_a_device_that_states_nothing_is_unknown(tmp_path: Path) -> None:

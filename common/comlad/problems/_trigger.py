@@ -69,6 +69,21 @@ class Trigger(Validated):
         if self.patch and self.pixels:
             raise ConfigError("patch cannot be combined with pixels", key="patch", code="conflict")
 
+    @staticmethod
+    def default_values(objective: Objective) -> dict[str, list[Any]]:
+        """For each key, the values that select its default on this objective's samples."""
+        if hasattr(objective, "token_ids"):
+            return {"target": [_DEFAULT_CONTINUATION], "phrase": [_DEFAULT_PHRASE]}
+        encoding = getattr(objective, "encoding", None)
+        if encoding is None or not encoding.classes:
+            return {}
+
+        target = [encoding.classes[0]]
+        if len(encoding.shape) > 1:
+            height, width = _pixel_grid(encoding).shape[-2:]
+            return {"target": target, "patch": [_default_patch(height, width)], "value": [1.0]}
+        return {"target": target, "columns": [[0], encoding.feature_names[:1]]}
+
     def size(self, objective: Objective) -> int:
         """Count the pixels, columns or tokens of the trigger.
 
@@ -181,11 +196,7 @@ class Trigger(Validated):
         Both arrays have the shape (pixels, channels).
         """
         self._check_keys("images", allowed=("patch", "pixels", "value"))
-        grid = np.arange(prod(encoding.shape)).reshape(encoding.shape)
-        # The last axis is the channel axis if the two before it are too long to be channels.
-        is_channels_last = grid.ndim == 3 and grid.shape[2] <= _MAX_CHANNELS < min(grid.shape[:2])
-        if is_channels_last:
-            grid = np.moveaxis(grid, 2, 0)
+        grid = _pixel_grid(encoding)
         height, width = grid.shape[-2:]
         pixels = self._pixels(height, width)
 
@@ -209,7 +220,7 @@ class Trigger(Validated):
             require(fits, "pixels", self.pixels, f"must be from 0 to {last} in {image}")
             return self.pixels
 
-        side = self.patch or max(min(height, width) // 7, 2)
+        side = self.patch or _default_patch(height, width)
         require(side <= min(height, width), "patch", side, f"must fit {image}")
         return [row * width + column for row, column in product(range(side), repeat=2)]
 
@@ -245,6 +256,18 @@ class Trigger(Validated):
                 error.key = "columns"
                 raise error
         return indices
+
+
+def _pixel_grid(encoding: Encoding) -> Indices:
+    """The position of each value in a flattened image, shape (…, height, width)."""
+    grid = np.arange(prod(encoding.shape)).reshape(encoding.shape)
+    # The last axis is the channel axis if the two before it are too long to be channels.
+    is_channels_last = grid.ndim == 3 and grid.shape[2] <= _MAX_CHANNELS < min(grid.shape[:2])
+    return np.moveaxis(grid, 2, 0) if is_channels_last else grid
+
+
+def _default_patch(height: int, width: int) -> int:
+    return max(min(height, width) // 7, 2)
 
 
 def _standardized(encoding: Encoding, positions: Indices, values: Any) -> Floats:

@@ -85,6 +85,11 @@ class JoinGate:
         if self._join_log is not None:
             self._join_log.add(stream)
 
+    def record_ready(self, stream: Stream) -> None:
+        """Remember the attack with which a stream takes part."""
+        if self._join_log is not None:
+            self._join_log.add_attack(stream)
+
     def suspend(self, stream: Stream) -> None:
         """Delay the next join of a stream's devices and of its certificate."""
         self._backoff.suspend(stream.backoff_keys, self._clock())

@@ -1,6 +1,6 @@
 """Record who takes part in a run.
 
-Versions and roles are claims. They reach the log and the summary, but never a round.
+Versions, roles and attacks are claims. They reach the log and the summary, but never a round.
 
 Until the first round, a join replaces the device's record. An operator who reads a warning and
 restarts the device with the right program thus gets clean results. From then on, records only grow,
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from comlad.version import __version__
 from comlad_server.connections._duplicates import Duplicate
 from comlad_server.connections._stream import Stream
+from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.events import Observer
 from comlad_server.events.devices import DevicesJoined
 from comlad_server.events.measurements import JoinsChanged, JoinsNotSaved, JoinsSettled
@@ -29,6 +30,7 @@ class JoinLog:
     Args:
         file: Has the earlier records, and receives the new ones.
         observe: Receives an event for each join, and for each change of the records.
+        attack: The attack with which the devices' stated attacks are compared.
         has_trained: True if the run resumes after at least one round.
     """
 
@@ -37,10 +39,12 @@ class JoinLog:
         file: JoinFile,
         observe: Observer,
         *,
+        attack: ExpectedAttack,
         has_trained: bool,
     ) -> None:
         self._file = file
         self._observe = observe
+        self._attack = attack
         self._has_started = has_trained
         self._is_closed = False
         self._records = file.read()
@@ -66,6 +70,24 @@ class JoinLog:
         )
         self._observe(event)
         self._observe(JoinsChanged(changed))
+
+    def add_attack(self, stream: Stream) -> None:
+        """Record how the attack of a stream that has sent Ready differs from the experiment's.
+
+        Before Ready, the claim may be outdated: with --keep-running, an attacker reads its files
+        again when the Welcome announces a new run. If they have changed, it joins again.
+        """
+        if self._is_closed:
+            return
+
+        mismatches = self._attack.mismatches(stream.claim.attack)
+        if not mismatches:
+            return
+        records = {
+            device: self._records[device].with_attack_mismatches(mismatches)
+            for device in stream.devices
+        }
+        self._observe(JoinsChanged(self._update(records)))
 
     def add_duplicate(self, duplicate: Duplicate) -> None:
         """Record two processes that run the same devices. Both have already joined."""

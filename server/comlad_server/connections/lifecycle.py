@@ -74,6 +74,7 @@ class StreamLifecycle:
 
     def set_ready(self, stream: Stream, resume: pb.Resume | None = None) -> None:
         """Start sending rounds to a stream, beginning with its unfinished or the open round."""
+        self._gate.record_ready(stream)
         self._streams.mark_ready(stream)
         self._traffic.mark_ready(stream)
         self._observe(DevicesReady(devices=list(stream.devices), peer=stream.peer))

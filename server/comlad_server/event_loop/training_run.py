@@ -11,6 +11,7 @@ from comlad.problems.datasets import columns_without_scales
 from comlad.rounds import fixed_attackers
 from comlad.system.tcp import CongestionControl
 from comlad_server.connections.assembly import create_parts, create_service
+from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.event_loop._assembly import create_loop
 from comlad_server.event_loop._features import server_hooks
@@ -80,7 +81,10 @@ class TrainingRun:
         )
         sample_counts = SampleCounts(session.coordinator, observe)
         self._join_log = JoinLog(
-            JoinFile(results.directory), observe, has_trained=results.rounds > 0
+            JoinFile(results.directory),
+            observe,
+            attack=ExpectedAttack(experiment, prepared.objective),
+            has_trained=results.rounds > 0,
         )
         connections = create_parts(
             session,

@@ -1,4 +1,4 @@
-"""Join records: the address of each device, and the version and role that it has stated."""
+"""Join records: the address of each device, and the version, role and attack that it has stated."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -14,9 +14,9 @@ _Value = TypeVar("_Value")
 
 # The codes of the warnings about join records.
 ROLES_CODE = "roles-differ"
-JOIN_WARNING_CODES = (ROLES_CODE, "comlad-versions-differ", "duplicate-processes")
+JOIN_WARNING_CODES = (ROLES_CODE, "attack-differs", "comlad-versions-differ", "duplicate-processes")
 
-# A device can rejoin with ever new addresses and versions, so only the first ones are kept.
+# A device can rejoin with ever new addresses and claims, so only the first ones are kept.
 _MAX_VALUES = 8
 
 
@@ -24,6 +24,14 @@ class VersionMismatch(Struct, frozen=True):
     """The version that a device stated, and the different one that the server had at that time."""
 
     device: str
+    server: str
+
+
+class AttackMismatch(Struct, frozen=True):
+    """A setting in which a device's stated attack differs from the server's experiment."""
+
+    setting: str
+    device: str  # JSON text that may be truncated, or "unset"
     server: str
 
 
@@ -35,6 +43,7 @@ class JoinRecord(Struct, frozen=True, omit_defaults=True):
     roles: tuple[Role, ...] = ()  # not verified
     duplicates: tuple[str, ...] = ()  # HOST:PORT of the first two processes that ran it at once
     version_mismatches: tuple[VersionMismatch, ...] = ()
+    attack_mismatches: tuple[AttackMismatch, ...] = ()
 
     def with_join(self, address: str, claim: ProgramClaim, server_version: str) -> Self:
         """Return a copy that also has the values of a new join."""
@@ -50,6 +59,13 @@ class JoinRecord(Struct, frozen=True, omit_defaults=True):
             roles=_with_value(self.roles, claim.role),
             version_mismatches=mismatches,
         )
+
+    def with_attack_mismatches(self, added: Iterable[AttackMismatch]) -> Self:
+        """Return a copy that also has these mismatches."""
+        mismatches = self.attack_mismatches
+        for mismatch in added:
+            mismatches = _with_value(mismatches, mismatch)
+        return replace(self, attack_mismatches=mismatches)
 
 
 class JoinedDevices(JoinRecord, frozen=True, kw_only=True, omit_defaults=True):

@@ -11,6 +11,7 @@ from support.simulated_clock import FakeClock
 from comlad.errors import MessageError, Status
 from comlad.experiment import read_experiment
 from comlad_server.connections._stream import Stream
+from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.session import Session
 from comlad_server.setup import prepare
@@ -24,10 +25,11 @@ class Server:
     """Connections whose processes are named by their key. Each stream comes from the next port."""
 
     def __init__(self, directory: Path) -> None:
-        experiment = read_experiment(SMALL)
-        self._log = JoinLog(JoinFile(directory), lambda _: None, has_trained=False)
+        prepared = prepare(read_experiment(SMALL))
+        attack = ExpectedAttack(prepared.experiment, prepared.objective)
+        self._log = JoinLog(JoinFile(directory), lambda _: None, attack=attack, has_trained=False)
         self._clock = FakeClock()
-        self.connections = parts_of(Session(prepare(experiment)), self._log, self._clock)
+        self.connections = parts_of(Session(prepared), self._log, self._clock)
         self._ports = count(1)
 
     def join(

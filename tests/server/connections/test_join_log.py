@@ -1,4 +1,4 @@
-"""The records of who took part, and the warnings about roles, versions and duplicates."""
+"""The records of who took part, and the warnings about roles, attacks, versions and duplicates."""
 
 from pathlib import Path
 from typing import Any
@@ -8,18 +8,22 @@ from support.cluster import SMALL
 from support.notices import codes, only_notice
 
 from comlad import __version__
+from comlad.algorithms.attacks._reversed import SignFlip
 from comlad.errors import Notice
-from comlad.experiment import read_experiment
+from comlad.experiment import attack_claim, read_experiment
+from comlad.rounds import AttackOptions
 from comlad.wire import ProgramClaim, Role
 from comlad_server.advice import RunAdvisor
 from comlad_server.advice._during._joins import JoinReview
 from comlad_server.connections._duplicates import Duplicate
 from comlad_server.connections._stream import Stream
+from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.event_log import EventLog
 from comlad_server.events import fan_out
 from comlad_server.records import JoinedDevices, VersionMismatch, joins_by_device
 from comlad_server.records.notices import RunNotices
+from comlad_server.setup import prepare
 from comlad_server.storage.join_file import JoinFile
 
 SIGN_FLIP = {"kind": "sign-flip"}
@@ -43,7 +47,8 @@ class Server:
         self._experiment = read_experiment(tables)
         advisor = RunAdvisor(self._experiment, RunNotices(self.logged.append))
         observe = fan_out([EventLog(10, clock=lambda: 0.0).observe, advisor.observe])
-        self.log = JoinLog(self.file, observe, has_trained=has_trained)
+        expected = ExpectedAttack(self._experiment, prepare(self._experiment).objective)
+        self.log = JoinLog(self.file, observe, attack=expected, has_trained=has_trained)
 
     def warnings(self) -> list[Notice]:
         """The warnings for the summary."""
@@ -60,6 +65,16 @@ class Server:
             claim=ProgramClaim(version, role),
         )
         self.log.add(stream)
+
+    def join_attacker(self, *devices: int, factor: float, is_ready: bool = True) -> None:
+        """Join as comlad-byzantine --attack sign-flip, whose default factor is -2."""
+        claim = ProgramClaim(
+            __version__, "byzantine", attack_claim(SignFlip(factor), AttackOptions())
+        )
+        stream = Stream(devices, write, "ipv4:10.0.0.1:4000", claim=claim)
+        self.log.add(stream)
+        if is_ready:
+            self.log.add_attack(stream)
 
 
 def test_names_wrong_attackers_at_their_join_and_the_setting_at_the_start(tmp_path: Path) -> None:
@@ -133,6 +148,72 @@ def test_suggests_only_a_setting_that_describes_the_run(
     warning = only_notice(server.warnings(), "roles-differ")
     assert warning.devices == named
     assert warning.text.endswith(ending)
+
+
+def test_names_each_different_attack_with_its_own_devices(tmp_path: Path) -> None:
+    server = Server(tmp_path, SIGN_FLIP, byzantine=[6, 7, 8, 9])
+
+    server.join_attacker(6, factor=-2)
+    server.join_attacker(7, 8, factor=-10)
+    server.join_attacker(9, factor=0.5)
+
+    assert [notice.devices for notice in server.logged] == [(7, 8), (9,)]
+    warning = only_notice(server.warnings(), "attack-differs")
+    assert warning.devices == (7, 8, 9)
+    assert warning.text.startswith(
+        "devices 7-8 stated attack.factor = -10 (experiment: -2); "
+        "device 9 stated attack.factor = 0.5 (experiment: -2); "
+    )
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_forgets_a_wrong_attack_only_before_the_first_round(
+    tmp_path: Path, has_started: bool
+) -> None:
+    server = Server(tmp_path, SIGN_FLIP, byzantine=[0])
+    server.join_attacker(0, factor=-10)
+    if has_started:
+        server.log.start()
+
+    server.join_attacker(0, factor=-2)
+
+    assert codes(server.warnings()) == (["attack-differs"] if has_started else [])
+
+
+def test_ignores_the_attack_of_a_process_that_never_becomes_ready(tmp_path: Path) -> None:
+    server = Server(tmp_path, SIGN_FLIP, has_trained=True, byzantine=[0])
+
+    server.join_attacker(0, factor=-10, is_ready=False)
+
+    assert server.logged == server.warnings() == []
+
+
+def test_a_resumed_run_remembers_an_attacker_that_restarted_with_a_different_attack(
+    tmp_path: Path,
+) -> None:
+    crashed = Server(tmp_path, SIGN_FLIP, byzantine=[0])
+    crashed.join_attacker(0, factor=-2)
+    crashed.log.start()
+    crashed.join_attacker(0, factor=-10)
+
+    resumed = Server(tmp_path, SIGN_FLIP, has_trained=True, byzantine=[0])
+    resumed.join_attacker(0, factor=-2)
+    resumed.log.start()
+
+    assert codes(crashed.logged) == ["attack-differs"]
+    assert resumed.logged == resumed.warnings() == crashed.logged
+
+
+def test_bounds_the_effects_of_ever_new_attacks(tmp_path: Path) -> None:
+    server = Server(tmp_path, SIGN_FLIP, has_trained=True, byzantine=[0])
+
+    for factor in range(100):
+        server.join_attacker(0, factor=factor)
+
+    (record,) = server.log.summary()
+    assert len(record.attack_mismatches) == 8
+    assert codes(server.logged) == ["attack-differs"]
+    assert len(server.file.path.read_text().splitlines()) == 1 + 8  # the join, and each mismatch
 
 
 def test_warns_about_a_different_version_but_not_an_unknown_one(tmp_path: Path) -> None:

@@ -102,6 +102,11 @@ class InnerProductManipulation(Validated):
 
     capabilities = AttackCapabilities(uses_honest_vectors=True)
 
+    @property
+    def synonym(self) -> "FallOfEmpires":
+        """The same attack in the notation of `foe`, as a user would write it."""
+        return FallOfEmpires(round(self.epsilon + 1, 14))
+
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.epsilon != -1 else "epsilon = -1 sends the honest mean; try 0.1"
 
@@ -125,6 +130,11 @@ class FallOfEmpires(Validated):
     tau: FiniteFloat = 1.1
 
     capabilities = AttackCapabilities(uses_honest_vectors=True)
+
+    @property
+    def synonym(self) -> InnerProductManipulation:
+        """The same attack in the notation of `ipm`, as a user would write it."""
+        return InnerProductManipulation(round(self.tau - 1, 14))
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.tau != 0 else "tau = 0 sends the honest mean; use a value above 1"

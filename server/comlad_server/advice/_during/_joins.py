@@ -1,6 +1,6 @@
 """Warn if the devices that have joined are not those that the experiment describes.
 
-A device that states no version or role never causes a warning about it.
+A device that states no version, role or attack never causes a warning about it.
 """
 
 from collections import defaultdict
@@ -9,11 +9,11 @@ from collections.abc import Collection, Mapping
 from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
 from comlad_server.events.measurements import JoinsNotSaved
-from comlad_server.records import JoinRecord, VersionMismatch, name_devices
+from comlad_server.records import AttackMismatch, JoinRecord, VersionMismatch, name_devices
 
 _Records = Mapping[int, JoinRecord]
 
-# The number of versions, groups of devices or pairs of processes that a warning lists.
+# The number of versions, settings, groups of devices or pairs of processes that a warning lists.
 _MAX_NAMED = 4
 
 
@@ -41,7 +41,7 @@ class JoinReview:
         return warnings
 
     def warnings(self, records: _Records, *, is_complete: bool) -> list[Notice]:
-        """Return at most one warning each about roles, versions and duplicate processes.
+        """Return at most one warning each about roles, attacks, versions and duplicate processes.
 
         Args:
             records: The records to check.
@@ -49,6 +49,7 @@ class JoinReview:
         """
         warnings = [
             self._check_roles(records, is_complete=is_complete),
+            self._check_attacks(records),
             self._check_versions(records),
             self._check_duplicates(records),
         ]
@@ -111,6 +112,39 @@ class JoinReview:
         if self._attack is None:
             setting += " and their [attack]"
         return f", or start a new run with {setting}"
+
+    def _check_attacks(self, records: _Records) -> Notice | None:
+        """Name the settings in which the stated attacks differ from the experiment's.
+
+        Warns:
+            attack-differs: `comlad-byzantine` has stated a different attack than the server's
+                experiment, so the results and a replay describe an attack that did not run.
+                Fix: Restart it with the server's experiment file as --experiment, the server's
+                --set options and the same code. If training has begun, start a new run.
+        """
+        groups: dict[tuple[AttackMismatch, ...], list[int]] = defaultdict(list)
+        for device, record in sorted(records.items()):
+            if record.attack_mismatches:
+                groups[record.attack_mismatches].append(device)
+        if not groups:
+            return None
+
+        # A device outside devices.byzantine must not displace the experiment's own attackers.
+        ranked = sorted(groups.items(), key=lambda group: self._attackers.isdisjoint(group[1]))
+        clauses = [
+            f"{self._name(ids)} stated {_describe_settings(mismatches)}"
+            for mismatches, ids in ranked[:_MAX_NAMED]
+        ]
+        if others := [device for _, ids in ranked[_MAX_NAMED:] for device in ids]:
+            clauses.append(f"{self._name(others)} also stated a different attack")
+
+        text = (
+            f"{'; '.join(clauses)}; the results and a replay describe the experiment's attack, so "
+            "restart comlad-byzantine with the server's experiment file as --experiment, the same "
+            "--set options and the same code, and start a new run if training has begun"
+        )
+        devices = sorted(device for ids in groups.values() for device in ids)
+        return Notice("attack-differs", text, tuple(devices))
 
     def _check_versions(self, records: _Records) -> Notice | None:
         """Compare the stated versions with the server's.
@@ -186,6 +220,12 @@ def unsaved_joins_warning(event: JoinsNotSaved) -> Notice:
         "devices that took part; free some disk space"
     )
     return Notice("joins-not-saved", text)
+
+
+def _describe_settings(mismatches: Collection[AttackMismatch]) -> str:
+    """Describe the attack of one group, as in "attack.factor = -10 (experiment: -2)"."""
+    phrases = [f"{each.setting} = {each.device} (experiment: {each.server})" for each in mismatches]
+    return join_names(phrases, _MAX_NAMED)
 
 
 def _describe_mismatches(mismatches: Collection[VersionMismatch]) -> str:
