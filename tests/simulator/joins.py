@@ -3,6 +3,7 @@
 Claims must not affect training. The other oracles check that, because they hold with false claims.
 """
 
+import json
 from collections.abc import Callable, Iterable
 from random import Random
 
@@ -24,11 +25,14 @@ def has_certificates(scenario: Scenario) -> bool:
     return Random(f"certificates {scenario.tables['seed']}").random() < 0.4
 
 
-def with_false_claims(message: bytes, rng: Random) -> bytes:
-    """Give a Join any role, and a version that is missing, new or malformed."""
+def with_false_claims(message: bytes, rng: Random, scenario: Scenario) -> bytes:
+    """Give a Join any role, and a version and an attack that are missing, new or malformed."""
     request = pb.TrainRequest.FromString(message)
     request.join.role = rng.choice([pb.ROLE_UNSPECIFIED, pb.ROLE_HONEST, pb.ROLE_BYZANTINE])
     request.join.comlad_version = rng.choice(["", f"9.{rng.randrange(1000)}", "\x1b[2J\n" * 10])
+    if scenario.names_attack:
+        invented = json.dumps({"attack.kind": f"\x1b[2J\u202e{rng.randrange(1000)}" * 20})
+        request.join.attack = rng.choice(["", "[" * 2000, invented])
     return request.SerializeToString()
 
 
@@ -38,6 +42,7 @@ class JoinOracle:
     def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
         self._attackers = scenario.attackers
         self._listed_attackers = scenario.listed_attackers
+        self._names_attack = scenario.names_attack
         self._violate = violate
         self._duplicated: set[int] = set()  # the devices for which a second process was started
         self._latest: dict[int, DevicesJoined] = {}  # this server's "joined" events
@@ -88,20 +93,26 @@ class JoinOracle:
                 self._violate(f"a role of device {device} is missing from {record}")
 
         for device, record in records.items():
-            is_bounded = max(len(record.addresses), len(record.versions)) <= _MAX_VALUES
+            lists = (record.addresses, record.versions, record.attack_mismatches)
+            is_bounded = max(map(len, lists)) <= _MAX_VALUES
             is_safe = all(
                 version.isprintable() and len(version) <= _MAX_VERSION_LENGTH
                 for version in record.versions
             )
+            is_safe &= all(each.device.isprintable() for each in record.attack_mismatches)
             if not is_bounded or not is_safe:
                 self._violate(f"device {device} has the unsafe record {record}")
 
     def _check_warnings(self, summary: Summary) -> None:
         records = joins_by_device(summary.joined)
         confessed = {device for device in records if "byzantine" in records[device].roles}
+        wrong_roles = confessed - self._listed_attackers
+        if self._names_attack:  # an external attack may claim any role
+            denied = {device for device in records if "honest" in records[device].roles}
+            wrong_roles |= denied & self._listed_attackers
         expected = {
-            "roles-differ": confessed
-            - self._listed_attackers,  # an external attack may claim any role
+            "roles-differ": wrong_roles,
+            "attack-differs": {device for device in records if records[device].attack_mismatches},
             "comlad-versions-differ": {
                 device
                 for device in records

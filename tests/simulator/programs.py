@@ -313,7 +313,7 @@ class Device(Program):
         """Send an attacker's message. Most of its Joins have false claims."""
         assert self._attacker is not None
         if starts_with_event(message, "join") and self._claim_rng.random() < 0.7:
-            message = with_false_claims(message, self._claim_rng)
+            message = with_false_claims(message, self._claim_rng, self._oracles.scenario)
         await self._attacker.intercept(call, message)
 
     def filter_response(self, call: Call, message: bytes) -> bytes | None:

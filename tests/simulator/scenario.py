@@ -106,6 +106,11 @@ class Scenario:
         return set(self.devices.get("byzantine", ()))
 
     @property
+    def names_attack(self) -> bool:
+        """True if the experiment has an attack with which the server compares the stated ones."""
+        return "kind" in self.tables.get("attack", {})
+
+    @property
     def uses_krum(self) -> bool:
         return bool(self.tables.get("aggregator") == {"kind": "krum"})
 
@@ -347,7 +352,8 @@ def _draw_listed_attackers(
     if not attackers or rng.random() >= 0.3:
         return tables
     devices = tables["devices"] | {"byzantine": list(rng.choice(attackers).devices)}
-    variant = tables | {"devices": devices, "attack": {"command": ["attacker"]}}
+    attack = rng.choice([{"command": ["attacker"]}, {"kind": "sign-flip"}])
+    variant = tables | {"devices": devices, "attack": attack}
     return variant if is_accepted(variant, dimension) else tables
 
 
