@@ -30,7 +30,7 @@ def listed_paths(entries: Sequence[str]) -> list[Path]:
         ConfigError: An entry is missing or unreadable, or it breaks one of the rules.
     """
     listed = [Path(entry) for entry in entries]
-    paths = set()
+    paths: set[Path] = set()
     for entry in listed:
         if not os.path.lexists(entry):
             message = f"{_KEY} lists {entry}, which does not exist; correct the path, which starts "

@@ -140,7 +140,7 @@ class Needs:
 
 def valid_versions(reported: Mapping[str, str]) -> dict[str, str]:
     """Normalize a host's untrusted package names and versions, and drop the malformed ones."""
-    versions = {}
+    versions: dict[str, str] = {}
     for name, version in reported.items():
         package = canonicalize_name(name)
         with suppress(InvalidVersion):
