@@ -14,7 +14,8 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 def copy_examples(clone: Path, rounds: int | None = None) -> Path:
     """Copy the examples to `clone`/examples. With `rounds`, studies also get a single seed."""
-    generated = shutil.ignore_patterns("out", "data", "keys", "node_modules", "*.csv", "*.jsonl")
+    downloads = ("node_modules", "minilm", "smollm")
+    generated = shutil.ignore_patterns("out", "data", "keys", "*.csv", "*.jsonl", *downloads)
     copy = shutil.copytree(EXAMPLES, clone / "examples", ignore=generated)
     (clone / "proto").symlink_to(EXAMPLES.parent / "proto")
     for file in copy.glob("*/*.toml") if rounds else ():
