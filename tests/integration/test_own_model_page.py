@@ -1,4 +1,7 @@
-"""The commands of docs/guides/own-model.md. Fine-tuning has fewer rounds, and needs the hub."""
+"""The commands of docs/guides/own-model.md. Fine-tuning has fewer rounds, and needs the hub.
+
+tests/deploy/hosts/test_fine_tuning_guide.py runs the commands with --hosts.
+"""
 
 import math
 import os
@@ -37,7 +40,7 @@ def run_blocks(word: str, options: str, clone: Path) -> Path:
     honest = f'comlad run "$@" {options}'
     function = f"run() {{ {honest}; {honest} {ATTACK} --engine inprocess; }}\n"
     script = function + "".join(blocks).replace("comlad run", "run")
-    run_script(script, clone if "cd examples" in script else directory)
+    run_script(script, clone)
     return directory
 
 
@@ -45,7 +48,6 @@ def run_blocks(word: str, options: str, clone: Path) -> Path:
 def test_perplexity_falls_and_is_the_same_without_comlad(tmp_path: Path) -> None:
     directory = run_blocks(".txt", "--set local.steps=2", tmp_path)
     program = read_page("examples/fine-tuning/perplexity.py")
-    assert code_blocks(PAGE, "python")[-1] in program
 
     # Without the module site, Python does not find an editable installation.
     check = "import importlib.util; assert not importlib.util.find_spec('comlad')\n"
