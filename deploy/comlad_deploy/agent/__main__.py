@@ -114,6 +114,7 @@ class Agent:
         await _subprocesses.stop(list(self._processes.values()))
         if self._copies is not None:
             self._copies.remove_unchanged()
+            self._copies.remove_empty_directories()
 
     def _copy_files(self, run_name: str) -> None:
         self._copies = Copies(state_home() / "runs" / run_name)
