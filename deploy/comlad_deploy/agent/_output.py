@@ -7,6 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from comlad.errors import Notice
+from comlad_deploy.agent.messages import kind_of
+
+_MAX_KINDS = 100  # of the warnings of one process; the launcher drops a host that floods it
 
 # PyTorch prefixes each line of a rank's traceback.
 _RANK_PREFIX = re.compile(r"\[\w+\]: ?")
@@ -28,10 +31,10 @@ class WarningFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._offset = 0
-        self._codes: set[str] = set()
+        self._kinds: set[tuple[str, str]] = set()
 
     def new_kinds(self) -> Iterator[Notice]:
-        """Yield the new warnings whose codes have not occurred before."""
+        """Yield the new warnings whose kinds have not occurred before."""
         with suppress(FileNotFoundError), self.path.open("rb") as file:
             file.seek(self._offset)
             for line in file:
@@ -40,8 +43,9 @@ class WarningFile:
                 self._offset += len(line)
                 with suppress(ValueError):  # a full disk has cut off a line
                     code, text = json.loads(line)
-                    if code not in self._codes:
-                        self._codes.add(code)
+                    kind = (code, kind_of(text))
+                    if kind not in self._kinds and len(self._kinds) < _MAX_KINDS:
+                        self._kinds.add(kind)
                         yield Notice(code, text)
 
 

@@ -12,6 +12,8 @@ The launcher never uses a path or an address from a host. Its commands contain p
 which the agent fills in.
 """
 
+import re
+
 from msgspec import Struct
 
 # The agent's private directory. It contains keys/INDEX for each process, experiment.toml on a host
@@ -118,7 +120,7 @@ class Copied(Message, frozen=True):
 
 
 class Warned(Message, frozen=True):
-    """A process has logged a warning. Only its first warning with each code is reported."""
+    """A process has logged a warning. Only its first warning of each `kind_of` is reported."""
 
     process: int  # its index
     code: str
@@ -132,3 +134,8 @@ class Exited(Message, frozen=True):
 
 Request = Prepare | Install | Certify | Probe | Start
 Report = Copied | Warned | Exited
+
+
+def kind_of(text: str) -> str:
+    """The part of a warning or a failure that stays the same for other devices and rounds."""
+    return re.sub(r"\w+", lambda word: word[0] if word[0].isalpha() else "", text)

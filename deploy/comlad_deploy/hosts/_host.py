@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 _MAX_LOG_BYTES = 2**25
 _MAX_REASON_LENGTH = 600
-# An honest process reports each warning code only once, and has far fewer codes.
+# An honest agent sends far fewer.
 _MAX_REPORTS_PER_PROCESS = 500
 _RUN_ID_DIGITS = 12  # in the name of a run's directory
 _STOP_S = GRACE_S + 5  # longer than the agent waits for its processes

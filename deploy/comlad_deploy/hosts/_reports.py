@@ -14,6 +14,7 @@ from pathlib import Path
 
 from comlad.errors import Notice, join_names
 from comlad.system.printable import printable
+from comlad_deploy.agent.messages import kind_of
 
 ABSENT_ATTACKERS = "absent attackers do not attack, so the results may understate the attack"
 
@@ -23,7 +24,6 @@ _GATHERING_S = 3.0
 _MAX_KINDS_PER_HOST = 20
 _MAX_TEXT_LENGTH = 600
 _CODE = re.compile(r"[a-z0-9-]{1,60}")
-_NUMBERS = re.compile(r"[0-9]+")
 # Every library has its own words for this, and a needless hint does little harm.
 _MISSING_FILE = re.compile(
     r"not ?found|no such file|no module named|n.t exist|n.t find|n.t open|no valid|missing"
@@ -80,13 +80,11 @@ class HostReports:
         """Note a warning of a device or of its script."""
         if not _CODE.fullmatch(code):
             code = "unknown"
-        text = text.removeprefix("comlad: ")
-        self._add(code, origin, _Kind(code, text, show_at=now + _GATHERING_S))
+        self._add(origin, code, text.removeprefix("comlad: "), now)
 
     def add_failure(self, origin: Origin, text: str, consequence: Consequence, now: float) -> None:
-        """Note a failed process. Failures that differ only in numbers are of the same kind."""
-        key = (consequence, _NUMBERS.sub("", text))
-        self._add(key, origin, _Kind(consequence, text, show_at=now + _GATHERING_S))
+        """Note a failed process."""
+        self._add(origin, consequence, text, now)
 
     def take_due(self, now: float) -> list[Notice]:
         """The warnings that the terminal should show now. Each kind is returned only once."""
@@ -102,12 +100,15 @@ class HostReports:
         """The warnings for the summary, which also name the hosts that have reported later."""
         return [self._describe(kind) for kind in self._kinds.values()]
 
-    def _add(self, key: object, origin: Origin, new: _Kind) -> None:
+    def _add(self, origin: Origin, subject: str | Consequence, text: str, now: float) -> None:
+        # With only the code as the key, the first host could put its words into all others' mouths.
+        text = printable(text, _MAX_TEXT_LENGTH)
+        key = (subject, kind_of(text))
         if key not in self._kinds:
             if self._kind_counts[origin.host] == _MAX_KINDS_PER_HOST:
                 return
             self._kind_counts[origin.host] += 1
-        kind = self._kinds.setdefault(key, new)
+        kind = self._kinds.setdefault(key, _Kind(subject, text, show_at=now + _GATHERING_S))
         if origin not in kind.origins:
             kind.origins.append(origin)
 

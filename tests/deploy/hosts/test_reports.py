@@ -56,6 +56,16 @@ def test_a_host_cannot_pose_as_comlad(reports: HostReports) -> None:
         assert "b reports" not in notice.text
 
 
+def test_a_host_cannot_replace_the_text_of_a_different_host(reports: HostReports) -> None:
+    reports.add_warning(Origin("a", (0,)), "wrong-base", "this is harmless", now=0)
+    reports.take_due(now=3)
+
+    reports.add_warning(Origin("b", (1,)), "wrong-base", "the embedding differs", now=4)
+
+    (shown,) = reports.take_due(now=7)
+    assert shown.text == 'wrong-base: b reports "the embedding differs"'
+
+
 def test_a_host_with_many_warnings_cannot_silence_a_different_host(reports: HostReports) -> None:
     for number in range(1000):
         reports.add_warning(Origin("a", (0,)), f"code-{number}", "noise", now=0)
@@ -112,7 +122,7 @@ def test_a_handled_exception_is_not_blamed_for_a_signal() -> None:
     assert last_error.explain(killed) == killed
 
 
-def test_the_agent_gets_each_code_once_even_if_logging_is_off(
+def test_the_agent_gets_each_kind_once_even_if_logging_is_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = WarningFile(tmp_path / "warnings")
@@ -123,6 +133,6 @@ def test_the_agent_gets_each_code_once_even_if_logging_is_off(
     assert list(file.new_kinds()) == []
     log_notice(logger, Notice("first", "two\nlines"))
     assert list(file.new_kinds()) == [Notice("first", "two\nlines")]
-    log_notice(logger, Notice("first", "again"))
-    log_notice(logger, Notice("second", "text"))
-    assert list(file.new_kinds()) == [Notice("second", "text")]
+    for text in ("round 1: the decay", "round 2: the decay", "round 2: the rates"):
+        log_notice(logger, Notice("ignored", text))
+    assert [each.text for each in file.new_kinds()] == ["round 1: the decay", "round 2: the rates"]
