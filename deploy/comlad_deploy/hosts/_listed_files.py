@@ -4,10 +4,11 @@ Hosts are untrusted, so these rules hold:
 
 - A link is followed only if its target is listed too, or lies in a listed folder.
 - A folder's hidden entries, such as .env and .git, are left out unless they are listed themselves.
-- A folder with the results of a run is refused, because they contain the seed.
+- comlad's own secrets are refused: keys, and experiment files and results, which have a seed.
 """
 
 import os
+import tomllib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -49,9 +50,9 @@ def _walk(path: Path, listed: Sequence[Path], parents: tuple[Path, ...]) -> Iter
         _check_link(path, target, listed, parents)
 
     if path.is_file():
+        _check_is_not_secret(target)
         yield path
     elif path.is_dir():
-        _check_has_no_results(path)
         yield path
         for child in sorted(path.iterdir()):
             if not _is_left_out(child.name):
@@ -83,8 +84,22 @@ def _is_left_out(name: str) -> bool:
     return name.startswith(".") or name == "__pycache__"
 
 
-def _check_has_no_results(folder: Path) -> None:
-    if (folder / RESOLVED_FILE).exists():
-        problem = f"{_KEY} includes {folder}, whose results contain the seed of a run"
-        fix = "list only the files in it that the hosts need, or move the results"
-        raise ConfigError(f"{problem}; {fix}", key=_KEY)
+def _check_is_not_secret(file: Path) -> None:
+    if file.name == "ca.key" or file.suffix == ".invitation":
+        secret = "a private key"
+    elif file.name == RESOLVED_FILE or _is_experiment_file(file):
+        secret = "the seed of an experiment"
+    else:
+        return
+    problem = f"{_KEY} includes {file}, which would give the hosts {secret}"
+    raise ConfigError(f"{problem}; list only the files that they need", key=_KEY)
+
+
+def _is_experiment_file(file: Path) -> bool:
+    if file.suffix != ".toml":
+        return False
+    try:
+        tables = tomllib.loads(file.read_text("utf-8"))
+    except ValueError:
+        return False
+    return tables.keys() >= {"rounds", "devices", "problem"}

@@ -78,12 +78,18 @@ def test_refuses_the_folder_of_the_experiment_file(project: Path, entry: str) ->
         selected(project, entry)
 
 
-def test_refuses_the_results_of_a_run(project: Path) -> None:
-    (project / "src/earlier").mkdir()
-    (project / "src/earlier/resolved.toml").touch()
+@pytest.mark.parametrize("name", ["resolved.toml", "ca.key", "device-0.invitation", "other.toml"])
+def test_refuses_the_secrets_of_comlad(project: Path, name: str) -> None:
+    (project / "src" / name).write_text("rounds = 1\n[devices]\n[problem]\n")
 
-    with pytest.raises(ConfigError, match="results contain the seed"):
+    with pytest.raises(ConfigError, match=f"{name}, which would give the hosts"):
         selected(project, "src")
+
+
+def test_sends_a_toml_file_that_is_not_an_experiment(project: Path) -> None:
+    (project / "config.toml").write_text("rounds = 1\ndevices = 2\n")
+
+    assert selected(project, "config.toml") == ["config.toml"]
 
 
 def test_a_resumed_run_may_list_different_files(project: Path) -> None:
