@@ -11,6 +11,7 @@ import asyncio
 import re
 import shutil
 import stat
+import sys
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ from tempfile import TemporaryDirectory
 from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 
 from comlad.system.files import write_file
+from comlad.wire import readable_bytes
 from comlad_deploy.agent.bootstrap import cache_directory, delete_unused, mark_as_used
 from comlad_deploy.hosts._files import CODE_SUFFIXES
 from comlad_deploy.hosts._packages import Needs, Target, Wheel, download, resolve
@@ -32,6 +34,8 @@ _SOURCE_SUFFIXES = (".py", ".toml")
 _PYTHON_WRAPPER = b'#!/bin/sh\nexec "$COMLAD_PYTHON" "$@"\n'
 # Every run sends about 60 bytes for each bundle, even if the host has it.
 _LARGE_FILE_BYTES = 2**17
+# A larger file takes several seconds to compress.
+_ANNOUNCED_FILE_BYTES = 2**26
 
 
 @dataclass(frozen=True)
@@ -67,8 +71,7 @@ def split_into_bundles(files: Mapping[str, Path | bytes]) -> list[tuple[str, Fil
     groups: defaultdict[tuple[str, str], dict[str, Path | bytes]] = defaultdict(dict)
     for name, file in sorted(files.items()):
         path = PurePosixPath(name)
-        size = len(file) if isinstance(file, bytes) else file.stat().st_size
-        if size >= _LARGE_FILE_BYTES:
+        if _size_of(file) >= _LARGE_FILE_BYTES:
             group = f"file {path.name}"
         elif path.name.endswith(CODE_SUFFIXES):
             group = "code"
@@ -152,10 +155,21 @@ class Packer:
                     files = await download(bundle, Path(scratch))
                 else:
                     files = bundle.files
+                    _announce_large_files(files)
                 draft = Path(scratch, "draft.zip")
                 await asyncio.to_thread(_write_archive, draft, files)
                 draft.replace(archive)
         return archive
+
+
+def _announce_large_files(files: Mapping[str, Path | bytes]) -> None:
+    for name, file in files.items():
+        if (size := _size_of(file)) >= _ANNOUNCED_FILE_BYTES:
+            print(f"compressing {name} ({readable_bytes(size)})", file=sys.stderr, flush=True)
+
+
+def _size_of(file: Path | bytes) -> int:
+    return len(file) if isinstance(file, bytes) else file.stat().st_size
 
 
 def _write_archive(path: Path, files: Mapping[str, Path | bytes]) -> None:

@@ -156,7 +156,7 @@ class HostSetup:
         self, connection: Connection, archives: Mapping[str, Path], contents: str
     ) -> None:
         total = sum(archive.stat().st_size for archive in archives.values())
-        self._show(f"sending {contents} ({readable_bytes(total)})")
+        self._show(f"sending {contents} ({readable_bytes(total)} compressed)")
 
         unacknowledged: list[int] = []  # the sizes of the chunks
         received = 0
@@ -259,10 +259,15 @@ def _describe_files(plan: HostPlan, bundles: Sequence[FileBundle]) -> str:
         if len(inside) > 1:
             names.append(f"{len(inside):,} files in {entry.name}/")
             paths -= inside
-    names += sorted(path.name for path in paths)
+    names += sorted(map(_short_path, paths))
     if has_training_data:
         names.append("the training data")
     return ", ".join(names)
+
+
+def _short_path(file: Path) -> str:
+    directory = Path.cwd()
+    return str(file.relative_to(directory)) if file.is_relative_to(directory) else file.name
 
 
 def _environment_advice(plan: HostPlan) -> str:

@@ -1,9 +1,7 @@
 """The commands with --hosts in the README and in the multi-host guide."""
 
 import re
-import subprocess
 import sys
-import sysconfig
 import tomllib
 from pathlib import Path
 
@@ -11,7 +9,8 @@ import pytest
 from support.cluster import SAFE_DEADLINE_S, summary_in, write_experiment_file
 from support.document_text import code_blocks, files_in, read_page
 from support.example_copies import copy_examples
-from support.ssh_hosts import BareHost, Bed
+from support.host_environments import create_environment
+from support.ssh_hosts import Bed
 from support.ssh_runs import ON_DEVICES, live_run, sample_table
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
@@ -20,10 +19,6 @@ GUIDE = read_page("docs/guides/multi-host.md")
 SSH_SECTION, _, _ = GUIDE.partition("\n## Invite a machine without SSH\n")
 RUN, PYTORCH, OWN_DATA, RESUME = code_blocks(SSH_SECTION, "sh")
 PLACEMENT, LOST_HOST = code_blocks(SSH_SECTION, "text")
-TORCH_PACKAGES = (
-    *("torch", "functorch", "nvidia", "filelock", "fsspec", "jinja2"),
-    *("markupsafe", "mpmath", "networkx", "sympy", "typing_extensions"),
-)
 
 
 def run_block(bed: Bed, block: str) -> str:
@@ -68,7 +63,7 @@ def test_the_commands_of_the_guide_work(bed: Bed) -> None:
 def test_the_pytorch_example_trains_on_three_hosts(bed: Bed) -> None:
     example = copy_examples(bed.laptop.home, rounds=3) / "pytorch"
     for host in bed.hosts:
-        create_torch_environment(host)
+        create_environment(host, ["torch"])
     excerpt, _ = code_blocks(SSH_SECTION, "toml")
 
     run_block(bed, PYTORCH)
@@ -79,21 +74,6 @@ def test_the_pytorch_example_trains_on_three_hosts(bed: Bed) -> None:
     assert summary["faults"]["missing"] == 0
     assert summary["sites"]["metrics"]["accuracy"] > 0.5  # guessing gives 0.1
     assert (example / "out/pytorch/model.safetensors").is_file()
-
-
-def create_torch_environment(host: BareHost) -> None:
-    """Create ~/venv with only PyTorch and its dependencies, taken from this environment."""
-    host.run("python3 -m venv --without-pip venv")
-    (target,) = host.home.glob("venv/lib/*/site-packages")
-    source = Path(sysconfig.get_path("platlib"))
-    if source.parent.name != target.parent.name:
-        pytest.skip("NOT TESTED HERE: PyTorch is not installed for the system's Python version")
-
-    paths = [path for prefix in TORCH_PACKAGES for path in source.glob(f"{prefix}*")]
-    command = ["cp", "--recursive"]
-    if source.stat().st_dev == target.stat().st_dev:
-        command.append("--link")
-    subprocess.check_call([*command, *paths, target])
 
 
 def test_the_example_continues_without_host_b_and_pauses_without_host_a(bed: Bed) -> None:
