@@ -6,7 +6,8 @@ reveals nothing that the noise of private training hides.
 
 An L2 penalty gives an unused weight a gradient, which is a multiple of the weight. A whole row or
 column of such gradients is therefore unused too. Without a PyTorch optimizer, only the round's
-change is known, and the same test finds the rows and columns that have merely shrunk.
+change is known, and the same test finds the rows and columns that have merely shrunk. Training can
+shrink a whole tensor too, so that test applies only to a matrix in which other values were trained.
 """
 
 import sys
@@ -27,6 +28,8 @@ _HALF_GRADIENT_TOLERANCE = 0.03
 _CHANGE_TOLERANCE = 0.1
 # A row that loses a larger fraction in one round is being trained.
 _MAX_DECAY = 0.05
+# Rounding dominates a smaller relative decay, so only the sign of the change is reliable.
+_ROUNDED_DECAY = 1e-4
 
 
 class UnusedWeights:
@@ -82,22 +85,31 @@ class UnusedWeights:
             if used is not None:
                 is_unused = to_numpy(used) == 0
             elif name not in self._used and not is_sharded(tensor):
-                is_unused = _proportional_weights(
-                    changes[name], to_numpy(tensor), _CHANGE_TOLERANCE, max_factor=_MAX_DECAY
-                )
+                is_unused = _decayed_weights(changes[name], to_numpy(tensor))
             if is_unused is not None and changes[name][is_unused].any():
                 changes[name][is_unused] = 0
                 altered.add(name)
         return altered
 
 
+def _decayed_weights(change: Array, weights: Array) -> NDArray[np.bool_] | None:
+    """Mark the rows and columns that have only shrunk; None if that would leave no change."""
+    is_decayed = _proportional_weights(
+        change, weights, _CHANGE_TOLERANCE, max_factor=_MAX_DECAY, rounded_factor=_ROUNDED_DECAY
+    )
+    if is_decayed is None or not change[~is_decayed].any():
+        return None
+    return is_decayed
+
+
 def _proportional_weights(
-    values: Any, weights: Any, tolerance: float, *, max_factor: float
+    values: Any, weights: Any, tolerance: float, *, max_factor: float, rounded_factor: float = 0
 ) -> NDArray[np.bool_] | None:
     """Mark the rows and columns in which `values` is a positive multiple of `weights`.
 
     Both are arrays or tensors of the same shape. The rows lie along the first axis, and a vector
-    is one row. The result has that shape too, or is None if nothing is marked.
+    is one row. The result has that shape too, or is None if nothing is marked. A row also passes if
+    each value is a different multiple, from 0 to `rounded_factor`.
     """
     shape = tuple(weights.shape)
     if 0 in shape:
@@ -106,8 +118,8 @@ def _proportional_weights(
     values = values.reshape(row_count, -1)
     weights = weights.reshape(row_count, -1)
 
-    rows = _proportional_rows(values, weights, tolerance, max_factor)
-    columns = _proportional_rows(values.T, weights.T, tolerance, max_factor)
+    rows = _proportional_rows(values, weights, tolerance, max_factor, rounded_factor)
+    columns = _proportional_rows(values.T, weights.T, tolerance, max_factor, rounded_factor)
     # If all weights are equal, as after a constant initialization, symmetry explains the result.
     if not (rows.any() or columns.any()) or weights.min() == weights.max():
         return None
@@ -115,7 +127,7 @@ def _proportional_weights(
 
 
 def _proportional_rows(
-    values: Any, weights: Any, tolerance: float, max_factor: float
+    values: Any, weights: Any, tolerance: float, max_factor: float, rounded_factor: float
 ) -> NDArray[np.bool_]:
     """Test each row of two matrices. Most rows fail on their first values, and are never copied."""
 
@@ -126,7 +138,12 @@ def _proportional_rows(
         factors = np.sum(left * right, axis=1) / np.sum(right * right, axis=1)
         expected = factors[:, np.newaxis] * right
         matches = np.all(np.abs(left - expected) <= tolerance * np.abs(expected), axis=1)
-        return np.asarray(matches & (factors > 0) & (factors <= max_factor))
+        is_multiple = matches & (factors > 0) & (factors <= max_factor)
+        if not rounded_factor:
+            return np.asarray(is_multiple)
+
+        is_slight = (left * right >= 0) & (np.abs(left) <= rounded_factor * np.abs(right))
+        return np.asarray(is_multiple | is_slight.all(axis=1))
 
     if weights.shape[1] < _MIN_ROW_LENGTH:
         return np.zeros(len(weights), bool)

@@ -143,6 +143,21 @@ class TestUnusedWeights:
 
         script.assert_only_unused_rows_removed(script.run_round(script.backward, step))
 
+    @pytest.mark.parametrize("decay", [2e-7, 5e-7])  # a few last bits, as in fine-tuning
+    def test_removes_a_decay_that_rounding_distorts(self, script: Script, decay: float) -> None:
+        weight = script.embedding.weight
+
+        def step() -> None:
+            weight.data -= 0.1 * weight.grad + decay * weight.data
+
+        script.assert_only_unused_rows_removed(script.run_round(script.backward, step))
+
+    def test_keeps_an_update_that_shrinks_a_whole_tensor(self, script: Script) -> None:
+        weight = script.embedding.weight.data
+
+        # This is gradient descent toward zero, so removing it would stop the training.
+        assert script.run_round(lambda: weight.mul_(0.99)).all()
+
     def test_removes_a_penalty_from_unused_columns(self, script: Script) -> None:
         optimizer = optim.Adam(script.model.parameters())
         script.head.weight.data[:, 6:] = 0

@@ -180,8 +180,8 @@ def _defense_warnings(experiment: Experiment, width: int) -> Iterator[Notice]:
         vote-ignores-clipping: Clipping does not change any sign, so it has no effect on a majority
             vote.
             Fix: Remove `aggregator.before`.
-        vote-with-sparse-updates: Few devices vote on each coordinate, so a few attackers can win
-            the vote.
+        vote-with-sparse-updates: Few devices vote on each coordinate, so training stalls, and a
+            few attackers can win the vote.
             Fix: Use the compressor `round-robin`, which gives all devices the same coordinates.
             Without error feedback, also set `estimator.biased = true`.
     """
@@ -203,7 +203,7 @@ def _defense_warnings(experiment: Experiment, width: int) -> Iterator[Notice]:
     if prod(stage_overlaps(experiment.compressor, width, rng)) < _MIN_OVERLAP:
         yield Notice(
             "vote-with-sparse-updates",
-            "[compressor] most values are zero, in different coordinates on each device, so a few "
-            "attackers can win a majority vote; use round-robin, which gives all devices the same "
-            "coordinates",
+            "[compressor] most values are zero, in different coordinates on each device, so most "
+            "coordinates get too few votes to move, and a few attackers can win the others; use "
+            "round-robin, which gives all devices the same coordinates",
         )

@@ -19,7 +19,7 @@ from comlad_server.advice import before_run
 from comlad_server.advice._before._sparse_updates import sparse_update_warnings
 from comlad_server.setup import prepare
 
-COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
+COORDINATE_WISE = ("majority-vote", "bulyan", "meamed", "median", "phocas", "trimmed-mean")
 NNM = {"kind": "nnm"}
 QSGD = {"kind": "qsgd", "levels": 1}
 RANDOM = {"kind": "random-sparsification", "keep": 0.1}
