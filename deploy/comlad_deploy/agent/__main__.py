@@ -53,7 +53,6 @@ from comlad_deploy.agent.messages import (
     Ready,
     Request,
     Start,
-    Warned,
 )
 from comlad_deploy.fork_server import RUN_MODULE, ForkServer
 from comlad_deploy.launch import PROGRAM_MODULES
@@ -164,7 +163,7 @@ class Agent:
             return
 
         path = self._directory / f"warnings-{index}.jsonl"
-        self._warnings.setdefault(index, WarningFile(path))
+        self._warnings.setdefault(index, WarningFile(path, index))
         try:
             process = await self._start(request, warnings=path)
         except OSError as error:
@@ -176,8 +175,8 @@ class Agent:
         failure = asyncio.create_task(_wait_for_failure(process, request))
         while not failure.done():
             await asyncio.wait([failure], timeout=_WARNING_POLL_S)
-            for notice in self._warnings[index].new_kinds():
-                _reply(Warned(process=index, code=notice.code, text=notice.text))
+            for warning in self._warnings[index].new_kinds():
+                _reply(warning)
         _reply(Exited(process=index, failure=failure.result()))
 
     async def _start(self, request: ProcessRequest, warnings: Path) -> _subprocesses.Process:

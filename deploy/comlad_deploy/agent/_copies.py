@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from comlad.system.files import write_file
+from comlad.system.files import replacing
 from comlad_deploy.agent.bootstrap import cache_directory
 from comlad_deploy.agent.messages import Install
 
@@ -102,6 +102,7 @@ class Copies:
     def _save_records(self) -> None:
         file = self.directory / _RECORDS_FILE
         if self._records:
-            write_file(file, msgspec.json.encode(self._records))
+            with replacing(file) as draft:
+                draft.write(msgspec.json.encode(self._records))
         else:
             file.unlink(missing_ok=True)

@@ -2,20 +2,22 @@
 
 import json
 import re
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from comlad.errors import Notice
-from comlad_deploy.agent.messages import kind_of
+from comlad_deploy.agent.messages import Warned, kind_of
 
 _MAX_KINDS = 100  # of the warnings of one process; the launcher drops a host that floods it
+_LAST_LINES = 2
+_MAX_LINE_LENGTH = 240
 
 # PyTorch prefixes each line of a rank's traceback.
 _RANK_PREFIX = re.compile(r"\[\w+\]: ?")
 _TRACEBACK = "Traceback (most recent call last):"
-# Some exceptions have no such heading, as after a syntax error or in a formatted traceback.
-_EXCEPTION = re.compile(r"[\w.]*(Error|Exception)(:|$)")
+# Some exceptions have no such heading, as after a syntax error or in the report of a framework.
+_EXCEPTION = re.compile(r"[\w.]*(Error|Exception)([:(]|$)")
 # Launchers raise these after the script's own exception.
 _LAUNCHER_ERRORS = ("ChildFailedError", "CalledProcessError")
 # A log line of comlad-device or of torchrun.
@@ -28,12 +30,13 @@ _UNEXPLAINED = "the script exited"
 class WarningFile:
     """Reads the file to which a process and its script append their warnings; see `log_notice`."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, process: int) -> None:
         self.path = path
+        self._process = process
         self._offset = 0
         self._kinds: set[tuple[str, str]] = set()
 
-    def new_kinds(self) -> Iterator[Notice]:
+    def new_kinds(self) -> Iterator[Warned]:
         """Yield the new warnings whose kinds have not occurred before."""
         with suppress(FileNotFoundError), self.path.open("rb") as file:
             file.seek(self._offset)
@@ -46,7 +49,7 @@ class WarningFile:
                     kind = (code, kind_of(text))
                     if kind not in self._kinds and len(self._kinds) < _MAX_KINDS:
                         self._kinds.add(kind)
-                        yield Notice(code, text)
+                        yield Warned(process=self._process, code=code, text=text)
 
 
 class LastError:
@@ -54,7 +57,8 @@ class LastError:
 
     def __init__(self) -> None:
         self._exception = ""
-        self._last_line = ""  # for a script that exits with a message, as argparse does
+        # For a script that exits with a message, as argparse and Hydra do.
+        self._last_lines: deque[str] = deque(maxlen=_LAST_LINES)
         self._is_in_traceback = False
 
     def observe(self, line: str) -> None:
@@ -73,7 +77,7 @@ class LastError:
         if is_exception and not (is_from_launcher and self._exception):
             self._exception = line
         self._is_in_traceback = False
-        self._last_line = line
+        self._last_lines.append(line[:_MAX_LINE_LENGTH])
 
     def explain(self, failure: str) -> str:
         """Add the script's last error to the reason for a failure, unless that has a cause."""
@@ -81,6 +85,6 @@ class LastError:
             return failure
         if self._exception:
             return f"{failure}; its last exception was {self._exception}"
-        if self._last_line:
-            return f"{failure}; its last message was {self._last_line}"
+        if self._last_lines:
+            return f"{failure}; its last output was {' | '.join(self._last_lines)}"
         return failure

@@ -137,5 +137,6 @@ Report = Copied | Warned | Exited
 
 
 def kind_of(text: str) -> str:
-    """The part of a warning or a failure that stays the same for other devices and rounds."""
-    return re.sub(r"\w+", lambda word: word[0] if word[0].isalpha() else "", text)
+    """The part of a warning or a failure that stays the same for other hosts and rounds."""
+    words = (word.rpartition("/")[2] for word in text.split())  # without directories
+    return re.sub(r"\w+", lambda word: word[0] if word[0].isalpha() else "", " ".join(words))

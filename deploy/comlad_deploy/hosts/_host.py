@@ -26,7 +26,7 @@ from comlad_deploy.hosts._connection import Connection, ConnectionEnded, HostErr
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._processes import HostProcesses, Process
-from comlad_deploy.hosts._reports import ABSENT_ATTACKERS, Consequence, HostReports, Origin, quoted
+from comlad_deploy.hosts._reports import ABSENT_ATTACKERS, HostReports, Origin, quoted
 from comlad_deploy.hosts._route import Route, ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import HostStatus, SetupState
@@ -214,13 +214,12 @@ class Host:
             if may_restart and self._has_processes:
                 delay_s = self._processes.restart(ids)
 
-            consequence = Consequence.STAYS_DOWN
             if delay_s is not None:
-                consequence = Consequence.RESTARTED
                 self._log.write(f"{_now()} restarting {describe_devices(ids)}")
                 self._start([ids], delay_s)
-            origin = self._origin(ids)
-            self._shared.reports.add_failure(origin, failure, consequence, time.monotonic())
+            self._shared.reports.add_failure(
+                self._origin(ids), failure, time.monotonic(), is_restarted=delay_s is not None
+            )
 
     async def _run_and_reconnect(self) -> None:
         retry_s = _FIRST_RETRY_S

@@ -8,13 +8,13 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from enum import Enum
 from itertools import chain
 from pathlib import Path
 
 from comlad.errors import Notice, join_names
 from comlad.system.printable import printable
 from comlad_deploy.agent.messages import kind_of
+from comlad_deploy.hosts._processes import RESTART_DELAYS_S
 
 ABSENT_ATTACKERS = "absent attackers do not attack, so the results may understate the attack"
 
@@ -32,13 +32,6 @@ _MISSING_FILE = re.compile(
 )
 
 
-class Consequence(Enum):
-    """The launcher's response to a failed process, in the words of its warning."""
-
-    RESTARTED = "comlad restarts it"
-    STAYS_DOWN = "it is not restarted"
-
-
 @dataclass(frozen=True, slots=True)
 class Origin:
     """The process that a report is about."""
@@ -53,15 +46,18 @@ class _Kind:
     """The reports of one problem.
 
     Attributes:
-        subject: The code of a warning, or the consequence of a failure.
+        code: The code of a warning; None for a failure.
         text: The first report.
         show_at: The time from which the terminal may show it; None once it has been shown.
+        origins: The processes that have reported it.
+        is_restarted: Whether a process was restarted after such a failure.
     """
 
-    subject: str | Consequence
+    code: str | None
     text: str
     show_at: float | None
     origins: list[Origin] = field(default_factory=list)
+    is_restarted: bool = False
 
     @property
     def hosts(self) -> list[str]:
@@ -82,9 +78,11 @@ class HostReports:
             code = "unknown"
         self._add(origin, code, text.removeprefix("comlad: "), now)
 
-    def add_failure(self, origin: Origin, text: str, consequence: Consequence, now: float) -> None:
+    def add_failure(self, origin: Origin, text: str, now: float, *, is_restarted: bool) -> None:
         """Note a failed process."""
-        self._add(origin, consequence, text, now)
+        kind = self._add(origin, code=None, text=text, now=now)
+        if kind is not None and is_restarted:
+            kind.is_restarted = True
 
     def take_due(self, now: float) -> list[Notice]:
         """The warnings that the terminal should show now. Each kind is returned only once."""
@@ -100,17 +98,19 @@ class HostReports:
         """The warnings for the summary, which also name the hosts that have reported later."""
         return [self._describe(kind) for kind in self._kinds.values()]
 
-    def _add(self, origin: Origin, subject: str | Consequence, text: str, now: float) -> None:
+    def _add(self, origin: Origin, code: str | None, text: str, now: float) -> _Kind | None:
+        """Return the kind of a new report; None if its host has reported too many kinds."""
         # With only the code as the key, the first host could put its words into all others' mouths.
         text = printable(text, _MAX_TEXT_LENGTH)
-        key = (subject, kind_of(text))
+        key = (code, kind_of(text))
         if key not in self._kinds:
             if self._kind_counts[origin.host] == _MAX_KINDS_PER_HOST:
-                return
+                return None
             self._kind_counts[origin.host] += 1
-        kind = self._kinds.setdefault(key, _Kind(subject, text, show_at=now + _GATHERING_S))
+        kind = self._kinds.setdefault(key, _Kind(code, text, show_at=now + _GATHERING_S))
         if origin not in kind.origins:
             kind.origins.append(origin)
+        return kind
 
     def _describe(self, kind: _Kind) -> Notice:
         """The warning about one kind of report.
@@ -127,10 +127,12 @@ class HostReports:
         if others:
             report += f" (also reported by {join_names(others)})"
 
-        if not isinstance(kind.subject, Consequence):
-            return Notice("host-device-warning", f"{kind.subject}: {report}", devices)
+        if kind.code is not None:
+            return Notice("host-device-warning", f"{kind.code}: {report}", devices)
 
-        parts = [report, kind.subject.value, missing_file_hint([kind.text])]
+        parts = [report, missing_file_hint([kind.text])]
+        if kind.is_restarted:
+            parts.append(f"comlad restarts a process up to {len(RESTART_DELAYS_S)} times")
         if any(origin.is_attacker for origin in kind.origins):
             parts.append(ABSENT_ATTACKERS)
         parts.append(f"see {self._logs}")
@@ -140,6 +142,10 @@ class HostReports:
 def quoted(text: str) -> str:
     """Mark the text of a host as a quotation, which it cannot end early."""
     return '"' + printable(text, _MAX_TEXT_LENGTH).replace('"', "'") + '"'
+
+
+def is_quoted(text: str) -> bool:
+    return text.startswith('"')
 
 
 def missing_file_hint(failures: Sequence[str]) -> str:

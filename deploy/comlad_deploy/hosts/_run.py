@@ -18,6 +18,7 @@ from comlad.errors import ConfigError, log_notice
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
+from comlad_deploy.agent.messages import kind_of
 from comlad_deploy.fork_server import ForkServer, libraries_of
 from comlad_deploy.hosts import _supervision
 from comlad_deploy.hosts._authority import RunAuthority
@@ -27,7 +28,7 @@ from comlad_deploy.hosts._host import Host, Logins, SharedResources
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
-from comlad_deploy.hosts._reports import HostReports, missing_file_hint
+from comlad_deploy.hosts._reports import HostReports, is_quoted, missing_file_hint
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, SetupState, Supervision
@@ -255,7 +256,7 @@ async def _running(
         for host in cluster.hosts:
             host.begin(server.directory, run.id)
         yield
-    except BaseException:  # the command then does not show the summary's warnings
+    except asyncio.CancelledError:  # an interrupted command does not show the summary's warnings
         _show_reports(cluster, now=math.inf)
         raise
     finally:
@@ -367,7 +368,11 @@ def _private_directory() -> tempfile.TemporaryDirectory[str]:
 
 
 def _with_reasons(heading: str, problems: Mapping[str, str], fix: str = "") -> str:
-    lines = [f"  {name}: {reason}" for name, reason in problems.items()]
+    lines = []
+    first_hosts: dict[str, str] = {}  # by the kind of failure
+    for name, reason in problems.items():
+        first = first_hosts.setdefault(kind_of(reason), name) if is_quoted(reason) else name
+        lines.append(f"  {name}: {reason if first == name else f'the same failure as on {first}'}")
     if fix:
         lines.append(fix)
     return "\n".join([f"{heading}:", *lines])

@@ -131,7 +131,7 @@ def test_a_run_stops_for_a_script_that_stays_down_and_resumes_to_the_same_model(
 
     assert stopped.returncode == 1
     assert '\n  b: "device 1 failed: the script was killed by SIGKILL' in stopped.stderr
-    assert "it is not restarted" in notices(laptop, "host-process-failed")[-1]["text"]
+    assert len(notices(laptop, "host-process-failed")) == 1  # all four crashes are of one kind
 
     _, _, advice = stopped.stderr.rpartition("repeat the command with ")
     resumed = laptop.run("run", tables, *shlex.split(advice))

@@ -7,7 +7,8 @@ import pytest
 
 from comlad.errors import WARNINGS_FILE, Notice, log_notice
 from comlad_deploy.agent._output import LastError, WarningFile
-from comlad_deploy.hosts._reports import Consequence, HostReports, Origin, missing_file_hint
+from comlad_deploy.agent.messages import Warned
+from comlad_deploy.hosts._reports import HostReports, Origin, missing_file_hint
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 1\n    main()\n'
 EXITED = "device 0 failed: the script exited with status 1 before it called comlad.join"
@@ -35,10 +36,12 @@ def test_shows_a_kind_once_with_the_hosts_that_report_it_together(reports: HostR
     assert "b, c" in summarized.text
 
 
-def test_failures_that_differ_only_in_numbers_are_one_kind(reports: HostReports) -> None:
-    texts = ["device 0: round 5: KeyError", "device 1: round 12: KeyError", "device 2: SIGKILL"]
+def test_failures_that_differ_only_in_numbers_and_directories_are_one_kind(
+    reports: HostReports,
+) -> None:
+    texts = ["round 5: no /home/al/x.json", "round 12: no /srv/x.json", "device 2: SIGKILL"]
     for device, text in enumerate(texts):
-        reports.add_failure(Origin("abc"[device], (device,)), text, Consequence.RESTARTED, now=0)
+        reports.add_failure(Origin("abc"[device], (device,)), text, now=0, is_restarted=True)
 
     assert [notice.devices for notice in reports.notices] == [(0, 1), (2,)]
 
@@ -96,10 +99,14 @@ def test_a_missing_file_names_the_setting(failure: str, is_missing_file: bool) -
         (f"{TRACEBACK}KeyError: 1\n{TRACEBACK}app.Stop: why\nbye", "exception was app.Stop: why"),
         ('  File "train.py", line 1\nSyntaxError: invalid', "exception was SyntaxError: invalid"),
         (f"50%|#####\r51%|#####{TRACEBACK}KeyError: 1", "exception was KeyError: 1"),
-        ("usage: train.py\ntrain.py: error: no --rate", "message was train.py: error: no --rate"),
+        ("usage: train.py\ntrain.py: error: no --rate", "| train.py: error: no --rate"),
         (
             f"[rank1]: {TRACEBACK}[rank1]: KeyError: 1\n{TRACEBACK}errors.ChildFailedError:",
             "exception was KeyError: 1",  # as torchrun prints it
+        ),
+        (
+            "Error in call to target 'Net':\nFileNotFoundError(2)\nfull_key: net\nSet a variable.",
+            "exception was FileNotFoundError(2)",  # as Hydra prints it
         ),
         ("2027-01-01 12:00:00,000 INFO connected", "comlad.join"),
     ],
@@ -125,14 +132,14 @@ def test_a_handled_exception_is_not_blamed_for_a_signal() -> None:
 def test_the_agent_gets_each_kind_once_even_if_logging_is_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file = WarningFile(tmp_path / "warnings")
+    file = WarningFile(tmp_path / "warnings", process=0)
     monkeypatch.setenv(WARNINGS_FILE, str(file.path))
     logger = logging.getLogger("silent")
     monkeypatch.setattr(logger, "disabled", True)
 
     assert list(file.new_kinds()) == []
     log_notice(logger, Notice("first", "two\nlines"))
-    assert list(file.new_kinds()) == [Notice("first", "two\nlines")]
+    assert list(file.new_kinds()) == [Warned(process=0, code="first", text="two\nlines")]
     for text in ("round 1: the decay", "round 2: the decay", "round 2: the rates"):
         log_notice(logger, Notice("ignored", text))
     assert [each.text for each in file.new_kinds()] == ["round 1: the decay", "round 2: the rates"]
