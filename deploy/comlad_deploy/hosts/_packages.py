@@ -1,8 +1,8 @@
 """Select the packages that a host gets, and download them for its platform.
 
 A host without a named environment gets all of comlad's dependencies, in this machine's versions if
-possible. A named environment keeps every package whose version comlad supports, because its other
-packages may be built for that version.
+possible. A named environment keeps its own packages, because the user's code and pickles may
+depend on their versions. Only a dependency of comlad in an unsupported version is replaced.
 """
 
 import asyncio
@@ -117,17 +117,17 @@ class Needs:
             extras: The names of the packages that it needs besides comlad's dependencies.
             own: The `valid_versions` of the packages in its named environment.
         """
-        usable = {}
-        constraints = []
-        for name, version in sorted(own.items()):
-            requirement = required_version(name)
-            if requirement is None:
-                usable[name] = version
-            elif requirement.specifier.contains(version, prereleases=True):
-                usable[name] = version
-                constraints.append(f"{name}=={version}")
+        dependencies = _dependencies_on(target)
+        usable = dict(own)
+        for requirement in dependencies:
+            name = canonicalize_name(requirement.name)
+            if name in own and not requirement.specifier.contains(own[name], prereleases=True):
+                del usable[name]
+        constraints = [
+            f"{name}=={usable[name]}" for name in sorted(usable) if required_version(name)
+        ]
 
-        needed = [*_dependencies_on(target), *map(_requirement_for, sorted(extras))]
+        needed = [*dependencies, *map(_requirement_for, sorted(extras))]
         lacking = [str(each) for each in needed if canonicalize_name(each.name) not in usable]
         preferred = _installed_versions() | usable
         return cls(

@@ -121,8 +121,10 @@ class HostSetup:
     def _show_replaced_packages(self, own: Mapping[str, str]) -> None:
         for wheel in self._wheels:
             if wheel.package in own:
-                unsupported = f"comlad cannot use its {wheel.package} {own[wheel.package]}"
-                self._show(f"{unsupported}, so the devices and scripts get {wheel.version}")
+                requirement = required_version(wheel.package)
+                needed = "a different version" if requirement is None else requirement.specifier
+                problem = f"has {wheel.package} {own[wheel.package]}, but comlad needs {needed}"
+                self._show(f"{problem}, so the devices and scripts get {wheel.version}")
 
     async def _install_files(self, connection: Connection) -> None:
         bundles: dict[str, FileBundle] = {}

@@ -175,6 +175,13 @@ def test_the_oldest_supported_numpy_is_kept() -> None:
     assert "scipy>=1.11" in needs.requirements
 
 
+def test_a_script_keeps_a_version_of_an_optional_package_that_the_lab_does_not_support() -> None:
+    needs = Needs.of(LINUX, extras=["scikit-learn"], own={"scikit-learn": "1.3.2"})
+
+    # The script's pickles would not load in a different version.
+    assert not [line for line in needs.requirements if line.startswith("scikit-learn")]
+
+
 def test_a_hosts_packages_cannot_become_options_of_the_resolver() -> None:
     reported = {
         "--index-url=x": "1",
