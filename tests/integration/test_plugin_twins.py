@@ -151,7 +151,7 @@ def test_a_twin_is_refused_like_the_original(family: str, kind: str, tmp_path: P
         ("round-robin", "cyclic_mask=True,", "", "defines mask_key, which would never be called"),
         ("round-robin", "(run_key, round)", "(run_key, round // 2)", "derive a different key"),
         ("round-robin", '[MaskScope] = "round"', '[MaskScope] = "device"', "needs a shared mask"),
-        ("scaled-sign", "(checks_intervals=True)", "()", "defines could_produce, which would"),
+        ("scaled-sign", ", checks_intervals=True)", ")", "defines could_produce, which would"),
         ("natural", "def could_produce(", "def could_make(", "lacks could_produce"),
     ],
 )
