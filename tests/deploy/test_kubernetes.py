@@ -523,13 +523,13 @@ def test_honest_devices_get_neither_the_validation_function_nor_its_samples(tmp_
 
 
 def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path) -> None:
-    for name in ("train.py", "options.yaml", "labels.json", "initial.safetensors"):
+    for name in ("train.py", "options.yaml", "labels.json", "names.txt", "initial.safetensors"):
         (tmp_path / name).touch()
     (file := tmp_path / "experiment.toml").write_text(
         'rounds = 1\npreset = "fedavg"\nattack = { kind = "sign-flip" }\n'
         'problem = { kind = "script", initial = "initial.safetensors" }\n'
         'aggregator = { kind = "mean" }\n'
-        "devices = { count = 3, byzantine = 1 }"
+        'devices = { count = 3, byzantine = 1, files = ["names.txt"] }'
     )
     command = ['devices.command=["/bin/sh", "train.py", "--config", "options.yaml", "."]']
     experiment = sized_experiment(file, None, None, parse_overrides(command))
@@ -537,7 +537,8 @@ def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path
     objects = objects_of(Deployment(experiment, data="{device}", files=[tmp_path / "labels.json"]))
 
     _, code = objects["Kustomization", ""]["configMapGenerator"]
-    assert code["files"] == ["files/labels.json", "files/options.yaml", "files/train.py"]
+    names = ["labels.json", "names.txt", "options.yaml", "train.py"]
+    assert code["files"] == [f"files/{name}" for name in names]
     for name in IDS:
         kubernetes_validate.validate(objects["Job", name], "1.29", strict=True)
         step, program = containers(objects["Job", name]["spec"]["template"])

@@ -65,6 +65,18 @@ def test_has_a_different_key_after_an_edit_of_a_shard(initial: str, tmp_path: Pa
     assert keys[0] == keys[2] != keys[1]
 
 
+def test_has_a_different_key_after_an_edit_of_a_listed_file(tmp_path: Path) -> None:
+    (tmp_path / "configs").mkdir()
+    experiment = read_experiment(tables(devices={"count": 5, "files": ["configs"]}), tmp_path)
+    keys = []
+
+    for text in "aba":
+        (tmp_path / "configs/rates.json").write_text(text)
+        keys.append(result_key(experiment, "processes"))
+
+    assert keys[0] == keys[2] != keys[1]
+
+
 def test_has_a_different_key_after_an_edit_of_a_trace(tmp_path: Path) -> None:
     network = {"groups": {"car": {"devices": 0, "uplink": {"trace": "up"}}}}
     experiment = read_experiment(tables(network=network), tmp_path)
