@@ -4,10 +4,11 @@ The reports are untrusted. They appear in quotes, and under this module's own co
 pose neither as comlad nor as a different host. Time is an argument.
 """
 
+import math
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 
@@ -48,14 +49,16 @@ class _Kind:
     Attributes:
         code: The code of a warning; None for a failure.
         text: The first report.
-        show_at: The time from which the terminal may show it; None once it has been shown.
+        show_at: The time from which the terminal may show it.
+        shown_count: The number of its hosts that the terminal has named.
         origins: The processes that have reported it.
         is_restarted: Whether a process was restarted after such a failure.
     """
 
     code: str | None
     text: str
-    show_at: float | None
+    show_at: float
+    shown_count: int = 0
     origins: list[Origin] = field(default_factory=list)
     is_restarted: bool = False
 
@@ -88,10 +91,22 @@ class HostReports:
         """The warnings that the terminal should show now. Each kind is returned only once."""
         due = []
         for kind in self._kinds.values():
-            if kind.show_at is not None and now >= kind.show_at:
-                kind.show_at = None
+            if not kind.shown_count and now >= kind.show_at:
+                kind.shown_count = len(kind.hosts)
                 due.append(self._describe(kind))
         return due
+
+    def take_remaining(self) -> list[Notice]:
+        """At the end: the kinds that were not due yet, and the hosts that have reported later."""
+        remaining = self.take_due(now=math.inf)
+        for kind in self._kinds.values():
+            if later := kind.hosts[kind.shown_count :]:
+                kind.shown_count = len(kind.hosts)
+                subject = "failure" if kind.code is None else "warning"
+                text = f"the {subject} of {kind.hosts[0]} was also reported by {join_names(later)}"
+                notice = replace(self._describe(kind), text=text)
+                remaining.append(notice.with_prefix(f"{kind.code}: " if kind.code else ""))
+        return remaining
 
     @property
     def notices(self) -> list[Notice]:

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import math
 import secrets
 import shlex
 import sys
@@ -14,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from comlad.config import require_packages
-from comlad.errors import ConfigError, log_notice
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
@@ -256,17 +255,17 @@ async def _running(
         for host in cluster.hosts:
             host.begin(server.directory, run.id)
         yield
-    except asyncio.CancelledError:  # an interrupted command does not show the summary's warnings
-        _show_reports(cluster, now=math.inf)
-        raise
     finally:
         cluster.cancel(cluster.hosts)
         await server.stop()
+        if server.has_started:  # otherwise the run's error shows the failures
+            cluster.handle_failures(may_restart=False)
+        _show(cluster.reports.take_remaining())
         _add_warnings_to_summary(cluster, server.directory)
 
 
-def _show_reports(cluster: _Cluster, now: float) -> None:
-    for notice in cluster.reports.take_due(now):
+def _show(notices: Sequence[Notice]) -> None:
+    for notice in notices:
         log_notice(logger, notice)
 
 
@@ -288,7 +287,7 @@ async def _follow(
     try:
         while not events.done():
             await asyncio.wait([events], timeout=_POLL_S)
-            _show_reports(cluster, time.monotonic())
+            _show(cluster.reports.take_due(time.monotonic()))
             if not server.has_started:
                 _check_start(server.directory, cluster, supervision)
                 continue

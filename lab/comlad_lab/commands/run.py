@@ -128,7 +128,9 @@ def run_file(
 
 
 def _closing_text(summary: Summary, out: Path) -> str:
-    warnings = [f"warning: {notice}" for notice in summary.all_notices]
+    # The launcher has already shown the warnings about its hosts.
+    notices = [notice for notice in summary.all_notices if not notice.code.startswith("host-")]
+    warnings = [f"warning: {notice}" for notice in notices]
     return "\n".join([*warnings, *closing_lines(summary, out)])
 
 

@@ -91,7 +91,7 @@ def test_a_project_survives_a_crash_and_reports_its_warnings(
     assert crash["text"].startswith('b reports "device 1 failed: the script was killed by SIGKILL')
     (idle,) = (each for each in notices(laptop, "host-device-warning") if 2 in each["devices"])
     assert idle["text"].startswith("weights-unchanged: c reports")
-    assert done.stdout.count("weights-unchanged") == 1
+    assert (done.stdout + done.stderr).count("weights-unchanged") == 1
 
     # The unchanged copies are gone, so only the script's own files remain.
     directory = output_directory(laptop, "a")
@@ -150,6 +150,7 @@ def test_a_missing_file_gives_the_exception_and_the_setting(
 
     assert done.returncode == 1
     assert "FileNotFoundError: [Errno 2] No such file or directory: 'config.json'" in done.stderr
+    assert (done.stdout + done.stderr).count("FileNotFoundError") == 1
     assert done.stderr.count("list it in devices.files") == 1
 
 

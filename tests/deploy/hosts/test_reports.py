@@ -31,6 +31,8 @@ def test_shows_a_kind_once_with_the_hosts_that_report_it_together(reports: HostR
         'wrong-base: a reports "device 0: it differs" (also reported by b)'
     )
     assert reports.take_due(now=100) == []
+    (later,) = reports.take_remaining()
+    assert later.text == "wrong-base: the warning of a was also reported by c"
     (summarized,) = reports.notices
     assert summarized.devices == (0, 1, 2)
     assert "b, c" in summarized.text

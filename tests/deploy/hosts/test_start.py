@@ -104,6 +104,6 @@ def test_a_comparison_uses_a_complete_run_despite_a_reported_crash(laptop: Lapto
     done = laptop.run("bandwidth", patient)
 
     assert done.returncode == 0, done.stderr
-    assert 'c reports "it crashed"' in done.stdout + done.stderr
+    assert 'c reports "it crashed"' in done.stderr
     assert "◊" not in done.stdout
     assert "failed" not in (laptop.out / "table.md").read_text()
