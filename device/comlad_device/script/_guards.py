@@ -12,7 +12,7 @@ from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad.errors import Notice
 from comlad_device.script._communicator import Communicator
-from comlad_device.script.model import ModelTensors, plain_parts, unsent_differences
+from comlad_device.script.model import FrozenCopies, ModelTensors, plain_parts, unsent_differences
 
 # `comlad check` recognizes the warnings about frozen tensors by the name of their logger.
 FROZEN_LOGGER = "comlad.frozen"
@@ -44,6 +44,8 @@ class Guards:
         self._has_checked_rounding = False
         self._magnitudes: dict[str, Array] = {}  # a sample of each 16-bit tensor's start values
         self._changed_frozen: list[str] = []
+        self._copies: FrozenCopies | None = None  # watched until the first update
+        self._copy_differences: dict[str, str] = {}
 
     def unused_warning(self, tensors: ModelTensors) -> Notice | None:
         """Warn if the server's model has tensors that this script never updates.
@@ -68,18 +70,42 @@ class Guards:
     def initial_frozen_warning(self, tensors: ModelTensors) -> Notice | None:
         """Warn if a tensor that is never sent differs from the initial model's, on any rank.
 
+        Frozen copies of trainable tensors are left to `used_copy_warning`.
+        """
+        differences = unsent_differences(tensors, self._layout)
+        self._copies = FrozenCopies(tensors, candidates=differences)
+        for name in list(differences):
+            if name in self._copies:
+                self._copy_differences[name] = differences.pop(name)
+        return self._describe_differences(differences)
+
+    def used_copy_warning(self) -> Notice | None:
+        """After the first training: warn if it has used a frozen copy that differs."""
+        if self._copies is None:
+            return None
+        used = self._copies.stop()
+        self._copies = None
+        differences = self._copy_differences.items()
+        return self._describe_differences(
+            {name: text for name, text in differences if name in used}
+        )
+
+    def _describe_differences(self, own: dict[str, str]) -> Notice | None:
+        """Name the first difference of the rank that has the most.
+
         Warns:
             frozen-tensors-differ: A frozen parameter or a non-persistent buffer differs from the
                 initial model's by more than rounding, and is never synchronized.
                 Fix: Load the same pretrained weights, or use the same seed, on every device. If
                 the tensor may differ, add it to `keep_local`.
         """
-        by_rank = self._communicator.exchange(unsent_differences(tensors, self._layout))
+        by_rank = self._communicator.exchange(own)
         differences = max(by_rank, key=len)
         if not differences:
             return None
 
-        found = differences[0]
+        name = next(iter(differences))
+        found = f"{name!r} {differences[name]}"
         if len(differences) > 1:
             found += f" (the first of {len(differences)})"
         return Notice(

@@ -520,6 +520,8 @@ class Round:
         run._communicator.check_replicas(tensors)
         if warning := run._guards.update_warning(tensors, change):
             self._warn(warning)
+        if warning := run._guards.used_copy_warning():
+            self._warn(warning, frozen_logger)
         if warning := run._guards.frozen_warning(tensors):
             self._warn(warning, frozen_logger)
         for warning in run._sign_guard.end_round(tensors, change):

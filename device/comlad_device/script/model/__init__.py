@@ -3,12 +3,14 @@
 Read `_tensors.py` first.
 """
 
+from comlad_device.script.model._frozen_copies import FrozenCopies
 from comlad_device.script.model._sharded import full_value, is_sharded, local_shard, shard_position
 from comlad_device.script.model._side_effects import without_side_effects
 from comlad_device.script.model._tensors import ModelTensors, Reader, plain_parts
 from comlad_device.script.model._unsent import summarize_unsent, unsent_differences
 
 __all__ = [
+    "FrozenCopies",
     "ModelTensors",
     "Reader",
     "full_value",

@@ -78,6 +78,16 @@ class ModelTensors:
             if (name in self.frozen or name not in self.by_name) and id(tensor) not in local_ids
         }
 
+    def modules_with(self, parameter: Any) -> list[Any]:
+        """The modules that hold a parameter themselves, and that can take a forward hook."""
+        script_module = sys.modules["torch"].jit.ScriptModule
+        return [
+            module
+            for module in self._model.modules()
+            if not isinstance(module, script_module)
+            and any(each is parameter for each in module.parameters(recurse=False))
+        ]
+
     def check(self, layout: Layout) -> None:
         """Raise ConfigError unless the model has the server's tensors, and trains no others."""
         shapes = {**layout.parameters, **layout.buffers}
@@ -191,7 +201,7 @@ class ModelTensors:
     def _blocks(self, name: str, view: Array) -> Iterator[tuple[Array, Array]]:
         """Yield each block of a tensor's view of a flat vector, and the tensor's values there."""
         tensor = full_value(self.by_name[name])
-        if view.size <= _BLOCK_VALUES or not _is_plain(tensor):
+        if view.size <= _BLOCK_VALUES or not is_plain(tensor):
             yield view, to_numpy(tensor)
             return
 
@@ -201,14 +211,14 @@ class ModelTensors:
             yield flat_view[block], to_numpy(flat_tensor[block])
 
 
-def _is_plain(tensor: Any) -> bool:
+def is_plain(tensor: Any) -> bool:
     """Return False for a subclass of PyTorch's tensor, such as a sharded or quantized one."""
     return not is_torch(tensor) or type(tensor.detach()) is sys.modules["torch"].Tensor
 
 
 def _holds_exactly(tensor: Any, dtype: np.dtype[Any]) -> bool:
     """Return True if a tensor stores all values of this type without rounding."""
-    return _is_plain(tensor) and str(tensor.dtype).removeprefix("torch.") == dtype.name
+    return is_plain(tensor) and str(tensor.dtype).removeprefix("torch.") == dtype.name
 
 
 def plain_parts(tensor: Any) -> Iterator[Any]:

@@ -55,35 +55,35 @@ def summarize_unsent(tensors: ModelTensors) -> str | None:
     return b64encode(zlib.compress(text.encode())).decode()
 
 
-def unsent_differences(tensors: ModelTensors, layout: Layout) -> list[str]:
+def unsent_differences(tensors: ModelTensors, layout: Layout) -> dict[str, str]:
     """Describe each tensor that is never sent and differs from the initial model's.
 
     Returns:
-        Clauses such as "'embedding.weight' has different values", in the order of the model's
-        tensors. The list is empty if the initial file has no summary.
+        A predicate such as "has different values" for each name, in the order of the model's
+        tensors. The result is empty if the initial file has no summary.
 
     Raises:
         ConfigError: The server's summary is malformed.
     """
     if layout.unsent is None:
-        return []
+        return {}
     summaries = _read_summaries(layout.unsent)
 
     # The server overwrites its own tensors, even if they are frozen here or have a second name.
     sent_names = tensors.by_name.keys() & {*layout.parameters, *layout.buffers}
     sent_ids = {id(tensors.by_name[name]) for name in sent_names}
 
-    differences = []
+    differences = {}
     for name, tensor in tensors.unsent.items():
         if id(tensor) in sent_ids:
             continue
         is_buffer = name in tensors.non_persistent
         if difference := _difference(tensor, summaries.get(name), is_buffer=is_buffer):
-            differences.append(f"{name!r} {difference}")
+            differences[name] = difference
 
     for name, summary in summaries.items():
         if not summary.is_buffer and name not in tensors.names:
-            differences.append(f"{name!r} is missing here")
+            differences[name] = "is missing here"
     return differences
 
 

@@ -227,9 +227,9 @@ class TestPyTorch:
         model[3].weight.integers[0, 0] += 1
 
         assert "3.weight" not in {*layout.parameters, *layout.buffers}
-        assert before == []
+        assert before == {}
         after = unsent_differences(ModelTensors(model, []), layout)
-        assert after == ["'3.weight' has different values"]
+        assert after == {"3.weight": "has different values"}
 
     def test_keeps_a_tensor_local_under_all_its_names(self, model: Any, tmp_path: Path) -> None:
         assert "0.weight" not in layout_of(model, tmp_path, ["2.*"]).parameters

@@ -1,9 +1,11 @@
 """Comparing frozen parameters and non-persistent buffers with those of the initial model."""
 
 import json
+import pickle
 import zlib
 from base64 import b64encode
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -52,7 +54,8 @@ def layout_of(model: Any, keep_local: tuple[str, ...] = ()) -> Layout:
 
 
 def differences(initial: Any, site: Any, keep_local: tuple[str, ...] = ()) -> list[str]:
-    return unsent_differences(ModelTensors(site, keep_local), layout_of(initial))
+    found = unsent_differences(ModelTensors(site, keep_local), layout_of(initial))
+    return [f"{name!r} {difference}" for name, difference in found.items()]
 
 
 def rotary_table(positions: int, dtype: Any = torch.float32, base: int = 10_000) -> Any:
@@ -212,7 +215,7 @@ class TestValues:
         layout = layout_of(model)
 
         with torch.autocast("cpu"):
-            assert unsent_differences(ModelTensors(model, []), layout) == []
+            assert unsent_differences(ModelTensors(model, []), layout) == {}
 
 
 class TestNames:
@@ -309,7 +312,7 @@ class TestInitialFile:
             '{"parameters": {"bias": [1]}, "buffers": {}, "integers": {}, "dtype": "float32", '
             '"frozen": 123, "half_precision": false}'
         )
-        assert unsent_differences(ModelTensors(with_frozen(base=normal(3)), []), layout) == []
+        assert unsent_differences(ModelTensors(with_frozen(base=normal(3)), []), layout) == {}
 
     def test_gives_a_device_of_version_0_4_nothing_to_compare(self, tmp_path: Path) -> None:
         comlad.save_initial(with_frozen(base=normal(3)), tmp_path / "file")
@@ -339,3 +342,23 @@ class TestInitialFile:
 
         with raises("unreadable"):
             unsent_differences(ModelTensors(model, []), replace(layout_of(model), unsent=text))
+
+
+@pytest.mark.parametrize("is_called", [False, True])
+def test_a_frozen_copy_of_an_unseeded_head_matters_only_if_it_is_called(is_called: bool) -> None:
+    def build_model(seed: int) -> Any:
+        torch.manual_seed(seed)
+        head = nn.Linear(2, 1)
+        return nn.ModuleDict({"head": head, "original": deepcopy(head).requires_grad_(False)})
+
+    site = build_model(seed=1)
+    guards = Guards(Communicator(), layout_of(build_model(seed=0)))
+
+    at_start = guards.initial_frozen_warning(ModelTensors(site, []))
+    pickle.dumps(site)  # as by torch.save
+    site["original" if is_called else "head"](torch.ones(2))
+    warning = guards.used_copy_warning()
+
+    assert at_start is None
+    assert ("'original.weight' has different values" in str(warning)) == is_called
+    assert guards.used_copy_warning() is None
