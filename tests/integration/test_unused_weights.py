@@ -78,7 +78,10 @@ def test_a_chosen_decay_gets_a_warning_until_it_is_zero() -> None:
 
 @pytest.mark.parametrize(
     ("optimizer", "keeps_unused"),
-    [({"kind": "adamw", "learning_rate": 1e-3}, False), (DECAY, True)],
+    [
+        pytest.param({"kind": "adamw", "learning_rate": 1e-3}, False, marks=pytest.mark.torch),
+        (DECAY, True),
+    ],
 )
 def test_only_a_chosen_decay_adds_a_field_that_older_devices_refuse(
     optimizer: dict[str, Any], keeps_unused: bool
