@@ -91,6 +91,7 @@ def test_views_of_a_mutated_reply_have_what_protobuf_reads() -> None:
                 part.values = bytes(read.values)
                 part.indices = read.indices
                 part.buffers = read.attached.buffers
+                part.buffer_indices = read.attached.buffer_indices
             assert found[0] == pb.TrainRequest.FromString(bytes(mutated)).reply
             viewed += 1
 
