@@ -40,6 +40,8 @@ def main(options: list[str]) -> None:
                 np.random.seed(round.seed)  # noqa: NPY002 (scripts use it)
             if "raise" in options and round.number == 1:
                 raise ValueError("the disk is full")
+            if "update-statistics" in options:
+                model["norm/var"] += 1
             weights = master if "copy" in options else model["w"]
             normal = unseeded.normal if "unseeded" in options else np.random.normal
             if "local" in options:

@@ -202,7 +202,8 @@ def test_prints_the_estimate_of_comlad_bandwidth(check: Check) -> None:
     model = {"w": np.zeros(2000, np.float32), "norm/var": np.ones(2)}
     comlad.save_initial(model, "initial.safetensors")
 
-    outcome = check("--json", "--devices=10", "--", *SCRIPT)
+    # The check measures which buffers change, and the estimate assumes that statistics do.
+    outcome = check("--json", "--devices=10", "--", *SCRIPT, "update-statistics")
 
     report = json.loads(estimate_bandwidth("initial.safetensors", 10, [], as_json=True))
     rows = {row.pop("settings"): row for row in json.loads(outcome.output)["bytes_per_round"]}
