@@ -1,6 +1,6 @@
 """One host during a run: set it up, follow and restart its processes, and reconnect if it is lost.
 
-This module only reports. To the server, a lost host is a set of missing devices.
+This module never ends a run. To the server, a lost host is a set of missing devices.
 """
 
 import asyncio

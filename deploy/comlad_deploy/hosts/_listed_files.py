@@ -34,8 +34,9 @@ def listed_paths(entries: Sequence[str]) -> list[Path]:
     paths: set[Path] = set()
     for entry in listed:
         if not os.path.lexists(entry):
-            message = f"{_KEY} lists {entry}, which does not exist; correct the path, which starts "
-            raise ConfigError(f"{message}from the experiment file", key=_KEY, code="unreadable")
+            problem = f"{_KEY} lists {entry}, which does not exist"
+            fix = "give the path relative to the experiment file"
+            raise ConfigError(f"{problem}; {fix}", key=_KEY, code="unreadable")
         try:
             paths.update(_walk(entry, listed, parents=()))
         except OSError as error:

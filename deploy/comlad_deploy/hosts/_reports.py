@@ -164,7 +164,7 @@ def is_quoted(text: str) -> bool:
 
 
 def missing_file_hint(failures: Sequence[str]) -> str:
-    """The fix for failures that a missing file may have caused; empty if there is no such failure.
+    """Return advice on `devices.files` if a failure suggests a missing file, and otherwise "".
 
     It names no file, because a host could otherwise ask for one that is secret.
     """

@@ -2,7 +2,7 @@
 
 A downlink is *incremental* if it sends changes to a model or to buffers that the device has. The
 first download may then cost much more, or much less, than a round does. Otherwise every round sends
-the whole model, and the first one is no exception.
+the whole model, including the first round.
 """
 
 from collections.abc import Iterable, Sequence

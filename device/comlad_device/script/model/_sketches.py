@@ -32,7 +32,7 @@ _COARSE_TOLERANCE = 2e-2  # the last bit of every bfloat16 value may differ, whi
 
 _HALF_TYPES = ("bfloat16", "float16")
 _FLOAT16_MIN = -65504.0
-_FLOAT16_SPACING = 2.0**-24  # near zero, where the rounding error is no longer relative
+_FLOAT16_SPACING = 2.0**-24  # of subnormal values, whose rounding error is absolute
 _LARGEST = 1e15  # the squares of a block of larger values would overflow
 _SMALLEST_NORM = 1e-12
 

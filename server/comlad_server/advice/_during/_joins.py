@@ -4,7 +4,8 @@ A device that states no version, role or attack never causes a warning about it.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from typing import TypeVar
 
 from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
@@ -12,6 +13,7 @@ from comlad_server.events.measurements import JoinsNotSaved
 from comlad_server.records import AttackMismatch, JoinRecord, VersionMismatch, name_devices
 
 _Records = Mapping[int, JoinRecord]
+_Mismatch = TypeVar("_Mismatch", AttackMismatch, VersionMismatch)
 
 # The number of versions, settings, groups of devices or pairs of processes that a warning lists.
 _MAX_NAMED = 4
@@ -122,10 +124,7 @@ class JoinReview:
                 Fix: Restart it with the server's experiment file as --experiment, the server's
                 --set options and the same code. If training has begun, start a new run.
         """
-        groups: dict[tuple[AttackMismatch, ...], list[int]] = defaultdict(list)
-        for device, record in sorted(records.items()):
-            if record.attack_mismatches:
-                groups[record.attack_mismatches].append(device)
+        groups = _group_devices(records, by=lambda record: record.attack_mismatches)
         if not groups:
             return None
 
@@ -155,10 +154,7 @@ class JoinReview:
                 Fix: Install the same version on all hosts.
         """
         # Each group has its own clause, so that no device is named with another device's claims.
-        groups: dict[tuple[VersionMismatch, ...], list[int]] = defaultdict(list)
-        for device, record in sorted(records.items()):
-            if record.version_mismatches:
-                groups[record.version_mismatches].append(device)
+        groups = _group_devices(records, by=lambda record: record.version_mismatches)
         if not groups:
             return None
 
@@ -220,6 +216,17 @@ def unsaved_joins_warning(event: JoinsNotSaved) -> Notice:
         "devices that took part; free some disk space"
     )
     return Notice("joins-not-saved", text)
+
+
+def _group_devices(
+    records: _Records, by: Callable[[JoinRecord], tuple[_Mismatch, ...]]
+) -> dict[tuple[_Mismatch, ...], list[int]]:
+    """Group the devices that have the same mismatches. Devices without any are left out."""
+    groups = defaultdict(list)
+    for device, record in sorted(records.items()):
+        if mismatches := by(record):
+            groups[mismatches].append(device)
+    return groups
 
 
 def _describe_settings(mismatches: Collection[AttackMismatch]) -> str:
