@@ -59,7 +59,6 @@ def main() -> None:
         "no audits": {},
         "default audits": {"audit": {}},
         "default audits, late attacker": {"audit": {}, **late_attack},
-        "search_rounds = 3, late attacker": {"audit.search_rounds": 3, **late_attack},
     }
 
     print("| run | seconds | ratio |\n|---|--:|--:|")

@@ -93,11 +93,11 @@ def prepare_in(directory: Path, tables: Tables, dimension: int) -> PreparedRun:
     return prepare(experiment.with_default_wait_budget())
 
 
-def _with_stateless_audits(rng: Random, tables: Tables) -> Tables:
+def _with_stateless_audits(_: Random, tables: Tables) -> Tables:
     """Audit in the server's idle time, with a local schedule that must follow the rollbacks."""
     if "audit" not in tables or tables["estimator"]["kind"] != "plain":
         return tables
-    audit = _without(tables["audit"], "per_round") | rng.choice([{}, {"search_rounds": 2}])
+    audit = _without(tables["audit"], "per_round")
     optimizer = {"kind": "sgd", "learning_rate": 1e-4, "stateless": True, "linear_decay": 1000}
     return tables | {"audit": audit, "local": {"steps": 2, "optimizer": optimizer}}
 

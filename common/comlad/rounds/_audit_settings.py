@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt, Validated, require
+from comlad.config import NonNegativeFloat, NonNegativeInt, Validated, require
 from comlad.errors import ConfigError
 from comlad.rounds.stages import StateLayout
 
@@ -35,9 +35,6 @@ class Audit(Validated):
             least this many rounds. 0 disables the extra audits and this extension.
         rollback: When a device is banned, restore the model from before its first wrong update, and
             repeat the rounds since then.
-        search_rounds: End the search for that update once the device's updates of this many
-            earlier rounds are correct (default: check all rounds). This saves time, but older wrong
-            updates of a banned device stay in the model. Requires devices without state.
         history_mb: The memory, in MB, for the models that a rollback can restore. Once it is full,
             later models are not stored. With 0, a rollback returns to the initial model.
         lookback: If a reply's distance from the aggregate is at least this multiple of the median
@@ -54,7 +51,6 @@ class Audit(Validated):
     heterogeneous: tuple[int, ...] | None = None
     closing: NonNegativeInt = 10
     rollback: bool = True
-    search_rounds: PositiveInt | None = None
     history_mb: int | NonNegativeFloat = 256
     lookback: NonNegativeFloat = 2.0
     reassign: bool = True
@@ -64,11 +60,6 @@ class Audit(Validated):
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
         require(self.min_per_round > 0, "per_round", self.per_round, "must be above 0")
-        if self.search_rounds is not None:
-            requirement = "must not be set with rollback = false"
-            require(
-                self.rollback, "search_rounds", self.search_rounds, requirement, code="conflict"
-            )
 
     @property
     def uses_idle_time(self) -> bool:
@@ -138,12 +129,6 @@ class Audit(Validated):
                 "upload its private state; set audit.per_round = 1"
             )
             raise ConfigError(message, key="audit.per_round", code="conflict")
-        if self.search_rounds is not None and state.on_devices:
-            message = (
-                "[audit] search_rounds cannot be used, because the devices' state makes each "
-                "update depend on all earlier ones; remove audit.search_rounds"
-            )
-            raise ConfigError(message, key="audit.search_rounds", code="conflict")
 
 
 def with_audit_defaults(

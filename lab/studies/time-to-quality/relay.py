@@ -20,7 +20,7 @@ class RollbackRelay:
     Attacker knowledge: the vectors of all honest devices.
 
     Args:
-        gap: The number of rounds from one hidden update to the next; use audit.search_rounds.
+        gap: The number of rounds from one hidden update to the next.
         reveal: The kept round from which the active attacker sends outliers, to get caught.
     """
 

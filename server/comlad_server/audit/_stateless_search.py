@@ -1,8 +1,8 @@
 """Search the rollback history for the first wrong reply of devices without state.
 
 Each reply of such a device depends only on the plan of its round. The search can therefore skip the
-replies that audits have settled, confirm a mismatch by repeating only that reply, and leave out old
-rounds. A *position* is the index of a kept round in the history.
+replies that audits have settled, and confirm a mismatch by repeating only that reply. A *position*
+is the index of a kept round in the history.
 """
 
 from collections.abc import Callable, Generator, Iterable, Sequence
@@ -26,7 +26,6 @@ class SearchResult(NamedTuple):
 
     position: int | None  # of that reply; None if there is none
     recomputed: int  # the number of replies that the server has recomputed
-    start: int = 0  # the positions before this one were not searched
 
 
 class SettledReplies:
@@ -67,7 +66,6 @@ class StatelessSearch:
     Args:
         devices: The ids of the devices.
         recompute: Recomputes a device's reply at a position; returns None if it has none there.
-        has_reply: Returns True if the round at a position has accepted a device's reply.
         settled: The results of the audits.
         confirmation: Checks the server after a mismatch.
     """
@@ -76,62 +74,31 @@ class StatelessSearch:
         self,
         devices: Sequence[int],
         recompute: Callable[[int, int], RecomputedReply | None],
-        has_reply: Callable[[int, int], bool],
         settled: SettledReplies,
         confirmation: Confirmation,
     ) -> None:
         self._devices = devices
         self._recompute = recompute
-        self._has_reply = has_reply
         self._settled = settled
         self._confirmation = confirmation
         self._count = 0
 
-    def run(self, length: int, bound: int | None) -> Generator[None, None, SearchResult]:
+    def run(self, length: int) -> Generator[None, None, SearchResult]:
         """Search a history of this length, and yield after each recomputation.
-
-        With a `bound`, the search ends once each device has that many correct replies before the
-        earliest wrong one.
 
         Raises:
             RoundError: The server is faulty.
         """
-        earliest = None
-        end = length
-        start = self._window_start(end, bound)
-        while True:
-            wrong = yield from self._first_wrong(range(start, end))
-            if wrong is None:
-                break
-            earliest = wrong
-            end = start
-            start = self._window_start(wrong, bound)
-        return SearchResult(earliest, self._count, start)
-
-    def _window_start(self, end: int, bound: int | None) -> int:
-        """The last position from which each device has `bound` replies before `end`, or 0."""
-        if bound is None:
-            return 0
-        # A round without a reply proves nothing, and an attacker can choose to be absent.
-        reply_counts = dict.fromkeys(self._devices, 0)
-        for position in reversed(range(end)):
-            for device in self._devices:
-                reply_counts[device] += self._has_reply(device, position)
-            if min(reply_counts.values()) >= bound:
-                return position
-        return 0
-
-    def _first_wrong(self, positions: range) -> Generator[None, None, int | None]:
-        for position in positions:
+        for position in range(length):
             if any(self._settled.is_wrong(device, position) for device in self._devices):
-                return position
+                return SearchResult(position, self._count)
             for device in self._devices:
                 if self._settled.is_correct(device, position):
                     continue
                 if self._is_wrong(device, position):
-                    return position
+                    return SearchResult(position, self._count)
                 yield
-        return None
+        return SearchResult(None, self._count)
 
     def _is_wrong(self, device: int, position: int) -> bool:
         reply = self._recompute(device, position)

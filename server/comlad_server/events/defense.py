@@ -204,7 +204,7 @@ class SearchStarted(Event, frozen=True, tag="searching"):
     Warns:
         auditing-earlier-updates: Training pauses while the server recomputes the earlier updates of
             excluded devices.
-            Fix: Wait for the search to end. `audit.search_rounds` limits its length.
+            Fix: Wait for the search to end.
     """
 
     devices: list[int]
@@ -222,8 +222,7 @@ class RollbackDecided(Event, frozen=True, tag="rollback"):
     Warns:
         rollback: The server has checked the earlier updates of excluded devices. The message says
             whether it has rolled back any rounds.
-            Fix: No action is needed, because the run repeats the discarded rounds. If
-            `audit.search_rounds` left rounds unchecked, wrong updates may remain in the model.
+            Fix: No action is needed, because the run repeats the discarded rounds.
     """
 
     record: RollbackRecord

@@ -87,8 +87,7 @@ def _describe_unchecked(findings: list[Finding], rollbacks: list[RollbackRecord]
     """A sentence about the banned devices whose updates no rollback has checked, if any."""
     unchecked = {finding.device for finding in findings if finding.is_ban}
     for rollback in rollbacks:
-        if not rollback.unchecked_rounds:
-            unchecked.difference_update(rollback.devices)
+        unchecked.difference_update(rollback.devices)
     if not unchecked:
         return []
     return [f"the model may contain wrong updates from devices {format_ids(unchecked)}"]

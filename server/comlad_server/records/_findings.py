@@ -71,19 +71,11 @@ class RollbackRecord(Struct, frozen=True):
     found: bool  # a recomputed update differs from the one that was sent
     restored: int | None = None  # the round whose starting model was restored, if any
     discarded: int = 0  # the number of rounds that were removed from the model, and are repeated
-    unchecked_rounds: int = 0  # the first kept rounds, which [audit] search_rounds has left out
 
     @property
     def sentence(self) -> str:
         noun = "devices" if len(self.devices) > 1 else "device"
         devices = f"{noun} {format_ids(self.devices)}"
-        if not self.unchecked_rounds:
-            return self._outcome(devices)
-        outcome = self._outcome(f"{devices} in the searched rounds")
-        unchecked = f"the first {self.unchecked_rounds:,} rounds"
-        return f"{outcome}; [audit] search_rounds left {unchecked} unchecked"
-
-    def _outcome(self, devices: str) -> str:
         if self.restored is None:
             outcome = f"the model has no wrong update from {devices}"
             return f"no rollback in round {self.round}: {outcome}"

@@ -9,11 +9,10 @@ from scripts.marker_attack import MARKED, marked
 from support.expected_errors import raises
 from support.overrides import with_assignments
 from support.samples import small
-from support.summaries import session_summary
 
 from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import AuditRecord, RoundRecord, Summary, describe_audits
+from comlad_server.records import AuditRecord, RoundRecord
 from comlad_server.setup import prepare
 
 
@@ -113,29 +112,21 @@ def test_skips_audited_updates_in_the_search_even_after_a_restart() -> None:
     assert (rollback.restored, rollback.recomputed) == (4, 0)
 
 
-@pytest.mark.parametrize(
-    ("wrong_rounds", "restored", "escapes"),
-    [([11], 11, False), ([5, 8, 11], 5, False), ([7, 11], 11, True), ([2, 5, 8, 11], 2, False)],
-)
-def test_a_bounded_search_ends_after_that_many_correct_updates_and_says_so(
-    wrong_rounds: list[int], restored: int, escapes: bool
-) -> None:
-    simulation = with_marks(wrong_rounds, "audit.search_rounds=3")
+@pytest.mark.parametrize("wrong_rounds", [[11], [5, 8, 11], [0, 11]])
+def test_finds_the_first_wrong_update_behind_any_gap(wrong_rounds: list[int]) -> None:
+    simulation = with_marks(wrong_rounds)
 
     finish(simulation)
 
     (rollback,) = simulation.session.totals.rollbacks
-    assert rollback.restored == restored
-    assert rollback.unchecked_rounds == max(restored - 3, 0)
-    assert simulation.session.state.model[MARKED].any() == escapes
-    lines = describe_audits(Summary.from_json(session_summary(simulation.session)))
-    assert ("may contain wrong updates" in lines[-1]) == (restored > 3)
+    assert rollback.restored == wrong_rounds[0]
+    assert not simulation.session.state.model[MARKED].any()
 
 
-def test_a_bounded_search_does_not_count_the_rounds_of_an_absence() -> None:
+def test_finds_a_wrong_update_from_before_an_absence() -> None:
     """The same gap arises if a restarted server repeats rounds without a banned device."""
     absence = "network.groups.away={devices=[1], absences=[{from_s=3.5, for_s=6}]}"
-    simulation = with_marks([2, 11], "audit.search_rounds=3", "network.compute_s=1", absence)
+    simulation = with_marks([2, 11], "network.compute_s=1", absence)
 
     records = finish(simulation)
 
@@ -143,7 +134,6 @@ def test_a_bounded_search_does_not_count_the_rounds_of_an_absence() -> None:
     assert not simulation.session.state.model[MARKED].any()
 
 
-@pytest.mark.parametrize(("key", "value"), [("per_round", "idle"), ("search_rounds", 3)])
-def test_refuses_the_keys_for_stateless_devices_if_they_have_state(key: str, value: object) -> None:
-    with raises("conflict", f"audit.{key}"):
-        audited("estimator.kind=momentum", f"audit.{key}={value}")
+def test_refuses_to_fill_the_idle_time_with_uploads() -> None:
+    with raises("conflict", "audit.per_round"):
+        audited("estimator.kind=momentum", "audit.per_round=idle")
