@@ -43,7 +43,7 @@ def draw_method(seed: int, tables: Tables, dimension: int) -> tuple[Tables, int]
     draws = [None, _with_data_file, _with_preset, _with_compressor, _with_different_aggregator]
     (draw,) = rng.choices(draws, weights=[38, 12, 22, 15, 13])
     if draw is None:
-        return _with_stateless_audits(rng, tables), dimension
+        return _with_stateless_audits(tables), dimension
 
     new_dimension = dimension
     if draw is not _with_different_aggregator:
@@ -93,7 +93,7 @@ def prepare_in(directory: Path, tables: Tables, dimension: int) -> PreparedRun:
     return prepare(experiment.with_default_wait_budget())
 
 
-def _with_stateless_audits(_: Random, tables: Tables) -> Tables:
+def _with_stateless_audits(tables: Tables) -> Tables:
     """Audit in the server's idle time, with a local schedule that must follow the rollbacks."""
     if "audit" not in tables or tables["estimator"]["kind"] != "plain":
         return tables

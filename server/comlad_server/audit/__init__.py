@@ -3,8 +3,8 @@
 The `Auditor` is a round hook (see `comlad_server.rounds.RoundHook`). After each round, it has the
 engine fetch the private states of the sampled devices, and recomputes their replies. A device whose
 state does not arrive is suspended until it delivers (`_debts.py`). `comlad.rounds.Audit` holds the
-settings, and `RoundAudit` the audits of one round. Before a ban, `_confirmation.py` checks that the
-server has not made the mistake itself.
+settings, and `RoundAudit` the audits of one round. A ban is provisional until `_confirmation.py`
+has checked that the server has not made the mistake itself.
 
 Three more hooks limit the damage. `Rollback` removes a banned device's wrong updates from the
 model, `Lookback` recomputes all replies of a suspicious device, and `Reassignment` gives the

@@ -1,13 +1,14 @@
-"""Confirm that a mismatch is the device's fault, and not the server's, before anybody is banned.
+"""Confirm that a mismatch is the device's fault, and not the server's, before a ban is final.
 
 A match needs no confirmation, because a fault does not produce a device's bytes by accident. A
-mismatch counts only after these checks:
+mismatch must survive these checks:
 
-1. The server recomputes the reply twice more. One match acquits the device.
-2. Before each repetition, the server recomputes a *reference gradient* of each of the reply's
-   subsets, and compares it with its own result from the start of this process.
-3. The server recomputes the reply from the rollback history, if that has it. A match acquits the
-   device, so a rollback never finds that the reply which caused a ban was correct.
+1. The server recomputes a *reference gradient* of each of the reply's subsets, and compares it with
+   its own result from the start of this process.
+2. If the device has a state, the server recomputes the reply from the rollback history. A match
+   acquits the device. This cannot wait, because the rollback discards that part of the history.
+3. The server recomputes the reply three more times, and repeats the first check after each failure.
+   One match acquits the device. Training usually continues meanwhile (see `_provisional_bans`).
 
 The run stops if a reference gradient has changed, or if the server has contradicted itself three
 times. Both conditions compare the server only with itself, so no device can cause them. They miss a
@@ -26,7 +27,8 @@ from comlad_server.audit._verifier import AuditVerdict, Verifier
 
 logger = logging.getLogger(__name__)
 
-_REPETITIONS = 2
+REPETITIONS = 3
+_REFERENCE_TRIALS = 2
 # With faults this frequent, all recomputations of an honest reply may soon be wrong.
 _MAX_MISCOMPUTATIONS = 3
 _FIX = "check the server's hardware, libraries and data files, and then continue with --resume"
@@ -34,6 +36,10 @@ _FIX = "check the server's hardware, libraries and data files, and then continue
 
 class ReplyHistory(Protocol):
     """A second source of the inputs of earlier replies; see `Rollback`."""
+
+    @property
+    def is_complete(self) -> bool:
+        """True if a rollback can restore the model of any round."""
 
     def reproduces(self, case: Case) -> bool:
         """Return True if the history shows that a reply is honest."""
@@ -67,22 +73,40 @@ class Confirmation:
         self._stops_at = miscomputations + _MAX_MISCOMPUTATIONS
 
     def verify(self, case: Case, scale: float) -> AuditVerdict:
-        """Audit a reply as in `Verifier.verify`; raises RoundError if the server is faulty."""
-        verdict = self._verifier.verify(case, scale)
+        """Audit a reply with all checks; raises RoundError if the server is faulty."""
+        verdict = self.screen(case, scale)
         if not verdict.reason:
             return verdict
+        for _ in range(REPETITIONS):
+            if not self.fails_again(case, scale, has_tolerance=verdict.tolerance > 0):
+                return AuditVerdict(scale)
+        return verdict
 
-        subsets = case.assignment.task_subsets(self._probe.local.coding)[0].tolist()
-        for _ in range(_REPETITIONS):
-            self.check_server(subsets)
-            verdict = self._verifier.verify(case, scale)
-            if not verdict.reason:
-                self.note_miscomputation()
-                return verdict
-
-        if self.history is not None and self.history.reproduces(case):
+    def screen(self, case: Case, scale: float) -> AuditVerdict:
+        """Audit a reply with the first two checks; raises RoundError if the server is faulty."""
+        verdict = self._recompute(case, scale)
+        if verdict.reason and self.history is not None and self.history.reproduces(case):
             self.note_miscomputation()
             return AuditVerdict(scale)
+        return verdict
+
+    def fails_again(self, case: Case, scale: float, *, has_tolerance: bool) -> bool:
+        """Repeat a failed audit once; raises RoundError if the server is faulty.
+
+        `has_tolerance` describes the first audit. Otherwise, a caught device could get acquitted by
+        joining again with different hardware.
+        """
+        verdict = self._recompute(case, scale)
+        passes = not verdict.reason if has_tolerance else verdict.is_exact
+        if passes:
+            self.note_miscomputation()
+        return not passes
+
+    def _recompute(self, case: Case, scale: float) -> AuditVerdict:
+        verdict = self._verifier.verify(case, scale)
+        if verdict.reason:
+            subsets = case.assignment.task_subsets(self._probe.local.coding)[0]
+            self.check_server(subsets.tolist())
         return verdict
 
     def check_server(self, subsets: Iterable[int]) -> None:
@@ -115,8 +139,8 @@ def describe_miscomputations(count: int) -> Notice:
     times = "once" if count == 1 else f"{count} times"
     return Notice(
         "audit-miscomputed",
-        f"the server's own recomputations disagreed {times}, for which no device was "
-        "banned; check the server's hardware, which also computes the model",
+        f"the server's own recomputations disagreed {times}, for which no device "
+        "remains banned; check the server's hardware, which also computes the model",
     )
 
 
@@ -126,7 +150,7 @@ def _reference_gradients(probe: ArithmeticProbe) -> dict[int, bytes]:
     Such references would differ at every check, so any attacker's mismatch would stop the run.
     """
     references = {subset: probe.fingerprint(subset) for subset in range(probe.local.device_count)}
-    is_repeatable = any(probe.fingerprint(0) == references[0] for _ in range(_REPETITIONS))
+    is_repeatable = any(probe.fingerprint(0) == references[0] for _ in range(_REFERENCE_TRIALS))
     return references if is_repeatable else {}
 
 

@@ -8,8 +8,6 @@ from itertools import accumulate
 
 from numpy.random import Generator
 
-from comlad.rounds import Audit
-
 # The fraction of audits that select a reply with a probability proportional to its squared distance
 # from the aggregate. The others select uniformly, because an attack can be near the aggregate.
 _SHARE_BY_DISTANCE = 0.5
@@ -44,15 +42,20 @@ def likely_accomplices(
 
 
 class Draw:
-    """Samples the replies to audit in one round. `rounds_left` more rounds follow that round.
+    """Samples the replies to audit in one round.
 
     Draws are independent, so a device learns nothing from having been audited. In a networked run,
     `rng` must not derive from the seed, which attackers may know.
+
+    Args:
+        per_round: The expected number of audits, without the closing ones.
+        closing: The number of final rounds with extra audits.
+        rounds_left: The number of rounds that follow this one.
     """
 
-    def __init__(self, table: Audit, rounds_left: int, rng: Generator) -> None:
-        count = int(table.min_per_round)
-        if rng.random() < table.min_per_round % 1:
+    def __init__(self, per_round: float, closing: int, rounds_left: int, rng: Generator) -> None:
+        count = int(per_round)
+        if rng.random() < per_round % 1:
             count += 1
 
         # For each audit, whether its reply is drawn by distance rather than uniformly.
@@ -61,12 +64,12 @@ class Draw:
         self._rng = rng
 
         # The probability of an extra audit for each remaining reply.
-        if rounds_left >= table.closing:
+        if rounds_left >= closing:
             self._closing_share = 0.0
         elif rounds_left == 0:
             self._closing_share = 1.0
         else:
-            self._closing_share = 1 / table.closing
+            self._closing_share = 1 / closing
 
     def devices(self, replied: Iterable[int], distances: Mapping[int, float]) -> list[int]:
         """Draw ascending device ids. A reply without a distance counts as the farthest."""

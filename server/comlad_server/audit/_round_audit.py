@@ -55,6 +55,16 @@ class RoundAudit:
         self.state_bytes = 0
         self.record: AuditRecord | None = None
 
+    @property
+    def failed(self) -> list[int]:
+        """The devices whose replies have failed their audits."""
+        return [device for device, (_, verdict) in self.verdicts.items() if verdict.reason]
+
+    def acquit(self, device: int) -> None:
+        """Withdraw the verdict on a reply that has passed a repetition of its audit."""
+        case, _ = self.verdicts[device]
+        self.verdicts[device] = case, AuditVerdict(self.scale)
+
     def wanted_states(self) -> list[StateRequest]:
         """The uploads that the pending replies need next."""
         requests = [case.next_request() for case in self.pending]
@@ -80,7 +90,7 @@ class RoundAudit:
 
         Attackers who are caught together cause one rollback, instead of one each.
         """
-        culprits = [device for device, (_, verdict) in self.verdicts.items() if verdict.reason]
+        culprits = self.failed
         if not culprits:
             return
         for device in likely_accomplices(culprits[0], self.witnesses, self.distances):
@@ -121,7 +131,7 @@ class RoundAudit:
             # Otherwise the engine does not blame the device, so the audit is dropped.
 
     def _verify(self, case: Case) -> None:
-        verdict = self.confirmation.verify(case, self.scale)
+        verdict = self.confirmation.screen(case, self.scale)
         self.scale = verdict.scale
         if verdict.needs_after:
             self.pending.append(case)

@@ -3,20 +3,23 @@
 Each failed or unfinished audit is recorded as a `Finding`. A wrong reply bans the device. A state
 that does not arrive only suspends the device (see `_debts`).
 
-A mismatch is a finding only if `Confirmation` confirms it. If most devices fail nevertheless, the
-auditor suspects the server: it bans nobody, *clears* the banned devices, and stops the run.
+A ban is provisional until `Confirmation` confirms its mismatch (see `_provisional_bans`). If most
+devices fail nevertheless, the auditor suspects the server: it bans nobody, *clears* the banned
+devices, and stops the run.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 from comlad.errors import RoundError
 from comlad_server.audit._confirmation import Confirmation, blames_server, suspected_server
 from comlad_server.audit._debts import Debt, Debts
+from comlad_server.audit._provisional_bans import ConfirmationQueue
 from comlad_server.audit._round_audit import RoundAudit
 from comlad_server.audit._tracked_states import TrackedStates
 from comlad_server.audit._verifier import Verifier
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.records import Finding, standing_bans
+from comlad_server.rounds import Work
 
 _OWES_STATE = "it owes an audit its estimator state"
 
@@ -28,6 +31,7 @@ class Sanctions:
         coordinator: The run's coordinator, which is told about bans and suspensions.
         confirmation: Completes the audits of suspended devices.
         verifier: Derives the tracked states.
+        queue: The mismatches that are not yet confirmed.
         planned_rounds: T, the length of the run without any finding.
         added_rounds: The minimum number of rounds that follow a failed audit.
         hint: A possible innocent cause of a wrong reply, which is added to the reason for a ban.
@@ -48,6 +52,7 @@ class Sanctions:
         confirmation: Confirmation,
         verifier: Verifier,
         *,
+        queue: ConfirmationQueue,
         planned_rounds: int,
         added_rounds: int,
         hint: str,
@@ -58,6 +63,8 @@ class Sanctions:
         self.tracked = TrackedStates(verifier, self.findings)
         self.debts = Debts(confirmation, coordinator, self.findings, self.tracked)
         self.shared_certificates: dict[int, Collection[int]] = {}
+        self.queue = queue
+        self._confirmation = confirmation
         self._coordinator = coordinator
         self._planned_rounds = planned_rounds
         self._added_rounds = added_rounds
@@ -65,6 +72,47 @@ class Sanctions:
 
         self.apply_findings(recorded)
         self._recorded_count = len(self.findings)
+
+    @property
+    def final_bans(self) -> list[Finding]:
+        """The standing bans that are no longer provisional."""
+        return [ban for ban in standing_bans(self.findings) if ban.device not in self.queue.pending]
+
+    @property
+    def has_banned_all_attackers(self) -> bool:
+        """True if exactly f devices are banned. More bans would show that f is too low."""
+        return len(self._coordinator.roster.banned) == self._coordinator.devices.tolerated
+
+    def confirmation_work(self, audit: RoundAudit, repetitions: int) -> Iterator[Work]:
+        """Queue an audit's mismatches, and confirm as many as this round can or must.
+
+        Args:
+            audit: The audit, once all its replies have a verdict.
+            repetitions: The number of recomputations for which the round has time.
+        """
+        for device in audit.failed:
+            case, verdict = audit.verdicts[device]
+            self.queue.add(case, verdict.scale, has_tolerance=verdict.tolerance > 0)
+        if self.queue.pending and not self._may_defer_confirmation(audit):
+            repetitions = self.queue.repetitions_left
+        yield from self.queue.work(repetitions)
+
+        for device, is_wrong in self.queue.take_decisions().items():
+            if device not in audit.failed:
+                self._end_provisional_ban(device, audit.plan.round, is_wrong=is_wrong)
+            elif not is_wrong:
+                audit.acquit(device)
+
+    def confirm_after_restart(self, round: int) -> None:
+        """Decide all provisional bans before this round; raises RoundError if the server is faulty.
+
+        The run may have stopped because it needs one of these devices.
+        """
+        for item in self.queue.work(self.queue.repetitions_left):
+            item.function()
+        for device, is_wrong in self.queue.take_decisions().items():
+            self._end_provisional_ban(device, round, is_wrong=is_wrong)
+        self._ban_certificates(round)
 
     def impose(self, audit: RoundAudit) -> RoundError | None:
         """Ban and suspend devices after a completed audit.
@@ -83,8 +131,7 @@ class Sanctions:
         failure = self._suspect_server(audit)
         if failure is None:
             self._add_wrong_replies(audit)
-        for finding in standing_bans(self.findings[self._recorded_count :]):
-            self.ban_with(finding, self.shared_certificates.get(finding.device, ()))
+        self._ban_certificates(audit.plan.round)
         self._add_debts(audit)
         return failure
 
@@ -101,21 +148,13 @@ class Sanctions:
             device = finding.device
             next_round = finding.round + 1
             if finding.is_ban:
-                self._coordinator.handle(events.Banned(device, finding.description, next_round))
+                self._exclude(finding)
                 self.debts.close(device)
-            elif finding.kind == "cleared":
+            elif finding.lifts_ban:
                 self._coordinator.handle(events.Cleared(device))
             # A device can be suspended any number of times, so that must not extend the run.
             if finding.kind != "unanswered" or finding.is_ban:
                 self.rounds = max(self.rounds, next_round + self._added_rounds)
-
-    def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
-        """Ban the devices that share the TLS certificate of a banned device."""
-        reason = f"it has the same certificate as device {finding.device}"
-        others = [device for device in devices if device not in self._coordinator.roster.banned]
-        self.apply_findings(
-            Finding(device, finding.round, kind="key", reason=reason) for device in others
-        )
 
     def resume(self, findings: Iterable[Finding], debts: Iterable[Debt]) -> None:
         """Continue with a server's findings and debts, which may be newer than its checkpoint."""
@@ -125,6 +164,8 @@ class Sanctions:
                 self._clear_all(finding.round)
             else:
                 self.apply_findings([finding])
+        for device in self.queue.pending.keys() - self._coordinator.roster.banned.keys():
+            del self.queue.pending[device]
         for debt in debts:
             self.debts.add(debt)
 
@@ -142,6 +183,55 @@ class Sanctions:
         """Return True if the run ends with this round, unless a new finding extends it."""
         return round + 1 >= self.rounds
 
+    def _may_defer_confirmation(self, audit: RoundAudit) -> bool:
+        """Return True if the run could continue after a mistaken ban, and undo it cheaply."""
+        history = self._confirmation.history
+        is_history_full = history is not None and not history.is_complete
+        if is_history_full or self.is_last_round(audit.plan.round):
+            return False
+
+        devices = self._coordinator.devices
+        accused = self.queue.pending.keys()
+        lost = self._lost_with({*accused, *audit.first_wrong_round, *audit.failed_witnesses})
+        return len(lost) <= devices.tolerated and devices.indispensable.isdisjoint(accused)
+
+    def _lost_with(self, failed: Collection[int]) -> set[int]:
+        """All devices that would be banned once these devices and their certificates are."""
+        sharing = [self.shared_certificates.get(device, ()) for device in failed]
+        return set(self._coordinator.roster.banned).union(failed, *sharing)
+
+    def _end_provisional_ban(self, device: int, round: int, *, is_wrong: bool) -> None:
+        """Make a device's ban final, or acquit the device."""
+        ban = next(ban for ban in standing_bans(self.findings) if ban.device == device)
+        if is_wrong:
+            self._exclude(ban)
+            return
+
+        # A restarted server repeats earlier rounds, but findings are ordered by their round.
+        round = max(round, ban.round + 1)
+        reason = f"the server had miscomputed its update of round {ban.round}"
+        self.apply_findings([Finding(device, round, kind="acquitted", reason=reason, out=False)])
+
+    def _exclude(self, ban: Finding) -> None:
+        event = events.Banned(
+            device=ban.device,
+            reason=ban.description,
+            first_round=ban.round + 1,
+            is_provisional=ban.device in self.queue.pending,
+        )
+        self._coordinator.handle(event)
+
+    def _ban_certificates(self, round: int) -> None:
+        """Ban the devices that share a TLS certificate with a device whose own ban is final."""
+        for ban in self.final_bans:
+            if ban.kind == "key":
+                continue
+            reason = f"it has the same certificate as device {ban.device}"
+            for device in self.shared_certificates.get(ban.device, ()):
+                if device not in self._coordinator.roster.banned:
+                    finding = Finding(device, max(round, ban.round), kind="key", reason=reason)
+                    self.apply_findings([finding])
+
     def _suspect_server(self, audit: RoundAudit) -> RoundError | None:
         """If too many devices have failed, lift all bans and return the error that stops the run.
 
@@ -149,8 +239,7 @@ class Sanctions:
             RoundError: The same error, if no ban has to be lifted. The round is then not recorded,
                 so that a resumed run repeats it.
         """
-        failed = {device for device, (_, verdict) in audit.verdicts.items() if verdict.reason}
-        failed.update(audit.first_wrong_round, audit.failed_witnesses)
+        failed = {*audit.failed, *audit.first_wrong_round, *audit.failed_witnesses}
         if not failed:
             return None
 
@@ -158,8 +247,7 @@ class Sanctions:
         bans = standing_bans(self.findings)
         banned = {ban.device for ban in bans}
         failed.update(ban.device for ban in bans if ban.kind != "key")
-        lost = banned.union(failed, *(self.shared_certificates.get(each, ()) for each in failed))
-        if not blames_server(failed, lost, devices):
+        if not blames_server(failed, self._lost_with(failed), devices):
             return None
 
         error = suspected_server(failed, banned, devices)
@@ -169,6 +257,7 @@ class Sanctions:
         return error
 
     def _clear_all(self, round: int) -> None:
+        self.queue.pending.clear()
         reason = "most devices failed audits, so the server may have been at fault"
         self.apply_findings(
             Finding(device, round, kind="cleared", reason=reason, out=False)
@@ -194,6 +283,7 @@ class Sanctions:
         # A round that is repeated after a restart must not get a second finding.
         for finding in self.findings:
             if (finding.device, finding.round, finding.kind) == (device, round, "wrong"):
+                self.queue.pending.pop(device, None)
                 return
         self.apply_findings([Finding(device, round, kind="wrong", reason=reason)])
 

@@ -95,10 +95,10 @@ class JoinGate:
         self._backoff.suspend(stream.backoff_keys, self._clock())
 
     def ban_error(self, stream: Stream) -> MessageError | None:
-        """The error for a stream whose devices are all banned; None for any other stream."""
+        """The error for a stream whose devices all have a final ban; None for any other stream."""
         banned = self._coordinator.roster.banned
         first_device = stream.devices[0]
-        if not all(device in banned for device in stream.devices):
+        if any(device not in banned or banned[device].is_provisional for device in stream.devices):
             return None
         reason = f"excluded by an audit: device {first_device} was {banned[first_device].reason}"
         return protocol_error(reason, Status.PERMISSION_DENIED)

@@ -110,7 +110,7 @@ class StreamLifecycle:
         self._dispatcher.handle(events.Revoked(device, reason))
 
     def drop_if_banned(self, device: int) -> None:
-        """End the stream of a device if all devices on it are banned."""
+        """End the stream of a device if all devices on it have a final ban."""
         stream = self._streams.by_device.get(device)
         if stream is None:
             return

@@ -7,6 +7,7 @@ from typing import NamedTuple
 class Ban(NamedTuple):
     reason: str
     first_round: int
+    is_provisional: bool = False
 
 
 class Roster:
@@ -41,11 +42,14 @@ class Roster:
         return self._samples
 
     def departed(self, round: int) -> set[int]:
-        """Return the banned devices that a server has disconnected by the time it plans `round`.
+        """Return the banned devices that a server has dropped by the time it plans `round`.
 
         This omits bans that start in `round`, which a server learns of only after the broadcast.
         """
-        return {device for device, ban in self._bans.items() if ban.first_round != round}
+        return {device for device in self._bans if self.has_departed(device, round)}
+
+    def has_departed(self, device: int, round: int) -> bool:
+        return device in self._bans and self._bans[device].first_round != round
 
 
 class MutableRoster(Roster):

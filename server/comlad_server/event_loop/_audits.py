@@ -23,6 +23,7 @@ from comlad_server.security.admission import Call, Peers
 from comlad_server.storage.audit_files import (
     DebtFiles,
     DeviceKey,
+    read_case,
     read_findings,
     read_key,
     write_audit,
@@ -43,6 +44,7 @@ class AuditEnforcement(ServerHook):
         auditor: Auditor,
         directory: Path,
         *,
+        first_round: int,
         lifecycle: StreamLifecycle,
         peers: Peers,
         notices: RunNotices,
@@ -57,19 +59,30 @@ class AuditEnforcement(ServerHook):
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._debt_files = DebtFiles(directory, auditor.method)
         self._build = describe_build()
-        self._resume(notices)
+        self._enforced: set[Finding] = set()  # the final bans
+        self._resume(first_round, notices)
 
-    def _resume(self, notices: RunNotices) -> None:
+    def _resume(self, first_round: int, notices: RunNotices) -> None:
         """Restore the bans and debts that an earlier server has saved, if any."""
         auditor = self._auditor
         findings = read_findings(self._directory)
+        sanctions = auditor.sanctions
+        in_checkpoint = set(sanctions.findings)
         auditor.resume(findings, self._debt_files.read())
+
+        for ban in standing_bans(sanctions.findings):
+            if ban.kind == "wrong" and ban not in in_checkpoint:  # it may be provisional
+                case, scale = read_case(self._directory, ban)
+                has_tolerance = ban.device in auditor.heterogeneous_ids
+                sanctions.queue.add(case, scale, has_tolerance=has_tolerance)
+            if ban in findings and (key := read_key(self._directory, ban)):
+                self._keys[ban.device] = key
+                sanctions.shared_certificates[ban.device] = key.devices
+        sanctions.confirm_after_restart(first_round)
+
         # The server may have died right after writing a finding.
         self._restore_certificates(findings)
-        for finding in standing_bans(auditor.sanctions.findings):
-            if finding in findings and (key := read_key(self._directory, finding)):
-                auditor.sanctions.ban_with(finding, key.devices)
-                self._revoke(finding, key)
+        self._enforce_final_bans()
         for device, debt in auditor.sanctions.debts.open.items():
             notices.report([_describe_suspension(device, debt.round)])
 
@@ -86,6 +99,8 @@ class AuditEnforcement(ServerHook):
         in_certificate = frozenset(named)
 
         for device in devices:
+            if device in self._auditor.sanctions.queue.pending:
+                continue  # its ban concerns the certificate with which it has sent the reply
             banned_together = in_certificate
             # After a change of certificate, only the devices that both certificates name remain.
             if device in self._keys:
@@ -129,8 +144,9 @@ class AuditEnforcement(ServerHook):
         self._debt_files.update(self._auditor.sanctions.debts.open)
         for finding in findings:
             self._announce(finding)
-        if any(finding.kind == "cleared" for finding in findings):
+        if any(finding.lifts_ban for finding in findings):
             self._restore_certificates(read_findings(self._directory))
+        self._enforce_final_bans()
         return ()
 
     def _restore_certificates(self, saved_findings: Iterable[Finding]) -> None:
@@ -143,10 +159,15 @@ class AuditEnforcement(ServerHook):
 
     def _announce(self, finding: Finding) -> None:
         self._observe(AuditFailed.of(finding))
-        if finding.is_ban:
-            self._lifecycle.drop_if_banned(finding.device)
-            if key := self._keys.get(finding.device):
-                self._revoke(finding, key)
+
+    def _enforce_final_bans(self) -> None:
+        for ban in self._auditor.sanctions.final_bans:
+            if ban in self._enforced:
+                continue
+            self._enforced.add(ban)
+            self._lifecycle.drop_if_banned(ban.device)
+            if key := self._keys.get(ban.device):
+                self._revoke(ban, key)
 
     def _revoke(self, finding: Finding, key: DeviceKey) -> None:
         """Revoke the certificate of a device that has provably sent a wrong reply."""

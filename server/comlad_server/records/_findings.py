@@ -19,7 +19,8 @@ class Finding(Struct, frozen=True):
     # "overdue": the device still owed that state after the last round.
     # "key": the device shares its TLS certificate with an excluded device.
     # "cleared": the device's earlier ban was lifted, because the server suspects itself.
-    kind: Literal["wrong", "earlier", "unanswered", "overdue", "key", "cleared"]
+    # "acquitted": the device's provisional ban was lifted, because its reply passed a later audit.
+    kind: Literal["wrong", "earlier", "unanswered", "overdue", "key", "cleared", "acquitted"]
     reason: str
     out: bool = True  # the key of `is_ban` in result files
 
@@ -29,6 +30,10 @@ class Finding(Struct, frozen=True):
         return self.out
 
     @property
+    def lifts_ban(self) -> bool:
+        return self.kind in ("cleared", "acquitted")
+
+    @property
     def description(self) -> str:
         """The consequence, round and reason: "caught in round 7: its reply …"."""
         if self.is_ban:
@@ -36,7 +41,7 @@ class Finding(Struct, frozen=True):
         elif self.kind in ("unanswered", "overdue"):
             verb = "still suspended" if self.kind == "overdue" else "suspended"
         else:
-            verb = "cleared" if self.kind == "cleared" else "accused"
+            verb = self.kind if self.lifts_ban else "accused"
         return f"{verb} in round {self.round}: {self.reason}"
 
     @property
@@ -48,7 +53,7 @@ def with_bans_lifted(findings: Iterable[Finding]) -> list[Finding]:
     """Copy chronological findings, and set `out` to False for each ban that was lifted."""
     updated: list[Finding] = []
     for finding in findings:
-        if finding.kind == "cleared":
+        if finding.lifts_ban:
             updated = [
                 structs.replace(earlier, out=False) if earlier.device == finding.device else earlier
                 for earlier in updated
@@ -71,6 +76,7 @@ class RollbackRecord(Struct, frozen=True):
     found: bool  # a recomputed update differs from the one that was sent
     restored: int | None = None  # the round whose starting model was restored, if any
     discarded: int = 0  # the number of rounds that were removed from the model, and are repeated
+    undoes_ban: bool = False  # the first discarded round lacked a device that was then acquitted
 
     @property
     def sentence(self) -> str:
@@ -80,7 +86,9 @@ class RollbackRecord(Struct, frozen=True):
             outcome = f"the model has no wrong update from {devices}"
             return f"no rollback in round {self.round}: {outcome}"
 
-        if self.found:
+        if self.undoes_ban:
+            cause = "to undo the ban of an acquitted device"
+        elif self.found:
             cause = f"which has the first update from {devices} that the server cannot reproduce"
         else:
             cause = f"where [audit] history_mb ends; later updates from {devices} cannot be checked"

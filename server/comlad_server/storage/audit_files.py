@@ -171,7 +171,7 @@ def read_findings(directory: Path) -> list[Finding]:
         with translate_read_errors(file):
             findings.append(from_json_values(json.loads(file.read_bytes()), Finding))
     # Within a round, a ban for sharing a certificate comes after the finding that caused it.
-    kind_order = {"key": 1, "cleared": 2}
+    kind_order = {"acquitted": -1, "key": 1, "cleared": 2}
     return sorted(findings, key=lambda finding: (finding.round, kind_order.get(finding.kind, 0)))
 
 
@@ -273,7 +273,8 @@ def _write_case(folder: Path, method: Method, case: Case, verdict: AuditVerdict)
 def _finding_folder(directory: Path, finding: Finding) -> Path:
     # A device can have several findings in a round, but only one for a wrong reply.
     is_suspension = finding.kind in ("unanswered", "overdue") and not finding.is_ban
-    suffix = f"-{finding.kind}" if is_suspension or finding.kind in ("key", "cleared") else ""
+    has_suffix = is_suspension or finding.kind == "key" or finding.lifts_ban
+    suffix = f"-{finding.kind}" if has_suffix else ""
     return directory / AUDITS / f"{finding.round}-{finding.device}{suffix}"
 
 

@@ -37,7 +37,10 @@ def rounds_to_exclude_all(devices: int, byzantine: int, share: float, rng: Gener
         rounds += 1
         if attacks := rng.binomial(byzantine, share):  # the attackers have the lowest IDs
             distances = dict.fromkeys(range(devices), 1.0)
-            if Draw(table, 1, rng).devices(distances, distances)[0] < attacks:
+            if (
+                Draw(table.min_per_round, table.closing, 1, rng).devices(distances, distances)[0]
+                < attacks
+            ):
                 devices = devices - 1
                 byzantine = byzantine - 1
     return rounds
@@ -45,7 +48,10 @@ def rounds_to_exclude_all(devices: int, byzantine: int, share: float, rng: Gener
 
 def shares(table: Audit, distances: dict[int, float], rounds_left: int = 99) -> list[float]:
     rng = fresh_rng()
-    drawn = (Draw(table, rounds_left, rng).devices(range(4), distances) for _ in range(2000))
+    drawn = (
+        Draw(table.min_per_round, table.closing, rounds_left, rng).devices(range(4), distances)
+        for _ in range(2000)
+    )
     counts = Counter(device for devices in drawn for device in devices)
     return [counts[device] / 2000 for device in range(4)]
 

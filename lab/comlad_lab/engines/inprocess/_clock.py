@@ -41,6 +41,7 @@ class SimulatedClock(ArrivalSource):
         self._local = local
         self._timeline = Timeline(fleet)
         self._processes = list(processes)
+        self._banned: list[Process] = []
         self._server_busy_until = 0.0
         self._has_begun = False
         self._absent: set[Process] = set()
@@ -54,11 +55,7 @@ class SimulatedClock(ArrivalSource):
     def begin(self, round: int, coordinator: Coordinator) -> Participation:
         if not self._has_begun:
             self._connect(coordinator)
-        departed = coordinator.roster.departed(round)
-        banned = [process for process in self._processes if departed.issuperset(process)]
-        for process in banned:
-            self._processes.remove(process)
-            self._disconnect(process, coordinator)
+        self._update_bans(coordinator, round)
 
         self._absence_change_count = 0
         self._update_absences(coordinator, round)
@@ -149,6 +146,22 @@ class SimulatedClock(ArrivalSource):
         coordinator.handle(events.Ready(present, resumes="reply"), self.now)
         # Let the coordinator see the start of the run before any scheduled absence begins.
         may_proceed(coordinator, self.now)
+
+    def _update_bans(self, coordinator: Coordinator, round: int) -> None:
+        """Disconnect the newly banned processes, and bring back those with an acquitted device."""
+        departed = coordinator.roster.departed(round)
+        banned = [process for process in self._processes if departed.issuperset(process)]
+        for process in banned:
+            self._processes.remove(process)
+            self._banned.append(process)
+            self._disconnect(process, coordinator)
+
+        acquitted = [process for process in self._banned if not departed.issuperset(process)]
+        for process in acquitted:
+            self._banned.remove(process)
+            self._processes.append(process)
+            if process not in self._absent:
+                coordinator.handle(events.Ready([process]), self.now)
 
     def _disconnect(self, process: Process, coordinator: Coordinator) -> None:
         self._timeline.cancel(process, self.now)
