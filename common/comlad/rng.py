@@ -45,6 +45,7 @@ class RandomStream(IntEnum):
     DOWNLINK = 13  # the stochastic rounding of the model update
     JITTER = 15  # the variation of simulated compute times, for `network.compute_jitter`
     TRACE_POSITIONS = 16  # the positions at which the devices start to replay a link trace
+    LOSS_ALARM = 17  # the samples on which an audited run measures the loss after each step
 
 
 class DeviceRandomStream(IntEnum):

@@ -6,9 +6,10 @@ state does not arrive is suspended until it delivers (`_debts.py`). `comlad.roun
 settings, and `RoundAudit` the audits of one round. A ban is provisional until `_confirmation.py`
 has checked that the server has not made the mistake itself.
 
-Three more hooks limit the damage. `Rollback` removes a banned device's wrong updates from the
-model, `Lookback` recomputes all replies of a suspicious device, and `Reassignment` gives the
-subsets of silent and banned devices to the others.
+Four more hooks limit the damage. `LossAlarm` has a whole round audited if its step has raised the
+loss. `Rollback` removes a banned device's wrong updates from the model, `Lookback` recomputes all
+replies of a suspicious device, and `Reassignment` gives the subsets of silent and banned devices to
+the others.
 
 Read `_auditor.py` first, then `_verifier.py` and `_sanctions.py`. The idea of audits is due to
 Gupta and Vaidya, arXiv 1912.09528. See docs/guides/audits.md.
@@ -26,6 +27,7 @@ from comlad_server.audit._debts import Debt
 from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.audit._kept_replies import KeptReplies
 from comlad_server.audit._lookback import Lookback, describe_disabled_lookback
+from comlad_server.audit._loss_alarm import LossAlarm, SampleLoss
 from comlad_server.audit._reassignment import Reassignment
 from comlad_server.audit._rollback import Rollback
 from comlad_server.audit._verifier import AuditVerdict, Verifier
@@ -37,8 +39,10 @@ __all__ = [
     "Debt",
     "KeptReplies",
     "Lookback",
+    "LossAlarm",
     "Reassignment",
     "Rollback",
+    "SampleLoss",
     "SentReply",
     "Verifier",
     "describe_disabled_lookback",

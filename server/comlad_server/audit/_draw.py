@@ -3,7 +3,7 @@
 import math
 import sys
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
 from numpy.random import Generator
@@ -76,16 +76,28 @@ class Draw:
         remaining = sorted(replied)
         drawn = []
         for by_distance in self._by_distance[: len(remaining)]:
-            weights = _weights(remaining, distances) if by_distance else [1.0] * len(remaining)
-            *boundaries, total = accumulate(weights)
-            index = bisect_right(boundaries, self._rng.random() * total)
-            drawn.append(remaining.pop(index))
+            drawn.append(self._take(remaining, distances, by_distance=by_distance))
 
         if self._closing_share:
             for device in remaining:
                 if self._rng.random() < self._closing_share:
                     drawn.append(device)
         return sorted(drawn)
+
+    def sequence(self, replied: Iterable[int], distances: Mapping[int, float]) -> Iterator[int]:
+        """Draw all of these devices, one after another. The most distant ones tend to be first."""
+        remaining = sorted(replied)
+        while remaining:
+            by_distance = self._rng.random() < _SHARE_BY_DISTANCE
+            yield self._take(remaining, distances, by_distance=by_distance)
+
+    def _take(
+        self, devices: list[int], distances: Mapping[int, float], *, by_distance: bool
+    ) -> int:
+        """Remove a random device from the list, and return it."""
+        weights = _weights(devices, distances) if by_distance else [1.0] * len(devices)
+        *boundaries, total = accumulate(weights)
+        return devices.pop(bisect_right(boundaries, self._rng.random() * total))
 
 
 def _weights(devices: list[int], distances: Mapping[int, float]) -> list[float]:

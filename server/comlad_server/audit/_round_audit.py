@@ -1,12 +1,12 @@
 """The audits of one closed round: fetch the states that they need, and verify the replies."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from functools import partial
 
 from comlad.rounds import RoundPlan, StateRequest, array_digest
 from comlad_server.audit._confirmation import Confirmation
-from comlad_server.audit._draw import likely_accomplices
+from comlad_server.audit._draw import Draw, likely_accomplices
 from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.audit._tracked_states import TrackedStates
 from comlad_server.audit._verifier import AuditVerdict, Verifier
@@ -23,6 +23,8 @@ class RoundAudit:
         tracked: The states that need no upload.
         plan: The plan of the round.
         sent: All replies of the round, by device id.
+        accepted: The devices whose replies are part of the step.
+        draw: Has sampled the pending replies, and can draw more.
         pending: The replies that were sampled, and have no verdict yet.
         scale: The largest gradient coordinate that the server has computed. The tolerance for
             rounding errors is proportional to it.
@@ -41,6 +43,8 @@ class RoundAudit:
     tracked: TrackedStates
     plan: RoundPlan
     sent: Mapping[int, SentReply]
+    accepted: Set[int]
+    draw: Draw
     pending: list[Case]
     scale: float
     distances: Mapping[int, float]
@@ -94,12 +98,15 @@ class RoundAudit:
         if not culprits:
             return
         for device in likely_accomplices(culprits[0], self.witnesses, self.distances):
-            witness = self.witnesses.pop(device)
-            self.pending.append(witness())
-            yield from self.verification_work()
-            _, verdict = self.verdicts[device]
-            if not verdict.reason:
+            yield from self.extra_audit(device)
+            if device not in self.failed:
                 return
+
+    def extra_audit(self, device: int) -> Iterator[Work]:
+        """Audit a reply that was not sampled. It gets no verdict if its state does not arrive."""
+        witness = self.witnesses.pop(device)
+        self.pending.append(witness())
+        yield from self.verification_work()
 
     def _compute(self, fetched: FetchStates) -> None:
         """Run the lookbacks and verify the pending replies. This may run in a thread.

@@ -15,10 +15,10 @@ from comlad_server.connections.uploads import StateUploads
 from comlad_server.coordinator import events
 from comlad_server.event_loop.emulated_speed import EmulatedSpeed
 from comlad_server.events import Observer
-from comlad_server.rounds import Announce, Compute, FetchStates, RoundHook, Work, Workload
+from comlad_server.rounds import Announce, Compute, FetchStates, RoundHook, Work
 from comlad_server.session import ClosedRound, Session
 
-# A computation runs in a thread if the previous one took longer than this.
+# A computation runs in a thread if its hook's previous one took longer than this.
 _LONG_COMPUTATION_S = 0.005
 
 
@@ -46,7 +46,7 @@ class HookWorker:
         self._speed = speed
         self._observe = observe
         self._unfinished: ClosedRound | None = None  # from `round_closed` until `after_close`
-        self._computation_s = math.inf  # the duration of the last computation
+        self._computation_s: dict[str, float] = {}  # each hook's last duration, by its name
         self._is_stopped = False
         self._is_last_round = False  # of the hooks' current work
         self._uploads.request(self._wanted_states())
@@ -111,19 +111,22 @@ class HookWorker:
                 case FetchStates():
                     await self._fetch(item)
                 case Compute():
-                    await self._compute(item, hook.workload)
+                    await self._compute(item, hook)
                 case Announce(event):
                     self._observe(event)
 
-    async def _compute(self, computation: Compute, workload: Workload | None) -> None:
-        def timed() -> int:
+    async def _compute(self, computation: Compute, hook: RoundHook) -> None:
+        workload = hook.workload
+
+        def timed() -> float:
             started = time.perf_counter()
             gradients = computation.run(workload)
-            self._computation_s = time.perf_counter() - started
+            self._computation_s[hook.name] = time.perf_counter() - started
             return gradients
 
         started = time.perf_counter()
-        if computation.is_long or self._computation_s > _LONG_COMPUTATION_S:
+        previous_s = self._computation_s.get(hook.name, math.inf)
+        if computation.is_long or previous_s > _LONG_COMPUTATION_S:
             gradients = await asyncio.to_thread(timed)
         else:
             gradients = timed()

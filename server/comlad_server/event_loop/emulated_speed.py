@@ -27,7 +27,7 @@ class EmulatedSpeed:
             return cls()
         return cls(fleet.server_gradient_s or 0.0, fleet.aggregate_s or 0.0)
 
-    async def finish_gradients(self, started: float, count: int) -> None:
+    async def finish_gradients(self, started: float, count: float) -> None:
         await _sleep_until(started + count * self.gradient_s)
 
     async def finish_aggregation(self, started: float) -> None:

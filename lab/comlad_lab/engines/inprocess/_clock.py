@@ -81,7 +81,7 @@ class SimulatedClock(ArrivalSource):
         coordinator.handle(events.Replied(self._withholding), self.now)
         self._withholding = []
 
-    def charge_gradients(self, count: int, workload: Workload) -> None:
+    def charge_gradients(self, count: float, workload: Workload) -> None:
         gradient_s = self._fleet.server_gradient_s
         if gradient_s is None:  # free audits would overstate the protection
             return

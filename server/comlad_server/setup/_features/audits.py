@@ -8,12 +8,28 @@ from msgspec import structs
 from comlad.config import error_context, require
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, rounding_bound
+from comlad.rng import RandomStream, server_generator
 from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, needs_commitments
-from comlad_server.audit import Auditor, Lookback, Reassignment, Rollback, why_tolerance_is_unsafe
+from comlad_server.audit import (
+    Auditor,
+    Lookback,
+    LossAlarm,
+    Reassignment,
+    Rollback,
+    SampleLoss,
+    why_tolerance_is_unsafe,
+)
 from comlad_server.records import JobSummary
 from comlad_server.rounds import HookContext
 from comlad_server.setup._loaded import Feature, Hooks, RunOutcome
 from comlad_server.stages import Method
+
+# The loss alarm uses this fraction of the number of samples behind one update, within these limits.
+_ALARM_SAMPLE_SHARE = 0.25
+_MIN_ALARM_SAMPLES = 32
+_MAX_ALARM_SAMPLES = 256
+# A backward pass takes about twice as long as a forward pass.
+_LOSSES_PER_GRADIENT = 3
 
 
 class Audits(Feature):
@@ -54,6 +70,14 @@ class Audits(Feature):
                 method.device_count, self.run.data.copies, context.saved.get(Reassignment.name)
             )
 
+        alarm = LossAlarm(
+            self._sample_loss,
+            seed=method.seed if context.entropy is None else context.entropy(63),
+            participants=self.experiment.devices.participants,
+            saved=context.saved.get(LossAlarm.name),
+        )
+        yield alarm
+
         auditor = Auditor(
             self.settings,
             method,
@@ -61,6 +85,7 @@ class Audits(Feature):
             rounds=self.experiment.rounds,
             start=context.start,
             probe=ArithmeticProbe(self.experiment.problem, method.local),
+            alarm=alarm,
             entropy=context.entropy,
             hint=self._ban_hint(),
             saved=context.saved.get(Auditor.name),
@@ -72,6 +97,24 @@ class Audits(Feature):
             yield rollback
             if auditor.known_states.has_commitments:
                 yield Lookback(auditor, rollback, context.saved.get(Lookback.name))
+
+    def _sample_loss(self, seed: int) -> SampleLoss:
+        """Draw the training samples of the loss alarm, which cost a small part of one audit."""
+        run = self.run
+        experiment = self.experiment
+        # A custom problem need not accept a part of its data, unless evaluation.samples says so.
+        if "sizes" not in run.data.train or not PROBLEMS.is_builtin(experiment.problem):
+            return SampleLoss(run.evaluation_objective.loss, cost=0)
+
+        subset_size = max(run.sizes)
+        per_gradient = min(experiment.sampling.batch_size or subset_size, subset_size)
+        per_update = per_gradient * experiment.subsets_per_device * experiment.local.steps
+        count = round(_ALARM_SAMPLE_SHARE * per_update)
+        count = min(max(count, _MIN_ALARM_SAMPLES), _MAX_ALARM_SAMPLES, sum(run.sizes))
+
+        rng = server_generator(seed, RandomStream.LOSS_ALARM)
+        objective = experiment.problem.objective(run.data.without_copies().sampled(count, rng))
+        return SampleLoss(objective.loss, cost=count / per_gradient / _LOSSES_PER_GRADIENT)
 
     def _ban_hint(self) -> str:
         """Point to the data digest if a host's outdated files could look like an attack."""

@@ -1,0 +1,165 @@
+"""The loss alarm: audit a whole round if its step has raised the loss unusually far.
+
+A few updates of honest length can ruin a model, and random audits often miss them. The server
+therefore measures the loss after every step, while the devices compute the next round. The alarm
+only chooses replies to audit. It never drops an update, so a false alarm costs only audits.
+
+The loss is compared with its lowest value since the last alarm or rollback, so that many small
+rises add up. The tolerance follows the median change of the recent rounds. To widen it, attackers
+must disturb half of these rounds, which exposes them to the random audits.
+
+The audits of false alarms are paid from a budget. In T rounds with n updates each, they number at
+most 2 n + T / 4, plus one for each alarm that finds the budget empty.
+"""
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from itertools import islice
+from statistics import median_low
+from typing import NamedTuple
+
+import numpy as np
+
+from comlad.algorithms.estimators import Vector
+from comlad.rounds import RoundPlan, ServerState
+from comlad_server.audit._round_audit import RoundAudit
+from comlad_server.coordinator import Cohort
+from comlad_server.rounds import Compute, HookState, RoundHook, Work, Workload
+
+# The tolerance is this multiple of the median change of the loss in a window of this many rounds.
+_TOLERATED_CHANGES = 6
+_WINDOW = 10
+# It is at least this fraction of the loss. Otherwise, a smooth run would react to harmless drift.
+_MIN_TOLERANCE = 0.02
+# The budget starts with the audits of this many whole rounds, and grows in every round.
+_INITIAL_BUDGET_ROUNDS = 2
+_BUDGET_PER_ROUND = 0.25
+
+
+class SampleLoss(NamedTuple):
+    """The training loss on a fixed sample."""
+
+    function: Callable[[Vector], float]  # of a model with the shape (Q,)
+    cost: float  # of one call, in subset gradients; 0 if it is unknown
+
+
+class LossAlarm(RoundHook):
+    """Measures the loss after each step. It must precede the `Auditor`, which acts on its alarms.
+
+    Args:
+        draw_sample: Builds the loss on the sample that a seed determines.
+        seed: The seed for a new run. In a networked run, it must be secret.
+        participants: n, the number of devices per round.
+        saved: This hook's state from a checkpoint; None for a new run.
+
+    Attributes:
+        is_raised: True if the step of the last closed round has exceeded the tolerance.
+    """
+
+    name = "alarm"
+    workload: Workload
+
+    def __init__(
+        self,
+        draw_sample: Callable[[int], SampleLoss],
+        *,
+        seed: int,
+        participants: int,
+        saved: HookState | None = None,
+    ) -> None:
+        values = {} if saved is None else saved.values
+        self.workload = Workload()
+        self.is_raised = False
+        self._seed: int = values.get("seed", seed)
+        self._sample_loss = draw_sample(self._seed)
+        self._budget: float = values.get("budget", _INITIAL_BUDGET_ROUNDS * participants)
+        self._changes: deque[float] = deque(values.get("changes", ()), maxlen=_WINDOW)
+        self._latest: float = values.get("latest", math.inf)
+        self._lowest: float = values.get("lowest", math.inf)
+        self._discarded: int | None = values.get("discarded")  # as of the last measured step
+        self._rise = 0.0
+
+        self._before: ServerState | None = None  # of the open round
+        self._measurements: list[Compute] = []  # from `closed` until `work_after_close`
+
+    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
+        self._before = state
+        return plan
+
+    def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
+        before = self._before
+        assert before is not None
+        self._before = None
+
+        self._measurements = []
+        if before.discarded != self._discarded:  # the run has just started or rolled back
+            self._discarded = before.discarded
+            self._measurements.append(Compute(partial(self._start_from, before.model)))
+        self._measurements.append(Compute(partial(self._judge_step, state.model)))
+
+    def work_after_close(self) -> Iterator[Work]:
+        while self._measurements:
+            yield self._measurements.pop(0)
+
+    def investigation(self, audit: RoundAudit) -> Iterator[Work]:
+        """Audit the updates of the alarming step, until one fails or the budget is spent.
+
+        One wrong update suffices, because its rollback discards the whole step.
+        """
+        # A rejected reply causes no rollback, so attackers could sacrifice it as a decoy.
+        if not audit.accepted.isdisjoint(audit.failed):
+            return
+        unaudited = audit.witnesses.keys() & audit.accepted
+        count = min(max(int(self._budget), 1), len(unaudited))
+        for device in islice(audit.draw.sequence(unaudited, audit.distances), count):
+            yield from audit.extra_audit(device)
+            if device in audit.failed:
+                return
+        self._budget = max(self._budget - count, 0)
+
+    def dismiss(self) -> None:
+        """Ignore the last closed round, because a rollback has discarded it or it is a replay."""
+        self._measurements = []
+        self.is_raised = False
+
+    def record(self) -> Mapping[str, float]:
+        return {"loss_alarm": self._rise} if self.is_raised else {}
+
+    def state(self) -> HookState:
+        values = {
+            "seed": self._seed,
+            "budget": self._budget,
+            "changes": list(self._changes),
+            "discarded": self._discarded,
+        }
+        losses = {"latest": self._latest, "lowest": self._lowest}
+        finite_losses = {name: loss for name, loss in losses.items() if math.isfinite(loss)}
+        return HookState(values | finite_losses, {})
+
+    def _start_from(self, model: Vector) -> None:
+        self._latest = self._loss(model)
+        self._lowest = self._latest
+
+    def _judge_step(self, model: Vector) -> None:
+        loss = self._loss(model)
+        self._rise = loss - self._lowest
+        self.is_raised = self._rise > self._tolerance()
+
+        change = abs(loss - self._latest)
+        if math.isfinite(change):
+            self._changes.append(change)
+        self._latest = loss
+        self._lowest = loss if self.is_raised else min(self._lowest, loss)
+        self._budget += _BUDGET_PER_ROUND
+
+    def _tolerance(self) -> float:
+        usual_change = median_low(self._changes) if self._changes else 0.0
+        return max(_TOLERATED_CHANGES * usual_change, _MIN_TOLERANCE * abs(self._lowest))
+
+    @np.errstate(all="ignore")
+    def _loss(self, model: Vector) -> float:
+        self.workload.gradients += self._sample_loss.cost
+        loss = float(self._sample_loss.function(model))
+        return loss if math.isfinite(loss) else math.inf
