@@ -69,6 +69,9 @@ def _with_attack_from_options(
     if AttackCapabilities.of(attack).divides_trigger:
         message = f"{options.attack} needs the ids of all attackers; pass --experiment FILE"
         raise ConfigError(message, key="--experiment", code="missing")
+    if attack_options.schedule is not None and attack_options.schedule.counts_from_end:
+        message = "a negative round in the schedule needs the run's length; pass --experiment FILE"
+        raise ConfigError(message, key="--experiment", code="missing")
 
     claim = attack_claim(attack, attack_options)
     return replace(honest, attack=attack, attack_options=attack_options, attack_claim=claim)

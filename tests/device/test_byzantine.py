@@ -68,6 +68,13 @@ def test_an_omniscient_attack_needs_the_experiment() -> None:
         client("--attack", "ipm")
 
 
+@pytest.mark.parametrize("key", ["first", "last"])
+def test_counting_rounds_from_the_end_needs_the_experiment(key: str) -> None:
+    client("--attack", "zero", "--set", f"schedule.{key}=0")
+    with raises("missing", "--experiment"):
+        client("--attack", "zero", "--set", f"schedule.{key}=-1")
+
+
 def test_an_attack_must_be_given() -> None:
     with raises("missing", "--attack"):
         client()

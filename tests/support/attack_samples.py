@@ -67,6 +67,7 @@ ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "dead-units"},
     {"kind": "disguised-dead-units", "aggregator": TRIMMED_MEAN, "f": 2},
     {"kind": "strike", "aggregator": TRIMMED_MEAN, "f": 2, "strike_round": 2},
+    {"kind": "max-loss", "aggregator": TRIMMED_MEAN, "f": 2},
     {"kind": "shift"},
     {"kind": "shift", "own": 1, "model": 1, "noise": 1, "adapt": True, "aggregator": TRIMMED_MEAN},
     {"kind": "crash"},

@@ -358,6 +358,8 @@ def _check_settings(
 def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
     if key == "attack.strike_round":
         return f"its default is the last round, so set attack.strike_round = {old} to continue"
+    if key == "attack.schedule" and old:
+        return "restore these values to continue; a negative first or last moves with rounds"
     if key == "step.cosine" and old:
         return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
     decay_rounds = old.get("linear_decay", 0) if key == "local.optimizer" and old else 0

@@ -6,7 +6,7 @@ device combines their gradients into one *coded gradient*.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Annotated, Protocol, cast, runtime_checkable
 
@@ -22,7 +22,6 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.named_tensors import NO_MODEL, NamedTensors, TensorSource
 from comlad.config import (
     Capabilities,
-    NonNegativeInt,
     PositiveInt,
     Probability,
     Validated,
@@ -73,6 +72,7 @@ class View:
         participants: The number of devices that participate in a round; None means all.
         load_uplink: Simulates this round's `uplink`; None if it changes no vector.
         load_tensors: The source of `tensors`.
+        is_attacking: False if the device is honest in this round, and only `next_state` is called.
     """
 
     honest: Vector
@@ -95,6 +95,7 @@ class View:
     participants: int | None = None
     load_uplink: Callable[[], Uplink] | None = None
     load_tensors: TensorSource = NO_MODEL
+    is_attacking: bool = True
 
     @property
     def tensors(self) -> NamedTensors:
@@ -270,15 +271,16 @@ class Schedule(Validated):
     """The rounds in which Byzantine devices attack. A device attacks only if all conditions hold.
 
     Args:
-        first: The first round with an attack.
-        last: The last round with an attack (default: no limit).
+        first: The first round with an attack. A negative number counts from the end, so -1 is the
+            last planned round.
+        last: The last round with an attack, which may also be negative (default: no limit).
         rounds: The only rounds with an attack (default: all).
         turns: The period with which the devices take turns: device i attacks only in the rounds t
             with t ≡ i (mod `turns`).
         probability: The probability that a device attacks in a round.
     """
 
-    first: NonNegativeInt = 0
+    first: int = 0
     last: int | None = None
     rounds: tuple[int, ...] | None = None
     turns: PositiveInt = 1
@@ -286,13 +288,28 @@ class Schedule(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        if self.last is not None:
+        # With different signs, the order is known only after `resolved`.
+        if self.last is not None and (self.first < 0) == (self.last < 0):
             require(
                 self.last >= self.first, "last", self.last, f"must be at least first = {self.first}"
             )
         if self.rounds is not None:
             is_valid = len(self.rounds) > 0 and min(self.rounds) >= 0
             require(is_valid, "rounds", self.rounds, "must be one or more rounds, counted from 0")
+
+    @property
+    def counts_from_end(self) -> bool:
+        """True if the schedule must be `resolved` before use."""
+        return min(self.first, self.last or 0) < 0
+
+    def resolved(self, rounds: int) -> "Schedule":
+        """Replace negative rounds for a run of this length. Rounds before its start become 0."""
+
+        def from_start(round: int) -> int:
+            return round if round >= 0 else max(rounds + round, 0)
+
+        last = None if self.last is None else from_start(self.last)
+        return replace(self, first=from_start(self.first), last=last)
 
     def is_active(self, round: int, device: int, key: bytes) -> bool:
         """Return True if a device with the random key `key` attacks in a round."""

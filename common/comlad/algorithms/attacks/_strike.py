@@ -83,7 +83,7 @@ class _Forecast:
     def __init__(self, view: View, batch_size: int) -> None:
         self._view = view
         self._batch_size = batch_size
-        self._radius = _clipping_radius(view)
+        self._radius = clipping_radius(view)
         self._honest = _clipped(view, view.honest_vectors.vectors)
 
         coefficients = _step_coefficients(view)
@@ -130,7 +130,7 @@ def _step_coefficients(view: View) -> Vector:
     return np.asarray(coefficients)
 
 
-def _clipping_radius(view: View) -> float:
+def clipping_radius(view: View) -> float:
     """The median norm of all vectors, if those of the attackers are the longest."""
     norms = np.sort(view.honest_vectors.norms)
     middle = (view.participants or view.device_count) // 2
@@ -139,6 +139,6 @@ def _clipping_radius(view: View) -> float:
 
 def _clipped(view: View, vectors: Vector) -> Vector:
     """Clip each row to the radius, and drop the imaginary parts of a complex-valued code."""
-    radius = _clipping_radius(view)
+    radius = clipping_radius(view)
     rows = vectors[:, : len(view.model)]
     return np.array([unit(row) * min(float(np.linalg.norm(row)), radius) for row in rows])

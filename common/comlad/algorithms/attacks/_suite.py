@@ -18,4 +18,5 @@ def standard_attacks() -> dict[str, dict[str, Any]]:
         "disguised-dead-units": {"kind": "disguised-dead-units"},
         "early burst": {"kind": "disguised-dead-units", "schedule": {"last": 1}},
         "last-round strike": {"kind": "strike"},
+        "late burst": {"kind": "max-loss", "schedule": {"first": -3, "last": -1}},
     }

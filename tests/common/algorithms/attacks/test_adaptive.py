@@ -143,14 +143,23 @@ def test_selective_omission_withholds_subsets_if_there_are_no_classes(kind: str)
         ({}, [0, 1, 2, 3, 4, 5, 6, 7]),
         ({"first": 2, "last": 4}, [2, 3, 4]),
         ({"rounds": [6, 1, 3], "first": 2}, [3, 6]),
+        ({"first": -3}, [5, 6, 7]),
+        ({"first": 4, "last": -3}, [4, 5]),
+        ({"first": -20, "last": -7}, [0, 1]),
         ({"turns": 3}, [1, 4, 7]),
         ({"probability": 0.0}, []),
     ],
 )
 def test_a_schedule_selects_rounds(table: dict[str, Any], expected: list[int]) -> None:
-    schedule = read_fields(Schedule, table)
+    schedule = read_fields(Schedule, table).resolved(rounds=8)
 
     assert [t for t in range(8) if schedule.is_active(t, 4, KEY)] == expected
+
+
+@pytest.mark.parametrize(("first", "last"), [(3, 2), (-2, -3), (-2, 5), (6, -3)])
+def test_a_schedule_cannot_end_before_it_starts(first: int, last: int) -> None:
+    with raises("invalid-value", "last"):
+        Schedule(first, last).resolved(rounds=8)
 
 
 def test_a_schedule_attacks_with_its_probability() -> None:
@@ -159,7 +168,7 @@ def test_a_schedule_attacks_with_its_probability() -> None:
 
 @pytest.mark.parametrize(
     ("key", "value"),
-    [("first", -1), ("last", -1), ("rounds", ()), ("turns", 0), ("probability", 1.5)],
+    [("rounds", (-1,)), ("rounds", ()), ("turns", 0), ("probability", 1.5)],
 )
 def test_invalid_schedules_are_refused(key: str, value: Any) -> None:
     with raises("invalid-value", key):

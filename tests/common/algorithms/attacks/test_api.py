@@ -16,7 +16,7 @@ from comlad.algorithms.attacks._reversed import SignFlip
 HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
 NEED_A_RUN |= {"class-swap", "model-negation", "oppose", "selective-omission"}
-NEED_A_RUN |= {"whitened-oppose", "dead-units", "disguised-dead-units", "strike"}
+NEED_A_RUN |= {"whitened-oppose", "dead-units", "disguised-dead-units", "strike", "max-loss"}
 NEED_A_RUN |= BACKDOORS
 
 
