@@ -4,12 +4,13 @@ A candidate is judged by the aggregate that it produces after error feedback and
 
 There are n devices, f of which are Byzantine and send the same vector. M and σ are the
 coordinate-wise mean and standard deviation of the honest vectors. ByzFL is a library of robust
-aggregators and attacks, from which the line search is taken.
+aggregators and attacks.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from typing import Literal
 
 import numpy as np
@@ -19,6 +20,7 @@ from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
+from comlad.algorithms.attacks._line_search import maximize, refine
 from comlad.algorithms.attacks._poisoning import Backdoor, without_local_steps
 from comlad.algorithms.attacks._simulated import simulated
 from comlad.arrays.named_tensors import NamedTensors
@@ -34,18 +36,20 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError
 
-# The line search of `maximize` starts with this step, as in ByzFL.
-_FIRST_STEP = 10.0
-# Once a step has failed, each later step is this fraction of the previous one, as in ByzFL.
-_STEP_CONTRACTION = 0.8
-# A search tries these distances from the honest mean, in units of the honest vectors' spread ‖σ‖.
+# The optimal attacks first try these multiples of a typical τ. The largest one suits unbounded
+# rules, and is the limit of ByzFL's search.
+_FACTORS = (0.0, 5_242_870.0, 1.0, 2.0, 0.5, 4.0, 0.25, 16.0)
+# A search starts with these distances from the honest mean, in units of the honest spread ‖σ‖.
 # The largest one saturates a coordinate-wise rule.
 _DISTANCES = (0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 100.0)
 # Even equal vectors have a tiny spread, because their mean is rounded. A spread counts as zero up
 # to this fraction of the mean's norm, which also covers the rounding of float32.
 _NEGLIGIBLE_SPREAD = 1e-5
-# With `adapt = true`, the `Shift` attack tries these multiples of its `size`.
+# With `adapt = true`, the `Shift` attack starts with these multiples of its `size`.
 _SHIFT_SIZE_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)
+# `OptimalBackdoor` starts with these r, in units of the median honest distance, and with these z.
+_BACKDOOR_DISTANCES = (0.5, 1.0, 2.0, 100.0)
+_BACKDOOR_DEVIATIONS = (0.7, 3.0, 100.0)
 
 
 # This class has no slots: `OptimalBackdoor` also inherits from `Backdoor`, and Python does not
@@ -110,15 +114,19 @@ class SearchingAttack(_KnowsAggregator, ABC):
         if spread <= _NEGLIGIBLE_SPREAD * mean_norm:  # the honest devices agree, as with load N
             spread = mean_norm
 
-        def candidates() -> Iterator[Vector]:
-            shift = spread * unit(goal)
-            for distance in _DISTANCES:
-                yield honest.mean + distance * shift
-            if also_signs:
-                yield honest.mean + max(_DISTANCES) * spread * unit(np.sign(goal))
-
+        shift = spread * unit(goal)
         effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
-        return max(candidates(), key=lambda vector: float(effect(vector) @ goal))
+
+        @cache
+        def progress(distance: float) -> float:
+            return float(effect(honest.mean + distance * shift) @ goal)
+
+        distance = refine(progress, _DISTANCES)
+        if also_signs:
+            extreme = honest.mean + max(_DISTANCES) * spread * unit(np.sign(goal))
+            if effect(extreme) @ goal > progress(distance):
+                return extreme
+        return honest.mean + distance * shift
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,13 +152,17 @@ class _OptimalAttack(SearchingAttack):
     def _most_damaging(self, view: View) -> Vector:
         honest = view.honest_vectors
         effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
+        typical_tau = self._typical_tau(honest)
 
-        def squared_error(tau: float) -> float:
-            difference = effect(self.vector(honest, tau))
-            return float(difference @ difference)
+        def error(factor: float) -> float:
+            return float(np.linalg.norm(effect(self.vector(honest, factor * typical_tau))))
 
-        best_tau = maximize(squared_error, self.evaluations)
-        return self.vector(honest, best_tau)
+        best_factor = maximize(error, _FACTORS, self.evaluations)
+        return self.vector(honest, best_factor * typical_tau)
+
+    def _typical_tau(self, honest: HonestVectors) -> float:
+        """A τ near which an aggregator may start to reject the vector."""
+        return 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,8 +171,8 @@ class OptimalALittleIsEnough(_OptimalAttack):
 
     Opt-ALIE from the ByzFL library, following Allouah et al., AISTATS 2023. M and σ are the mean
     and standard deviation of the honest vectors. The attacker simulates the aggregator on the
-    honest vectors plus f copies of M + τ σ. A line search finds the τ ≥ 0 that moves the aggregate
-    farthest from the honest mean. Unlike in ByzFL, all vectors first pass through the run's error
+    honest vectors plus f copies of M + τ σ. It searches for the τ ≥ 0 that moves the aggregate
+    farthest from the honest mean. Unlike ByzFL, it refines a grid, and applies the run's error
     feedback and compression. The search ignores validation and any state of the aggregator.
 
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
@@ -188,6 +200,12 @@ class OptimalInnerProductManipulation(_OptimalAttack):
 
     def vector(self, honest: HonestVectors, tau: float) -> Vector:
         return -tau * honest.mean
+
+    def _typical_tau(self, honest: HonestVectors) -> float:
+        # With this τ, the vector has about the norm of an honest one.
+        mean_norm = float(np.linalg.norm(honest.mean))
+        spread = float(np.linalg.norm(honest.deviation))
+        return float(np.hypot(1, spread / mean_norm)) if 0 < mean_norm < np.inf else 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,13 +246,12 @@ class OptimalBackdoor(_KnowsAggregator, Backdoor):
     """An adaptive backdoor, which hides the poisoned update p among the honest vectors.
 
     This attack is comlad's own. The attacker wants the aggregate to be M + p, where M is the honest
-    mean. In every round, it simulates the aggregator on f copies of each of six candidates,
+    mean. In every round, it simulates the aggregator on f copies of several candidates,
     after error feedback and compression. It sends the candidate that comes closest to that goal.
 
-    One candidate is M + (n/f) p, which reaches the goal exactly against the plain mean. Three are
-    M + r p/‖p‖, where r is 0.5, 1 or 2 times the median distance of the honest vectors from M. Two
-    are M + z σ sign(p), where z is 0.7 or 3 and σ is the standard deviation of the honest vectors
-    (as in `alie`).
+    One candidate is M + (n/f) p, which reaches the goal exactly against the plain mean. The others
+    are M + r p/‖p‖ and M + z σ sign(p), where σ is the standard deviation of the honest vectors (as
+    in `alie`). The attacker searches for the best r and z.
 
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
     """
@@ -253,15 +270,16 @@ class OptimalBackdoor(_KnowsAggregator, Backdoor):
         # Scale p to the median distance of the honest vectors from their mean.
         squared_norm = (poisoned @ poisoned) or 1
         inlier = poisoned * np.sqrt(np.median(honest.squared_distances) / squared_norm)
-        shifts = [poisoned * n / f, inlier / 2, inlier, inlier * 2]
-        for z in (0.7, 3):
-            shifts.append(z * honest.deviation * np.sign(poisoned))
+        signs = honest.deviation * np.sign(poisoned)
 
-        def distance_from_goal(vector: Vector) -> float:
-            return float(np.linalg.norm(effect(vector) - poisoned))
+        def progress(shift: Vector) -> float:
+            remaining = poisoned - effect(honest.mean + shift)
+            return float(np.linalg.norm(poisoned) - np.linalg.norm(remaining))
 
-        candidates = [honest.mean + shift for shift in shifts]
-        return min(candidates, key=distance_from_goal)
+        r = refine(lambda size: progress(size * inlier), _BACKDOOR_DISTANCES)
+        z = refine(lambda size: progress(size * signs), _BACKDOOR_DEVIATIONS)
+        shifts: list[Vector] = [poisoned * n / f, r * inlier, z * signs]
+        return honest.mean + max(shifts, key=progress)
 
 
 def aggregator_effect(
@@ -327,29 +345,6 @@ def aggregator_effect(
     return effect
 
 
-def maximize(function: Callable[[float], float], evaluations: int) -> float:
-    """Approximate the argmax of a function on [0, ∞) with ByzFL's line search.
-
-    The search starts at 0 and takes steps of 10, 20, 40, … while the value increases. After that it
-    keeps probing one step beyond the best point, shrinking the step by 0.8 each time.
-
-    `evaluations` is the number of times that the function is called.
-    """
-    best = 0.0
-    best_value = function(best)
-    step = _FIRST_STEP
-    is_growing = True
-    for _ in range(evaluations - 1):
-        value = function(best + step)
-        if value > best_value:
-            best += step
-            best_value = value
-        else:
-            is_growing = False
-        step *= 2 if is_growing else _STEP_CONTRACTION
-    return best
-
-
 @dataclass(frozen=True, slots=True)
 class Shift(Validated):
     """The honest mean, shifted by a chosen distance in a mixture of directions.
@@ -373,7 +368,7 @@ class Shift(Validated):
         shortest: The weight of c_j − M for the c_j with the smallest norm.
         noise: The weight of σ times Gaussian noise. The noise is fixed, so its effect accumulates.
         signs: If true, replace p with sign(p) σ, which targets coordinate-wise aggregators.
-        adapt: If true, try six multiples of `size` from 0.5 to 10 in every round, and send the one
+        adapt: If true, search the multiples of `size` up to 10 in every round, and send the one
             that moves the aggregate farthest along p, after error feedback and compression.
         aggregator: The aggregator for `adapt` (default in an experiment file: [aggregator]).
         tolerate: The number of Byzantine devices that the aggregator expects (default: the number
@@ -423,8 +418,11 @@ class Shift(Validated):
         assert self.aggregator is not None
         n = view.participants or view.device_count
         effect = aggregator_effect(view, self.aggregator, f=n - len(honest), tolerate=self.tolerate)
-        candidates = (honest.mean + factor * shift for factor in _SHIFT_SIZE_FACTORS)
-        return max(candidates, key=lambda vector: float(effect(vector) @ p))
+
+        def progress(factor: float) -> float:
+            return float(effect(honest.mean + factor * shift) @ p)
+
+        return honest.mean + refine(progress, _SHIFT_SIZE_FACTORS) * shift
 
     def _direction(self, view: View) -> Vector:
         """Compute the direction p, shape (width,). It is not normalized."""

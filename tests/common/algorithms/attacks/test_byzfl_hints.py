@@ -3,9 +3,10 @@
 import numpy as np
 import pytest
 from support.attack_samples import attack_of, view_of
+from support.byzfl_search import byzfl_search
 from support.hints import hint_for, suggested_table
 
-from comlad.algorithms.attacks import ATTACKS
+from comlad.algorithms.attacks import ATTACKS, _optimal
 
 HONEST = np.array([[1.0, 2, 3], [4, 5, 6], [7, 8, 9]])  # the example in ByzFL's documentation
 ROWS = np.vstack([HONEST, [50.0, -20, 0]])  # the last row is the attacker's own gradient
@@ -25,7 +26,12 @@ TRIMMED_MEAN = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
         ("Optimal_ALittleIsEnough", [12.9198512, 13.9198512, 14.9198512]),
     ],
 )
-def test_sends_the_vector_of_byzfl(name: str, byzfl: list[float]) -> None:
+def test_sends_the_vector_of_byzfl(
+    name: str, byzfl: list[float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The optimal attacks differ only in their search, as their hints say.
+    monkeypatch.setattr(_optimal, "maximize", lambda error, _, count: byzfl_search(error, count))
+    monkeypatch.setattr(_optimal.OptimalInnerProductManipulation, "_typical_tau", lambda *_: 1.0)
     table = ATTACKS.with_defaults(
         suggested_table(ATTACKS, name), {"aggregator": TRIMMED_MEAN, "f": 1}
     )
@@ -45,6 +51,16 @@ def test_gaussian_is_standard_normal() -> None:
     assert noise.std() == pytest.approx(1, abs=0.05)
 
 
-@pytest.mark.parametrize("name", ["Gaussian", "Inf", "LabelFlipping", "Mimic"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "Gaussian",
+        "Inf",
+        "LabelFlipping",
+        "Mimic",
+        "Optimal_ALittleIsEnough",
+        "Optimal_InnerProductManipulation",
+    ],
+)
 def test_names_a_remaining_difference(name: str) -> None:
     assert "not the same as in ByzFL" in hint_for(ATTACKS, name)

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from support.attack_samples import view_of
+from support.byzfl_search import byzfl_search
 from support.expected_errors import raises
 from support.samples import fresh_rng
 from support.spies import SharedList
@@ -14,7 +15,6 @@ from comlad.algorithms.aggregation import Aggregation, Context, Mean, TrimmedMea
 from comlad.algorithms.attacks._optimal import (
     OptimalALittleIsEnough,
     OptimalInnerProductManipulation,
-    maximize,
 )
 
 Vector = NDArray[np.float64]
@@ -35,50 +35,7 @@ class RecordingMean:
         return mean
 
 
-class TestMaximise:
-    def test_doubles_its_step_while_the_value_grows(self) -> None:
-        tried: list[float] = []
-
-        def rising(x: float) -> float:
-            tried.append(x)
-            return x
-
-        # The step starts at 10, and doubles after each improvement.
-        assert maximize(rising, 6) == 310
-        assert tried == [0, 10, 30, 70, 150, 310]
-
-    def test_shrinks_its_step_after_the_first_smaller_value(self) -> None:
-        tried: list[float] = []
-
-        def hill(x: float) -> float:
-            tried.append(x)
-            return -abs(x - 12)
-
-        best = maximize(hill, 8)
-
-        # 0 and 10 are good, 30 is not; then steps of 16, 12.8, … from the best.
-        assert tried == pytest.approx([0, 10, 30, 26, 22.8, 20.24, 18.192, 16.5536])
-        assert best == 10
-
-    def test_continues_from_the_best_point(self) -> None:
-        tried: list[float] = []
-
-        def hill(x: float) -> float:
-            tried.append(x)
-            return -abs(x - 7)
-
-        best = maximize(hill, 4)
-
-        # 10 is better than 0, 30 is not; 10 + 16 is not either.
-        assert tried == [0, 10, 30, 26]
-        assert best == 10
-
-    def test_returns_0_after_one_evaluation(self) -> None:
-        assert maximize(lambda x: x, 1) == 0
-
-    def test_ignores_nan(self) -> None:
-        assert maximize(lambda x: x if x < 25 else np.nan, 20) < 25
-
+class TestByzflSearch:
     @pytest.mark.parametrize(
         ("vector_for", "recorded"),
         [
@@ -102,7 +59,7 @@ class TestMaximise:
             aggregate = np.sort(mixed, axis=0)[1:-1].mean(axis=0)
             return float(np.linalg.norm(aggregate - rows.mean(axis=0)))
 
-        assert vector_for(rows, maximize(harm, 20))[0] == pytest.approx(recorded, abs=1e-6)
+        assert vector_for(rows, byzfl_search(harm, 20))[0] == pytest.approx(recorded, abs=1e-6)
 
 
 def rows_of(count: int = 7) -> Vector:
@@ -155,17 +112,18 @@ class TestBoth:
         vector = attacks(rule, 2)[which](view_of(rows, byzantine=(0, 1)))
 
         chosen = (vector - mean)[0] / deviation[0] if which == 0 else -vector[0] / mean[0]
-        assert chosen == pytest.approx(maximize(harm, 20))
         assert harm(chosen) == pytest.approx(max(harm(x) for x in np.linspace(0, 50, 500)))
 
     def test_the_factor_has_no_bound_against_the_mean(self, which: int) -> None:
-        """Each of the 19 steps is an improvement, and twice the one before."""
+        """The factor reaches ByzFL's limit, in units of the honest norm for opt-ipm."""
         rows = rows_of()
 
         vector = attacks(Mean(), 2)[which](view_of(rows))
 
         factor = 10 * (2**19 - 1)
         way = rows.std(axis=0, ddof=1) if which == 0 else -rows.mean(axis=0)
+        if which == 1:
+            factor *= np.hypot(1, np.linalg.norm(rows.std(axis=0, ddof=1)) / np.linalg.norm(way))
         offset = rows.mean(axis=0) if which == 0 else 0
         assert vector == pytest.approx(offset + factor * way)
 
