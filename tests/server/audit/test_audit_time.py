@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pytest
 from scripts.marker_attack import MARKED, marked
 from support.expected_errors import raises
@@ -84,6 +85,32 @@ def test_catches_accomplices_with_one_rollback_and_replays_that() -> None:
     assert (rollback.devices, rollback.restored) == ([2, 5, 8], 0)
     replay = audited(*settings, participation=[record.participation for record in records])
     assert audits(finish(replay)) == audits(records)
+
+
+@pytest.mark.parametrize(("attackers", "audits_per_round"), [(3, 0), (2, 1), (1, 1)])
+def test_confirmations_replace_audits_only_once_f_devices_are_banned(
+    attackers: int, audits_per_round: int
+) -> None:
+    settings = "rounds=40", f"devices.byzantine={attackers}", "attack.kind=ipm", "audit.closing=0"
+
+    records = finish(audited(*settings))
+
+    caught_in = max(round for round, audit in enumerate(audits(records)) if audit.findings)
+    counts = [len(audit.audited) for audit in audits(records[caught_in + 1 :])]
+    confirmations = 3 * attackers
+    assert counts[: confirmations + 1] == [audits_per_round] * confirmations + [1]
+
+
+def test_confirmations_delay_no_round_of_a_server_with_idle_time() -> None:
+    """A round waits 2 s, which suffices for one repetition and its reference gradient."""
+    settings = "rounds=20", "devices.byzantine=3", "attack.kind=ipm", "network.rtt_ms=1000"
+    simulation = audited(*settings, "audit.closing=0")
+
+    records = finish(simulation)
+
+    (rollback,) = simulation.session.totals.rollbacks
+    ends = [record.simulated_seconds or 0 for record in records[rollback.round : -1]]
+    assert np.diff(ends) == pytest.approx(2)
 
 
 def test_recomputes_each_earlier_update_of_a_late_attacker_once() -> None:

@@ -257,9 +257,8 @@ def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> Non
     session = Simulation(prepared).session
     rng = fresh_rng()
     drawn = 0
-    auditor = session.hooks[0]
+    auditor = next(hook for hook in session.hooks if isinstance(hook, Auditor))
     opened = session.open_round()
-    assert isinstance(auditor, Auditor)
     auditor._generator = lambda _: rng
 
     for round in range(28):

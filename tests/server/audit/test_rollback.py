@@ -18,7 +18,7 @@ from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor
+from comlad_server.audit import Auditor, LossAlarm
 from comlad_server.audit._history import History
 from comlad_server.records import (
     Participation,
@@ -256,7 +256,8 @@ def test_forgets_a_best_model_that_the_devices_chose_in_a_discarded_round() -> N
     assert not simulation.session.recording.best.model[MARKED].any()
 
 
-def test_restores_the_scale_of_the_tolerance() -> None:
+def test_restores_the_scale_of_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LossAlarm, "investigation", lambda *_: ())  # the first attack must escape
     attack = 'attack={kind="constant", value=1e9, schedule={rounds=[4, 11]}}'
     problem = 'problem={kind="least-squares", samples=20, dimension=30}'
     simulation = Simulation(experiment([0], attack, problem, "step.learning_rate=1e-3"))

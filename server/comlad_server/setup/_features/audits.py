@@ -99,7 +99,7 @@ class Audits(Feature):
                 yield Lookback(auditor, rollback, context.saved.get(Lookback.name))
 
     def _sample_loss(self, seed: int) -> SampleLoss:
-        """Draw the training samples of the loss alarm, which cost a small part of one audit."""
+        """Draw the training samples of the loss alarm, which cost at most as much as one audit."""
         run = self.run
         experiment = self.experiment
         # A custom problem need not accept a part of its data, unless evaluation.samples says so.
@@ -110,7 +110,8 @@ class Audits(Feature):
         per_gradient = min(experiment.sampling.batch_size or subset_size, subset_size)
         per_update = per_gradient * experiment.subsets_per_device * experiment.local.steps
         count = round(_ALARM_SAMPLE_SHARE * per_update)
-        count = min(max(count, _MIN_ALARM_SAMPLES), _MAX_ALARM_SAMPLES, sum(run.sizes))
+        count = min(max(count, _MIN_ALARM_SAMPLES), _MAX_ALARM_SAMPLES)
+        count = min(count, _LOSSES_PER_GRADIENT * per_update, sum(run.sizes))
 
         rng = server_generator(seed, RandomStream.LOSS_ALARM)
         objective = experiment.problem.objective(run.data.without_copies().sampled(count, rng))

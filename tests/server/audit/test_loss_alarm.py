@@ -1,0 +1,160 @@
+"""The loss alarm catches brief attacks, drops no update, and has a bounded cost."""
+
+import json
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from itertools import count
+from typing import Any
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from support.overrides import with_assignments
+
+from comlad.experiment import read_experiment
+from comlad.rounds import ServerState
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import LossAlarm, SampleLoss
+from comlad_server.records import RoundRecord
+from comlad_server.rounds import Compute
+from comlad_server.session import Session
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup._features.audits import Audits
+
+# Only the alarm can cause an audit.
+TABLES = {
+    "rounds": 20,
+    "devices": {"count": 10, "tolerate": 3},
+    "problem": {"kind": "softmax-regression", "split": "iid", "split_among": "all"},
+    "aggregator": {"kind": "mean"},
+    "step": {"learning_rate": 0.5},
+    "evaluation": {"every": 100},
+    "audit": {"per_round": 1e-9, "closing": 0, "lookback": 1e9},
+}
+FALLING = [2 - 0.01 * round for round in range(11)]  # the tolerance ends at 6 × 0.01
+
+
+def experiment(*assignments: str) -> PreparedRun:
+    return prepare(read_experiment(with_assignments(TABLES, assignments)))
+
+
+def burst(round: int) -> list[str]:
+    attack = f'attack={{kind="ipm", epsilon=300, schedule={{rounds=[{round}]}}}}'
+    return ["devices.byzantine=[2, 5, 8]", attack]
+
+
+def finish(simulation: Simulation) -> list[RoundRecord]:
+    records = []
+    while not simulation.session.progress.is_over:
+        records.append(simulation.record(simulation.run_round()))
+    return records
+
+
+def audit_counts(records: Iterable[RoundRecord]) -> list[int]:
+    return [len(each.participation.audit.audited) for each in records if each.participation.audit]
+
+
+def alarming_rounds(losses: Sequence[float]) -> list[int]:
+    """The rounds with an alarm, if round t moves the loss from `losses[t]` to `losses[t + 1]`."""
+    sample_loss = SampleLoss(lambda model: model[0], cost=0)
+    alarm = LossAlarm(lambda _: sample_loss, seed=0, participants=10)
+    states = [ServerState(round, np.array([loss])) for round, loss in enumerate(losses)]
+
+    rounds = []
+    for round in range(len(losses) - 1):
+        alarm.opened(Mock(), states[round], Mock())
+        alarm.closed(states[round + 1], {})
+        for item in alarm.work_after_close():
+            assert isinstance(item, Compute)
+            item.function()
+        if alarm.is_raised:
+            rounds.append(round)
+    return rounds
+
+
+@pytest.mark.parametrize("unit", [1e-9, 1, 1e9])
+@pytest.mark.parametrize(
+    ("losses", "rounds"),
+    [
+        pytest.param([*FALLING, 1.95], [], id="within the tolerance"),
+        pytest.param([*FALLING, 1.97], [10], id="beyond the tolerance"),
+        pytest.param([*FALLING, 1.925, 1.95, 1.975], [12], id="small rises add up"),
+        pytest.param([*FALLING, 3, 3, 3.1], [10, 12], id="one outlier widens nothing"),
+        pytest.param([*FALLING, math.nan, math.nan], [10], id="not finite"),
+        pytest.param([2, 2.1], [0], id="the first round"),
+        pytest.param([2, 1.7, 2, 1.6, 2.1, 1.7, 2], [], id="a noisy run"),
+        pytest.param([-2, -2, -1.99, -1.9], [2], id="negative losses"),
+    ],
+)
+def test_derives_the_threshold_from_the_run(
+    losses: list[float], rounds: list[int], unit: float
+) -> None:
+    assert alarming_rounds([unit * loss for loss in losses]) == rounds
+
+
+@pytest.mark.parametrize("estimator", ["plain", "momentum"])
+@pytest.mark.parametrize("round", [0, 12, 19])
+def test_removes_a_single_harmful_round(round: int, estimator: str) -> None:
+    simulation = Simulation(experiment(*burst(round), f"estimator.kind={estimator}"))
+
+    records = finish(simulation)
+
+    assert [record.round for record in records if "loss_alarm" in record.hooks] == [round]
+    (rollback,) = simulation.session.totals.rollbacks
+    assert (rollback.devices, rollback.restored) == ([2, 5, 8], round)
+
+
+@pytest.mark.parametrize("stop", [12, 13, 14])
+def test_a_restart_and_a_replay_change_no_audit(stop: int) -> None:
+    prepared = experiment(*burst(12))
+    expected = [record.participation for record in finish(Simulation(prepared))]
+    first = Simulation(prepared)
+    for _ in range(stop):
+        first.record(first.run_round())
+    snapshot = first.snapshot()
+    values = json.loads(json.dumps(snapshot.values, allow_nan=False))
+
+    resumed = finish(Simulation(prepared, snapshot=replace(snapshot, values=values)))
+    replayed = finish(Simulation(prepared, participation=expected))
+
+    audits = [participation.audit for participation in expected]
+    assert [record.participation.audit for record in resumed] == audits[stop:]
+    assert [record.participation.audit for record in replayed] == audits
+
+
+def test_false_alarms_change_no_model_and_stay_within_their_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    quiet = Simulation(experiment())
+    assert sum(audit_counts(finish(quiet))) == 0
+    exponents = count()
+    exploding = SampleLoss(lambda _: 10.0 ** next(exponents), cost=0)
+    monkeypatch.setattr(Audits, "_sample_loss", lambda *_: exploding)
+    alarmed = Simulation(experiment())
+
+    records = finish(alarmed)
+
+    assert audit_counts(records) == [10, 10] + [1] * 18
+    assert np.array_equal(alarmed.session.state.model, quiet.session.state.model)
+
+
+def test_a_server_draws_secret_samples() -> None:
+    prepared = experiment()
+    model = np.random.default_rng(0).normal(size=prepared.objective.dimension)
+
+    def sample_loss(**options: Any) -> float:
+        hooks = Session(prepared, **options).hooks
+        return next(hook for hook in hooks if isinstance(hook, LossAlarm))._loss(model)
+
+    assert sample_loss() == sample_loss() != sample_loss(entropy=lambda _: 1234)
+
+
+@pytest.mark.parametrize(("batch_size", "loss_s"), [(1, 3), (32, 1), (140, 0.25)])
+def test_the_simulated_clock_charges_for_the_losses(batch_size: int, loss_s: float) -> None:
+    """The alarm takes 3, 32 and 35 samples, and a forward pass is a third of a gradient."""
+    settings = "rounds=1", "step.learning_rate=1e-6", "network.compute_s=3"
+
+    (record,) = finish(Simulation(experiment(*settings, f"sampling.batch_size={batch_size}")))
+
+    assert record.simulated_seconds == pytest.approx(3 + 2 * loss_s)
