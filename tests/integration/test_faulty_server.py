@@ -1,6 +1,7 @@
 """A server whose audits miscompute leaves no honest device banned, and no certificate revoked."""
 
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,7 @@ import pytest
 from support.cluster import PATIENCE_S, SMALL, devices, free_address, serving, summary_in
 from support.expected_errors import raises
 from support.loopback import loopback_server
-from support.miscomputing import miscompute
+from support.miscomputing import at_first, miscompute
 from support.notices import codes
 from support.parity import run_simulated
 
@@ -17,8 +18,10 @@ from comlad.experiment import read_experiment
 from comlad.rounds import ArithmeticProbe
 from comlad_deploy.keys._authority import make_keys
 from comlad_lab.commands.verify import verify
+from comlad_server.audit._confirmation import REPETITIONS
 from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.records import Finding
+from comlad_server.rounds import Work
 from comlad_server.security.admission import Peers
 from comlad_server.setup import prepare
 
@@ -133,3 +136,51 @@ def test_a_miscomputed_fingerprint_refuses_nobody(
     with loopback_server(FLIPPING, tmp_path) as server:
         assert server.connect(range(5)).result(PATIENCE_S) == FLIPPING["rounds"]
         server.finish()
+
+
+def test_revokes_a_certificate_only_once_the_ban_is_final(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = tmp_path / "keys"
+    make_keys(keys, 5)
+    attack = {"devices": HONEST["devices"] | {"byzantine": [0]}, "attack": {"kind": "sign-flip"}}
+    enforce = AuditEnforcement.work_after_close
+    revoked_counts = []
+
+    def enforce_and_count(enforcement: AuditEnforcement) -> Iterable[Work]:
+        work = enforce(enforcement)
+        revoked_counts.append(len(revoked(keys)))
+        return work
+
+    monkeypatch.setattr(AuditEnforcement, "work_after_close", enforce_and_count)
+
+    with loopback_server(HONEST | attack, tmp_path, keys=keys) as server:
+        clients = [server.connect([device]) for device in range(5)]
+        summary = server.finish()
+        assert "excluded by an audit" in str(clients[0].exception(PATIENCE_S))
+
+    assert banned(summary) == [0]
+    # The audit of round 0 fails, and each later round repeats it once.
+    assert revoked_counts.index(1) == REPETITIONS
+
+
+@pytest.mark.parametrize(("estimator", "wrong_count"), [("plain", 3), ("momentum", 2)])
+def test_an_acquitted_device_returns_without_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, estimator: str, wrong_count: int
+) -> None:
+    keys = tmp_path / "keys"
+    make_keys(keys, 5)
+    audit = HONEST["audit"] | {"lookback": 100}  # a lookback would use up the faults
+    tables = HONEST | {"estimator": {"kind": estimator}, "audit": audit}
+    miscompute(monkeypatch, at_first(wrong_count, device=3, round=2))
+
+    with loopback_server(tables, tmp_path, keys=keys) as server:
+        with server.devices(*([device] for device in range(5))):
+            summary = server.finish()
+        last_round = server.rounds()[-1]
+
+    assert [each["kind"] for each in summary["audit"]["caught"]] == ["wrong", "acquitted"]
+    assert server.count("joined") == 5
+    assert 3 in last_round.participation.accepted(5)
+    assert not revoked(keys)
+    assert sum(line.startswith("lifted later") for line in verify(server.out, rounds=1)) == 1

@@ -50,13 +50,13 @@ def run_rounds(simulation: Simulation, count: int) -> None:
 
 @pytest.mark.parametrize("wrong_count", [1, 2, 3])
 @pytest.mark.parametrize("kind", ["plain", "ef21", "byz-dm21"])
-def test_a_short_fault_only_causes_a_warning(
+def test_a_short_fault_in_the_last_round_only_causes_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, wrong_count: int
 ) -> None:
-    """After three wrong recomputations, only the rollback history acquits the device."""
+    """The last round confirms its mismatches at once, so not even a provisional ban follows."""
     prepared = audited(**with_estimator(kind))
     healthy = run_simulated(prepared, tmp_path / "healthy")
-    miscompute(monkeypatch, at_first(wrong_count, device=3, round=2))
+    miscompute(monkeypatch, at_first(wrong_count, device=3, round=3))
 
     summary = run_simulated(prepared, tmp_path / "faulty")
 

@@ -22,7 +22,7 @@ class TestBan:
         assert driver.close() == Tally((0, 1, 3, 4), 0)
         assert driver.cohort.rejected == {2: "failed an audit"}
         assert driver.cohort.excluded == {2}
-        assert driver.coordinator.roster.banned == {2: ("failed an audit", 0)}
+        assert driver.coordinator.roster.banned == {2: ("failed an audit", 0, False)}
 
     def test_stops_the_open_round_from_waiting_for_the_device(self) -> None:
         driver = Driver(tolerate=1).open()

@@ -15,6 +15,7 @@ from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
+from comlad_server.audit._confirmation import REPETITIONS
 from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.event_loop.training_run import TrainingRun
 from comlad_server.records import Finding, standing_bans, to_json_values
@@ -51,6 +52,7 @@ class Server:
         self.enforcement = AuditEnforcement(
             self.auditor,
             directory,
+            first_round=session.state.round,
             lifecycle=parts_of(session).lifecycle,
             peers=Peers(self._keys),
             notices=Mock(),
@@ -64,6 +66,10 @@ class Server:
     def run_round(self) -> None:
         self._simulation.record(self._simulation.run_round())
         self.enforcement.work_after_close()
+
+    def run_until_ban_is_final(self) -> None:
+        for _ in range(1 + REPETITIONS):
+            self.run_round()
 
     def banned(self) -> set[int]:
         return {finding.device for finding in standing_bans(self.auditor.sanctions.findings)}
@@ -112,7 +118,7 @@ def test_bans_all_devices_of_a_certificate(tmp_path: Path, revoke: str, revoked:
     server = Server(tmp_path, f"audit.revoke={revoke}")
     server.join(0, 4, 5)  # the run has no device 5
 
-    server.run_round()
+    server.run_until_ban_is_final()
 
     assert server.banned() == {0, 4}
     assert server.revoked() == revoked
@@ -124,17 +130,29 @@ def test_a_second_certificate_cannot_get_further_devices_banned(tmp_path: Path) 
     server.join(0, 3)
     server.join(0, 4)
 
-    server.run_round()
+    server.run_until_ban_is_final()
 
     assert server.banned() == {0}
+
+
+def test_a_new_certificate_does_not_divert_a_provisional_ban(tmp_path: Path) -> None:
+    server = Server(tmp_path)
+    server.join(0, 4)
+    server.run_round()
+
+    server.enforcement.joined([0], Call(PeerIdentity.of_devices([0]), SERIAL + 1))
+    server.run_until_ban_is_final()
+
+    assert server.banned() == {0, 4}
+    assert server.revoked() == {SERIAL}
 
 
 def test_a_restart_completes_a_ban_from_its_first_finding(tmp_path: Path) -> None:
     server = Server(tmp_path)
     server.join(0, 4)
     server.run_round()
-    (tmp_path / "audits/0-4-key/finding.json").unlink()
-    (tmp_path / f"keys/server/caught/{SERIAL:x}.txt").unlink()
+    assert server.banned() == {0}
+    assert not server.revoked()
 
     restarted = Server(tmp_path)
 
@@ -145,11 +163,12 @@ def test_a_restart_completes_a_ban_from_its_first_finding(tmp_path: Path) -> Non
 def test_a_server_that_suspects_itself_lifts_its_revocations(tmp_path: Path) -> None:
     server = Server(tmp_path)
     server.join(0)
-    server.run_round()
+    server.run_until_ban_is_final()
+    assert server.revoked()
     # The server dies right after it has written this finding.
-    cleared = Finding(0, round=1, kind="cleared", reason="most devices have failed", out=False)
-    (tmp_path / "audits/1-0-cleared").mkdir()
-    (tmp_path / "audits/1-0-cleared/finding.json").write_text(json.dumps(to_json_values(cleared)))
+    cleared = Finding(0, round=4, kind="cleared", reason="most devices have failed", out=False)
+    (tmp_path / "audits/4-0-cleared").mkdir()
+    (tmp_path / "audits/4-0-cleared/finding.json").write_text(json.dumps(to_json_values(cleared)))
 
     restarted = Server(tmp_path)
 

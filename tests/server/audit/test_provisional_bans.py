@@ -1,0 +1,83 @@
+"""A mistaken ban is provisional, and leaves no step in the model."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.miscomputing import at_first, miscompute
+from support.parity import run_simulated
+from support.samples import small, with_estimator
+
+from comlad_lab.commands.verify import verify
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor
+from comlad_server.setup import PreparedRun
+
+
+def audited(*assignments: str, **changes: Any) -> PreparedRun:
+    """Seven honest devices with f = 2, whose replies are all audited."""
+    own = {
+        "rounds": 6,
+        "devices": {"count": 7, "tolerate": 2},
+        "aggregator": {"before": [{"kind": "arc"}]},
+        "attack": None,
+        "audit": {"per_round": 7, "closing": 1},
+    }
+    return small(*assignments, **own | changes)
+
+
+def run_until(simulation: Simulation, round: int | None = None) -> None:
+    """Run the rounds before `round`; by default, run all."""
+    session = simulation.session
+    while not session.progress.is_over and session.state.round != round:
+        simulation.record(simulation.run_round())
+
+
+def auditor_of(simulation: Simulation) -> Auditor:
+    return next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
+
+
+@pytest.mark.parametrize(
+    ("kind", "wrong_count"), [("plain", 1), ("plain", 3), ("ef21", 2), ("byz-dm21", 3)]
+)
+def test_an_acquittal_discards_the_rounds_since_the_ban(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, wrong_count: int
+) -> None:
+    miscompute(monkeypatch, at_first(wrong_count, device=3, round=2))
+
+    audit = run_simulated(audited(**with_estimator(kind)), tmp_path)["audit"]
+
+    assert [each["kind"] for each in audit["caught"]] == ["wrong", "acquitted"]
+    discarded: set[int] = set()
+    for rollback in audit["rollbacks"]:
+        if rollback["discarded"]:
+            discarded.update(range(rollback["restored"], rollback["round"] + 1))
+    assert discarded.issuperset(range(3, audit["caught"][-1]["round"] + 1))
+    assert sum(line.startswith("lifted later") for line in verify(tmp_path, rounds=1)) == 1
+
+
+@pytest.mark.parametrize("stop", [3, 4, 5, 6])
+@pytest.mark.parametrize(
+    "assignments", [(), ("network.compute_s=1", "devices.per_round=6", "audit.per_round=6")]
+)
+def test_resumes_to_the_same_model_around_an_acquittal(
+    monkeypatch: pytest.MonkeyPatch, assignments: tuple[str, ...], stop: int
+) -> None:
+    prepared = audited(*assignments, **with_estimator("byz-dm21"))
+
+    def start_with_fault() -> Simulation:
+        miscompute(monkeypatch, at_first(2, device=3, round=2), "_verifier")
+        miscompute(monkeypatch, at_first(1, device=3, round=2), "_rollback")
+        return Simulation(prepared)
+
+    whole = start_with_fault()
+    run_until(whole)
+    stopped = start_with_fault()
+    run_until(stopped, stop)
+
+    resumed = Simulation(prepared, snapshot=stopped.snapshot())
+    run_until(resumed)
+
+    assert auditor_of(resumed).sanctions.findings[-1].kind == "acquitted"
+    np.testing.assert_array_equal(resumed.session.state.model, whole.session.state.model)
