@@ -186,14 +186,14 @@ class Sanctions:
     def _may_defer_confirmation(self, audit: RoundAudit) -> bool:
         """Return True if the run could continue after a mistaken ban, and undo it cheaply."""
         history = self._confirmation.history
-        is_history_full = history is not None and not history.is_complete
-        if is_history_full or self.is_last_round(audit.plan.round):
+        can_roll_back = history is not None and history.is_complete
+        if not can_roll_back or self.is_last_round(audit.plan.round):
             return False
 
         devices = self._coordinator.devices
         accused = self.queue.pending.keys()
         lost = self._lost_with({*accused, *audit.first_wrong_round, *audit.failed_witnesses})
-        return len(lost) <= devices.tolerated and devices.indispensable.isdisjoint(accused)
+        return len(lost) <= devices.tolerated and self._coordinator.can_spare(accused)
 
     def _lost_with(self, failed: Collection[int]) -> set[int]:
         """All devices that would be banned once these devices and their certificates are."""

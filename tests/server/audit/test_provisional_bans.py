@@ -81,3 +81,17 @@ def test_resumes_to_the_same_model_around_an_acquittal(
 
     assert auditor_of(resumed).sanctions.findings[-1].kind == "acquitted"
     np.testing.assert_array_equal(resumed.session.state.model, whole.session.state.model)
+
+
+@pytest.mark.parametrize(
+    "assignment", ["audit.rollback=false", "audit.history_mb=0", "devices.quorum=5"]
+)
+def test_confirms_at_once_if_a_mistaken_ban_could_not_be_undone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, assignment: str
+) -> None:
+    """With the quorum, two silent attackers could block the round that leads to the acquittal."""
+    miscompute(monkeypatch, at_first(1, device=3, round=2))
+
+    summary = run_simulated(audited(assignment), tmp_path)
+
+    assert not summary["audit"]["caught"]
