@@ -19,6 +19,7 @@ from comlad.rounds import ArithmeticProbe
 from comlad_deploy.keys._authority import make_keys
 from comlad_lab.commands.verify import verify
 from comlad_server.audit._confirmation import REPETITIONS
+from comlad_server.coordinator._start import StartPolicy
 from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.records import Finding
 from comlad_server.rounds import Work
@@ -183,4 +184,34 @@ def test_an_acquitted_device_returns_without_a_restart(
     assert server.count("joined") == 5
     assert 3 in last_round.participation.accepted(5)
     assert not revoked(keys)
+    assert sum(line.startswith("lifted later") for line in verify(server.out, rounds=1)) == 1
+
+
+@pytest.mark.parametrize("failing_round", [2, 3, 4, 5, 6])
+def test_an_acquitted_device_that_misses_a_restart_does_not_lower_f(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_round: int
+) -> None:
+    """The ban is in round 2, the acquittal in round 4, and its rollback in round 5."""
+    enforce = AuditEnforcement.work_after_close
+
+    def enforce_and_die(enforcement: AuditEnforcement) -> Iterable[Work]:
+        work = enforce(enforcement)
+        if enforcement._auditor.audit.plan.round == failing_round:
+            raise RoundError("died", code="server-fault")
+        return work
+
+    with monkeypatch.context() as patch:
+        miscompute(patch, at_first(2, device=4, round=2))
+        patch.setattr(AuditEnforcement, "work_after_close", enforce_and_die)
+        with loopback_server(HONEST, tmp_path) as server:
+            server.connect(range(5))
+            with raises("server-fault", error=RoundError):
+                server.finish()
+
+    monkeypatch.setattr(StartPolicy, "_resume_wait_s", lambda *_, **__: 0.0)
+    with loopback_server(HONEST, tmp_path, resume=True) as server, server.devices(range(4)):
+        summary = server.finish()
+
+    assert not banned(summary)
+    assert not any(record.participation.excluded for record in server.rounds())
     assert sum(line.startswith("lifted later") for line in verify(server.out, rounds=1)) == 1

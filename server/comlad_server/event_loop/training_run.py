@@ -106,7 +106,9 @@ class TrainingRun:
             observe=observe,
         )
         # An excluded device that no audit has banned must have had its certificate revoked.
-        for device in session.totals.excluded:
+        findings = session.totals.findings
+        ever_banned = {each.device for each in findings if each.is_ban or each.lifts_ban}
+        for device in sorted(set(session.totals.excluded) - ever_banned):
             connections.lifecycle.exclude_revoked(device, "its certificate was revoked")
         self.service = create_service(
             prepared,
