@@ -26,6 +26,7 @@ from comlad_server.storage.audit_files import (
     read_case,
     read_findings,
     read_key,
+    read_tolerance,
     write_audit,
 )
 
@@ -73,7 +74,9 @@ class AuditEnforcement(ServerHook):
         for ban in standing_bans(sanctions.findings):
             if ban.kind == "wrong" and ban not in in_checkpoint:  # it may be provisional
                 case, scale = read_case(self._directory, ban)
-                has_tolerance = ban.device in auditor.heterogeneous_ids
+                has_tolerance = read_tolerance(self._directory, ban) > 0
+                if has_tolerance:  # the device may have joined after the checkpoint
+                    auditor.heterogeneous_ids.add(ban.device)
                 sanctions.queue.add(case, scale, has_tolerance=has_tolerance)
             if ban in findings and (key := read_key(self._directory, ban)):
                 self._keys[ban.device] = key

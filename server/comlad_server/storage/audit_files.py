@@ -200,6 +200,13 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
         return case, contents["scale"]
 
 
+def read_tolerance(directory: Path, finding: Finding) -> float:
+    """Read the rounding error that the audit of a wrong reply allowed; 0 for an exact audit."""
+    file = _finding_folder(directory, finding) / "finding.json"
+    with translate_read_errors(file):
+        return float(json.loads(file.read_bytes())["tolerance"])
+
+
 def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
     """Read the replies of a round by device id; they exist only with [audit] keep_replies."""
     file = directory / AUDITS / "replies" / f"{round}.npz"

@@ -8,13 +8,14 @@ import numpy as np
 import pytest
 from support.connection_parts import parts_of
 from support.disk import Disk
+from support.miscomputing import miscompute
 from support.samples import small
 from support.withholding import withhold
 
 from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor
+from comlad_server.audit import Auditor, Verifier
 from comlad_server.audit._confirmation import REPETITIONS
 from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.event_loop.training_run import TrainingRun
@@ -213,3 +214,20 @@ def test_a_missing_state_is_a_durable_debt_but_not_a_ban(
     restarted.enforcement.work_while_waiting()
 
     assert not disk.flushed_names(tmp_path / "audits/debts")
+
+
+def test_a_restart_repeats_an_audit_with_its_tolerance(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = Server(tmp_path, HONEST, "estimator.kind=plain")
+    server.auditor.heterogeneous_ids.add(0)  # as when it joins with different hardware
+    with monkeypatch.context() as patch:
+        miscompute(patch, lambda device, *_: device == 0)
+        server.run_round()
+    assert server.banned() == {0}
+
+    # With different rounding, no reply has exactly the bytes that the server computes.
+    monkeypatch.setattr("comlad_server.audit._verifier._has_bytes", lambda *_: False)
+    monkeypatch.setattr(Verifier, "first_scale", lambda *_: server.auditor.scale)
+
+    assert not Server(tmp_path, HONEST, "estimator.kind=plain").banned()
