@@ -90,15 +90,20 @@ class Confirmation:
             return AuditVerdict(scale)
         return verdict
 
-    def fails_again(self, case: Case, scale: float, *, has_tolerance: bool) -> bool:
+    def fails_again(
+        self, case: Case, scale: float, *, has_tolerance: bool, is_inherited: bool = False
+    ) -> bool:
         """Repeat a failed audit once; raises RoundError if the server is faulty.
 
         `has_tolerance` describes the first audit. Otherwise, a caught device could get acquitted by
-        joining again with different hardware.
+        joining again with different hardware. `is_inherited` is True if an earlier process made
+        that audit. Its mistakes must not stop this process, or they would stop every resume.
         """
         verdict = self._recompute(case, scale)
         passes = not verdict.reason if has_tolerance else verdict.is_exact
         if passes:
+            if is_inherited:
+                self._stops_at += 1
             self.note_miscomputation()
         return not passes
 

@@ -27,12 +27,14 @@ class Mismatch:
         scale: The gradient magnitude that set the audit's rounding tolerance.
         has_tolerance: False if the audit required the exact bytes.
         repetitions_left: The number of further failures that confirm the mismatch.
+        is_inherited: True if an earlier server process made the audit.
     """
 
     case: Case
     scale: float
     has_tolerance: bool
     repetitions_left: int = REPETITIONS
+    is_inherited: bool = False
 
 
 class ConfirmationQueue:
@@ -56,8 +58,10 @@ class ConfirmationQueue:
         """The number of recomputations that would confirm all pending mismatches."""
         return sum(mismatch.repetitions_left for mismatch in self.pending.values())
 
-    def add(self, case: Case, scale: float, *, has_tolerance: bool) -> None:
-        self.pending[case.device] = Mismatch(case, scale, has_tolerance)
+    def add(
+        self, case: Case, scale: float, *, has_tolerance: bool, is_inherited: bool = False
+    ) -> None:
+        self.pending[case.device] = Mismatch(case, scale, has_tolerance, is_inherited=is_inherited)
 
     def work(self, repetitions: int) -> Iterator[Compute]:
         """Repeat up to this many audits. An item raises RoundError if the server is faulty."""
@@ -94,7 +98,10 @@ class ConfirmationQueue:
     def _repeat(self, mismatch: Mismatch) -> None:
         device = mismatch.case.device
         is_wrong = self._confirmation.fails_again(
-            mismatch.case, mismatch.scale, has_tolerance=mismatch.has_tolerance
+            mismatch.case,
+            mismatch.scale,
+            has_tolerance=mismatch.has_tolerance,
+            is_inherited=mismatch.is_inherited,
         )
         repetitions_left = mismatch.repetitions_left - 1
         if is_wrong and repetitions_left:
@@ -118,6 +125,7 @@ def _restored(saved: HookState) -> Iterator[Mismatch]:
             scale=entry["scale"],
             has_tolerance=entry["has_tolerance"],
             repetitions_left=entry["repetitions_left"],
+            is_inherited=True,
         )
 
 

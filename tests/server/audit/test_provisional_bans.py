@@ -95,3 +95,17 @@ def test_confirms_at_once_if_a_mistaken_ban_could_not_be_undone(
     summary = run_simulated(audited(assignment), tmp_path)
 
     assert not summary["audit"]["caught"]
+
+
+def test_the_mistakes_of_an_earlier_process_do_not_stop_a_restart() -> None:
+    prepared = audited("devices.tolerate=3")
+    stopped = Simulation(prepared)
+    with pytest.MonkeyPatch.context() as patch:
+        miscompute(patch, lambda device, *_: device < 3)
+        run_until(stopped, 1)
+    resumed = Simulation(prepared, snapshot=stopped.snapshot())
+    assert len(resumed.session.coordinator.roster.banned) == 3
+
+    auditor_of(resumed).sanctions.confirm_after_restart(1)
+
+    assert not resumed.session.coordinator.roster.banned
