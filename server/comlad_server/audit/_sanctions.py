@@ -164,8 +164,8 @@ class Sanctions:
                 self._clear_all(finding.round)
             else:
                 self.apply_findings([finding])
-        for device in self.queue.pending.keys() - self._coordinator.roster.banned.keys():
-            del self.queue.pending[device]
+            if finding.kind == "acquitted":
+                self.queue.pending.pop(finding.device, None)
         for debt in debts:
             self.debts.add(debt)
 

@@ -12,6 +12,7 @@ from support.samples import small, with_estimator
 from comlad_lab.commands.verify import verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
+from comlad_server.records import Finding
 from comlad_server.setup import PreparedRun
 
 
@@ -109,3 +110,19 @@ def test_the_mistakes_of_an_earlier_process_do_not_stop_a_restart() -> None:
     auditor_of(resumed).sanctions.confirm_after_restart(1)
 
     assert not resumed.session.coordinator.roster.banned
+
+
+def test_a_restart_does_not_lift_a_ban_that_follows_an_acquittal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    miscompute(monkeypatch, at_first(1, device=3, round=0))
+    simulation = Simulation(audited())
+    run_until(simulation, 1)
+    sanctions = auditor_of(simulation).sanctions
+    acquittal = Finding(3, round=1, kind="acquitted", reason="", out=False)
+    second_ban = Finding(3, round=4, kind="earlier", reason="")
+
+    sanctions.resume([acquittal, second_ban], debts=())
+    sanctions.confirm_after_restart(1)
+
+    assert sanctions.final_bans == [second_ban]
