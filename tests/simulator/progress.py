@@ -76,6 +76,8 @@ class ProgressOracle:
         self._started_at = now()
         self._left_out: set[int] = set()
         self._attackers_delay_s = 0.0
+        self._is_in_last_audit = False
+        self._spent_reserve_s = 0.0  # an upper bound
         self.has_reported_delay = False
         self.attendance = Attendance(experiment.devices, uses_krum=self._scenario.uses_krum)
         self.time = TimeOracle(
@@ -98,6 +100,8 @@ class ProgressOracle:
     ) -> None:
         self.attendance.handled(coordinator, event, actions)
         self.time.update()
+        if isinstance(event, events.StatesMissing):
+            self._note_state_wait(event)
         could_resume = not self._is_first_start and not self.attendance.has_too_few
         if could_resume or isinstance(event, events.Published):
             self._start_clock()
@@ -191,6 +195,13 @@ class ProgressOracle:
         self.time.start()
         self._coverage.has_time_bound = True
 
+    def _note_state_wait(self, missing: events.StatesMissing) -> None:
+        """The audit of the last round may spend the reserve, and then extend the run."""
+        if self._is_in_last_audit:
+            earned_s = (self.time.budget or 0.0) * self.time.needed_s
+            self._spent_reserve_s = _RESERVED_SHARE * earned_s
+        self._is_in_last_audit = missing.is_last_round
+
     def _disturb_round(self) -> None:
         if self.attendance.round is not None:
             self.attendance.round.is_calm = False
@@ -239,7 +250,9 @@ class ProgressOracle:
         earned_s = (1 - _RESERVED_SHARE) * (self.time.budget or 0.0) * earning_s
 
         earlier_s = self.time.needed_s + self.time.delay_s - round.seconds
-        return earning_s + earned_s + max(FIRST_BALANCE_S - earlier_s, 0.0)
+        # Added rounds first refill the reserve for the new end of the run.
+        savings_s = max(FIRST_BALANCE_S - earlier_s, -self._spent_reserve_s)
+        return earning_s + max(earned_s + savings_s, 0.0)
 
     def _note_cost(self, round: RoundFacts) -> None:
         """Note the facts about a calm round that the run's warnings must mention."""
