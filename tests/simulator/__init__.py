@@ -7,7 +7,7 @@ exactly. Read the modules in this order:
 - `scenario` and `methods`: the experiment and the sites of a seed;
 - `faults`, `endings` and `calm`: accidents, and the calm rounds that follow them;
 - `attackers`, `delays` and `wasted_bytes`: misuses of the protocol;
-- `oracles` and `buffers`: the safety promises, as checks;
+- `oracles`, `bans` and `buffers`: the safety promises, as checks;
 - `attendance`, `time_bound` and `progress`: the facts about waiting, and the progress promises;
 - `limits`, `excuses` and `coverage`: the stated limits, and how often they apply;
 - `byte_counts`, `byte_medians` and `downloads`: the checks of the ledger;

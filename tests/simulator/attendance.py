@@ -23,6 +23,7 @@ class RoundFacts:
         lagging: The devices that still owed an earlier reply when the round opened.
         absent: The devices that were offline or suspended at that time.
         suspended: The devices that were suspended at any time during the round.
+        banned: The devices that were banned at any time during the round.
         sent: The devices that were sent this round.
         accepted: The devices with a valid update.
         accepted_after_s: The time from the start of the round to each of these updates.
@@ -38,6 +39,7 @@ class RoundFacts:
     lagging: Set[int]
     absent: Set[int]
     suspended: set[int]
+    banned: set[int]
     sent: set[int] = field(default_factory=set)
     accepted: set[int] = field(default_factory=set)
     accepted_after_s: dict[int, float] = field(default_factory=dict)
@@ -97,7 +99,8 @@ class Attendance:
                 weighting = weighting.restricted_to(self.round.drawn, f)
             weights = None if weighting is None else weighting.weights
         drawn = set(self.devices.members) if self.round is None else self.round.drawn
-        return Requirement(self.devices, drawn, self.banned, weights, self._uses_krum)
+        banned = self.banned if self.round is None else self.round.banned
+        return Requirement(self.devices, drawn, banned, weights, self._uses_krum)
 
     @property
     def has_few_sample_counts(self) -> bool:
@@ -108,8 +111,8 @@ class Attendance:
 
     @property
     def unusable(self) -> set[int]:
-        """The devices whose updates do not count."""
-        return self.suspended | self.banned
+        """The devices whose updates do not count. An acquittal takes effect in the next round."""
+        return self.suspended | (self.banned if self.round is None else self.round.banned)
 
     @property
     def owing(self) -> set[int]:
@@ -157,6 +160,7 @@ class Attendance:
             lagging=set(self._sent_at),
             absent=absent,
             suspended=set(self.suspended),
+            banned=set(self.banned),
         )
 
     def closed(self) -> None:
@@ -226,6 +230,8 @@ def _note_reply(round: RoundFacts, event: events.Event) -> None:
             round.accepted.discard(device)
         case events.Suspended(device):
             round.suspended.add(device)
+        case events.Banned(device):
+            round.banned.add(device)
         case events.Declined(devices):
             round.declined.update(round.sent.intersection(devices))
         case events.Replied(processes):

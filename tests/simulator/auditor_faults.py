@@ -29,18 +29,24 @@ class FaultyAuditor:
         self._rng = Random(f"auditor faults {world.oracles.scenario.tables['seed']}")
         self._process: Process | None = None  # the faulty server process
         self._wrong_count = 0.0  # the number of further recomputations that are wrong
+        self._spares_references = False
 
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Route the server's recomputations through this object during the block."""
         is_wrong = self._is_wrong
+        miscomputed = self._world.oracles.bans.miscomputed
+
+        def is_reference_wrong() -> bool:
+            return not self._spares_references and is_wrong()
 
         class Probe(ArithmeticProbe):
             def fingerprint(self, subset: int) -> bytes:
-                return b"wrong" if is_wrong() else super().fingerprint(subset)
+                return b"wrong" if is_reference_wrong() else super().fingerprint(subset)
 
         def recompute(group: DeviceGroup, assignment: Assignment, states: Any) -> DeviceRound:
             if is_wrong():
+                miscomputed.add((group.devices[0], assignment.round))
                 assignment = replace(assignment, model=assignment.model + 1)
             return run_devices(group, assignment, states)
 
@@ -67,7 +73,9 @@ class FaultyAuditor:
         world = self._world
         seconds = rng.choice([1, 20])
         self._process = world.server.process
-        self._wrong_count = rng.choice([1, 1, 2, 3, math.inf, math.inf])
+        self._wrong_count = rng.choice([1, 1, 2, 2, 2, 3, math.inf, math.inf])
+        # A device with a state is banned only if the search of the history is wrong too.
+        self._spares_references = self._wrong_count == 2 and rng.random() < 0.7
         world.log(f"up to {self._wrong_count} recomputations are wrong within {seconds} s")
         world.oracles.may_blame_server = self._wrong_count > 1
         await asyncio.sleep(seconds)

@@ -15,6 +15,7 @@ from comlad_device.script import ScriptNotes
 from comlad_device.script._facts import FactReader
 from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.advice._left_out import LeftOutDevices
+from comlad_server.audit import Rollback
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._tracked_states import TrackedStates
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
@@ -29,7 +30,7 @@ from comlad_server.coordinator._state_wait import StateWait
 from comlad_server.ledger import ConfiguredAttackers, DownloadPurposes, Purpose
 from comlad_server.ledger._figures import DeviceCosts
 from comlad_server.ledger.traffic_counter import TrafficCounter
-from comlad_server.records import read_traffic_file
+from comlad_server.records import Finding, read_traffic_file
 from comlad_server.security.limits import DownloadLimit
 from comlad_server.storage.join_file import JoinFile
 from comlad_server.storage.result_files import Results
@@ -80,7 +81,16 @@ def _ban_for_missing_state() -> _Patch:
 
 
 def _unconfirmed_ban() -> _Patch:
-    return patch.object(Confirmation, "verify", lambda self, *given: self._verifier.verify(*given))
+    return patch.object(Confirmation, "fails_again", return_value=True)
+
+
+def _acquittal_keeps_steps() -> _Patch:
+    original = Rollback._unsearched_findings
+
+    def without_acquittals(rollback: Rollback) -> list[Finding]:
+        return [finding for finding in original(rollback) if finding.kind != "acquitted"]
+
+    return patch.object(Rollback, "_unsearched_findings", without_acquittals)
 
 
 def _uncapped_counts() -> _Patch:
@@ -318,6 +328,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "result-of-older-model": _result_of_older_model,
     "ban-for-missing-state": _ban_for_missing_state,
     "unconfirmed-ban": _unconfirmed_ban,
+    "acquittal-keeps-steps": _acquittal_keeps_steps,
     "uncapped-counts": _uncapped_counts,
     "unnoticed-skips": _unnoticed_skips,
     "count-in-ready": _count_in_ready,

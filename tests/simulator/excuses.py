@@ -114,7 +114,7 @@ class Excuses:
 
     def left_out(self, round: RoundFacts) -> set[int]:
         """The honest devices that could have sent an update, but have none in the round."""
-        unable = self._skipping(round) | round.suspended | self._losses.exited
+        unable = self._skipping(round) | round.suspended | round.banned | self._losses.exited
         return (self.honest & round.drawn) - round.accepted - unable
 
     def _why_final_wait_hangs(self) -> Reason | None:

@@ -30,7 +30,7 @@ from comlad.experiment import Experiment, write_experiment
 from comlad.rounds import Assignment, DeviceGroup, Devices
 from comlad_device.launcher.process import OutdatedScriptError, RunReplacedError
 from comlad_server.connections.lifecycle import StreamLifecycle
-from comlad_server.coordinator import Coordinator, ReplyStatus, Tally
+from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, events
 from comlad_server.events import Event
 from comlad_server.events.defense import AuditFailed, ReplyRejected
 from comlad_server.events.devices import StateLost
@@ -45,6 +45,7 @@ from comlad_server.session import ClosedRound, OpenRound, Session
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.recorder import RunRecorder
 from comlad_server.storage.run_file import RUN_FILE
+from simulator.bans import BanOracle
 from simulator.buffers import BufferOracle
 from simulator.byte_counts import ByteOracle
 from simulator.coverage import Coverage
@@ -85,6 +86,7 @@ class Oracles:
         subsets: Checks the subsets and the seeds of the scripts.
         joins: Checks the records of who took part.
         traffic: Checks the byte counts and their medians.
+        bans: Checks the bans of honest devices.
         may_blame_server: A fault has made several of the server's recomputations wrong.
     """
 
@@ -100,6 +102,7 @@ class Oracles:
         self.joins = JoinOracle(scenario, partial(self._violate, "join records"))
         self.traffic = ByteOracle(scenario, self._violate)
         self.progress = ProgressOracle(scenario, self.members, coverage, self._violate)
+        self.bans = BanOracle(partial(self._violate, "promise 3"))
         self.may_blame_server = False
         self._buffers = BufferOracle(partial(self._violate, "buffers"))
         self._downloads = DownloadOracle(partial(self._violate, "downloads"))
@@ -220,7 +223,7 @@ class Oracles:
         elif isinstance(event, ReplyRejected):
             self._violate("promise 1", f"honest device {event.device} counts as faulty")
         else:
-            self._violate("promise 3", f"honest device {event.device} is banned")
+            self.bans.accused(event.device, event.round)
 
     def _check_recorded_tasks(self, record: RoundRecord) -> None:
         """The dashboard draws the recorded subsets, so they must be those of the round's plan."""
@@ -235,6 +238,7 @@ class Oracles:
 
     def server_succeeded(self, summary: Mapping[str, Any]) -> None:
         self._check_training_took_place(summary)
+        self.bans.finished(self._last_model)
         self.progress.succeeded()
         if problem := _incomplete_results(self._directory):
             self._violate("promise 4", problem)
@@ -251,6 +255,7 @@ class Oracles:
 
     def server_gave_bad_verdict(self) -> None:
         """End the seed. The verdict and each skipped round have already been checked."""
+        self.bans.finished(self._last_model)
         self._finish()
 
     async def next_events(self, count: int, timeout_s: float | None) -> None:
@@ -305,6 +310,7 @@ class Oracles:
         self.subsets.opened(opened.plan, session.method.coding)
         self._is_training = True
         state = session.state
+        self.bans.opened(state)
         model = (state.sent or state).model
         sent_type = session.method.downlink.settings.dtype or model.dtype  # it may be narrower
         self._models[number] = model.astype(sent_type).astype(model.dtype).tobytes()
@@ -324,8 +330,10 @@ class Oracles:
 
     def _handled(self, actions: Any, coordinator: Coordinator, event: Any, *_: Any) -> None:
         self.progress.handled(actions, coordinator, event)
-        if banned := self._honest.intersection(coordinator.roster.excluded):
-            self._violate("promise 3", f"the honest devices {sorted(banned)} are excluded")
+        # A resumed server first applies its saved findings, including the bans that were lifted.
+        is_finding = isinstance(event, events.Banned | events.Cleared | events.Suspended)
+        if self._round is not None or not is_finding:
+            self.bans.check_roster(coordinator, self._honest)
         if problem := _broken_invariant(coordinator):
             self._violate("invariant", problem)
 
@@ -346,6 +354,7 @@ class Oracles:
         counted = {} if skipped else round.replies
         self.states.closed(round.number, counted, self._last_model)
         self._starts.closed(round.number, counted)
+        self.bans.closed(closed)
         if not skipped:
             assert round.tally is not None
             self._check_honest_majority(round.tally)
@@ -364,13 +373,16 @@ class Oracles:
             weights = dict(zip(tally.devices, tally.weights.tolist(), strict=True))
 
         # Only an attacker that has exposed itself, and has no update here, may lower f.
-        f = max(self._devices.tolerated_per_round - len(self._exposed - weights.keys()), 0)
+        # So may a mistaken ban, because `BanOracle` requires a rollback of this step.
+        faulty = (self._exposed | self.bans.mistaken) - weights.keys()
+        f = max(self._devices.tolerated_per_round - len(faulty), 0)
         worst = sum(sorted(weights.values(), reverse=True)[:f])
         if 2 * worst >= sum(weights.values()):
             self._violate("promise 1", f"{f} attackers could hold half of the weights {weights}")
         if tally.f < worst:
             self._violate("promise 1", f"f = {tally.f}, but {f} attackers could hold {worst}")
-        actual = sum(weights.get(device, 0) for device in self._attackers)
+        attacker_weights = sorted((weights.get(each, 0) for each in self._attackers), reverse=True)
+        actual = sum(attacker_weights[len(self.bans.mistaken) :])  # each such ban hides one
         if actual <= tally.f:
             return
         if self._is_unlucky_draw(tally):
