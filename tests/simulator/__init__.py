@@ -9,6 +9,7 @@ exactly. Read the modules in this order:
 - `attackers`, `delays` and `wasted_bytes`: misuses of the protocol;
 - `oracles`, `bans` and `buffers`: the safety promises, as checks;
 - `attendance`, `time_bound` and `progress`: the facts about waiting, and the progress promises;
+- `alarms`: false loss alarms, and the bound on their audits;
 - `limits`, `excuses` and `coverage`: the stated limits, and how often they apply;
 - `byte_counts`, `byte_medians` and `downloads`: the checks of the ledger;
 - `simulation`: one run, from the first fault to the verdict;

@@ -93,6 +93,10 @@ def _acquittal_keeps_steps() -> _Patch:
     return patch.object(Rollback, "_unsearched_findings", without_acquittals)
 
 
+def _unlimited_alarms() -> _Patch:
+    return patch("comlad_server.audit._loss_alarm._BUDGET_PER_ROUND", 100)
+
+
 def _uncapped_counts() -> _Patch:
     return patch("comlad.algorithms.aggregation._weighting._default_cap", lambda *_: 1.0)
 
@@ -329,6 +333,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "ban-for-missing-state": _ban_for_missing_state,
     "unconfirmed-ban": _unconfirmed_ban,
     "acquittal-keeps-steps": _acquittal_keeps_steps,
+    "unlimited-alarms": _unlimited_alarms,
     "uncapped-counts": _uncapped_counts,
     "unnoticed-skips": _unnoticed_skips,
     "count-in-ready": _count_in_ready,

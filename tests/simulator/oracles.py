@@ -45,6 +45,7 @@ from comlad_server.session import ClosedRound, OpenRound, Session
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.recorder import RunRecorder
 from comlad_server.storage.run_file import RUN_FILE
+from simulator.alarms import AlarmOracle
 from simulator.bans import BanOracle
 from simulator.buffers import BufferOracle
 from simulator.byte_counts import ByteOracle
@@ -104,6 +105,7 @@ class Oracles:
         self.progress = ProgressOracle(scenario, self.members, coverage, self._violate)
         self.bans = BanOracle(partial(self._violate, "promise 3"))
         self.may_blame_server = False
+        self._alarms = AlarmOracle(scenario.tables["seed"], trace, partial(self._violate, "alarm"))
         self._buffers = BufferOracle(partial(self._violate, "buffers"))
         self._downloads = DownloadOracle(partial(self._violate, "downloads"))
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
@@ -288,6 +290,7 @@ class Oracles:
             (TrafficCounter, "settle", lambda *_: self.progress.time.stop()),
         ]
         with ExitStack() as stack:
+            stack.enter_context(self._alarms.installed())
             for owner, name, observer in observers:
                 method = _observed(getattr(owner, name), observer)
                 stack.enter_context(patch.object(owner, name, method))
@@ -306,6 +309,7 @@ class Oracles:
         self._trace.add("server", f"opens round {number}")
         self._round = _Round(number)
         self.progress.opened(opened.cohort)
+        self._alarms.opened(opened.cohort, self._devices.participants)
         self._buffers.opened(opened.plan)
         self.subsets.opened(opened.plan, session.method.coding)
         self._is_training = True

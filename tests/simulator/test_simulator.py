@@ -16,6 +16,7 @@ _MAX_SEEDS = 3000
 # The search for a rare bug starts at a seed that has found it, which saves minutes.
 _FIRST_SEEDS = {
     "account-never-earns": 410,
+    "acquittal-keeps-steps": 101,
     "audit-wait-outside-account": 90,
     "ban-for-missing-state": 223,
     "decline-ends-wait": 433,
@@ -27,6 +28,8 @@ _FIRST_SEEDS = {
     "resume-waits-for-everybody": 279,
     "script-enters-next-run": 29,
     "slow-site-dropped": 49,
+    "unconfirmed-ban": 52,
+    "unlimited-alarms": 45,
     "unnoticed-skips": 854,
     "unreported-left-out": 53,
 }
