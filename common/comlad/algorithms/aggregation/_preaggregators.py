@@ -280,7 +280,8 @@ class Clipping(_Clipper):
 
     Suppose that a minority of the devices is Byzantine, and holds a fraction w of the total weight.
     After clipping to the median norm, their contribution to the mean has a norm of at most w times
-    the largest honest norm.
+    the largest honest norm. This does not bound the damage: a few updates of honest length can ruin
+    a model, as in the attack `max-loss`.
 
     Args:
         limit: The maximum norm, or "median" for the median norm of each round. Each device counts

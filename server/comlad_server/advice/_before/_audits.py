@@ -28,7 +28,7 @@ def audit_warnings(prepared: PreparedRun) -> Iterator[Notice]:
 
 
 def _clipping_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn if nothing limits an update that has not been audited.
+    """Warn if nothing limits the norm of an update that has not been audited.
 
     Warns:
         audit-without-clipping: The mean is not clipped, so one update with a large norm can ruin
