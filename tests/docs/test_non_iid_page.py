@@ -48,8 +48,11 @@ def test_the_table_shows_the_gaps_to_the_oracle(rule: str) -> None:
     assert row in read_page("lab/studies/non-iid/README.md")
 
 
-def test_the_table_of_strikes_is_that_of_the_study() -> None:
+@pytest.mark.parametrize(
+    "title", ["Validated weights minus the oracle: accuracy", "Accuracy minus the oracle's: mlp-10"]
+)
+def test_the_tables_of_late_attacks_are_those_of_the_study(title: str) -> None:
     blocks = RESULTS.with_name("tables.md").read_text("utf-8").split("\n\n")
-    heading = blocks.index("## Validated weights minus the oracle: accuracy")
+    heading = blocks.index(f"## {title}")
 
     assert blocks[heading + 1] in read_page("lab/studies/non-iid/README.md").replace("−", "-")

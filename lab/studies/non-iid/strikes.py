@@ -121,6 +121,16 @@ class DisguisedDeadUnits(attacks.DisguisedDeadUnits):
         return super()._most_damaging(_with_surrogate(view))
 
 
+@dataclass(frozen=True, kw_only=True)
+class MaxLoss(attacks.MaxLoss):
+    """The built-in `max-loss`."""
+
+    capabilities = Strike.capabilities
+
+    def _harmful_update(self, view):
+        return super()._harmful_update(_with_surrogate(view))
+
+
 class _Surrogate(Attacker):
     """The loss on fresh training samples, in place of the objective of a built-in problem."""
 

@@ -17,6 +17,7 @@ from tasks import MAIN_TASKS, RUN_VARIABLE, TASKS, VETO_TASKS, Run, federation
 
 import comlad
 from bench import fork_server
+from comlad.algorithms.attacks import standard_attacks
 
 HERE = Path(__file__).parent.absolute()
 SEEDS = range(5)
@@ -54,6 +55,8 @@ VETO_ATTACKS = {
 }
 # These attacks need the three attackers of "mlp-10".
 COLLUSIONS = {"curvature": {"kind": f"{HERE}/curvature.py:Curvature"}}
+# All rules face this attack of the standard suite on "mlp-10".
+BURSTS = {"late-burst": standard_attacks()["late burst"] | {"kind": f"{HERE}/strikes.py:MaxLoss"}}
 SCENARIOS = ("missing-classes", "odd-site", "robust-fine-tuning")
 SCENARIO_ATTACK = "vs-validated"
 
@@ -71,12 +74,14 @@ def runs_of(seed):
             yield Run("mlp", scenario, rule, attack, seed)
         for attack in ("none", "absent"):
             yield Run("mlp", scenario, "oracle", attack, seed)
+    for rule, attack in product(AGGREGATORS, ["none", *BURSTS]):
+        yield Run("mlp-10", "plain", rule, attack, seed)
     yield from _veto_runs(seed)
 
 
 def _veto_runs(seed):
-    for rule, attack in [("oracle", "none"), ("oracle", "absent"), ("validated", "none")]:
-        yield Run("mlp-10", "plain", rule, attack, seed)
+    for attack in ("none", "absent"):
+        yield Run("mlp-10", "plain", "oracle", attack, seed)
     for task in VETO_TASKS:
         for attack in ("none", "strike"):
             yield Run(task, "plain", "no-veto", attack, seed)
@@ -114,7 +119,7 @@ def experiment_of(run, command, initial):
     devices["tolerate"] = len(task.attackers)
     if run.attack != "none":
         devices["byzantine"] = task.attackers
-        experiment["attack"] = (ATTACKS | VETO_ATTACKS | COLLUSIONS)[run.attack]
+        experiment["attack"] = (ATTACKS | VETO_ATTACKS | COLLUSIONS | BURSTS)[run.attack]
     if run.rule in TRUSTED_EPOCHS:
         trusted = task.sites
         devices |= {"count": task.sites + 1, "always_await": [trusted]}
