@@ -58,7 +58,7 @@ def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) 
     defaults = {str(trial) for trial in results.trials if trial.is_default}
     harm = {label: trial.harm for trial in results.trials for label in trial.chosen_as}
     assert defaults == {*ATTACKS.kinds()} - {"shift", "filter", "foe"}
-    assert len(results.trials) == len(defaults) + 10 + 2  # the sleeper and the early burst
+    assert len(results.trials) == len(defaults) + 10 + 3  # the sleeper and the two bursts
     assert harm["searched"] > harm["best default"]
     assert chosen(results)["searched"] in StudyReport(results).page()
     # Backdoors do not apply to this problem, and a run that is refused is not cached.
@@ -84,8 +84,8 @@ def test_varies_the_schedule_only_against_audits(search: Searching) -> None:
     trials = search(tables, lambda job: result(accuracy=[0, 1])).trials
 
     scheduled = [trial.method["defence"] for trial in trials if "schedule" in trial.attack]
-    # Only the sleeper and the early burst always have a schedule.
-    assert scheduled.count("audits") > scheduled.count("none") == 2
+    # Only the sleeper and the two bursts always have a schedule.
+    assert scheduled.count("audits") > scheduled.count("none") == 3
 
 
 def test_judges_on_other_seeds_and_says_if_it_found_nothing(search: Searching) -> None:
