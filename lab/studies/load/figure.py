@@ -18,9 +18,9 @@ def main() -> None:
     with drawing(8.2, 2.9) as figure:
         axes = figure.subplots()
         draw_curve(axes, "no attack", GRAY, label_at=(1, 0.97), style="--")
-        draw_curve(axes, "1 attacker", GREEN, label_at=(2.05, 0.4))
-        draw_curve(axes, "2 attackers", BLUE, label_at=(4.8, 0.4))
-        draw_curve(axes, "3 attackers", RED, label_at=(7.9, 0.4))
+        draw_curve(axes, "1 attacker", GREEN, label_at=(2.15, 0.38))
+        draw_curve(axes, "2 attackers", BLUE, label_at=(5.1, 0.38))
+        draw_curve(axes, "3 attackers", RED, label_at=(8.1, 0.38))
         axes.set(ylim=(-0.04, 1.06), ylabel="test accuracy")
 
         loads = range(1, SUBSETS + 1)
