@@ -18,7 +18,7 @@ from comlad.experiment import read_experiment
 from comlad.rounds import ArithmeticProbe
 from comlad_deploy.keys._authority import make_keys
 from comlad_lab.commands.verify import verify
-from comlad_server.audit._confirmation import REPETITIONS
+from comlad_server.audit._confirmation import _REPETITIONS
 from comlad_server.coordinator._start import StartPolicy
 from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.records import Finding
@@ -162,7 +162,7 @@ def test_revokes_a_certificate_only_once_the_ban_is_final(
 
     assert banned(summary) == [0]
     # The audit of round 0 fails, and each later round repeats it once.
-    assert revoked_counts.index(1) == REPETITIONS
+    assert revoked_counts.index(1) == _REPETITIONS
 
 
 @pytest.mark.parametrize(("estimator", "wrong_count"), [("plain", 3), ("momentum", 2)])

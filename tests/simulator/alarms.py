@@ -1,7 +1,7 @@
 """Raise false loss alarms in some of the audited runs, and check the bound on their audits.
 
-In T rounds with n updates each, false alarms cause at most 2 n + T / 4 audits. Beyond that, each
-alarm may cause one.
+In T rounds with n updates each, false alarms cause at most 6 n + T / 4 recomputations. Beyond
+that, each alarm may cause one.
 """
 
 from collections.abc import Callable, Iterator
@@ -51,10 +51,14 @@ class AlarmOracle:
             return factor * real_loss(alarm, model)
 
         def investigation(alarm: LossAlarm, audit: RoundAudit) -> Iterator[Work]:
-            unaudited = set(audit.witnesses)
-            yield from real_investigation(alarm, audit)
+            with (
+                patch.object(audit, "extra_audit", wraps=audit.extra_audit) as audits,
+                patch.object(audit, "extra_lookback", wraps=audit.extra_lookback) as lookbacks,
+            ):
+                yield from real_investigation(alarm, audit)
             if is_alive():
-                self._investigated(audit, unaudited.difference(audit.witnesses))
+                calls = [*audits.call_args_list, *lookbacks.call_args_list]
+                self._investigated(audit, [call.args[0] for call in calls])
 
         with (
             patch.object(LossAlarm, "_loss", loss),
@@ -62,15 +66,15 @@ class AlarmOracle:
         ):
             yield
 
-    def _investigated(self, audit: RoundAudit, devices: set[int]) -> None:
+    def _investigated(self, audit: RoundAudit, devices: list[int]) -> None:
         round = audit.plan.round
         self._trace.add("server", f"audits {sorted(devices)} for the loss alarm of round {round}")
-        is_false_alarm = devices.isdisjoint(audit.failed)
+        is_false_alarm = {*audit.failed, *audit.first_wrong_round}.isdisjoint(devices)
         if not is_false_alarm or len(devices) <= 1:
             return
 
         self._audit_counts[round] = len(devices)
         total = sum(self._audit_counts.values())
-        bound = 2 * self._participants + (round + 1) / 4
+        bound = 6 * self._participants + (round + 1) / 4
         if total > bound:
             self._violate(f"false alarms have caused {total} audits, but the bound is {bound:g}")

@@ -9,6 +9,7 @@ mismatch must survive these checks:
    acquits the device. This cannot wait, because the rollback discards that part of the history.
 3. The server recomputes the reply three more times, and repeats the first check after each failure.
    One match acquits the device. Training usually continues meanwhile (see `_provisional_bans`).
+   A run without rollback must wait for these repetitions, and makes only two.
 
 The run stops if a reference gradient has changed, or if the server has contradicted itself three
 times. Both conditions compare the server only with itself, so no device can cause them. They miss a
@@ -16,7 +17,7 @@ lasting fault that is older than this process, for which `blames_server` is the 
 """
 
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Protocol
 
 from comlad.config import format_ids
@@ -27,7 +28,8 @@ from comlad_server.audit._verifier import AuditVerdict, Verifier
 
 logger = logging.getLogger(__name__)
 
-REPETITIONS = 3
+_REPETITIONS = 3
+_REPETITIONS_WITHOUT_ROLLBACK = 2
 _REFERENCE_TRIALS = 2
 # With faults this frequent, all recomputations of an honest reply may soon be wrong.
 _MAX_MISCOMPUTATIONS = 3
@@ -40,6 +42,9 @@ class ReplyHistory(Protocol):
     @property
     def is_complete(self) -> bool:
         """True if a rollback can restore the model of any round."""
+
+    def recent_checks(self, rounds: int) -> Iterator[tuple[int, Callable[[], int | None]]]:
+        """The sender of each unaudited reply in the previous rounds, with a check of that reply."""
 
     def reproduces(self, case: Case) -> bool:
         """Return True if the history shows that a reply is honest."""
@@ -72,12 +77,17 @@ class Confirmation:
         verifier.workload.gradients += probe.local.device_count + 1
         self._stops_at = miscomputations + _MAX_MISCOMPUTATIONS
 
+    @property
+    def repetitions(self) -> int:
+        """The number of repeated audits that confirm a mismatch."""
+        return _REPETITIONS_WITHOUT_ROLLBACK if self.history is None else _REPETITIONS
+
     def verify(self, case: Case, scale: float) -> AuditVerdict:
         """Audit a reply with all checks; raises RoundError if the server is faulty."""
         verdict = self.screen(case, scale)
         if not verdict.reason:
             return verdict
-        for _ in range(REPETITIONS):
+        for _ in range(self.repetitions):
             if not self.fails_again(case, scale, has_tolerance=verdict.tolerance > 0):
                 return AuditVerdict(scale)
         return verdict

@@ -8,8 +8,11 @@ The loss is compared with its lowest value since the last alarm or rollback, so 
 rises add up. The tolerance follows the median change of the recent rounds. To widen it, attackers
 must disturb half of these rounds, which exposes them to the random audits.
 
-The audits of false alarms are paid from a budget. In T rounds with n updates each, they number at
-most 2 n + T / 4, plus one for each alarm that finds the budget empty.
+Damage can appear after the round that caused it, for example through the server's momentum. If the
+rise is *severe* and the round is correct, the server therefore also recomputes the previous rounds.
+
+The audits of false alarms are paid from a budget, which only severe alarms may overdraw. In T
+rounds with n updates each, they number at most 6 n + T / 4, plus one for each unpaid alarm.
 """
 
 import math
@@ -36,6 +39,9 @@ _MIN_TOLERANCE = 0.02
 # The budget starts with the audits of this many whole rounds, and grows in every round.
 _INITIAL_BUDGET_ROUNDS = 2
 _BUDGET_PER_ROUND = 0.25
+# An alarm is severe if the loss has risen by this fraction. It reaches back this many rounds.
+_SEVERE_RISE = 0.25
+_EARLIER_ROUNDS = 3
 
 
 class SampleLoss(NamedTuple):
@@ -79,7 +85,9 @@ class LossAlarm(RoundHook):
         self._latest: float = values.get("latest", math.inf)
         self._lowest: float = values.get("lowest", math.inf)
         self._discarded: int | None = values.get("discarded")  # as of the last measured step
+        self._overdraft = (1 + _EARLIER_ROUNDS) * participants
         self._rise = 0.0
+        self._is_severe = False
 
         self._before: ServerState | None = None  # of the open round
         self._measurements: list[Compute] = []  # from `closed` until `work_after_close`
@@ -111,13 +119,27 @@ class LossAlarm(RoundHook):
         # A rejected reply causes no rollback, so attackers could sacrifice it as a decoy.
         if not audit.accepted.isdisjoint(audit.failed):
             return
-        unaudited = audit.witnesses.keys() & audit.accepted
-        count = min(max(int(self._budget), 1), len(unaudited))
-        for device in islice(audit.draw.sequence(unaudited, audit.distances), count):
-            yield from audit.extra_audit(device)
-            if device in audit.failed:
+        available = self._budget + self._overdraft if self._is_severe else self._budget
+        affordable = max(int(available), 0)
+
+        count = 0
+        for device, work in islice(self._checks(audit), max(affordable, 1)):
+            yield from work
+            if device in audit.failed or device in audit.first_wrong_round:
                 return
-        self._budget = max(self._budget - count, 0)
+            count += 1
+        self._budget -= min(count, affordable)
+
+    def _checks(self, audit: RoundAudit) -> Iterator[tuple[int, Iterator[Work]]]:
+        """The sender of each suspicious update, with the work that checks the update."""
+        unaudited = audit.witnesses.keys() & audit.accepted
+        for device in audit.draw.sequence(unaudited, audit.distances):
+            yield device, audit.extra_audit(device)
+
+        history = audit.confirmation.history
+        if self._is_severe and history is not None:
+            for device, check in history.recent_checks(_EARLIER_ROUNDS):
+                yield device, audit.extra_lookback(device, check)
 
     def dismiss(self) -> None:
         """Ignore the last closed round, because a rollback has discarded it or it is a replay."""
@@ -146,6 +168,7 @@ class LossAlarm(RoundHook):
         loss = self._loss(model)
         self._rise = loss - self._lowest
         self.is_raised = self._rise > self._tolerance()
+        self._is_severe = self._rise > _SEVERE_RISE * abs(self._lowest)
 
         change = abs(loss - self._latest)
         if math.isfinite(change):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from comlad.algorithms.coding import Coding
-from comlad_server.audit._confirmation import REPETITIONS, Confirmation
+from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._evidence import Case
 from comlad_server.rounds import Compute, HookState
 
@@ -33,7 +33,7 @@ class Mismatch:
     case: Case
     scale: float
     has_tolerance: bool
-    repetitions_left: int = REPETITIONS
+    repetitions_left: int
     is_inherited: bool = False
 
 
@@ -61,7 +61,13 @@ class ConfirmationQueue:
     def add(
         self, case: Case, scale: float, *, has_tolerance: bool, is_inherited: bool = False
     ) -> None:
-        self.pending[case.device] = Mismatch(case, scale, has_tolerance, is_inherited=is_inherited)
+        self.pending[case.device] = Mismatch(
+            case=case,
+            scale=scale,
+            has_tolerance=has_tolerance,
+            repetitions_left=self._confirmation.repetitions,
+            is_inherited=is_inherited,
+        )
 
     def work(self, repetitions: int) -> Iterator[Compute]:
         """Repeat up to this many audits. An item raises RoundError if the server is faulty."""

@@ -108,6 +108,11 @@ class RoundAudit:
         self.pending.append(witness())
         yield from self.verification_work()
 
+    def extra_lookback(self, device: int, search: Callable[[], int | None]) -> Iterator[Work]:
+        """Run a search that returns the round of a wrong earlier reply, if the device has one."""
+        self.lookbacks[device] = search
+        yield from self.verification_work()
+
     def _compute(self, fetched: FetchStates) -> None:
         """Run the lookbacks and verify the pending replies. This may run in a thread.
 

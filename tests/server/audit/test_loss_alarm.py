@@ -4,18 +4,20 @@ import json
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from itertools import count
+from itertools import accumulate, count
+from operator import mul
 from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from support.miscomputing import at_first, miscompute
 from support.overrides import with_assignments
 
 from comlad.experiment import read_experiment
 from comlad.rounds import ServerState
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import LossAlarm, SampleLoss
+from comlad_server.audit import Auditor, LossAlarm, SampleLoss
 from comlad_server.records import RoundRecord
 from comlad_server.rounds import Compute
 from comlad_server.session import Session
@@ -135,8 +137,52 @@ def test_false_alarms_change_no_model_and_stay_within_their_budget(
 
     records = finish(alarmed)
 
-    assert audit_counts(records) == [10, 10] + [1] * 18
+    assert audit_counts(records) == [10] * 6 + [1] * 14
     assert np.array_equal(alarmed.session.state.model, quiet.session.state.model)
+
+
+def with_jumps(patch: pytest.MonkeyPatch, factors: dict[int, float]) -> None:
+    """Let the alarm see a constant loss, which the steps of some rounds multiply by a factor."""
+    losses = accumulate((factors.get(round, 1) for round in count()), mul, initial=1.0)
+    sample_loss = SampleLoss(lambda _: next(losses), cost=0)
+    patch.setattr(Audits, "_sample_loss", lambda *_: sample_loss)
+
+
+def test_mild_alarms_cannot_use_up_the_audits_of_a_severe_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with_jumps(monkeypatch, {2: 1.1, 4: 1.1, 6: 1.1, 8: 2})
+
+    counts = audit_counts(finish(Simulation(experiment())))
+
+    assert counts[2:9:2] == [10, 10, 1, 10]
+
+
+@pytest.mark.parametrize(("delay", "restored"), [(1, [8]), (3, [8]), (4, [])])
+def test_traces_severe_damage_back_three_rounds(
+    monkeypatch: pytest.MonkeyPatch, delay: int, restored: list[int]
+) -> None:
+    with_jumps(monkeypatch, {8 + delay: 2})
+    prepared = experiment(*burst(8))
+    simulation = Simulation(prepared)
+
+    participation = [record.participation for record in finish(simulation)]
+
+    assert [rollback.restored for rollback in simulation.session.totals.rollbacks] == restored
+    replay = Simulation(prepared, participation=participation)
+    finish(replay)
+    assert np.array_equal(replay.session.state.model, simulation.session.state.model)
+
+
+def test_a_miscomputed_earlier_round_bans_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    with_jumps(monkeypatch, {9: 2})
+    miscompute(monkeypatch, at_first(3, device=4, round=8))
+    simulation = Simulation(experiment())
+
+    finish(simulation)
+
+    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
+    assert (auditor.sanctions.findings, auditor.confirmation.miscomputations) == ([], 1)
 
 
 def test_a_server_draws_secret_samples() -> None:

@@ -16,7 +16,7 @@ from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor, Verifier
-from comlad_server.audit._confirmation import REPETITIONS
+from comlad_server.audit._confirmation import _REPETITIONS
 from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.event_loop.training_run import TrainingRun
 from comlad_server.records import Finding, standing_bans, to_json_values
@@ -69,7 +69,7 @@ class Server:
         self.enforcement.work_after_close()
 
     def run_until_ban_is_final(self) -> None:
-        for _ in range(1 + REPETITIONS):
+        for _ in range(1 + _REPETITIONS):
             self.run_round()
 
     def banned(self) -> set[int]:
