@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 from concurrent.futures import wait
 from pathlib import Path
 from typing import Any
@@ -207,7 +206,7 @@ def test_revokes_the_key_for_later_runs(
             patch.setattr(AuditEnforcement, "_announce", lambda *_: 1 / 0)
             with server.devices([0, 1, 2], [3], [4]), pytest.raises(ZeroDivisionError):
                 server.finish()
-        shutil.rmtree(server.out / "audits/0-4-key")  # as if it had died before that
+        assert not list(server.out.glob("audits/*-key"))  # the ban was still provisional
 
     with loopback_server(tables, tmp_path, keys=keys, resume=True) as server:
         byzantine = server.connect([3])

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from support.expected_errors import raises
 from support.miscomputing import at_first, miscompute
 from support.overrides import with_assignments
 
@@ -22,7 +23,7 @@ from comlad_server.records import RoundRecord
 from comlad_server.rounds import Compute
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.setup._features.audits import Audits
+from comlad_server.setup._features.audits import Audits, _whole_loss
 
 # Only the alarm can cause an audit.
 TABLES = {
@@ -183,6 +184,15 @@ def test_a_miscomputed_earlier_round_bans_nobody(monkeypatch: pytest.MonkeyPatch
 
     auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
     assert (auditor.sanctions.findings, auditor.confirmation.miscomputations) == ([], 1)
+
+
+def test_a_custom_objective_may_report_its_loss_only_as_a_metric() -> None:
+    objective = Mock(loss=lambda _: None, evaluate=lambda _: {"loss": 2.5})
+    assert _whole_loss(objective, np.zeros(1)) == 2.5
+
+    objective.evaluate = lambda _: {"accuracy": 1.0}
+    with raises("missing", "audit"):
+        _whole_loss(objective, np.zeros(1))
 
 
 def test_a_server_draws_secret_samples() -> None:

@@ -1,13 +1,15 @@
 """Set up [audit]: resolve its defaults, and install its round hooks."""
 
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from msgspec import structs
 
+from comlad.algorithms.estimators import Vector
 from comlad.config import error_context, require
 from comlad.errors import ConfigError
-from comlad.problems import PROBLEMS, rounding_bound
+from comlad.problems import PROBLEMS, Objective, rounding_bound
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, needs_commitments
 from comlad_server.audit import (
@@ -104,7 +106,7 @@ class Audits(Feature):
         experiment = self.experiment
         # A custom problem need not accept a part of its data, unless evaluation.samples says so.
         if "sizes" not in run.data.train or not PROBLEMS.is_builtin(experiment.problem):
-            return SampleLoss(run.evaluation_objective.loss, cost=0)
+            return SampleLoss(partial(_whole_loss, run.evaluation_objective), cost=0)
 
         subset_size = max(run.sizes)
         per_gradient = min(experiment.sampling.batch_size or subset_size, subset_size)
@@ -130,3 +132,14 @@ class Audits(Feature):
         experiment = self.experiment
         audit = run.totals.audit_summary(experiment.subsets_per_device * experiment.local.steps)
         return structs.replace(summary, audit=audit)
+
+
+def _whole_loss(objective: Objective, model: Vector) -> float:
+    """The loss of a custom objective, which may define `evaluate` instead of `loss`."""
+    loss: float | None = objective.loss(model)
+    if loss is None:
+        loss = objective.evaluate(model).get("loss")
+    if loss is None:
+        message = "[audit] needs the training loss; define loss(model) in the problem's objective"
+        raise ConfigError(message, key="audit", code="missing")
+    return loss
