@@ -1,16 +1,18 @@
 """Raise false loss alarms in some of the audited runs, and check the bound on their audits.
 
 In T rounds with n updates each, false alarms cause at most 6 n + T / 4 recomputations. Beyond
-that, each alarm may cause one.
+that, each alarm may cause one. Short runs rarely reach this bound, so odd seeds treat no alarm as
+severe, which lowers it to 2 n + T / 4.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 from unittest.mock import patch
 
 from comlad.algorithms.estimators import Vector
-from comlad_server.audit import LossAlarm
+from comlad_server.audit import LossAlarm, _loss_alarm
 from comlad_server.audit._round_audit import RoundAudit
 from comlad_server.coordinator import Cohort
 from comlad_server.rounds import Work
@@ -29,6 +31,7 @@ class AlarmOracle:
         self._trace = trace
         self._violate = violate
         self._has_rising_loss = Random(f"alarms {seed}").random() < _SHARE_OF_AUDITED_RUNS
+        self._has_severe_alarms = seed % 2 == 0
         self._round = 0
         self._participants = 0
         self._audit_counts: dict[int, int] = {}  # by round
@@ -60,7 +63,9 @@ class AlarmOracle:
                 calls = [*audits.call_args_list, *lookbacks.call_args_list]
                 self._investigated(audit, [call.args[0] for call in calls])
 
+        severe_rise = _loss_alarm._SEVERE_RISE if self._has_severe_alarms else math.inf
         with (
+            patch.object(_loss_alarm, "_SEVERE_RISE", severe_rise),
             patch.object(LossAlarm, "_loss", loss),
             patch.object(LossAlarm, "investigation", investigation),
         ):
@@ -75,6 +80,7 @@ class AlarmOracle:
 
         self._audit_counts[round] = len(devices)
         total = sum(self._audit_counts.values())
-        bound = 6 * self._participants + (round + 1) / 4
+        whole_rounds = 6 if self._has_severe_alarms else 2
+        bound = whole_rounds * self._participants + (round + 1) / 4
         if total > bound:
             self._violate(f"false alarms have caused {total} audits, but the bound is {bound:g}")
