@@ -42,7 +42,12 @@ class Network(nn.Module):
         return self.head(self.hidden(contexts))
 
 
+def validation_text() -> Tokens:
+    return {"input_ids": samples()[1000:2000]}
+
+
 def test_text() -> Tokens:
+    """The text for published losses. It selects neither settings nor models."""
     return {"input_ids": samples()[:1000]}
 
 
