@@ -68,7 +68,7 @@ def test_counts_the_reproduced_claims(section: int, text: str) -> None:
         ("speed/README.md", "mean, dense float64 | 1,000", "takes {0:.0f} ms"),
         ("speed/README.md", "CPU s per round", "{2:.1f} times the CPU time"),
         ("time-to-quality/tables.md", "validated weights", "they are {0:.1f} to"),
-        ("time-to-quality/tables.md", "validated weights", "and {1:.1f}, depending"),
+        ("time-to-quality/tables.md", "audits", "and {1:.1f}, depending"),
         ("time-to-quality/tables.md", "NNM + trimmed mean", "to {0:.1f} times as fast"),
         ("time-to-quality/tables.md", "NNM + trimmed mean", "between {1:.1f} and"),
     ],

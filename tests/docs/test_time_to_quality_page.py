@@ -16,7 +16,8 @@ def test_the_tables_follow_from_the_recorded_runs() -> None:
 
     shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("lab/studies/time-to-quality/README.md"))
 
-    assert shown == [tables["Speed-up"], tables["Ten devices"]]
+    alarm_attacks = (STUDY / "alarm_attacks.txt").read_text("utf-8")
+    assert shown == [tables["Speed-up"], tables["Ten devices"], alarm_attacks]
 
 
 def test_interpolates_the_time_of_one_machine_geometrically(tmp_path: Path) -> None:

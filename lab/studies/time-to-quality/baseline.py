@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from task import TUNING_SEED, Muon, Network, test_text, training_text, tuning_text
+from task import TUNING_SEED, Muon, Network, long_text, test_text, training_text, tuning_text
 
 from comlad.algorithms.optimizers import LocalAdamW, LocalStep
 from comlad.arrays.named_tensors import NamedTensors
@@ -60,6 +60,8 @@ class Baseline(NamedTuple):
         )
         moments = [np.zeros(tensors.size, np.float32) for _ in optimizer.moment_names]
         text = torch.from_numpy(training_text()["input_ids"])
+        if self.steps * self.batch > len(text):
+            text = torch.from_numpy(long_text()["input_ids"])
         batches = torch.randperm(len(text)).split(self.batch)
 
         for done in range(self.steps):
@@ -81,6 +83,11 @@ BASELINES = (
     Baseline(1080, rate=0.03),
     Baseline(620, width=256, batch=64, rate=0.03),
     Baseline(900, width=256, batch=64, rate=0.03),
+)
+# These got only the first seed. They bracket the losses of the cluster's long runs.
+LONG_BASELINES = (
+    Baseline(1900, width=384, batch=128, rate=0.025),
+    Baseline(2600, width=512, batch=128, rate=0.02),
 )
 
 

@@ -1,8 +1,11 @@
-"""Measure the CPU time of each kind of work on one core, and write costs.json.
+"""Measure the CPU time of each kind of work on one core, and add it to costs.json.
 
 The speed of a shared machine varies. All kinds of work therefore take turns in a random order. Each
 gets its median share of a pass, times the duration of the fastest pass. A slow machine would
 flatter the cluster, because its links would matter less.
+
+If the file exists, only its missing entries are added. They are measured side by side with its
+baselines, and scaled to the speed of the machine that has measured those.
 """
 
 import json
@@ -11,8 +14,8 @@ from collections.abc import Callable
 from functools import partial
 
 import numpy as np
-from baseline import BASELINES, Baseline
-from defenses import DEFENSES, experiment
+from baseline import BASELINES, LONG_BASELINES, Baseline
+from defenses import DEFENSES, LONG_AUDITS, experiment
 from task import HERE
 from threadpoolctl import threadpool_limits
 
@@ -22,6 +25,7 @@ from comlad.system.allocator import keep_freed_memory
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.setup import prepare
 
+COSTS = HERE / "costs.json"
 PASSES = 15
 Timer = Callable[[], float]
 
@@ -39,7 +43,7 @@ def baseline_timer(baseline: Baseline) -> Timer:
 
     def timer() -> float:
         step()
-        return seconds_per_call(step, calls=6)
+        return seconds_per_call(step, calls=3)
 
     return timer
 
@@ -74,11 +78,27 @@ def server_timer(defense: str) -> Timer:
 def main() -> None:
     keep_freed_memory()
     threadpool_limits(1)  # the CPU time would include all threads
-    timers = {baseline.step_name: baseline_timer(baseline) for baseline in BASELINES}
-    for defense in DEFENSES:
-        timers[f"{defense}: compute_s"] = device_timer(defense)
-        timers[f"{defense}: aggregate_s"] = server_timer(defense)
+    known = json.loads(COSTS.read_text()) if COSTS.exists() else {}
 
+    timers = {baseline.step_name: baseline_timer(baseline) for baseline in BASELINES}
+    for baseline in LONG_BASELINES:
+        if baseline.step_name not in known:
+            timers[baseline.step_name] = baseline_timer(baseline)
+    for defense in (*DEFENSES, LONG_AUDITS):
+        if f"{defense}: compute_s" not in known:
+            timers[f"{defense}: compute_s"] = device_timer(defense)
+            timers[f"{defense}: aggregate_s"] = server_timer(defense)
+    measured = measure(timers)
+
+    ratios = [known[name] / seconds for name, seconds in measured.items() if name in known]
+    scale = float(np.median(ratios)) if ratios else 1.0
+    print(f"the known costs are {np.round(ratios, 2)} times the measured ones")
+    for name, seconds in measured.items():
+        known.setdefault(name, round(scale * seconds, 5))
+    COSTS.write_text(json.dumps(known, indent=2) + "\n")
+
+
+def measure(timers: dict[str, Timer]) -> dict[str, float]:
     rng = np.random.default_rng(0)
     functions = list(timers.values())
     seconds = np.empty((PASSES, len(functions)))
@@ -88,8 +108,7 @@ def main() -> None:
 
     slowness = np.median(seconds / np.median(seconds, axis=0), axis=1, keepdims=True)
     costs = np.median(seconds / slowness, axis=0) * slowness.min()
-    table = dict(zip(timers, costs.round(5).tolist(), strict=True))
-    (HERE / "costs.json").write_text(json.dumps(table, indent=2) + "\n")
+    return dict(zip(timers, costs.tolist(), strict=True))
 
 
 if __name__ == "__main__":

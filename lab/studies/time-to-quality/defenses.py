@@ -6,12 +6,13 @@ from comlad.algorithms.attacks import standard_attacks
 
 DEFENSES = ("audits", "NNM + trimmed mean", "validated weights", "low-bandwidth")
 ATTACKS = standard_attacks() | {"pruning": {"kind": "../frontier/pruning.py:PruneAndOppose"}}
+BRIEF_ATTACKS = ("early burst", "late burst", "last-round strike")
+LASTING_ATTACKS = [attack for attack in standard_attacks() if attack not in BRIEF_ATTACKS]
 ATTACKS_ON_AUDITS = {
-    # The suite's strike sends wrong updates from round 0, so audits catch it early.
-    "honest until the strike": {"kind": "strike", "schedule": {"first": 39}},
-    "escaped early burst": ATTACKS["early burst"],
+    "late burst, alarm only": ATTACKS["late burst"],
     "rollback relay": {"kind": "relay.py:RollbackRelay"},
 }
+LONG_AUDITS = "audits, ten times as long"
 
 
 def experiment(defense: str) -> dict:
@@ -19,7 +20,17 @@ def experiment(defense: str) -> dict:
     tables = example_tables()
     if defense == "audits":
         return tables
+    if defense == LONG_AUDITS:
+        tables["rounds"] = 85
+        tables["problem"] |= {"model": "task.py:large", "data": "task.py:long_text"}
+        tables["sampling"]["batch_size"] = 64
+        tables["local"]["steps"] = 14
+        tables["local"]["optimizer"]["learning_rate"] = 0.025
+        return tables
 
+    # The batch was retuned only for the audits.
+    tables["sampling"]["batch_size"] = 16
+    tables["local"]["steps"] = 18
     del tables["audit"]
     del tables["aggregator"]  # the preset's default is NNM with the trimmed mean
     # Only audits need stateless devices. The others gain from their moments and error feedback.
@@ -40,7 +51,7 @@ def with_attack(tables: dict, attack: str) -> dict:
     """Let three of the ten devices attack."""
     if attack == "none":
         return tables
-    if attack == "escaped early burst":  # as if the audits had missed it by chance
+    if attack == "late burst, alarm only":  # as if the random audits had missed it by chance
         tables = tables | {"audit": tables["audit"] | {"per_round": 1e-9}}
     table = (ATTACKS | ATTACKS_ON_AUDITS)[attack]
     return tables | {"devices": tables["devices"] | {"byzantine": 3}, "attack": table}

@@ -10,12 +10,11 @@ import numpy as np
 from matplotlib.figure import Figure
 
 DEFENSES = ("audits", "NNM + trimmed mean", "validated weights", "low-bandwidth")
-BRIEF_ATTACKS = {"early burst", "last-round strike"}
-OUTSIDE_THE_SUITE = {"escaped early burst", "honest until the strike"}
+BRIEF_ATTACKS = {"early burst", "late burst", "late burst, alarm only", "last-round strike"}
 SITUATIONS = {
     "No attack": lambda attack: attack == "none",
-    "Lasting attack": lambda attack: attack not in {"none"} | BRIEF_ATTACKS | OUTSIDE_THE_SUITE,
-    "Worst of the standard suite": lambda attack: attack not in {"none"} | OUTSIDE_THE_SUITE,
+    "Lasting attack": lambda attack: attack not in {"none"} | BRIEF_ATTACKS,
+    "Worst of the standard suite": lambda attack: attack != "none",
 }
 COLORS = ("#0072B2", "#E69F00", "#882255")
 

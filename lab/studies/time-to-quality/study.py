@@ -5,45 +5,67 @@ import json
 from contextlib import chdir
 from typing import NamedTuple
 
-from baseline import BASELINES
-from defenses import ATTACKS, DEFENSES, experiment, shortened, with_attack
+from baseline import BASELINES, LONG_BASELINES
+from defenses import (
+    ATTACKS,
+    DEFENSES,
+    LASTING_ATTACKS,
+    LONG_AUDITS,
+    experiment,
+    shortened,
+    with_attack,
+)
 from task import HERE, SEEDS, TUNING_SEED
 
 import comlad
+from comlad.experiment import read_experiment
 from comlad.system.allocator import keep_freed_memory
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.setup import prepare
 
 RESULTS = HERE / "results.csv"
 COLUMNS = ["size", "method", "attack", "seed", "loss", "simulated_seconds", "rounds", "caught"]
-BASELINE_BY_NAME = {baseline.name: baseline for baseline in BASELINES}
-# The worst lasting attack of the short runs. Audits remove them all, and need no ranking.
+BASELINE_BY_NAME = {baseline.name: baseline for baseline in (*BASELINES, *LONG_BASELINES)}
+# The worst lasting attack of the short runs. Audits catch them all in the same rounds.
 FULL_SIZE_ATTACKS = {
-    "audits": ("oppose", "early burst"),
+    "audits": ("oppose",),
     "NNM + trimmed mean": ("oppose",),
     "validated weights": ("dead-units",),
     "low-bandwidth": ("oppose",),
 }
 # These got only the first seed, to save time.
 SINGLE_RUNS = {
-    "audits": ("escaped early burst", "honest until the strike"),
-    "NNM + trimmed mean": ("last-round strike",),
+    "audits": ("late burst, alarm only",),
+    "NNM + trimmed mean": ("last-round strike", "late burst"),
 }
+KEPT_FOR_TIMING = ("rounds", "devices", "aggregator", "audit", "attack", "evaluation")
+TINY_TASK = {
+    "problem": {"kind": "softmax-regression", "data": "digits", "split": "iid"},
+    "step": {"learning_rate": 0.5},
+}
+EXCHANGE_MS = 160  # about the time that the example's messages spend on the link
 
 
 class Run(NamedTuple):
-    size: str  # "full", "short" for ranking the attacks, "timing" without a loss, or "one machine"
+    # "full", "one machine", "timing" without a loss, or "short" and "until caught" to rank attacks
+    size: str
     method: str
     attack: str
     seed: int
 
 
 def all_runs() -> list[Run]:
-    runs = [Run("one machine", name, "none", seed) for name in BASELINE_BY_NAME for seed in SEEDS]
+    runs = [Run("one machine", each.name, "none", seed) for each in BASELINES for seed in SEEDS]
+    runs += [Run("one machine", each.name, "none", SEEDS[0]) for each in LONG_BASELINES]
+    for attack in LASTING_ATTACKS:
+        runs += [Run("until caught", "audits", attack, seed) for seed in SEEDS]
     for defense in DEFENSES:
         if defense != "audits":
             runs += [Run("short", defense, attack, TUNING_SEED) for attack in ["none", *ATTACKS]]
         for attack in ["none", *FULL_SIZE_ATTACKS[defense]]:
             runs += [Run("full", defense, attack, seed) for seed in SEEDS]
         runs += [Run("full", defense, attack, SEEDS[0]) for attack in SINGLE_RUNS.get(defense, ())]
+    runs.append(Run("full", LONG_AUDITS, "none", SEEDS[0]))
     runs += [Run("timing", "audits", "rollback relay", seed) for seed in SEEDS]
     return runs
 
@@ -57,7 +79,9 @@ def compute(run: Run) -> dict:
         return run._asdict() | {"loss": baseline.final_loss(run.seed), "simulated_seconds": seconds}
 
     tables = with_attack(experiment(run.method), run.attack)
-    changes = {"seed": run.seed, "evaluation.every": 1000}
+    changes = {"seed": run.seed}
+    if run.size == "until caught":
+        return run._asdict() | {"rounds": discarded_rounds(shortened(tables), run.seed)}
     if run.size == "short":
         summary = train(shortened(tables), changes)
         return run._asdict() | {"loss": summary["metrics"]["held_out_loss"]}
@@ -68,9 +92,10 @@ def compute(run: Run) -> dict:
         "network.compute_s": costs[f"{run.method}: compute_s"],
         "network.server.aggregate_s": costs[f"{run.method}: aggregate_s"],
     }
-    if run.size == "timing":  # one small step is charged like all steps of a round
+    if run.size == "timing":  # a tiny model is charged like the real one
         changes["network.compute_s"] *= tables["local"]["steps"]
-        changes |= {"local.steps": 1, "sampling.batch_size": 1}
+        changes["network.rtt_ms"] = EXCHANGE_MS
+        tables = {name: tables[name] for name in KEPT_FOR_TIMING} | TINY_TASK
         summary = train(tables, changes)
         return run._asdict() | {key: summary[key] for key in ("simulated_seconds", "rounds")}
 
@@ -81,6 +106,16 @@ def compute(run: Run) -> dict:
         "rounds": summary["rounds"],
         "caught": len(summary.get("audit", {}).get("caught", [])),
     }
+
+
+def discarded_rounds(tables: dict, seed: int) -> int:
+    """The number of rounds that are lost until the audits have removed all attackers."""
+    changes = {"seed": seed, "rounds": 40, "local": tables["local"] | {"steps": 3}}
+    simulation = Simulation(prepare(read_experiment(tables | changes, HERE)))
+    session = simulation.session
+    while len(session.coordinator.roster.banned) < tables["devices"]["byzantine"]:
+        simulation.run_round()
+    return session.state.round + 1  # the next round ends with the rollback to round 0
 
 
 def train(tables: dict, changes: dict) -> dict:

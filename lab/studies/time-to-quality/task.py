@@ -10,9 +10,10 @@ EXAMPLE = HERE.parents[2] / "examples/char-lm"
 sys.path.append(str(EXAMPLE))
 
 from characters import Network, Tokens, samples, test_text, training_text  # noqa: E402
+from characters import validation_text as tuning_text  # noqa: E402
 from muon import Muon  # noqa: E402
 
-__all__ = ["Muon", "Network", "test_text", "training_text"]
+__all__ = ["Muon", "Network", "test_text", "training_text", "tuning_text"]
 
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100  # its runs are evaluated on `tuning_text`
@@ -20,6 +21,8 @@ TUNING_SEED = 100  # its runs are evaluated on `tuning_text`
 plain = partial(Network, width=192, normalized=False)
 normalized = partial(Network, width=192, normalized=True)
 wide = partial(Network, width=256, normalized=True)
+wide_plain = partial(Network, width=256, normalized=False)
+large = partial(Network, width=512, normalized=True)
 
 
 def example_tables() -> dict:
@@ -29,11 +32,13 @@ def example_tables() -> dict:
     tables["problem"]["data"] = "task.py:training_text"
     tables["problem"]["test"] = "task.py:test_text"
     tables["local"]["optimizer"]["kind"] = "task.py:Muon"
+    tables["evaluation"] = {"samples": 1000, "every": 1000}  # both sides report their final model
     return tables
 
 
-def tuning_text() -> Tokens:
-    return {"input_ids": samples()[1000:2000]}
+def long_text() -> Tokens:
+    """Almost the whole dictionary, for the runs that would exhaust `training_text`."""
+    return {"input_ids": samples()[2000:-1000]}
 
 
 def validation_text() -> Tokens:
