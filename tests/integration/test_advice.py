@@ -196,7 +196,10 @@ OVERFLOWING = merged(RIDGE, rate(0.1), {"attack": {"factor": -1e200}})
         (OVERFLOWING | {"devices": {"tolerate": 1}}, {"devices"}),
         (OVERFLOWING | {"aggregator": {"kind": "trimmed-mean", "trim": 1}}, {"aggregator"}),
         (NOISY, {"audit", "aggregator"}),  # the default defense is too weak here
-        (OVERFLOWING | MEAN | {"audit": {"per_round": 0.05}}, {"audit", "aggregator"}),
+        (
+            OVERFLOWING | MEAN | {"audit": {"per_round": 0.05, "rollback": False}},
+            {"audit", "aggregator"},
+        ),
         (STRONG | MEAN | {"audit": {"rollback": False}}, {"audit", "aggregator"}),
         # Krum always picks a zero update, so the model never changes.
         (
@@ -219,6 +222,13 @@ def test_every_defeated_defense_is_named_with_a_fix(changes: Tables, tables: set
     assert settings.keys() == tables
     assert not is_good(bad)
     assert is_good(run(ATTACKED, changes, settings))
+
+
+def test_rare_audits_survive_an_overflow_because_of_the_loss_alarm() -> None:
+    summary = run(ATTACKED, OVERFLOWING, MEAN, {"audit": {"per_round": 0.05}})
+
+    assert summary["verdict"]["kind"] == "trained"
+    assert len(summary["audit"]["caught"]) == 3
 
 
 def test_a_gradient_code_needs_a_load_that_covers_all_attackers() -> None:

@@ -112,7 +112,8 @@ class RoundRunner:
         for hook in self.hooks:
             self.state = hook.revised(self.state, self.initial_model)
         if self.state is not stepped:  # a hook has replaced the model, as in a rollback
-            norm = float(np.linalg.norm(self.state.model - before.model))
+            with np.errstate(over="ignore", invalid="ignore"):  # an attack may have ruined it
+                norm = float(np.linalg.norm(self.state.model - before.model))
             outcome = replace(outcome, update_norm=norm)
         for hook in self.hooks:
             hook.closed(stepped, outcome.distances)
