@@ -80,8 +80,9 @@ class Sanctions:
 
     @property
     def has_banned_all_attackers(self) -> bool:
-        """True if exactly f devices are banned. More bans would show that f is too low."""
-        return len(self._coordinator.roster.banned) == self._coordinator.devices.tolerated
+        """True if exactly f devices have failed audits. More would show that f is too low."""
+        caught = {ban.device for ban in standing_bans(self.findings) if ban.kind != "key"}
+        return len(caught) == self._coordinator.devices.tolerated
 
     def confirmation_work(self, audit: RoundAudit, repetitions: int) -> Iterator[Work]:
         """Queue an audit's mismatches, and confirm as many as this round can or must.

@@ -13,7 +13,8 @@ from support.samples import small
 
 from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import AuditRecord, RoundRecord
+from comlad_server.audit import Auditor
+from comlad_server.records import AuditRecord, Finding, RoundRecord
 from comlad_server.setup import prepare
 
 
@@ -99,6 +100,18 @@ def test_confirmations_replace_audits_only_once_f_devices_are_banned(
     counts = [len(audit.audited) for audit in audits(records[caught_in + 1 :])]
     confirmations = 3 * attackers
     assert counts[: confirmations + 1] == [audits_per_round] * confirmations + [1]
+
+
+def test_a_ban_for_a_shared_certificate_buys_no_round_without_an_audit() -> None:
+    """Device 0 may be honest, so a third attacker may be left."""
+    simulation = audited("rounds=40", "devices.byzantine=[2, 5]", "attack.kind=ipm")
+    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
+    auditor.sanctions.apply_findings([Finding(0, round=0, kind="key", reason="")])
+
+    records = finish(simulation)
+
+    assert set(simulation.session.coordinator.roster.banned) == {0, 2, 5}
+    assert all(audit.audited for audit in audits(records))
 
 
 def test_confirmations_delay_no_round_of_a_server_with_idle_time() -> None:
