@@ -53,7 +53,7 @@ class FaultyAuditor:
         with (
             patch("comlad_server.setup._features.audits.ArithmeticProbe", Probe),
             patch("comlad_server.audit._verifier.run_devices", recompute),
-            patch("comlad_server.audit._rollback.run_devices", recompute),
+            patch("comlad_server.audit._history.run_devices", recompute),
         ):
             yield
 

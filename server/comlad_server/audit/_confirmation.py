@@ -37,7 +37,7 @@ _FIX = "check the server's hardware, libraries and data files, and then continue
 
 
 class ReplyHistory(Protocol):
-    """A second source of the inputs of earlier replies; see `Rollback`."""
+    """A second source of the inputs of earlier replies; see `History`."""
 
     @property
     def is_complete(self) -> bool:

@@ -22,7 +22,8 @@ from comlad.rounds import Arithmetic, ServerState, describe_build
 from comlad.version import __version__
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import has_same_arithmetic
-from comlad_server.audit._rollback import HistorySearch, Rollback
+from comlad_server.audit._history import HistorySearch
+from comlad_server.audit._rollback import Rollback
 from comlad_server.rounds import HookFacts, HookState, RoundHook
 
 logger = logging.getLogger(__name__)
@@ -100,7 +101,7 @@ class Lookback(RoundHook):
 
     def _look_back(self, device: int) -> int | None:
         """Return the first round in which a device's reply was wrong; None if all were correct."""
-        steps = self._rollback.search_new_replies([device])
+        steps = self._rollback.history.search_new_replies([device])
         try:
             while True:
                 next(steps)

@@ -16,7 +16,8 @@ from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, device_messages
 from comlad_lab.cli import main
 from comlad_lab.commands.verify import VerificationError, verify
-from comlad_server.audit import AuditVerdict, Rollback, Verifier
+from comlad_server.audit import AuditVerdict, Verifier
+from comlad_server.audit._history import History
 from comlad_server.audit._stateless_search import SettledReplies
 from comlad_server.setup import prepare
 
@@ -66,7 +67,7 @@ def test_clears_a_device_that_was_falsely_accused(tmp_path: Path, kind: str) -> 
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Verifier, "verify", accuse)
-        patch.setattr(Rollback, "reproduces", lambda *_: False)  # otherwise it is not banned
+        patch.setattr(History, "reproduces", lambda *_: False)  # otherwise it is not banned
         run(tmp_path, "compressor.index=seeded", estimator={"kind": kind})
 
     with pytest.raises(VerificationError, match=r"not confirmed.*device 2"):

@@ -70,7 +70,7 @@ def test_a_short_fault_in_the_last_round_only_causes_a_warning(
 def test_a_miscomputed_lookback_bans_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    miscompute(monkeypatch, at_first(2, device=3, round=1), "_rollback")
+    miscompute(monkeypatch, at_first(2, device=3, round=1), "_history")
 
     summary = run_simulated(audited("audit.lookback=0", **with_estimator("momentum")), tmp_path)
 
@@ -82,7 +82,7 @@ def test_a_miscomputed_search_discards_no_correct_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepared = audited(attackers=(3,), attack={"kind": "sign-flip", "schedule": {"rounds": [2]}})
-    miscompute(monkeypatch, at_first(1, device=3, round=0), "_rollback")
+    miscompute(monkeypatch, at_first(1, device=3, round=0), "_history")
 
     (rollback,) = run_simulated(prepared, tmp_path)["audit"]["rollbacks"]
 

@@ -113,7 +113,7 @@ def searched_replies(monkeypatch: pytest.MonkeyPatch, device: int) -> list[int]:
             rounds.append(assignment.round)
         return run_devices(group, assignment, states)
 
-    monkeypatch.setattr("comlad_server.audit._rollback.run_devices", run_and_note)
+    monkeypatch.setattr("comlad_server.audit._history.run_devices", run_and_note)
     return rounds
 
 

@@ -69,7 +69,7 @@ def test_resumes_to_the_same_model_around_an_acquittal(
 
     def start_with_fault() -> Simulation:
         miscompute(monkeypatch, at_first(2, device=3, round=2), "_verifier")
-        miscompute(monkeypatch, at_first(1, device=3, round=2), "_rollback")
+        miscompute(monkeypatch, at_first(1, device=3, round=2), "_history")
         return Simulation(prepared)
 
     whole = start_with_fault()

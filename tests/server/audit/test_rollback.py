@@ -19,7 +19,7 @@ from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor, LossAlarm
-from comlad_server.audit._history import History
+from comlad_server.audit._array_log import ArrayLog
 from comlad_server.records import (
     Participation,
     RollbackRecord,
@@ -272,7 +272,7 @@ def test_restores_the_scale_of_the_tolerance(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_view_of_the_history_survives_a_rollback() -> None:
-    history = History(1000)
+    history = ArrayLog(1000)
     for value in range(3):
         history.append({"x": np.full((2, 2), value), "empty": np.zeros((0, 4), np.uint32)})
     saved = history.data
@@ -280,6 +280,6 @@ def test_a_view_of_the_history_survives_a_rollback() -> None:
     history.truncate(1)
     history.append({"x": np.full((2, 2), 7)})
 
-    restored = History(1000, saved)
+    restored = ArrayLog(1000, saved)
     assert [restored[i]["x"][1, 1] for i in range(len(restored))] == [0, 1, 2]
     assert [history[i]["x"][1, 1] for i in range(len(history))] == [0, 7]
