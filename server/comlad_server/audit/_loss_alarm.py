@@ -5,8 +5,9 @@ therefore measures the loss after every step, while the devices compute the next
 only chooses replies to audit. It never drops an update, so a false alarm costs only audits.
 
 The loss is compared with its lowest value since the last alarm or rollback, so that many small
-rises add up. The tolerance follows the median change of the recent rounds. To widen it, attackers
-must disturb half of these rounds, which exposes them to the random audits.
+rises add up. The tolerance follows the noise of the recent rounds: their median change, but at most
+their largest rise, because steady progress is not noise. To raise the median, attackers must
+disturb half of these rounds, which exposes them to the random audits.
 
 Damage can appear after the round that caused it, for example through the server's momentum. If the
 rise is *severe* and the round is correct, the server therefore also recomputes the previous rounds.
@@ -31,8 +32,8 @@ from comlad_server.audit._round_audit import RoundAudit
 from comlad_server.coordinator import Cohort
 from comlad_server.rounds import Compute, HookState, RoundHook, Work, Workload
 
-# The tolerance is this multiple of the median change of the loss in a window of this many rounds.
-_TOLERATED_CHANGES = 6
+# The tolerance is this multiple of the noise of the loss in a window of this many rounds.
+_NOISE_FACTOR = 6
 _WINDOW = 10
 # It is at least this fraction of the loss. Otherwise, a smooth run would react to harmless drift.
 _MIN_TOLERANCE = 0.02
@@ -103,7 +104,7 @@ class LossAlarm(RoundHook):
 
         self._measurements = []
         if before.discarded != self._discarded:  # the run has just started or rolled back
-            self._discarded = before.discarded
+            self._forget_discarded_steps(before.discarded)
             self._measurements.append(Compute(partial(self._start_from, before.model)))
         self._measurements.append(Compute(partial(self._judge_step, state.model)))
 
@@ -160,6 +161,14 @@ class LossAlarm(RoundHook):
         finite_losses = {name: loss for name, loss in losses.items() if math.isfinite(loss)}
         return HookState(values | finite_losses, {})
 
+    def _forget_discarded_steps(self, total_discarded: int) -> None:
+        """Keep a caught attack from widening the tolerance for the next attacker."""
+        # The round that has ended with the rollback was not measured.
+        measured = total_discarded - (self._discarded or 0) - 1
+        for _ in range(min(measured, len(self._changes))):
+            self._changes.pop()
+        self._discarded = total_discarded
+
     def _start_from(self, model: Vector) -> None:
         self._latest = self._loss(model)
         self._lowest = self._latest
@@ -170,7 +179,7 @@ class LossAlarm(RoundHook):
         self.is_raised = self._rise > self._tolerance()
         self._is_severe = self._rise > _SEVERE_RISE * abs(self._lowest)
 
-        change = abs(loss - self._latest)
+        change = loss - self._latest
         if math.isfinite(change):
             self._changes.append(change)
         self._latest = loss
@@ -178,8 +187,11 @@ class LossAlarm(RoundHook):
         self._budget += _BUDGET_PER_ROUND
 
     def _tolerance(self) -> float:
-        usual_change = median_low(self._changes) if self._changes else 0.0
-        return max(_TOLERATED_CHANGES * usual_change, _MIN_TOLERANCE * abs(self._lowest))
+        noise = 0.0
+        if self._changes:
+            median_change = median_low(abs(change) for change in self._changes)
+            noise = min(median_change, max(self._changes))
+        return max(_NOISE_FACTOR * noise, _MIN_TOLERANCE * abs(self._lowest))
 
     @np.errstate(all="ignore")
     def _loss(self, model: Vector) -> float:

@@ -35,7 +35,8 @@ TABLES = {
     "evaluation": {"every": 100},
     "audit": {"per_round": 1e-9, "closing": 0, "lookback": 1e9},
 }
-FALLING = [2 - 0.01 * round for round in range(11)]  # the tolerance ends at 6 × 0.01
+# The loss has risen once, so its changes count as noise. The tolerance ends at 6 × 0.01.
+FALLING = [1.98, *(1.99 - 0.01 * round for round in range(10))]
 
 
 def experiment(*assignments: str) -> PreparedRun:
@@ -86,7 +87,8 @@ def alarming_rounds(losses: Sequence[float]) -> list[int]:
         pytest.param([*FALLING, 3, 3, 3.1], [10, 12], id="one outlier widens nothing"),
         pytest.param([*FALLING, math.nan, math.nan], [10], id="not finite"),
         pytest.param([2, 2.1], [0], id="the first round"),
-        pytest.param([2, 1.7, 2, 1.6, 2.1, 1.7, 2], [], id="a noisy run"),
+        pytest.param([4, 3, 2.5, 2.2, 2.3], [3], id="fast progress is not noise"),
+        pytest.param([2, 1.7, 2, 1.6, 2.1, 1.7, 2], [1], id="only the first rise of a noisy run"),
         pytest.param([-2, -2, -1.99, -1.9], [2], id="negative losses"),
     ],
 )
@@ -106,6 +108,27 @@ def test_removes_a_single_harmful_round(round: int, estimator: str) -> None:
     assert [record.round for record in records if "loss_alarm" in record.hooks] == [round]
     (rollback,) = simulation.session.totals.rollbacks
     assert (rollback.devices, rollback.restored) == ([2, 5, 8], round)
+
+
+def test_catches_an_attack_that_erases_only_the_early_progress() -> None:
+    """Equal huge weights give all classes the same score, so the loss returns to log 10."""
+    attack = 'attack={kind="constant", value=1e20, schedule={rounds=[3]}}'
+    simulation = Simulation(experiment("devices.byzantine=3", attack))
+
+    finish(simulation)
+
+    assert [rollback.restored for rollback in simulation.session.totals.rollbacks] == [3]
+
+
+def test_a_discarded_step_does_not_widen_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Round 3 is attacked, round 4 restores the loss of 7, and round 5 raises it slightly."""
+    losses = iter([10, 9, 8, 7, 20, 7])
+    sample_loss = SampleLoss(lambda _: next(losses, 7.5), cost=0)
+    monkeypatch.setattr(Audits, "_sample_loss", lambda *_: sample_loss)
+
+    records = finish(Simulation(experiment(*burst(3))))
+
+    assert [record.round for record in records if "loss_alarm" in record.hooks] == [3, 5]
 
 
 @pytest.mark.parametrize("stop", [12, 13, 14])
