@@ -82,6 +82,7 @@ class Recording:
         self.last = self._capture(start.state, start.coordinator.roster.samples, start.absent)
         self._latest = self.last  # ahead of `last` while a new record waits for its evaluation
         self._state_in_evaluation: ServerState | None = None  # the model whose metrics are pending
+        self._doubtful_rounds: set[int] = set()  # whose models a rollback may be about to discard
 
     def restart(self, job: Job) -> None:
         """Evaluate the initial model again, for `Session.replace_job`."""
@@ -151,6 +152,8 @@ class Recording:
         for hook in self._runner.hooks:
             if hook.failure is not None and self._progress.failure is None:
                 self._progress.fail(hook.failure)
+            if hook.may_roll_back:
+                self._doubtful_rounds.add(record.round)
         self._selector.after_new_record(record)
         self._latest = self._capture(closed.state, closed.samples, closed.absent)
         return record
@@ -170,6 +173,7 @@ class Recording:
         """Add the next round's complete record to the totals, and return it for writing.
 
         If the model has diverged, the run ends with this round even if later rounds have closed.
+        If a rollback may repair the model, the next evaluation decides instead.
         """
         evaluated = self._state_in_evaluation
         self._state_in_evaluation = None
@@ -181,7 +185,8 @@ class Recording:
             self.last = self._latest
 
         is_last_closed_round = self._runner.state.round == record.round + 1
-        if record.metrics.get("loss", 0.0) is None:  # not finite
+        has_diverged = record.metrics.get("loss", 0.0) is None  # not finite
+        if has_diverged and record.round not in self._doubtful_rounds:
             assert evaluated is not None
             self._runner.end_at(evaluated)
             self.last = self._capture(evaluated, self._latest.samples)

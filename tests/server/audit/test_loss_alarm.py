@@ -237,3 +237,28 @@ def test_the_simulated_clock_charges_for_the_losses(batch_size: int, loss_s: flo
     (record,) = finish(Simulation(experiment(*settings, f"sampling.batch_size={batch_size}")))
 
     assert record.simulated_seconds == pytest.approx(3 + 2 * loss_s)
+
+
+def overflowing(round: int, *assignments: str) -> Simulation:
+    """A run whose attackers make the squared error overflow, and that evaluates every round."""
+    attack = f'attack={{kind="constant", value=1e200, schedule={{rounds=[{round}]}}}}'
+    problem = 'problem={kind="ridge-regression", data="diabetes"}'
+    settings = "devices.byzantine=3", "step.learning_rate=0.1", "evaluation.every=1"
+    return Simulation(experiment(attack, problem, *settings, *assignments))
+
+
+@pytest.mark.parametrize("round", [5, 19])
+def test_an_infinite_loss_waits_for_the_rollback(round: int) -> None:
+    simulation = overflowing(round)
+
+    records = finish(simulation)
+
+    assert [record.round for record in records if record.metrics["loss"] is None] == [round]
+    assert simulation.session.progress.failure is None
+
+
+def test_an_infinite_loss_ends_a_run_without_rollback() -> None:
+    simulation = overflowing(5, "audit.rollback=false")
+
+    assert finish(simulation)[-1].round == 5
+    assert not simulation.session.progress.is_resumable
