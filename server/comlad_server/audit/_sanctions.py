@@ -190,6 +190,9 @@ class Sanctions:
         can_roll_back = history is not None and history.is_complete
         if not can_roll_back or self.is_last_round(audit.plan.round):
             return False
+        # A postdated ban has no evidence file, from which a restarted server could confirm it.
+        if any(self._first_ban_round(device) > audit.plan.round for device in audit.failed):
+            return False
 
         devices = self._coordinator.devices
         accused = self.queue.pending.keys()
@@ -269,24 +272,41 @@ class Sanctions:
         round = audit.plan.round
         for device, (_, verdict) in audit.verdicts.items():
             if verdict.reason:
-                self._ban(device, round, verdict.reason + self._hint)
+                self._ban(device, round, verdict.reason)
 
         for device, wrong_round in audit.first_wrong_round.items():
-            if device not in self._coordinator.roster.banned:
-                reason = (
-                    f"its reply in round {wrong_round} was wrong, or followed from a forged state"
-                )
-                reason += self._hint
-                self.apply_findings([Finding(device, round, kind="earlier", reason=reason)])
+            self._ban_for_earlier_reply(device, round, wrong_round)
 
     def _ban(self, device: int, round: int, reason: str) -> None:
         """Ban the device for its wrong reply in this round."""
+        if self._first_ban_round(device) > round:
+            self._ban_for_earlier_reply(device, round, wrong_round=round)
+            return
+
         # A round that is repeated after a restart must not get a second finding.
         for finding in self.findings:
             if (finding.device, finding.round, finding.kind) == (device, round, "wrong"):
                 self.queue.pending.pop(device, None)
                 return
-        self.apply_findings([Finding(device, round, kind="wrong", reason=reason)])
+        self.apply_findings([Finding(device, round, kind="wrong", reason=reason + self._hint)])
+
+    def _ban_for_earlier_reply(self, device: int, round: int, wrong_round: int) -> None:
+        if device in self._coordinator.roster.banned:
+            return
+        round = max(round, self._first_ban_round(device))
+        reason = f"its reply in round {wrong_round} was wrong, or followed from a forged state"
+        self.apply_findings([Finding(device, round, kind="earlier", reason=reason + self._hint)])
+
+    def _first_ban_round(self, device: int) -> int:
+        """The earliest round of a ban that none of the device's existing findings would lift.
+
+        It is in the future while a restarted server repeats the rounds before such a finding.
+        Within a round, an acquittal precedes the bans, and a clearing follows them.
+        """
+        own = [finding for finding in self.findings if finding.device == device]
+        acquittals = [finding.round for finding in own if finding.kind == "acquitted"]
+        after_clearings = [finding.round + 1 for finding in own if finding.kind == "cleared"]
+        return max([0, *acquittals, *after_clearings])
 
     def _add_debts(self, audit: RoundAudit) -> None:
         """Suspend the devices whose states are missing. After the last round, judge all debts."""

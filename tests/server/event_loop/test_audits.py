@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from support.connection_parts import parts_of
 from support.disk import Disk
-from support.miscomputing import miscompute
+from support.miscomputing import at_first, miscompute
 from support.samples import small
 from support.withholding import withhold
 
@@ -231,3 +231,22 @@ def test_a_restart_repeats_an_audit_with_its_tolerance(
     monkeypatch.setattr(Verifier, "first_scale", lambda *_: server.auditor.scale)
 
     assert not Server(tmp_path, HONEST, "estimator.kind=plain").banned()
+
+
+@pytest.mark.parametrize("mistaken_round", [0, 1])
+def test_an_acquittal_does_not_excuse_a_lie_in_a_repeated_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistaken_round: int
+) -> None:
+    """Device 0 is honest until a restart makes it repeat round 0."""
+    server = Server(tmp_path, HONEST, "estimator.kind=plain")
+    with monkeypatch.context() as patch:
+        miscompute(patch, at_first(1, device=0, round=mistaken_round))
+        for _ in range(3):
+            server.run_round()
+    assert [finding.kind for finding in read_findings(tmp_path)] == ["wrong", "acquitted"]
+    restarted = Server(tmp_path, "estimator.kind=plain")
+
+    restarted.run_round()
+
+    assert restarted.banned() == {0}
+    assert Server(tmp_path, "estimator.kind=plain").banned() == {0}
