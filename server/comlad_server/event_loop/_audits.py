@@ -75,9 +75,7 @@ class AuditEnforcement(ServerHook):
             if ban.kind == "wrong" and ban not in in_checkpoint:  # it may be provisional
                 case, scale = read_case(self._directory, ban)
                 has_tolerance = read_tolerance(self._directory, ban) > 0
-                if has_tolerance:  # the device may have joined after the checkpoint
-                    auditor.heterogeneous_ids.add(ban.device)
-                sanctions.queue.add(case, scale, has_tolerance=has_tolerance, is_inherited=True)
+                auditor.inherit_mismatch(case, scale, has_tolerance=has_tolerance)
             if ban in findings and (key := read_key(self._directory, ban)):
                 self._keys[ban.device] = key
                 sanctions.shared_certificates[ban.device] = key.devices
