@@ -79,6 +79,7 @@ def suggest_fix(run: PreparedRun, model: Vector, symptom: Symptom) -> str:
     return on_training
 
 
+@np.errstate(over="ignore", invalid="ignore")  # an attack may have ruined the model
 def _has_overwritten_initialization(run: PreparedRun, model: Vector) -> bool:
     """Return True if the model is further from a nonzero initial model than zero is."""
     try:
