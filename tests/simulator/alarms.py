@@ -1,6 +1,6 @@
 """Raise false loss alarms in some of the audited runs, and check the bound on their audits.
 
-In T rounds with n updates each, false alarms cause at most 6 n + T / 4 recomputations. Beyond
+In T rounds with n updates each, false alarms cause at most 7 n + T / 4 recomputations. Beyond
 that, each alarm may cause one. Short runs rarely reach this bound, so odd seeds treat no alarm as
 severe, which lowers it to 2 n + T / 4.
 """
@@ -80,7 +80,7 @@ class AlarmOracle:
 
         self._audit_counts[round] = len(devices)
         total = sum(self._audit_counts.values())
-        whole_rounds = 6 if self._has_severe_alarms else 2
+        whole_rounds = 7 if self._has_severe_alarms else 2
         bound = whole_rounds * self._participants + (round + 1) / 4
         if total > bound:
             self._violate(f"false alarms have caused {total} audits, but the bound is {bound:g}")

@@ -12,8 +12,10 @@ disturb half of these rounds, which exposes them to the random audits.
 Damage can appear after the round that caused it, for example through the server's momentum. If the
 rise is *severe* and the round is correct, the server therefore also recomputes the previous rounds.
 
-The audits of false alarms are paid from a budget, which only severe alarms may overdraw. In T
-rounds with n updates each, they number at most 6 n + T / 4, plus one for each unpaid alarm.
+The audits of false alarms are paid from a budget, which only severe alarms may overdraw. A noisy
+run can exhaust that overdraft too, so the audits of one more round are reserved for a rise that far
+exceeds all false alarms. In T rounds with n updates each, false alarms cause at most 7 n + T / 4
+audits, plus one for each unpaid alarm.
 """
 
 import math
@@ -43,6 +45,8 @@ _BUDGET_PER_ROUND = 0.25
 # An alarm is severe if the loss has risen by this fraction. It reaches back this many rounds.
 _SEVERE_RISE = 0.25
 _EARLIER_ROUNDS = 3
+# The reserve is for a severe rise that exceeds those of all false alarms by this factor.
+_RESERVE_FACTOR = 2
 
 
 class SampleLoss(NamedTuple):
@@ -86,7 +90,8 @@ class LossAlarm(RoundHook):
         self._latest: float = values.get("latest", math.inf)
         self._lowest: float = values.get("lowest", math.inf)
         self._discarded: int | None = values.get("discarded")  # as of the last measured step
-        self._overdraft = (1 + _EARLIER_ROUNDS) * participants
+        self._largest_false_rise: float = values.get("largest_false_rise", 0.0)
+        self._participants = participants
         self._rise = 0.0
         self._is_severe = False
 
@@ -117,30 +122,39 @@ class LossAlarm(RoundHook):
 
         One wrong update suffices, because its rollback discards the whole step.
         """
-        # A rejected reply causes no rollback, so attackers could sacrifice it as a decoy.
-        if not audit.accepted.isdisjoint(audit.failed):
+        if audit.has_found_wrong_update:
             return
-        available = self._budget + self._overdraft if self._is_severe else self._budget
-        affordable = max(int(available), 0)
+        affordable = self._affordable_audits(audit)
 
         count = 0
-        for device, work in islice(self._checks(audit), max(affordable, 1)):
+        for work in islice(self._checks(audit), max(affordable, 1)):
             yield from work
-            if device in audit.failed or device in audit.first_wrong_round:
+            if audit.has_found_wrong_update:
                 return
             count += 1
         self._budget -= min(count, affordable)
+        if math.isfinite(self._rise):
+            self._largest_false_rise = max(self._largest_false_rise, self._rise)
 
-    def _checks(self, audit: RoundAudit) -> Iterator[tuple[int, Iterator[Work]]]:
-        """The sender of each suspicious update, with the work that checks the update."""
-        unaudited = audit.witnesses.keys() & audit.accepted
-        for device in audit.draw.sequence(unaudited, audit.distances):
-            yield device, audit.extra_audit(device)
+    def _affordable_audits(self, audit: RoundAudit) -> int:
+        available = self._budget
+        if self._is_severe:
+            available += (1 + _EARLIER_ROUNDS) * self._participants
+        if self._is_severe and self._rise > _RESERVE_FACTOR * self._largest_false_rise:
+            # The reserve does not pay for earlier rounds.
+            with_reserve = min(available + self._participants, len(audit.unaudited))
+            available = max(available, with_reserve)
+        return max(int(available), 0)
+
+    def _checks(self, audit: RoundAudit) -> Iterator[Iterator[Work]]:
+        """The work that checks each suspicious update."""
+        for device in audit.draw.sequence(audit.unaudited, audit.distances):
+            yield audit.extra_audit(device)
 
         history = audit.confirmation.history
         if self._is_severe and history is not None:
             for device, check in history.recent_checks(_EARLIER_ROUNDS):
-                yield device, audit.extra_lookback(device, check)
+                yield audit.extra_lookback(device, check)
 
     def dismiss(self) -> None:
         """Ignore the last closed round, because a rollback has discarded it or it is a replay."""
@@ -154,6 +168,7 @@ class LossAlarm(RoundHook):
         values = {
             "seed": self._seed,
             "budget": self._budget,
+            "largest_false_rise": self._largest_false_rise,
             "changes": list(self._changes),
             "discarded": self._discarded,
         }

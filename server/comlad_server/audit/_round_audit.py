@@ -64,6 +64,19 @@ class RoundAudit:
         """The devices whose replies have failed their audits."""
         return [device for device, (_, verdict) in self.verdicts.items() if verdict.reason]
 
+    @property
+    def unaudited(self) -> Set[int]:
+        """The devices whose replies are part of the step, and have not been sampled."""
+        return self.witnesses.keys() & self.accepted
+
+    @property
+    def has_found_wrong_update(self) -> bool:
+        """True if a wrong reply is part of the model, so that a rollback would discard this step.
+
+        A rejected reply does not count. Attackers could otherwise sacrifice it as a decoy.
+        """
+        return bool(self.first_wrong_round) or not self.accepted.isdisjoint(self.failed)
+
     def acquit(self, device: int) -> None:
         """Withdraw the verdict on a reply that has passed a repetition of its audit."""
         case, _ = self.verdicts[device]

@@ -3,7 +3,7 @@
 import json
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import accumulate, count
 from operator import mul
 from typing import Any
@@ -15,6 +15,8 @@ from support.expected_errors import raises
 from support.miscomputing import at_first, miscompute
 from support.overrides import with_assignments
 
+from comlad.algorithms.attacks import View
+from comlad.algorithms.estimators import Vector
 from comlad.experiment import read_experiment
 from comlad.rounds import ServerState
 from comlad_lab.engines.inprocess import Simulation
@@ -161,7 +163,8 @@ def test_false_alarms_change_no_model_and_stay_within_their_budget(
 
     records = finish(alarmed)
 
-    assert audit_counts(records) == [10] * 6 + [1] * 14
+    # The budget starts at 7 n, and has earned 8 / 4 more audits by round 7.
+    assert audit_counts(records) == [10] * 7 + [2] + [1] * 12
     assert np.array_equal(alarmed.session.state.model, quiet.session.state.model)
 
 
@@ -180,6 +183,39 @@ def test_mild_alarms_cannot_use_up_the_audits_of_a_severe_one(
     counts = audit_counts(finish(Simulation(experiment())))
 
     assert counts[2:9:2] == [10, 10, 1, 10]
+
+
+def test_noise_cannot_use_up_the_audits_of_a_far_larger_rise(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The loss doubles for one round, three times. Two of these alarms empty the overdraft."""
+    with_jumps(monkeypatch, {4: 2, 5: 0.5, 9: 2, 10: 0.5, 14: 2, 15: 0.5, 18: 100})
+
+    counts = audit_counts(finish(Simulation(experiment())))
+
+    assert (counts[14], counts[18]) == (1, 10)
+
+
+@dataclass(frozen=True)
+class LieAndDecoy:
+    """Device 8 lies in round 18, and device 0 sends an invalid reply in round 19."""
+
+    def __call__(self, view: View) -> Vector:
+        factors = {(8, 18): -1.0, (0, 19): math.nan}
+        return factors.get((view.device, view.round), 1.0) * view.honest
+
+
+def test_a_rejected_decoy_does_not_end_the_check_of_earlier_rounds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with_jumps(monkeypatch, {19: 2})
+    settings = "devices.byzantine=[0, 8]", "attack.kind=zero", "audit.closing=1"
+    attacked = replace(experiment(*settings).experiment, attack=LieAndDecoy())
+    simulation = Simulation(prepare(attacked))
+
+    finish(simulation)
+
+    assert [rollback.restored for rollback in simulation.session.totals.rollbacks] == [18]
 
 
 @pytest.mark.parametrize(("delay", "restored"), [(1, [8]), (3, [8]), (4, [])])
