@@ -82,6 +82,11 @@ class Confirmation:
         """The number of repeated audits that confirm a mismatch."""
         return _REPETITIONS_WITHOUT_ROLLBACK if self.history is None else _REPETITIONS
 
+    @property
+    def fingerprint(self) -> bytes:
+        """The digests of the reference gradients, which identify this process's arithmetic."""
+        return b"".join(self._references.values())
+
     def verify(self, case: Case, scale: float) -> AuditVerdict:
         """Audit a reply with all checks; raises RoundError if the server is faulty."""
         verdict = self.screen(case, scale)

@@ -77,10 +77,13 @@ class RestorePoint(NamedTuple):
 class History:
     """Stores the rounds of an `Auditor`, and recomputes their replies.
 
-    `saved` is the result of `state` from a checkpoint, or an empty state for a new run.
+    Args:
+        auditor: The run's auditor.
+        conditions: Describes the settings and the software, on which honest replies depend.
+        saved: The result of `state` from a checkpoint; empty for a new run.
     """
 
-    def __init__(self, auditor: Auditor, saved: HookState) -> None:
+    def __init__(self, auditor: Auditor, conditions: str, saved: HookState) -> None:
         self._auditor = auditor
         self._method = auditor.method
         max_bytes = int(auditor.settings.history_mb * 1e6)
@@ -89,8 +92,14 @@ class History:
         self._unchecked: set[int] = set(saved.values.get("unchecked", ()))
         self._settled = SettledReplies(saved.values.get("correct", ()))
         self._prefixes: dict[int, VerifiedPrefix] = {}  # by device id
-        self._inherited_count = len(self)  # the entries from earlier server processes
         self._closed_position: int | None = None  # of the last closed round, if it was stored
+
+        # Honest replies from before a change of settings, software or hardware may look wrong.
+        arithmetic = auditor.confirmation.fingerprint
+        self._fingerprint = sha256(conditions.encode() + arithmetic).hexdigest()
+        self._first_comparable = len(self)  # a position
+        if saved.values.get("fingerprint") == self._fingerprint:
+            self._first_comparable = saved.values["first_comparable"]
 
     def __len__(self) -> int:
         return len(self._log)
@@ -147,12 +156,17 @@ class History:
         self._settled.truncate(position)
         for device, prefix in self._prefixes.items():
             self._prefixes[device] = prefix.after_rollback(position)
-        self._inherited_count = min(self._inherited_count, position)
+        self._first_comparable = min(self._first_comparable, position)
         self._closed_position = None
         self._unchecked = set()
 
     def state(self) -> HookState:
-        values = {"unchecked": sorted(self._unchecked), "correct": self._settled.state()}
+        values = {
+            "unchecked": sorted(self._unchecked),
+            "correct": self._settled.state(),
+            "fingerprint": self._fingerprint,
+            "first_comparable": self._first_comparable,
+        }
         return HookState(values, {"history": self._log.data})
 
     def find_wrong_reply(
@@ -211,8 +225,7 @@ class History:
             return
         bans = standing_bans(self._auditor.sanctions.findings)
         exempt = self._auditor.heterogeneous_ids | {ban.device for ban in bans}
-        # An earlier process may have run on different hardware, together with its devices.
-        start = max(self._closed_position - rounds, self._inherited_count)
+        start = max(self._closed_position - rounds, self._first_comparable)
         for position in reversed(range(start, self._closed_position)):
             for device in self._log[position]["replies"][:, 0].tolist():
                 if device not in exempt and not self._settled.is_correct(device, position):

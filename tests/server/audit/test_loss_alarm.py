@@ -18,7 +18,7 @@ from support.overrides import with_assignments
 from comlad.algorithms.attacks import View
 from comlad.algorithms.estimators import Vector
 from comlad.experiment import read_experiment
-from comlad.rounds import ServerState
+from comlad.rounds import ArithmeticProbe, ServerState
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor, LossAlarm, SampleLoss
 from comlad_server.records import RoundRecord
@@ -232,6 +232,25 @@ def test_traces_severe_damage_back_three_rounds(
     replay = Simulation(prepared, participation=participation)
     finish(replay)
     assert np.array_equal(replay.session.state.model, simulation.session.state.model)
+
+
+@pytest.mark.parametrize(("change", "restored"), [(None, [8]), ("rounds", []), ("hardware", [])])
+def test_traces_damage_back_across_a_restart_that_changes_nothing(
+    monkeypatch: pytest.MonkeyPatch, change: str | None, restored: list[int]
+) -> None:
+    """After a change, a mismatch with an earlier reply would prove nothing."""
+    with_jumps(monkeypatch, {9: 2})
+    first = Simulation(experiment(*burst(8)))
+    for _ in range(9):
+        first.record(first.run_round())
+    if change == "hardware":
+        monkeypatch.setattr(ArithmeticProbe, "fingerprint", lambda *_: b"different rounding")
+    rounds = 21 if change == "rounds" else 20
+    resumed = Simulation(experiment(*burst(8), f"rounds={rounds}"), snapshot=first.snapshot())
+
+    finish(resumed)
+
+    assert [rollback.restored for rollback in resumed.session.totals.rollbacks] == restored
 
 
 def test_a_miscomputed_earlier_round_bans_nobody(monkeypatch: pytest.MonkeyPatch) -> None:

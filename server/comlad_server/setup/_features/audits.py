@@ -11,7 +11,14 @@ from comlad.config import error_context, require
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Objective, rounding_bound
 from comlad.rng import RandomStream, server_generator
-from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, needs_commitments
+from comlad.rounds import (
+    COMMITMENT_BYTES,
+    ArithmeticProbe,
+    Audit,
+    describe_build,
+    needs_commitments,
+)
+from comlad.version import __version__
 from comlad_server.audit import (
     Auditor,
     Lookback,
@@ -95,7 +102,8 @@ class Audits(Feature):
         yield auditor
 
         if self.settings.rollback:
-            rollback = Rollback(auditor, context.saved.get(Rollback.name))
+            conditions = repr((__version__, describe_build(), self.experiment))
+            rollback = Rollback(auditor, conditions, context.saved.get(Rollback.name))
             yield rollback
             if auditor.known_states.has_commitments:
                 yield Lookback(auditor, rollback, context.saved.get(Lookback.name))
