@@ -124,3 +124,32 @@ def test_survives_a_killed_server(tmp_path: Path, step: int, every: int) -> None
     assert (summary["rounds"], len(summary["audit"]["caught"])) == (21, 1)
     assert "lost_states" not in summary
     assert_is_clean_and_repeatable(second.out)
+
+
+@pytest.mark.parametrize("too_few", ["repeat", "wait", "stop"])
+def test_rolls_back_a_model_on_which_all_honest_updates_overflow(
+    tmp_path: Path, too_few: str
+) -> None:
+    """The attack moves the weights so far that the next gradients exceed the range of float64."""
+    tables = {
+        "rounds": 12,
+        "devices": DEVICES | {"too_few": too_few, "quorum": 3},
+        "problem": {"kind": "ridge-regression", "data": "diabetes"},
+        "aggregator": {"kind": "mean"},
+        "step": {"learning_rate": 0.2},
+        "attack": {"kind": "constant", "value": 1e308, "schedule": {"rounds": [5]}},
+        "evaluation": {"every": 1},
+        "audit": {"per_round": 5},
+    }
+    prepared = prepare(read_experiment(tables))
+
+    with loopback_server(prepared, tmp_path) as server, server.devices([0, 2], [3, 4]):
+        server.connect([1])
+        summary = server.finish()
+
+    assert summary["skipped"]["rounds"] == 1
+    assert [rollback["restored"] for rollback in summary["audit"]["rollbacks"]] == [5]
+    assert summary["model_sha256"] == run_simulated(prepared, tmp_path / "alone")["model_sha256"]
+    run = RunReader(server.out)
+    list(run.read())
+    assert replay_run(run, None).is_exact

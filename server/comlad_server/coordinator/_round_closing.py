@@ -11,10 +11,12 @@ whole wait. Otherwise the round leaves the device out at once, and the account s
 
 A round with too few updates waits while a missing device shows signs of life, and then follows
 [devices] too_few. It is not skipped at once, because attackers could otherwise use up all rounds
-with invalid replies. The exception is a round that the devices' training scripts have declined.
+with invalid replies. One exception is a round that the devices' training scripts have declined.
+The other is a model that a newly banned device may have ruined, because its rollback happens only
+when the round closes.
 
-Such a round is *ambiguous* if it may be skipped, and all live devices may be attackers, as when one
-script declines while another claims to work. After ten minutes, this wait is optional.
+A shortfall is *ambiguous* if it may end in a skip, and all live devices may be attackers, as when
+one script declines while another claims to work. After ten minutes, this wait is optional.
 """
 
 import math
@@ -116,7 +118,7 @@ class RoundWait:
         if self.is_paused:
             self._started_at = now
 
-        if too_few is None or self._is_lost_to_declines:
+        if too_few is None or self._is_lost_to_declines or self._cohort.may_be_poisoned:
             self.is_paused = False
             self.pause = None
             return self._review_stragglers(live, now)
