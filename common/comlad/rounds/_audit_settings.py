@@ -23,8 +23,9 @@ class Audit(Validated):
     Args:
         per_round: The average number of audits per round, or "idle". "idle" audits one update, and
             more if they fit into half of the time for which the server waits for replies. After a
-            failed audit, it also audits similar updates until one passes. The default is "idle", or
-            0.1 if devices have private state, such as a momentum, to upload for each audit.
+            failed audit, it also audits similar updates until one passes. Once f devices are
+            caught, confirming their bans replaces these audits for a while. The default is "idle",
+            or 0.1 if devices have private state, such as a momentum, to upload for each audit.
         alert: At least one reply per round is audited for this many rounds after the start and
             after each failed audit (default: 20 if `per_round` defaults to 0.1, otherwise 0).
         heterogeneous: The ids of the devices whose floating-point results may differ from the
