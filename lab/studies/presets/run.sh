@@ -3,5 +3,8 @@
 # Environment: torch
 set -eu
 
-# Prints the table of README.md.
+# Prints the first table of README.md.
 python -m bench.defaults
+
+here=$(dirname "$0")
+comlad study "$here/late-burst.toml" --out "$here/late-burst"
