@@ -1,5 +1,5 @@
 # Run with `make results-robustness`.
-# Duration: 25 minutes
+# Duration: two hours
 # Environment: lab
 set -eu
 here=$(dirname "$0")
