@@ -1,5 +1,5 @@
 # Run with `make results-audits`.
-# Duration: ten minutes
+# Duration: 40 minutes
 # Environment: lab
 set -eu
 here=$(dirname "$0")
