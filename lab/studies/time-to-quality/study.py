@@ -65,7 +65,8 @@ def all_runs() -> list[Run]:
         for attack in ["none", *FULL_SIZE_ATTACKS[defense]]:
             runs += [Run("full", defense, attack, seed) for seed in SEEDS]
         runs += [Run("full", defense, attack, SEEDS[0]) for attack in SINGLE_RUNS.get(defense, ())]
-    runs.append(Run("full", LONG_AUDITS, "none", SEEDS[0]))
+    for attack in ["none", *FULL_SIZE_ATTACKS["audits"]]:
+        runs.append(Run("full", LONG_AUDITS, attack, SEEDS[0]))
     runs += [Run("timing", "audits", "rollback relay", seed) for seed in SEEDS]
     return runs
 
