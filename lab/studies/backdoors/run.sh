@@ -1,5 +1,5 @@
 # Run with `make results-backdoors`.
-# Duration: half an hour
+# Duration: an hour
 # Environment: torch
 # Needs: the Debian package dataset-fashion-mnist
 set -eu
