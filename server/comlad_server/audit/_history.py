@@ -43,9 +43,7 @@ from comlad_server.audit._stateless_search import (
 )
 from comlad_server.audit._verified_prefix import HonestStates, VerifiedPrefix
 from comlad_server.audit._verifier import gradient_count
-from comlad_server.records import (
-    standing_bans,
-)
+from comlad_server.records import standing_bans
 from comlad_server.rounds import HookState, plan_round
 
 _STEP_PREFIX = "step/"  # marks the server optimizer's arrays in a history entry
@@ -69,7 +67,7 @@ class RestorePoint(NamedTuple):
     """The server's state before a round, as far as a rollback restores it."""
 
     round: int
-    model: Vector
+    model: Vector  # shape (Q,)
     step_state: Arrays  # of the server optimizer
     scale: float  # see `Auditor.scale`
 

@@ -190,7 +190,7 @@ class Sanctions:
         can_roll_back = history is not None and history.is_complete
         if not can_roll_back or self.is_last_round(audit.plan.round):
             return False
-        # A postdated ban has no evidence file, from which a restarted server could confirm it.
+        # A restarted server could not confirm a postdated ban, because it has no evidence file.
         if any(self._first_ban_round(device) > audit.plan.round for device in audit.failed):
             return False
 
