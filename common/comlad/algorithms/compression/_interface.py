@@ -207,6 +207,9 @@ class CompressorCapabilities(Capabilities):
         lazy_input: The compressor only indexes and slices its input, which may be a `LazyVector`.
         separable: The value bytes of a block of coordinates form a valid payload for that block, so
             the server may keep a large reply encoded.
+        proves_finite: `is_surely_finite(values, dimension)` returns True only if `read` would
+            accept the bytes, and decode them to values that are finite in float32. If the format
+            is also `separable`, the server then checks a large reply without decoding it.
         reads_signs: `read_signs(values, dimension)` returns the signs of the values that `read`
             would decode, as int8. It raises MessageError unless they are well-formed and finite in
             float32. If the format is also `separable`, a vote then decodes no floats.
@@ -239,6 +242,7 @@ class CompressorCapabilities(Capabilities):
     data_independent: bool = shortcut(bypasses=["compress", "compress_batch", "_select"])
     lazy_input: bool = promise()
     separable: bool = promise()
+    proves_finite: bool = promise(requires=["is_surely_finite"])
     reads_signs: bool = promise(requires=["read_signs"])
     cyclic_mask: bool = need(requires=["mask_key", "mask", "kept_count"])
     derivable_keys: bool = shortcut(bypasses=["mask_key"])
