@@ -7,6 +7,7 @@ N is the number of devices, n is the number of vectors in a round, and Q is the 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from types import MappingProxyType
 from typing import ClassVar, NamedTuple, assert_never, cast
 
@@ -17,6 +18,7 @@ from comlad.algorithms.aggregation import (
     Aggregation,
     Context,
     NormOverflowError,
+    RowMeter,
     Rows,
     SparseAggregator,
     Vectors,
@@ -25,7 +27,7 @@ from comlad.algorithms.aggregation import (
 from comlad.algorithms.estimators import Vector
 from comlad.arrays.memory import recycled
 from comlad_server.stages import _sparse
-from comlad_server.stages._measures import Measures, measure_matrix, measure_sparse
+from comlad_server.stages._measures import Measures, measure_matrix, measure_rows, measure_sparse
 from comlad_server.stages._sparse import Columns, SparseVector
 from comlad_server.stages._validation_loss import CandidateLoss
 from comlad_server.stages._vectors import (
@@ -177,13 +179,21 @@ class RoundAggregator:
         out = recycled(rows.shape[1], self._aggregate_dtype)
         # The columns of a mask form an array if the model is small. Both forms must agree.
         rounds_like_array = self.uses_shared_mask and not self.reads_signs
-        values = self.aggregation.aggregate_lazy_rows(
-            rows, context, out, rounds_like_array=rounds_like_array
+        aggregation = self.aggregation
+        aggregate = partial(
+            aggregation.aggregate_lazy_rows, rows, context, out, rounds_like_array=rounds_like_array
         )
-        result = Aggregate(values, is_scratch=True)
         if not needs_distances:
-            return result
-        return result._replace(measures=measure_matrix(self.aggregation, rows, values, context))
+            return Aggregate(aggregate(), is_scratch=True)
+
+        if aggregation.is_plain_vote:  # it is measured in a small sample of the columns
+            values = aggregate()
+            measures = measure_matrix(aggregation, rows, values, context)
+        else:
+            meter = RowMeter(rows)
+            values = aggregate(observe=meter.add)
+            measures = measure_rows(aggregation, rows, values, context, meter)
+        return Aggregate(values, is_scratch=True, measures=measures)
 
     def _aggregate_sparse(
         self, vectors: Sequence[SparseVector], context: Context, needs_distances: bool

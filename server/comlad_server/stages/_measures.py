@@ -18,6 +18,7 @@ from comlad.algorithms.aggregation import (
     Aggregation,
     Context,
     Matrix,
+    RowMeter,
     Rows,
     influences,
     norms,
@@ -81,6 +82,18 @@ def measure_matrix(
 
     row_norms, distances = norms_and_distances_to(vectors, aggregate)
     measures = _measure_sample(aggregation, vectors, aggregate.take, row_norms, context)
+    return measures._replace(distances=distances.tolist())
+
+
+def measure_rows(
+    aggregation: Aggregation, rows: Rows, aggregate: Vector, context: Context, meter: RowMeter
+) -> Measures:
+    """Like `measure_matrix`, given a meter that has observed the aggregation."""
+    row_norms, distances = meter.norms_and_distances()
+    if context.reports is None:
+        return Measures(distances.tolist())
+
+    measures = _measure_sample(aggregation, rows, aggregate.take, row_norms, context)
     return measures._replace(distances=distances.tolist())
 
 

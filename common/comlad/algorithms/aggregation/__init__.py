@@ -24,6 +24,7 @@ from comlad.algorithms.aggregation._copies import tolerated_count
 from comlad.algorithms.aggregation._device_states import states_from_arrays, states_to_arrays
 from comlad.algorithms.aggregation._distances import (
     NormOverflowError,
+    RowMeter,
     norms,
     norms_and_distances_to,
     squared_distances_to,
@@ -89,6 +90,7 @@ __all__ = [
     "NormThresholding",
     "PreAggregator",
     "PreAggregatorCapabilities",
+    "RowMeter",
     "Rows",
     "SparseAggregator",
     "TrimmedMean",

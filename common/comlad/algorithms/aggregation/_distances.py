@@ -245,17 +245,45 @@ def norms_and_distances_to(vectors: Matrix, point: Floats) -> tuple[Floats, Floa
     """‖x_i‖ and ‖x_i − point‖ for all rows i, in one pass; a distance is infinite on overflow."""
 
     def squares(columns: slice) -> Floats:
-        block = vectors[:, columns]
-        squared_norms = np.einsum("ij,ij->i", block, block, dtype=np.float64)
-        return np.array([squared_norms, _squared_differences(block, point[columns])])
+        return _squared_norms_and_distances(vectors[:, columns], point[columns])
 
-    row_norms, distances = np.sqrt(_sum_squares(squares, vectors))
+    return _roots(_sum_squares(squares, vectors), vectors)
+
+
+class RowMeter:
+    """Measures the rows of a matrix while they are aggregated, which saves a pass over them."""
+
+    def __init__(self, vectors: Matrix) -> None:
+        self._vectors = vectors
+        self._squares: dict[int, Floats] = {}  # by the block's first column
+
+    def add(self, columns: slice, block: Vectors, aggregate: Vectors) -> None:
+        """Measure a block of shape (n, w) against its aggregate, shape (w,), in any thread."""
+        with np.errstate(over="ignore"):
+            self._squares[columns.start] = _squared_norms_and_distances(block, aggregate)
+
+    def norms_and_distances(self) -> tuple[Floats, Floats]:
+        """Like `norms_and_distances_to` with the aggregate, once all blocks have been added."""
+        # Float addition does not associate, so the order in which threads finish must not matter.
+        ordered = [self._squares[start] for start in sorted(self._squares)]
+        with np.errstate(over="ignore"):
+            return _roots(np.sum(ordered, axis=0), self._vectors)
+
+
+def _squared_norms_and_distances(block: Vectors, point: Vectors) -> Floats:
+    squared_norms = np.einsum("ij,ij->i", block, block, dtype=np.float64)
+    return np.array([squared_norms, _squared_differences(block, point)])
+
+
+def _roots(squares: Floats, vectors: Matrix) -> tuple[Floats, Floats]:
+    """The norms and the distances, given their squares, shape (2, n)."""
+    row_norms, distances = np.sqrt(squares)
     if np.isinf(row_norms).any():
         row_norms = norms(vectors)
     return row_norms, distances
 
 
-def _squared_differences(block: Vectors, point: Floats) -> Floats:
+def _squared_differences(block: Vectors, point: Vectors) -> Floats:
     point = point.astype(np.float64, copy=False)
     differences = (row - point for row in block)
     return np.array([difference @ difference for difference in differences])
