@@ -12,6 +12,7 @@ coordinate q. Two constants bound the error of a compressor:
 """
 
 from comlad.algorithms.compression._blockwise import (
+    blocks_to_check,
     decodes_in_blocks,
     encode_blocks,
     read_encoded,
@@ -107,6 +108,7 @@ __all__ = [
     "TernGrad",
     "TopK",
     "bind_tensors",
+    "blocks_to_check",
     "chain_compressors",
     "chain_stages",
     "check_declarations",

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression import ChunkQuantization, Compressor, Identity, TopK
 from comlad.algorithms.estimators import Vector
-from comlad.arrays.patches import BuiltOnRead, Patch
+from comlad.arrays.patches import BuiltOnRead, DeferredVector
 from comlad.config import require
 from comlad.errors import ConfigError
 
@@ -121,7 +121,7 @@ class SentModel:
         """Return the initial state, in which devices have the exact `model`. It is not copied."""
         return cls(model, _digest(_bytes_of(model)))
 
-    def with_update(self, update: ModelUpdate, model: Vector | Patch) -> "SentModel":
+    def with_update(self, update: ModelUpdate, model: Vector | DeferredVector) -> "SentModel":
         """The state after an update, which has turned w into `model`."""
         updates = (*self.updates, update)[-MAX_UPDATES:]
         updates = _newest_within(updates, max_bytes=self.model.nbytes)

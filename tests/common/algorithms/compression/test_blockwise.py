@@ -28,14 +28,12 @@ def draws() -> Draws:
 @pytest.mark.parametrize("quantizer", QUANTIZERS, ids=str)
 def test_blocks_have_the_bytes_and_values_of_the_whole_vector(quantizer: Compressor) -> None:
     whole = quantizer.compress(VECTOR, draws())
-    data = bytearray(quantizer.max_bytes(len(VECTOR)))
 
-    parts = encode_blocks(quantizer, VECTOR.__getitem__, len(VECTOR), draws(), memoryview(data))
-    values = np.concatenate([part for _, part in parts])
-    encoded = read_encoded(quantizer, (bytes(data), b""), len(VECTOR), None).values
+    payload = encode_blocks(quantizer, VECTOR.__getitem__, len(VECTOR), draws())
 
-    assert data == bytes(whole.value_bytes)
-    assert np.array_equal(values, whole.values)
+    encoded = payload.values
+    assert payload.value_bytes == bytes(whole.value_bytes)
+    assert np.array_equal(encoded[:], whole.values)
     for part in (slice(0, 1), slice(5, 5), slice(251, 70_001), slice(2**18 - 3, 2**19)):
         assert np.array_equal(encoded[part], whole.values[part])
 
