@@ -71,7 +71,7 @@ class TrainingRun:
         experiment = prepared.experiment
         snapshot = self._recorder.start(start_notices)
         # Attackers may know the seed, so secret draws come from the operating system.
-        session = Session(prepared, snapshot, entropy=secrets.randbits)
+        session = Session(prepared, snapshot, entropy=secrets.randbits, defers_evaluation=True)
         self._session = session
         self._observe = observe
         self._notices = notices
@@ -145,6 +145,7 @@ class TrainingRun:
         """
         session = self._session
         self._announce_resumption()
+        self._loop_parts.record_queue.start_initial_evaluation()
         try:
             await self._train_or_evaluate(max_connections)
         except RoundError as error:
@@ -201,6 +202,7 @@ class TrainingRun:
         """Wait for the devices, and prepare the first round."""
         await self._loop_parts.waiter.wait_for_start(max_connections)
         if columns_without_scales(self._prepared.experiment.problem):
+            await self._loop_parts.record_queue.record_all()  # the scales repeat the evaluation
             self._set_scales()
 
         self._join_log.start()
@@ -224,6 +226,7 @@ class TrainingRun:
         No result is written before the reports have arrived. A server that is killed in the
         meantime therefore repeats the evaluation when it resumes.
         """
+        await self._loop_parts.record_queue.record_all()
         self._connections.control.end_rounds()
         self._loop_parts.ending.publish_final_model(self._prepared)
         await self._loop_parts.ending.deliver_final_model(needs_reports=True)

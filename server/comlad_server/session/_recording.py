@@ -50,6 +50,7 @@ class Recording:
     Attributes:
         last: The state after the last recorded round.
         initial_metrics: The server's metrics of the model before round 0.
+        lacks_initial_metrics: True until `add_initial`, which must precede `add` and `snapshot`.
         attack: The counts of the attackers' replies in the recorded rounds.
         with_local_tensors: The devices that have evaluated the final model, and whose scripts keep
             tensors local.
@@ -76,7 +77,8 @@ class Recording:
         self._verdict = verdict
         self._attackers = ConfiguredAttackers(start.coordinator.devices, job.method.seed)
 
-        self.initial_metrics = start.initial_metrics
+        self.initial_metrics = start.initial_metrics or {}
+        self.lacks_initial_metrics = start.initial_metrics is None
         self.attack = start.attack
         self.with_local_tensors: frozenset[int] = frozenset()
         self.last = self._capture(start.state, start.coordinator.roster.samples, start.absent)
@@ -85,16 +87,40 @@ class Recording:
         self._doubtful_rounds: set[int] = set()  # whose models a rollback may be about to discard
 
     def restart(self, job: Job) -> None:
-        """Evaluate the initial model again, for `Session.replace_job`."""
-        state = self._runner.state
-        metrics = job.evaluate(state.model, buffers=state.buffers)
+        """Use this job from now on, and evaluate the initial model. No round may have closed."""
         self._job = job
-        self.initial_metrics = metrics
-
-        self._selector.restart(Selection(job.evaluation).after_server_evaluation(state, metrics))
-        self._verdict.restart(has_server_loss="loss" in metrics)
-        self.last = self._capture(state, self._coordinator.roster.samples)
+        self.last = self._capture(self._runner.state, self._coordinator.roster.samples)
         self._latest = self.last
+        evaluate = self.initial_evaluation()
+        self.add_initial(evaluate())
+
+    def initial_evaluation(self) -> Callable[[], Metrics]:
+        """Return a function that evaluates the initial model. It may run in any thread."""
+        state = self.last.state
+        return partial(self._job.evaluate, state.model, buffers=state.buffers)
+
+    def add_initial(self, metrics: Metrics) -> None:
+        """Add the result of `initial_evaluation`."""
+        self.initial_metrics = metrics
+        self.lacks_initial_metrics = False
+        self._verdict.after_initial_evaluation(metrics)
+        if self._job.evaluation.monitored is None:
+            return
+
+        selection = Selection(self._job.evaluation)
+        self._selector.restart(selection.after_server_evaluation(self.last.state, metrics))
+        self.last = self.last._replace(selection=self._selector.selection)
+        self._latest = self.last
+
+    @property
+    def blocks_closing(self) -> bool:
+        """True if no round may close yet, because its outcome depends on the initial metrics.
+
+        The initial model may be the best one. Devices' losses count only if the server has none.
+        """
+        job = self._job
+        uses_metrics = job.evaluation.monitored is not None or job.has_device_data
+        return uses_metrics and self.lacks_initial_metrics
 
     @property
     def best(self) -> TrainedModel | None:

@@ -21,7 +21,7 @@ class StartingPoint:
     """The parts of a session before it opens its first round.
 
     Attributes:
-        initial_metrics: The server's metrics of the model before round 0.
+        initial_metrics: The server's metrics of the model before round 0; None in a new run.
         delta_base: The plan of the last closed round, if a broadcast may refer to its model.
         absent: The devices that were absent when the snapshot was taken, or were added since.
     """
@@ -31,7 +31,7 @@ class StartingPoint:
     hooks: Sequence[RoundHook]
     totals: Totals
     attack: AttackReplies
-    initial_metrics: Metrics
+    initial_metrics: Metrics | None
     selection: Selection
     evidence: TrainingEvidence
     delta_base: RoundPlan | None = None
@@ -39,7 +39,7 @@ class StartingPoint:
 
 
 def new_run(job: Job, method: Method, entropy: Entropy | None) -> StartingPoint:
-    """Create and evaluate the initial model. `method` has the session's live components."""
+    """Create the initial model. `method` has the session's live components."""
     coordinator = job.coordinator()
     model = pooled(job.initial_model())
     sent = method.downlink.start(model, saved={})
@@ -48,15 +48,14 @@ def new_run(job: Job, method: Method, entropy: Entropy | None) -> StartingPoint:
     state = ServerState(round=0, model=model, sent=sent, buffers=buffers, buffer_history=history)
     context = HookContext(coordinator=coordinator, start=state, saved={}, entropy=entropy)
     hooks = job.hooks(context)
-    metrics = job.evaluate(state.model, buffers=state.buffers)
     return StartingPoint(
         coordinator=coordinator,
         state=state,
         hooks=hooks,
         totals=Totals(method.device_count),
         attack=AttackReplies(),
-        initial_metrics=metrics,
-        selection=Selection(job.evaluation).after_server_evaluation(state, metrics),
+        initial_metrics=None,
+        selection=Selection(job.evaluation),
         evidence=TrainingEvidence(),
     )
 

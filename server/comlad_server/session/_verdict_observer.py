@@ -6,7 +6,7 @@ import numpy as np
 
 from comlad.rounds import MetricReport, RoundPlan
 from comlad_server.coordinator import Coordinator
-from comlad_server.records import RoundRecord
+from comlad_server.records import Metrics, RoundRecord
 from comlad_server.session._device_evaluations import departed_devices
 from comlad_server.session._judgment import diverged_reported_loss
 from comlad_server.session._round_phases import ClosedRound, Measurement, RoundObserver
@@ -50,10 +50,9 @@ class VerdictObserver(RoundObserver):
     def _examines_updates(self) -> bool:
         return not self.evidence.has_honest_update(self._coordinator.devices.tolerated)
 
-    def restart(self, *, has_server_loss: bool) -> None:
-        """Begin again after the server's evaluation has changed. No round may have closed yet."""
-        self.evidence = TrainingEvidence()
-        self._has_server_loss = has_server_loss
+    def after_initial_evaluation(self, metrics: Metrics) -> None:
+        """Learn from the metrics of the initial model whether the server computes a loss."""
+        self._has_server_loss = "loss" in metrics
 
     def measurements(self, plan: RoundPlan) -> Measurement:
         return Measurement.NONZERO_UPDATES if self._examines_updates else Measurement.NONE

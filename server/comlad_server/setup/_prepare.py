@@ -175,6 +175,12 @@ def _resolved_evaluation(
 ) -> tuple[Evaluation, Objective]:
     """Return [evaluation] with its defaults, and the objective over the evaluated samples."""
     evaluation = experiment.evaluation.resolved(objective)
+    held_out_count = len(data.held_out.get("labels", ()))
+    if isinstance(problem, Pretrained) and held_out_count and experiment.evaluation.samples is None:
+        # Otherwise, the training loss would take most of the time of a costly evaluation.
+        assert isinstance(evaluation.samples, int)
+        evaluation = replace(evaluation, samples=min(evaluation.samples, held_out_count))
+
     distinct_data = data.without_copies()  # the loss counts each sample once
     full_objective = objective if distinct_data is data else problem.objective(distinct_data)
     with error_context("[evaluation]"):
