@@ -85,6 +85,14 @@ def indices_within(indices: NDArray[Any], block: slice) -> slice:
     return slice(first, end)
 
 
+def unmap_pages(vector: NDArray[Any]) -> None:
+    """If a vector maps a read-only file, remove its pages from memory until they are read again."""
+    file = _read_only_file(vector)
+    if file is not None:
+        with suppress(OSError):  # the pages then stay mapped
+            file.madvise(mmap.MADV_DONTNEED)
+
+
 def _read_only_file(vector: NDArray[Any]) -> mmap.mmap | None:
     """The file that a vector maps; None if there is none, or if the system cannot unmap pages."""
     source = vector.base

@@ -39,7 +39,7 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.memory import load_mapped
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.rounds import DeviceState, DeviceStates, StateHistory, needs_commitments
+from comlad.rounds import DeviceStates, StateHistory, needs_commitments
 from comlad.system.files import open_synced, replacing, state_home
 from comlad.system.locks import lock, lock_if_supported
 from comlad.wire import Welcome
@@ -232,14 +232,8 @@ class StateFiles:
         with suppress(OSError):  # `save` tries again, and warns
             self._claim_directory()
             for device, state in after.items():
-                if state is before.get(device):
-                    continue
-                simulated = state.simulated
-                if simulated:
-                    simulated = written(simulated)
-                estimator = written(state.estimator)
-                attack = written(state.attack)
-                states[device] = DeviceState(estimator, attack, simulated)
+                if state is not before.get(device):
+                    states[device] = state.converted(written)
         return states
 
     def save(self, history: StateHistory, only_checkpoints: Collection[int] | None = None) -> None:

@@ -31,12 +31,15 @@ class CodingCapabilities(Capabilities):
             fixed tasks, a device then receives only the data of its own subsets.
         averages: `encode` returns the mean of a task's gradients. Together with `cyclic_subsets`,
             this allows training scripts, and with a fixed load of 1 also private data.
+        sums_in_order: A task's subsets are ascending, and `encode` adds their gradients in this
+            order before it divides by d. A device then keeps a running sum instead of d gradients.
     """
 
     coordinate_wise: bool = shortcut(bypasses=["encode"])
     has_task_mode: bool = need(requires=["load", "tasks"])
     cyclic_subsets: bool = promise(requires=["load", "tasks"])
     averages: bool = promise()
+    sums_in_order: bool = promise(bypasses=["encode"])
 
 
 class Coding(Protocol):

@@ -22,6 +22,7 @@ from comlad.config import (
     temporary_copy,
 )
 from comlad.problems import FiniteSumObjective, Objective
+from comlad.rounds.stages._running_sums import gradients_at_once, needs_running_sum, running_sums
 from comlad.rounds.stages._tasks import Samples, Steps
 
 T = TypeVar("T")
@@ -248,16 +249,13 @@ class LocalTraining(Objective):
         # Dividing the d gradients by these numbers and adding them gives their mean. Shape (d, 1).
         divisors = np.array([[self._weight(k) * len(subsets)] for k in subsets], model.dtype)
         for step in steps:
-            gradients = self._gradients(model, subsets, samples, step)
-            if (divisors != 1).any():
-                gradients /= divisors
-            gradient = gradients[0] if len(gradients) == 1 else gradients.sum(axis=0)
+            gradient = self._mean_gradient(model, subsets, samples, step=step, divisors=divisors)
             if is_unused is not None:
                 is_unused &= gradient == 0
             done = steps_done + step
             rate = optimizer.rate(done, self._first_position + step, full_steps)
             optimizer.step(LocalStep(model, gradient, moments, done, rate, tensors))
-            del gradient, gradients  # the next gradient can reuse their memory
+            del gradient  # the next gradient can reuse its memory
 
         if is_unused is not None:
             np.copyto(model, start, where=is_unused)
@@ -279,6 +277,31 @@ class LocalTraining(Objective):
         """Return γ / w_k, by which a plain SGD step multiplies the gradient of a subset."""
         assert self._local.learning_rate is not None  # set by `prepare`
         return self._local.learning_rate / self._weight(subset)
+
+    def _mean_gradient(
+        self,
+        model: Vector,
+        subsets: _Subsets,
+        samples: Samples | None,
+        *,
+        step: int,
+        divisors: Vector,
+    ) -> Vector:
+        """Divide the gradient of each subset by its divisor, and add the results; shape (Q,)."""
+
+        def compute(part: slice) -> Vector:
+            minibatches = None if samples is None else samples[part]
+            gradients = self._gradients(model, subsets[part], minibatches, step)
+            if (divisors != 1).any():
+                gradients /= divisors[part]
+            return gradients
+
+        count = len(subsets)
+        if needs_running_sum(self.base, count):
+            terms = np.arange(count)[np.newaxis]
+            return np.asarray(running_sums(compute, terms, gradients_at_once(self.base))[0])
+        gradients = compute(slice(0, count))
+        return np.asarray(gradients[0] if count == 1 else gradients.sum(axis=0))
 
     def _gradients(
         self, model: Vector, subsets: _Subsets, samples: Samples | None, step: int
