@@ -174,7 +174,7 @@ def _announce_exit(channel: ScriptChannel) -> None:
 
 def _start_device(cleanup: ExitStack) -> str:
     """Start a comlad-device process, and return its invitation."""
-    command = [sys.executable, "-P", "-m", "comlad_device", "--for-parent"]
+    command = [sys.executable, "-P", "-m", "comlad_device._for_parent"]
     # The device gets its own session, so that Ctrl-C reaches only the script. It exits when the
     # channel closes.
     process = Popen(command, stdin=DEVNULL, stdout=PIPE, start_new_session=True)
