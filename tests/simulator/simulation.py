@@ -19,6 +19,7 @@ from simulator.coverage import Coverage
 from simulator.datasets import changing_datasets, checking_datasets
 from simulator.endings import crash_after_last_round
 from simulator.faults import World, inject_faults
+from simulator.large_models import sometimes_large
 from simulator.machine import StuckError, is_alive, virtual_machine
 from simulator.methods import prepare_in
 from simulator.oracles import Oracles
@@ -104,6 +105,7 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace, coverage: Coverage
         oracles.observing(),
         auditor.installed(),
         checking_datasets(prepared),
+        sometimes_large(scenario.tables["seed"], own_work=oracles.progress.own_work),
         ending,
         pausing_before_calm_rounds(
             oracles.progress.calm,

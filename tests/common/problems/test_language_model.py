@@ -432,3 +432,13 @@ class TestOnDevice:
     def test_loads_no_model_of_which_the_server_has_no_digest(self) -> None:
         with raises("missing", "sha256"):
             LanguageModel(model="hospital/private").on_device([])
+
+
+def test_evaluates_no_more_training_samples_than_held_out_ones_by_default() -> None:
+    Path("all.txt").write_text(10 * TEXT)
+
+    default = prepared(data="all.txt").evaluation_objective
+    chosen = prepared({"evaluation": {"samples": 50}}, data="all.txt").evaluation_objective
+
+    assert len(default.labels) == len(default.held_out["labels"]) == 10  # the sequences of TEXT
+    assert len(chosen.labels) == 50

@@ -23,14 +23,16 @@ def test_keeps_every_coordinate_once_per_cycle(length: int, count: int) -> None:
     assert np.array_equal(np.unique(masks), np.arange(length))
 
 
-def test_keeps_the_coordinates_that_the_protocol_defines() -> None:
+@pytest.mark.parametrize("length", [100, 447, 448, 900, 10**6])  # around the limits of int8 cells
+@pytest.mark.parametrize("t", [9, 2**31 - 1, 2**32 - 1])  # the last one makes the sum wrap
+def test_keeps_the_coordinates_that_the_protocol_defines(length: int, t: int) -> None:
     numbers = keyed_numbers(bytes(range(12)) + bytes(4), 4).tolist()
     h = [half for m in numbers for half in (m % 2**32, m >> 32)]
-    c = [j * 100 // 7 for j in range(8)]
+    c = [j * length // 7 for j in range(8)]
 
-    mask = RoundRobin(7).mask(100, bytes(range(12)) + bytes([9, 0, 0, 0]))
+    mask = RoundRobin(7).mask(length, bytes(range(12)) + t.to_bytes(4, "little"))
 
-    assert mask.tolist() == [c[j] + (h[j] // 2 + 9) % (c[j + 1] - c[j]) for j in range(7)]
+    assert mask.tolist() == [c[j] + (h[j] // 2 + t) % 2**32 % (c[j + 1] - c[j]) for j in range(7)]
 
 
 def test_a_run_changes_different_coordinates_in_each_round() -> None:

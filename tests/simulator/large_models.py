@@ -1,0 +1,52 @@
+"""Treat the tiny model of some seeds as a large one, whose first evaluation takes a while.
+
+The programs then reuse the memory of their vectors, and devices keep running sums.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from random import Random
+from unittest.mock import patch
+
+from comlad_server.event_loop._record_queue import RecordQueue
+from comlad_server.records import Metrics
+from comlad_server.session._recording import Recording
+
+
+@contextmanager
+def sometimes_large(
+    seed: int, own_work: Callable[[], AbstractContextManager[None]]
+) -> Iterator[None]:
+    """`own_work` tells the oracles when the server waits for its evaluation instead of a device."""
+    rng = Random(f"large model {seed}")
+    if rng.random() >= 0.2:
+        yield
+        return
+
+    evaluation_s = rng.uniform(0.5, 8)
+    initial_evaluation = Recording.initial_evaluation
+    finish_evaluation = RecordQueue._finish_evaluation
+
+    def slow_evaluation(recording: Recording) -> Callable[[], Metrics]:
+        evaluate = initial_evaluation(recording)
+
+        def sleep_and_evaluate() -> Metrics:
+            time.sleep(evaluation_s)
+            return evaluate()
+
+        return sleep_and_evaluate
+
+    async def finish_as_own_work(queue: RecordQueue) -> None:
+        task = queue._evaluation_task
+        waits = queue._recording.lacks_initial_metrics and task is not None and not task.done()
+        with own_work() if waits else nullcontext():
+            await finish_evaluation(queue)
+
+    with (
+        patch.object(RecordQueue, "_finish_evaluation", finish_as_own_work),
+        patch("comlad.arrays.memory.MAX_KEPT_BYTES", 16),
+        patch("comlad.rounds.stages._running_sums._MAX_VALUES_AT_ONCE", 1),
+        patch.object(Recording, "initial_evaluation", slow_evaluation),
+    ):
+        yield
