@@ -15,7 +15,15 @@ from comlad.config import error_context, invalid_value_error, require, unknown_n
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, read_experiment, write_experiment
 from comlad_deploy.launch import attacker_ids
-from comlad_deploy.limits import GIB, MIB, Memory, memory_needs, unknown_memory, whole_mebibytes
+from comlad_deploy.limits import (
+    GIB,
+    MIB,
+    Memory,
+    memory_needs,
+    needs_of_device,
+    unknown_memory,
+    whole_mebibytes,
+)
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.setup.needs import estimate_needs
 
@@ -44,11 +52,13 @@ class PodLimits:
     Attributes:
         memory: The memory of "server", "device" and "byzantine", for the roles that have pods.
         results: The size of the results volume, as a Kubernetes quantity.
+        device_disk: The space for a device's state files, as a quantity; None if it has none.
         warnings: The reasons why these sizes may be too small.
     """
 
     memory: Mapping[str, PodMemory]
     results: str
+    device_disk: str | None
     warnings: Sequence[Notice]
 
     def describe(self) -> list[str]:
@@ -117,7 +127,10 @@ def pod_limits(
     estimates = {role: by_role[role].request for role in roles}
     estimates["results"] = model_files + _MIN_RECORDS_BYTES
     warnings += _small_limit_warnings(chosen, estimates)
-    return PodLimits(memory, results=results, warnings=warnings)
+
+    state_files = 0 if prepared is None else needs_of_device(prepared).disk
+    device_disk = _quantity(state_files) if state_files else None
+    return PodLimits(memory, results=results, device_disk=device_disk, warnings=warnings)
 
 
 def _roles(experiment: Experiment) -> list[str]:

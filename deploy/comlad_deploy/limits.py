@@ -6,22 +6,43 @@ estimates leave out: the interpreter, the training data, and a margin for tempor
 
 import math
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from comlad.algorithms.attacks import AttackCapabilities, runs_program
+from comlad.algorithms.coding import DecodableCoding
+from comlad.algorithms.compression import chain_stages
+from comlad.config import is_plugin
 from comlad.experiment import Experiment, ExternalAttack
 from comlad.problems import Arrays, NeuralNetwork
 from comlad_device.storage import needs as device_needs
+from comlad_device.storage.needs import DeviceNeeds, Saving
 from comlad_server.setup import PreparedRun, subsets_for
 from comlad_server.setup import needs as server_needs
 
 MIB = 2**20
 GIB = 2**30
 
-# A limit has room for this multiple of the estimated arrays. An aggregator, an attack and an
-# evaluation allocate temporary arrays, which the estimates do not count.
-_MARGIN = 2
+# A limit has room for this multiple of an estimate that `bench.memory` checks.
+_MARGIN = 1.1
+# Other estimates miss temporary arrays, such as those of an attack, an audit or a script.
+_WIDE_MARGIN = 2
 # Data exists twice while it is split, sent or received.
 _DATA_COPIES = 2
+
+
+class _Program(NamedTuple):
+    """The bytes that a program needs whatever the size of the model."""
+
+    usual: int
+    min_limit: int = 0
+    activations: int = 0  # room for a neural network's, whose size is unknown
+
+
+_SERVER = _Program(256 * MIB, min_limit=GIB)
+_DEVICE = _Program(128 * MIB, min_limit=256 * MIB)
+# Importing PyTorch alone takes 216 MiB.
+_SERVER_WITH_NETWORK = _Program(GIB, activations=3 * GIB)
+_DEVICE_WITH_NETWORK = _Program(512 * MIB, activations=512 * MIB)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,24 +50,26 @@ class Memory:
     """The memory of one container, in bytes.
 
     Attributes:
-        base_request: The usual memory of the program with a tiny model.
-        base_limit: The limit with a tiny model.
+        program: The needs of the program with a tiny model.
         arrays: The estimated peak of the arrays that grow with the model and the data.
+        margin: The multiple of `arrays` for which the limit has room.
     """
 
-    base_request: int
-    base_limit: int
-    arrays: int = 0
+    program: _Program
+    arrays: int
+    margin: float
 
     @property
     def request(self) -> int:
         """The memory to reserve."""
-        return self.base_request + self.arrays
+        return self.program.usual + self.arrays
 
     @property
     def limit(self) -> int:
         """The memory above which the container is killed."""
-        return self.base_limit + _MARGIN * self.arrays
+        program = self.program
+        needed = program.usual + program.activations + math.ceil(self.margin * self.arrays)
+        return max(needed, program.min_limit)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,24 +88,24 @@ class MemoryNeeds:
 def memory_needs(experiment: Experiment, prepared: PreparedRun | None) -> MemoryNeeds:
     """Estimate the containers' memory. Without `prepared`, the model is assumed to be tiny."""
     server = device = byzantine = replay = 0
+    margin: float = _WIDE_MARGIN
     if prepared is not None:
+        margin = _MARGIN if _has_known_arrays(prepared) else _WIDE_MARGIN
         server = _server_arrays(prepared)
         device = _device_arrays(prepared)
         byzantine = device + _attack_arrays(prepared)
         replay = server + _simulation_arrays(prepared)
 
-    # Importing PyTorch alone takes 216 MiB.
-    if isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts:
-        server_base = (GIB, 4 * GIB)
-        device_base = (512 * MIB, GIB)
-    else:
-        server_base = (256 * MIB, GIB)
-        device_base = (96 * MIB, 256 * MIB)
+    has_network = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
+    device_program = _DEVICE_WITH_NETWORK if has_network else _DEVICE
+    server_program = _SERVER_WITH_NETWORK if has_network else _SERVER
+    if experiment.uses_scripts and prepared is not None and not _evaluates_models(prepared):
+        server_program = _SERVER
     return MemoryNeeds(
-        server=Memory(*server_base, arrays=server),
-        device=Memory(*device_base, arrays=device),
-        byzantine=Memory(*device_base, arrays=byzantine),
-        replay=Memory(*server_base, arrays=replay),
+        server=Memory(server_program, server, margin),
+        device=Memory(device_program, device, _WIDE_MARGIN if experiment.uses_scripts else margin),
+        byzantine=Memory(device_program, byzantine, _WIDE_MARGIN),
+        replay=Memory(server_program, replay, _WIDE_MARGIN),
     )
 
 
@@ -95,7 +118,7 @@ def unknown_memory(experiment: Experiment) -> list[str]:
     """Name the parts of a device's memory that comlad cannot estimate."""
     parts = []
     if experiment.uses_scripts:
-        parts.append("the script's own model, activations and data")
+        parts.append("the script's optimizer, activations, frozen weights and data")
     else:
         if isinstance(experiment.problem, NeuralNetwork):
             parts.append("the network's activations and frozen weights")
@@ -107,6 +130,25 @@ def unknown_memory(experiment: Experiment) -> list[str]:
     if has_program and experiment.devices.byzantine_count:
         parts.append("the attack's program")
     return parts
+
+
+def _evaluates_models(prepared: PreparedRun) -> bool:
+    return prepared.evaluates_on_server or prepared.experiment.aggregator.uses_validation
+
+
+def _has_known_arrays(prepared: PreparedRun) -> bool:
+    """Return True if the estimates count all large arrays of the run's method."""
+    experiment = prepared.experiment
+    components = [experiment.estimator, experiment.step, *chain_stages(experiment.compressor)]
+    return (
+        experiment.audit is None
+        and experiment.aggregator.accepts_lazy_rows  # so it works in blocks
+        and not isinstance(experiment.coding, DecodableCoding)
+        and not experiment.estimator.uses_last_model
+        and not experiment.evaluation.gradients
+        and experiment.downlink.keep is None
+        and not any(map(is_plugin, components))
+    )
 
 
 def _server_arrays(prepared: PreparedRun) -> int:
@@ -122,15 +164,25 @@ def _server_arrays(prepared: PreparedRun) -> int:
     return arrays
 
 
-def _device_arrays(prepared: PreparedRun) -> int:
-    # Without a state directory, the versions of a state stay in memory, which is the worse case.
-    saves_states = prepared.experiment.uses_scripts
-    needs = device_needs.estimate_needs(prepared.method, devices=1, saves_states=saves_states)
+def needs_of_device(prepared: PreparedRun) -> DeviceNeeds:
+    """The memory and disk space of a process that runs one device with the default --state."""
+    method = prepared.method
+    return device_needs.estimate_needs(
+        method,
+        devices=1,
+        downloads_models=prepared.experiment.downlink.bits is None,
+        saves=Saving.EVERY_ROUND if method.state.has_training_state else Saving.NEVER,
+    )
 
+
+def _device_arrays(prepared: PreparedRun) -> int:
     devices = prepared.experiment.devices
     subset_count = len(subsets_for(prepared, devices.members[:1]))
     own_samples = _size(prepared.data.train) * subset_count // devices.count
-    return needs.memory + _DATA_COPIES * own_samples
+    arrays = needs_of_device(prepared).memory + _DATA_COPIES * own_samples
+    if prepared.experiment.uses_scripts:  # the script's own copy of the trained weights
+        arrays += prepared.objective.dimension * prepared.objective.dtype.itemsize
+    return arrays
 
 
 def _attack_arrays(prepared: PreparedRun) -> int:

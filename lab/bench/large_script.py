@@ -38,13 +38,15 @@ def main() -> None:
         options["state"] = {"moments": copy.deepcopy(model)}
 
     join = comlad.join  # imports its modules, which are not counted
-    own_bytes = _status_bytes(os.getpid(), "VmRSS")
+    own_bytes = status_bytes(os.getpid(), "VmRSS")
     with join(model, connect_timeout=_CONNECT_TIMEOUT_S, **options) as run:
         device_process = psutil.Process().children()[0]
         pids = {"script": os.getpid(), "device": device_process.pid, "server": settings["server"]}
         meter = _Meter(pids if device == 0 else {})
         for round in run:
             meter.begin_round(round.number, run.rounds)
+            if settings["preset"] == "low-bandwidth":
+                _ = round.subsets  # a run with gradient coding checks that they are read
             started = time.process_time()
             for tensor in model.values():
                 offset = int(rng.integers(size))
@@ -75,7 +77,7 @@ class _Meter:
         seconds["script"] -= self.training_seconds
         self.cpu_seconds.append(seconds)
 
-        self.shared_bytes = _status_bytes(os.getpid(), "RssShmem")
+        self.shared_bytes = status_bytes(os.getpid(), "RssShmem")
         self._measure_state_files()
         if number == 0:
             self.end_phase("start")
@@ -86,7 +88,7 @@ class _Meter:
         self._measure_state_files()
         self.peak_bytes[phase] = {}
         for name, pid in self.pids.items():
-            self.peak_bytes[phase][name] = _status_bytes(pid, "VmHWM")
+            self.peak_bytes[phase][name] = status_bytes(pid, "VmHWM")
             Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak
 
     def _measure_state_files(self) -> None:
@@ -113,7 +115,7 @@ def _cpu_seconds(pid: int) -> float:
     return time.clock_gettime(clock)
 
 
-def _status_bytes(pid: int, key: str) -> int:
+def status_bytes(pid: int, key: str) -> int:
     match = re.search(rf"{key}:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     return 1024 * int(match[1]) if match else 0
 

@@ -47,10 +47,23 @@ def mebibytes(quantity: str) -> int:
 def test_a_device_gets_room_for_its_arrays() -> None:
     limits = pod_limits(quadratic(), {}, None)
 
-    # Four models for training and two replies take 48 MiB. The data's 24 bytes are rounded up.
-    assert limits.memory["device"] == PodMemory(f"{96 + 48 + 1}Mi", f"{256 + 2 * 48 + 1}Mi")
+    # Two global models, a gradient and three working vectors take 48 MiB. The data adds 24 bytes.
+    assert limits.memory["device"] == PodMemory(f"{128 + 48 + 1}Mi", "256Mi")
     assert limits.memory["byzantine"] == limits.memory["device"]
     assert not limits.warnings
+
+
+def test_a_device_requests_disk_space_for_its_temporary_files(tmp_path: Path) -> None:
+    problem = {"kind": "quadratic", "dimension": 8 * DIMENSION}
+    tables = {"rounds": 2, "preset": "low-bandwidth", "devices": {"count": 4}, "problem": problem}
+
+    write_manifests(Deployment(read_experiment(tables)), tmp_path)
+
+    [job] = yaml.safe_load_all((tmp_path / "devices.yaml").read_text())
+    resources = job["spec"]["template"]["spec"]["containers"][0]["resources"]
+    request = mebibytes(resources["requests"]["memory"])
+    assert resources["requests"]["ephemeral-storage"] == f"{7 * 64}Mi"  # seven momenta
+    assert request < mebibytes(resources["limits"]["memory"]) < 1.1 * request
 
 
 def test_an_omniscient_attacker_gets_room_for_all_devices() -> None:
@@ -68,7 +81,7 @@ def test_a_large_model_raises_the_volume_and_the_limits_of_compose() -> None:
     # Three checkpoints of 80 MiB do not fit into 1 GiB next to the records.
     assert pod_limits(experiment, {}, None).results == "2Gi"
     device = yaml.safe_load(text)["services"]["device-0"]
-    assert device["mem_limit"] == f"${{DEVICE_MEMORY:-{256 + 2 * 480 + 1}m}}"
+    assert device["mem_limit"] == f"${{DEVICE_MEMORY:-{128 + 2 * 480 + 1}m}}"
 
 
 def test_the_manifests_and_the_output_have_the_chosen_limits(tmp_path: Path) -> None:

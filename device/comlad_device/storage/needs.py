@@ -3,30 +3,66 @@
 The estimates count the arrays that grow with the model. They leave out the training data, the
 activations, and the download of a best model. They also leave out everything that a script
 allocates itself, and the snapshots of its `state`, whose size is unknown before it has trained.
+`bench.memory` compares the estimates with real runs.
 """
 
+from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
+
+from comlad.algorithms.coding import CodingCapabilities
+from comlad.algorithms.compression import (
+    CompressorCapabilities,
+    Sparsifier,
+    chain_stages,
+    float_type,
+    sent_count,
+)
+from comlad.algorithms.estimators import learns_from_messages, supports_blocks
+from comlad.arrays.memory import is_large
 from comlad.errors import Notice
-from comlad.rounds.stages import DeviceMethod
+from comlad.rounds.stages import DeviceMethod, gradients_at_once
 from comlad.system.resources import disk_warnings, memory_warnings
 
-# The measured peak of a device in model sizes, with the shared memory and the final model.
-_SCRIPT_MODELS = 4
-# With overlap, a device also holds its own start, and saves its weights while it evaluates.
-_OVERLAP_MODELS = 3
+# The measured peak of a script's device while it downloads the final model.
+_FINAL_DOWNLOAD_MODELS = 3.6
+# Its measured working memory during the rounds.
+_SCRIPT_WORKING_MODELS = 0.6
+# Overlap adds one model for its start, and up to two more if the script evaluates.
+_OVERLAP_MODELS = 2
+# Local steps need a local model, its gradient, and the optimizer's temporary vector.
+_LOCAL_STEP_MODELS = 3
+# Error feedback needs the residual, the decoded message, and a temporary vector.
+_FEEDBACK_MODELS = 3
 # A reply exists as a payload, and in part as an encoded message.
 _REPLY_COPIES = 2
-# Built-in training needs two versions of the global model, a local model and its gradient.
-_TRAINING_MODELS = 4
+# The bytes for each kept coordinate: an index and its cell, or the arrays of the Rice coder.
+_MASK_BYTES = 10
+_CODED_INDEX_BYTES = 16
+# The bytes for each coordinate while a sparsifier shuffles or ranks a whole vector.
+_SELECTION_BYTES = 8
+# numpy draws a smaller share of the coordinates without shuffling all of them.
+_MAX_UNSHUFFLED_FRACTION = 1 / 50
+# The bytes for each value of a quantizer that does not work in blocks: four float64 vectors.
+_ROUNDING_BYTES = 32
 # The versions of a device's state: three rounds, three checkpoints, and the one being written,
 # whose file is the spare in between. The server announces each checkpoint with the two before it.
 _SAVED_STATES = 7
-# The versions of a simulated device's state: those before and after a round.
+# The versions of a state that are in use: those before and after a round.
 _STATE_VERSIONS = 2
 # A simulated device's update, and the vector that it compresses.
 _WORKING_VECTORS = 2
+
+
+class Saving(Enum):
+    """When a process saves its states. In between, large ones are in temporary files."""
+
+    IMPOSSIBLE = auto()  # there is no directory, not even for temporary files
+    NEVER = auto()
+    AT_CHECKPOINTS = auto()
+    EVERY_ROUND = auto()
 
 
 class DeviceNeeds(NamedTuple):
@@ -37,12 +73,15 @@ class DeviceNeeds(NamedTuple):
 
 
 def resource_warnings(
-    method: DeviceMethod, devices: int, directory: Path | None, *, defers_saving: bool = False
+    method: DeviceMethod,
+    devices: int,
+    directory: Path | None,
+    *,
+    downloads_models: bool,
+    saves: Saving,
 ) -> list[Notice]:
-    """Warn if this many devices may not fit. `directory` holds their states, if they are saved."""
-    needs = estimate_needs(
-        method, devices, saves_states=directory is not None, defers_saving=defers_saving
-    )
+    """Warn if the process may not fit. `directory` holds its state files, if it has any."""
+    needs = estimate_needs(method, devices, downloads_models=downloads_models, saves=saves)
     memory_fix = "use a machine with more memory, or raise the memory limit"
     warnings = memory_warnings(
         "this process", needs.memory, fix=memory_fix, directory=directory, disk=needs.disk
@@ -54,23 +93,90 @@ def resource_warnings(
 
 
 def estimate_needs(
-    method: DeviceMethod, devices: int, *, saves_states: bool, defers_saving: bool = False
+    method: DeviceMethod, devices: int, *, downloads_models: bool, saves: Saving
 ) -> DeviceNeeds:
-    """Estimate the needs of a process that runs this many devices."""
-    model = method.width * method.dtype.itemsize
-    states = devices * method.state.vector_count * model
-    replies = _REPLY_COPIES * devices * method.compressor.max_bytes(method.width)
-    disk = _SAVED_STATES * states if saves_states else 0
+    """Estimate the needs of a process.
 
-    if method.state.has_script:  # its state flows to the disk in blocks
-        memory = _SCRIPT_MODELS * model
-        if method.state.overlaps:
-            memory += _OVERLAP_MODELS * model
+    Args:
+        method: The stages that its devices run.
+        devices: The number of these devices.
+        downloads_models: True if each round brings a new model, instead of a compressed change.
+        saves: When the process saves their states.
+    """
+    model = method.width * method.dtype.itemsize
+    global_models = 2 * model if downloads_models else model
+    update = model + _estimator_models(method) * model + _compressor_bytes(method)
+    memory = global_models + devices * update
+    if method.state.has_script:
+        memory = max(
+            memory + round(_SCRIPT_WORKING_MODELS * model), round(_FINAL_DOWNLOAD_MODELS * model)
+        )
     else:
-        memory = _TRAINING_MODELS * model + states
-    if defers_saving or not saves_states:
-        memory += _SAVED_STATES * states
-    return DeviceNeeds(memory=memory + replies, disk=disk)
+        memory += _training_models(method, devices) * model
+    if method.state.overlaps:
+        memory += _OVERLAP_MODELS * model
+
+    history = _SAVED_STATES * devices * method.state.vector_count * model
+    disk = history if saves in (Saving.AT_CHECKPOINTS, Saving.EVERY_ROUND) else 0
+    if saves == Saving.EVERY_ROUND:
+        return DeviceNeeds(memory, disk)
+    if saves != Saving.IMPOSSIBLE and is_large(method.width, method.dtype):
+        return DeviceNeeds(memory, disk + history)  # in temporary files
+    return DeviceNeeds(memory + history, disk)
+
+
+def _training_models(method: DeviceMethod, devices: int) -> int:
+    """The model-sized vectors with which built-in training computes the updates."""
+    objective = method.local.objective
+    settings = method.local.settings
+    identity = np.arange(method.device_count)
+    load = method.coding.subsets(identity[:1], identity).shape[1]
+    threads = min(objective.threads, devices * load)
+
+    gradients = devices * load
+    if CodingCapabilities.of(method.coding).sums_in_order:
+        gradients = min(gradients, gradients_at_once(objective))
+    count = max(gradients - devices, 0)  # the compressor later reuses the memory of one gradient
+    count += threads * objective.working_vectors
+    if settings.steps > 1 or settings.optimizer is not None:
+        count += threads * _LOCAL_STEP_MODELS
+    if settings.optimizer is not None:
+        count += devices * _STATE_VERSIONS * len(settings.optimizer.moment_names)
+    return count
+
+
+def _estimator_models(method: DeviceMethod) -> int:
+    """The model-sized vectors of one device's estimator during a round."""
+    estimator = method.estimator
+    if method.state.has_script and supports_blocks(estimator):
+        return 0  # they flow to the disk in blocks
+    state = estimator.state_size.device
+    copied_update = int(method.state.has_script)  # it leaves the memory that the script shares
+    if not learns_from_messages(estimator):
+        return copied_update + state  # the old momentum is read in blocks
+    return copied_update + _STATE_VERSIONS * state + _FEEDBACK_MODELS
+
+
+def _compressor_bytes(method: DeviceMethod) -> int:
+    """The memory for compressing and sending one update."""
+    itemsize = method.dtype.itemsize
+    kept = sent_count(method.compressor, method.width)
+    stages = chain_stages(method.compressor)
+    first = CompressorCapabilities.of(stages[0])
+
+    size = 0
+    if isinstance(stages[0], Sparsifier):
+        size += kept * (itemsize + (_MASK_BYTES if first.cyclic_mask else _CODED_INDEX_BYTES))
+        shuffles = first.keeps_random and kept > _MAX_UNSHUFFLED_FRACTION * method.width
+        if shuffles or not first.lazy_input:
+            size += method.width * _SELECTION_BYTES
+    if float_type(stages[-1]) == method.dtype.name:  # the values are sent as they are
+        return size
+
+    works_in_blocks = CompressorCapabilities.of(stages[-1]).separable
+    is_cast = float_type(stages[-1]) in ("float32", "float64")
+    size += kept * (itemsize if works_in_blocks or is_cast else _ROUNDING_BYTES)
+    return size + _REPLY_COPIES * method.compressor.max_bytes(method.width)
 
 
 def simulation_bytes(method: DeviceMethod, participants: int) -> int:

@@ -1,20 +1,24 @@
 """Estimate the server's memory and disk space before round 0.
 
 The estimates count the arrays that grow with the model. They leave out the training data, audits,
-a selected best model, and the memory that an evaluation needs.
+and the activations of an evaluation. `bench.memory` compares them with real runs.
 """
 
 from typing import NamedTuple, cast
 
-from comlad.algorithms.compression import Sparsifier, chain_stages, decodes_in_blocks, is_identity
+from comlad.algorithms.compression import decodes_in_blocks, is_identity, sent_count
 from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
 from comlad.rounds.stages import MAX_UPDATES
 from comlad_server.setup._prepared import PreparedRun
-from comlad_server.stages import Method, RoundAggregator
+from comlad_server.stages import MAX_NONZERO_FRACTION, Method, RoundAggregator
 
 # While a checkpoint is written, the two before it still exist.
 _CHECKPOINTS_ON_DISK = 3
 _INDEX_BYTES = 8
+# A shared mask has an index for each coordinate, and round-robin adds two bytes for its cell.
+_MASK_BYTES = _INDEX_BYTES + 2
+# Decoding the indices of one reply takes about three arrays of them.
+_DECODED_INDEX_BYTES = 3 * _INDEX_BYTES
 # Validated weights hold three float64 vectors: the mean, a clipped update and a candidate.
 _CANDIDATE_BYTES_PER_COORDINATE = 3 * 8
 
@@ -40,23 +44,20 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
     experiment = prepared.experiment
     model = method.width * method.dtype.itemsize
     state = model * _state_vectors(prepared)
-    kept = _kept_count(method)
+    kept = sent_count(method.compressor, method.width)
 
-    # The next state is built next to the current one, unless it can take over that memory.
-    takes_over = (
-        method.downlink.mask_compressor is not None
-        and method.aggregator.uses_shared_mask
-        and experiment.audit is None
-        and not prepared.evaluates_on_server
-        and not _optimizer_vectors(experiment.step)
-    )
-    memory = max(state, 2 * model) if takes_over else 2 * state
-    if kept < method.width:  # two rounds' masks, the aggregate, and the old and new values there
-        memory += kept * (2 * _INDEX_BYTES + 3 * method.dtype.itemsize)
+    memory = max(state + _step_bytes(prepared, state), 2 * model)  # loading the model takes two
+    if prepared.evaluates_on_server or experiment.audit is not None:
+        memory += state  # that of the last recorded round, while later rounds run
+    if prepared.evaluates_on_server and prepared.objective.working_vectors:
+        memory += model  # a loss needs fewer working vectors than a gradient
+    if experiment.evaluation.monitored:
+        memory += model  # the best model
     if experiment.downlink.bits is not None:  # the updates for devices that have missed rounds
         changed = kept if method.downlink.mask_compressor else method.width
         update = experiment.downlink.quantizer.max_bytes(changed)
         memory += min(update * min(experiment.rounds, MAX_UPDATES), model)
+        memory += 2 * update  # the new one, and the buffer in which it is encoded
     if experiment.aggregator.uses_validation:
         aggregated = kept if method.aggregator.uses_shared_mask else method.width
         memory += aggregated * _CANDIDATE_BYTES_PER_COORDINATE
@@ -65,6 +66,31 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
     replies = experiment.devices.participants * _reply_bytes(method)
     # The results are model.npy and model.safetensors.
     return ServerNeeds(memory=memory, replies=replies, checkpoint=state, results=2 * model)
+
+
+def _step_bytes(prepared: PreparedRun, state: int) -> int:
+    """The memory that closing a round needs in addition to the current `state` and the replies."""
+    method = prepared.method
+    aggregator = method.aggregator
+    itemsize = method.dtype.itemsize
+    model = method.width * itemsize
+    kept = sent_count(method.compressor, method.width)
+
+    # The next state is built next to the current one, except for vectors that change in place.
+    size = state
+    if prepared.experiment.downlink.bits is not None:
+        size -= model  # the devices' copy
+    if aggregator.uses_shared_mask:
+        size += kept * (_MASK_BYTES + 2 * itemsize)  # with the old and the new values
+        if method.downlink.mask_compressor is not None and aggregator.allows_columns:
+            size -= model
+    elif kept < method.width:
+        size += kept * _DECODED_INDEX_BYTES
+        changed = method.expected_changes(prepared.experiment.devices.participants)
+        stays_sparse = aggregator.allows_columns and aggregator.aggregation.accepts_sparse_vectors
+        if stays_sparse and changed <= MAX_NONZERO_FRACTION * method.width:
+            size -= model
+    return size
 
 
 def _state_vectors(prepared: PreparedRun) -> int:
@@ -83,15 +109,9 @@ def _state_vectors(prepared: PreparedRun) -> int:
 def _optimizer_vectors(step: Step) -> int:
     if StepCapabilities.of(step).like_sgd:
         return 1 if cast("Sgd", step).momentum else 0
+    if StepCapabilities.of(step).skips_zeros:  # any state would move the other coordinates too
+        return 0
     return 2  # two moments, as in Adam
-
-
-def _kept_count(method: Method) -> int:
-    """The number of coordinates in a reply."""
-    first_stage = chain_stages(method.compressor)[0]
-    if isinstance(first_stage, Sparsifier):
-        return first_stage.kept_count(method.width)
-    return method.width
 
 
 def _reply_bytes(method: Method) -> int:
@@ -101,7 +121,7 @@ def _reply_bytes(method: Method) -> int:
     if type(aggregator) is RoundAggregator:  # a row of a dense matrix
         return max(received, method.width * method.dtype.itemsize)
 
-    kept = _kept_count(method)
+    kept = sent_count(method.compressor, method.width)
     has_own_indices = kept < method.width and not aggregator.uses_shared_mask
     indices = kept * _INDEX_BYTES // 2 if has_own_indices else 0
     is_uncompressed = is_identity(method.compressor, "float32")

@@ -1,39 +1,32 @@
-"""A site's estimate covers the peaks that bench.large_models has measured."""
+"""A device's estimate counts each version of its state where it is kept."""
 
-from pathlib import Path
-
-import numpy as np
 import pytest
 
-import comlad
 from comlad.experiment import read_experiment
-from comlad_device.storage.needs import estimate_needs
+from comlad_device.storage.needs import DeviceNeeds, Saving, estimate_needs
 from comlad_server.setup import prepare
 
-PARAMETERS = 2**16
+DIMENSION = 2**22
+MODEL_BYTES = 8 * DIMENSION
+
+
+def needs(count: int, saves: Saving) -> DeviceNeeds:
+    problem = {"kind": "quadratic", "dimension": DIMENSION}
+    tables = {"rounds": 1, "preset": "low-bandwidth", "devices": {"count": count}}
+    method = prepare(read_experiment(tables | {"problem": problem})).method
+    return estimate_needs(method, devices=1, downloads_models=False, saves=saves)
+
+
+def test_does_not_grow_with_the_cluster() -> None:
+    assert needs(100, Saving.NEVER) == needs(7, Saving.NEVER)
 
 
 @pytest.mark.parametrize(
-    ("preset", "overlap", "measured_models"),
-    [
-        ("robust-fine-tuning", False, 3.6),
-        ("robust-fine-tuning", True, 6.5),
-        ("fedavg", False, 5.5),
-    ],
+    ("saves", "in_memory", "on_disk"),
+    [(Saving.IMPOSSIBLE, 7, 0), (Saving.NEVER, 0, 7), (Saving.AT_CHECKPOINTS, 0, 14)],
 )
-def test_memory_is_slightly_above_the_measured_peak(
-    preset: str, overlap: bool, measured_models: float, tmp_path: Path
-) -> None:
-    initial = tmp_path / "initial.safetensors"
-    comlad.save_initial({"weights": np.zeros(PARAMETERS, np.float32)}, initial)
-    tables = {
-        "rounds": 1,
-        "preset": preset,
-        "devices": {"count": 1, "overlap": overlap},
-        "problem": {"kind": "script", "initial": str(initial)},
-    }
-    method = prepare(read_experiment(tables)).method
+def test_counts_the_seven_momenta(saves: Saving, in_memory: int, on_disk: int) -> None:
+    without_history = needs(7, Saving.EVERY_ROUND).memory
 
-    needs = estimate_needs(method, devices=1, saves_states=True)
-
-    assert measured_models <= needs.memory / (4 * PARAMETERS) <= 1.2 * measured_models
+    # At a checkpoint, the momenta exist both in temporary files and in saved ones.
+    assert needs(7, saves) == (without_history + in_memory * MODEL_BYTES, on_disk * MODEL_BYTES)

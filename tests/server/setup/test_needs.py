@@ -51,11 +51,17 @@ def test_both_sides_warn_if_memory_is_short(
 ) -> None:
     prepared = experiment()
     options = ServerOptions(listen="127.0.0.1:0", out=tmp_path)
-    monkeypatch.setattr("comlad.system.resources.available_memory", lambda: 3 * MODEL_BYTES)
+    monkeypatch.setattr("comlad.system.resources.available_memory", lambda: 4 * MODEL_BYTES)
     monkeypatch.setattr("comlad.system.resources.is_in_memory", lambda _: False)
 
     [on_server] = resource_warnings(prepared, options, spools=False)
-    [on_device] = device_needs.resource_warnings(prepared.method, devices=1, directory=tmp_path)
+    [on_device] = device_needs.resource_warnings(
+        prepared.method,
+        devices=1,
+        directory=tmp_path,
+        downloads_models=True,
+        saves=device_needs.Saving.EVERY_ROUND,
+    )
 
     assert codes([on_server, on_device]) == ["low-memory"] * 2
     assert "--spool" in on_server.text
@@ -72,7 +78,13 @@ def test_every_program_counts_its_files_in_a_tmpfs(
     monkeypatch.setattr("comlad.system.resources.is_in_memory", lambda path: path == tmp_path)
 
     [on_server] = resource_warnings(prepared, options, spools=False)
-    [on_device] = device_needs.resource_warnings(prepared.method, devices=1, directory=tmp_path)
+    [on_device] = device_needs.resource_warnings(
+        prepared.method,
+        devices=1,
+        directory=tmp_path,
+        downloads_models=True,
+        saves=device_needs.Saving.EVERY_ROUND,
+    )
     [in_process] = engine_needs.resource_warnings(prepared, tmp_path, saves_checkpoints=True)
 
     for warning in (on_server, on_device, in_process):

@@ -123,6 +123,9 @@ spec:
             requests:
               cpu: 50m
               memory: {{ job.memory.request }}
+              {% if device_disk %}
+              ephemeral-storage: {{ device_disk }}  # for the volume `state`
+              {% endif %}
             limits:
               cpu: "1"
               memory: {{ job.memory.limit }}
