@@ -10,8 +10,8 @@ from support.loopback import loopback_server, run_on_loopback
 from support.parity import compare_engines, run_simulated
 from support.samples import small
 
+from comlad.arrays.patches import add_in_place
 from comlad_device.connection.reconnect import Connector
-from comlad_device.connection.round_decoder import _add_in_place
 from comlad_server.setup import PreparedRun
 
 pytestmark = pytest.mark.integration
@@ -61,11 +61,11 @@ def test_a_device_with_a_wrong_model_is_sent_the_right_one(
 ) -> None:
     errors = iter([1e-9])
 
-    def add_wrongly(model: Any, change: Any) -> None:
-        _add_in_place(model, change)
+    def add_wrongly(model: Any, *change: Any) -> None:
+        add_in_place(model, *change)
         model += next(errors, 0)
 
-    monkeypatch.setattr("comlad_device.connection.round_decoder._add_in_place", add_wrongly)
+    monkeypatch.setattr("comlad_device.connection.round_decoder.add_in_place", add_wrongly)
 
     summary = run_on_loopback(with_updates(4), tmp_path / "wrong", per_process=5)
 

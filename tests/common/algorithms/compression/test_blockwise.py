@@ -59,7 +59,7 @@ def test_rejects_a_malformed_message(data: bytes, indices: bytes, reason: str) -
 def test_bfloat16_rounds_float32_like_float64() -> None:
     # Random bit patterns cover all exponents. float64 takes the path that follows the definition.
     patterns = np.random.default_rng(2).integers(2**32, size=2**18, dtype=np.uint32)
-    vector = np.append(patterns.view(np.float32), np.float32([0.0, -0.0, -1e-45]))
+    vector = np.append(patterns.view(np.float32), np.array([0.0, -0.0, -1e-45], np.float32))
     vector = vector[np.abs(vector) < 3e38]
     compress = Identity("bfloat16").compress
 
