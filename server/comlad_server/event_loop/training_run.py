@@ -150,12 +150,18 @@ class TrainingRun:
             await self._train_or_evaluate(max_connections)
         except RoundError as error:
             session.progress.fail(error)
+            if self._loop_parts.record_queue.has_initial_evaluation_failed:
+                raise
         except BaseException as error:
             session.progress.fail(RoundError(f"failed: {error}"))
             self._loop_parts.ending.interrupt()
             raise
         finally:
-            summary = await self._write_results(transport)
+            if self._loop_parts.record_queue.has_initial_evaluation_failed:
+                self._stop_rounds()  # without results, the corrected run needs no --overwrite
+                self._close_files()
+            else:
+                summary = await self._write_results(transport)
 
         self._observe(SummaryWritten(summary=summary))
         self._observe(VerdictReached.of(summary))
@@ -202,7 +208,7 @@ class TrainingRun:
         """Wait for the devices, and prepare the first round."""
         await self._loop_parts.waiter.wait_for_start(max_connections)
         if columns_without_scales(self._prepared.experiment.problem):
-            await self._loop_parts.record_queue.record_all()  # the scales repeat the evaluation
+            await self._loop_parts.record_queue.record_all()  # waits for the first evaluation
             self._set_scales()
 
         self._join_log.start()
@@ -241,9 +247,7 @@ class TrainingRun:
         session = self._session
         totals = self._results.totals
         ended_at = time.monotonic()
-        self._loop_parts.worker.stop()
-        self._connections.control.end_rounds()
-        self._connections.dispatcher.close()
+        self._stop_rounds()
         try:
             await self._record_last_rounds()
             seconds = totals.seconds
@@ -257,10 +261,18 @@ class TrainingRun:
                 ended_at = time.monotonic()
             await self._settle_traffic(ended_at)
         finally:
-            self._connections.traffic.close()
-            self._join_log.close()  # a different run may soon use the directory
+            self._close_files()
 
         return self._recorder.finish(session, self._facts(transport, seconds, is_provisional=False))
+
+    def _stop_rounds(self) -> None:
+        self._loop_parts.worker.stop()
+        self._connections.control.end_rounds()
+        self._connections.dispatcher.close()
+
+    def _close_files(self) -> None:
+        self._connections.traffic.close()
+        self._join_log.close()  # a different run may soon use the directory
 
     async def _record_last_rounds(self) -> None:
         """Record the closed rounds. If a hook stops the run now, the results are still written."""

@@ -86,7 +86,7 @@ class Recording:
         self._state_in_evaluation: ServerState | None = None  # the model whose metrics are pending
         self._doubtful_rounds: set[int] = set()  # whose models a rollback may be about to discard
 
-    def restart(self, job: Job) -> None:
+    def start_with(self, job: Job) -> None:
         """Use this job from now on, and evaluate the initial model. No round may have closed."""
         self._job = job
         self.last = self._capture(self._runner.state, self._coordinator.roster.samples)

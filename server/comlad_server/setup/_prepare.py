@@ -197,6 +197,8 @@ def _check_monitored_metric(prepared: PreparedRun, buffers: Vector) -> None:
     name = prepared.evaluation.monitored
     if not name or name.startswith(SITE_PREFIX):  # site metrics are unknown until devices report
         return
+    if prepared.data.held_out and name in prepared.objective.held_out_metrics:
+        return
     metrics = prepared.evaluate(prepared.initial_model(), buffers=buffers)
     if name not in metrics:
         with error_context("[evaluation]"):

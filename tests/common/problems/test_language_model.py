@@ -442,3 +442,14 @@ def test_evaluates_no_more_training_samples_than_held_out_ones_by_default() -> N
 
     assert len(default.labels) == len(default.held_out["labels"]) == 10  # the sequences of TEXT
     assert len(chosen.labels) == 50
+
+
+@pytest.mark.parametrize("metric", ["loss", "held_out_loss", "perplexity"])
+def test_accepts_a_monitored_metric_without_an_evaluation(
+    metric: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("comlad_server.setup.PreparedRun.evaluate")
+
+    prepared({"evaluation": {"minimize": metric}})
+
+    assert metric in initial_metrics()

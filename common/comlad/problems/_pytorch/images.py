@@ -76,6 +76,7 @@ class ImageObjective(LabelObjective):
     """
 
     evaluation_samples = 1000
+    held_out_metrics = (*LabelObjective.held_out_metrics, "accuracy")
     _problem: Pretrained
 
     def __init__(self, data: Data, problem: Pretrained, image_size: int | None) -> None:
