@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from comlad.algorithms.attacks import AttackCapabilities, runs_program
 from comlad.algorithms.coding import DecodableCoding
-from comlad.algorithms.compression import chain_stages
+from comlad.algorithms.compression import chain_stages, needs_float64_copies
 from comlad.config import is_plugin
 from comlad.experiment import Experiment, ExternalAttack
 from comlad.problems import Arrays, NeuralNetwork
@@ -35,7 +35,7 @@ class _Program(NamedTuple):
 
     usual: int
     min_limit: int = 0
-    activations: int = 0  # room for a neural network's, whose size is unknown
+    activations: int = 0  # an allowance, because their size is unknown
 
 
 _SERVER = _Program(256 * MIB, min_limit=GIB)
@@ -139,6 +139,7 @@ def _evaluates_models(prepared: PreparedRun) -> bool:
 def _has_known_arrays(prepared: PreparedRun) -> bool:
     """Return True if the estimates count all large arrays of the run's method."""
     experiment = prepared.experiment
+    downlink = experiment.downlink
     components = [experiment.estimator, experiment.step, *chain_stages(experiment.compressor)]
     return (
         experiment.audit is None
@@ -146,7 +147,10 @@ def _has_known_arrays(prepared: PreparedRun) -> bool:
         and not isinstance(experiment.coding, DecodableCoding)
         and not experiment.estimator.uses_last_model
         and not experiment.evaluation.gradients
-        and experiment.downlink.keep is None
+        and downlink.keep is None
+        and downlink.dtype in (None, prepared.objective.dtype.name)
+        and not downlink.delta
+        and not needs_float64_copies(experiment.compressor)
         and not any(map(is_plugin, components))
     )
 
@@ -167,10 +171,13 @@ def _server_arrays(prepared: PreparedRun) -> int:
 def needs_of_device(prepared: PreparedRun) -> DeviceNeeds:
     """The memory and disk space of a process that runs one device with the default --state."""
     method = prepared.method
+    problem = prepared.experiment.problem
+    uses_threads = isinstance(problem, NeuralNetwork) and not problem.all_cores
     return device_needs.estimate_needs(
         method,
         devices=1,
-        downloads_models=prepared.experiment.downlink.bits is None,
+        downlink=prepared.experiment.downlink,
+        threads=method.device_count if uses_threads else None,  # its host may have many cores
         saves=Saving.EVERY_ROUND if method.state.has_training_state else Saving.NEVER,
     )
 

@@ -18,12 +18,14 @@ from comlad.algorithms.compression import (
     Sparsifier,
     chain_stages,
     float_type,
+    mask_scope,
+    needs_float64_copies,
     sent_count,
 )
 from comlad.algorithms.estimators import learns_from_messages, supports_blocks
 from comlad.arrays.memory import is_large
 from comlad.errors import Notice
-from comlad.rounds.stages import DeviceMethod, gradients_at_once
+from comlad.rounds.stages import DeviceMethod, Downlink, gradients_at_once
 from comlad.system.resources import disk_warnings, memory_warnings
 
 # The measured peak of a script's device while it downloads the final model.
@@ -36,8 +38,10 @@ _OVERLAP_MODELS = 2
 _LOCAL_STEP_MODELS = 3
 # Error feedback needs the residual, the decoded message, and a temporary vector.
 _FEEDBACK_MODELS = 3
-# A reply exists as a payload, and in part as an encoded message.
-_REPLY_COPIES = 2
+# A device that has missed rounds holds its old model, the downloaded one, and a writable copy.
+_CATCH_UP_MODELS = 3
+# The messages of two consecutive rounds can be in memory together.
+_MESSAGE_COPIES = 2
 # The bytes for each kept coordinate: an index and its cell, or the arrays of the Rice coder.
 _MASK_BYTES = 10
 _CODED_INDEX_BYTES = 16
@@ -45,8 +49,8 @@ _CODED_INDEX_BYTES = 16
 _SELECTION_BYTES = 8
 # numpy draws a smaller share of the coordinates without shuffling all of them.
 _MAX_UNSHUFFLED_FRACTION = 1 / 50
-# The bytes for each value of a quantizer that does not work in blocks: four float64 vectors.
-_ROUNDING_BYTES = 32
+# The bytes for each value of a quantizer that does not work in blocks: three float64 vectors.
+_ROUNDING_BYTES = 24
 # The versions of a device's state: three rounds, three checkpoints, and the one being written,
 # whose file is the spare in between. The server announces each checkpoint with the two before it.
 _SAVED_STATES = 7
@@ -77,11 +81,11 @@ def resource_warnings(
     devices: int,
     directory: Path | None,
     *,
-    downloads_models: bool,
+    downlink: Downlink,
     saves: Saving,
 ) -> list[Notice]:
     """Warn if the process may not fit. `directory` holds its state files, if it has any."""
-    needs = estimate_needs(method, devices, downloads_models=downloads_models, saves=saves)
+    needs = estimate_needs(method, devices, downlink=downlink, saves=saves)
     memory_fix = "use a machine with more memory, or raise the memory limit"
     warnings = memory_warnings(
         "this process", needs.memory, fix=memory_fix, directory=directory, disk=needs.disk
@@ -93,26 +97,34 @@ def resource_warnings(
 
 
 def estimate_needs(
-    method: DeviceMethod, devices: int, *, downloads_models: bool, saves: Saving
+    method: DeviceMethod,
+    devices: int,
+    *,
+    downlink: Downlink,
+    saves: Saving,
+    threads: int | None = None,
 ) -> DeviceNeeds:
     """Estimate the needs of a process.
 
     Args:
         method: The stages that its devices run.
         devices: The number of these devices.
-        downloads_models: True if each round brings a new model, instead of a compressed change.
+        downlink: The format in which they receive the model.
         saves: When the process saves their states.
+        threads: The number of gradients that its host can compute at once (default: this host).
     """
     model = method.width * method.dtype.itemsize
-    global_models = 2 * model if downloads_models else model
     update = model + _estimator_models(method) * model + _compressor_bytes(method)
-    memory = global_models + devices * update
+    memory = model + _download_bytes(method, downlink) + devices * update
+    memory = max(memory, _CATCH_UP_MODELS * model)
     if method.state.has_script:
         memory = max(
             memory + round(_SCRIPT_WORKING_MODELS * model), round(_FINAL_DOWNLOAD_MODELS * model)
         )
     else:
-        memory += _training_models(method, devices) * model
+        memory += (
+            _training_models(method, devices, threads or method.local.objective.threads) * model
+        )
     if method.state.overlaps:
         memory += _OVERLAP_MODELS * model
 
@@ -125,17 +137,27 @@ def estimate_needs(
     return DeviceNeeds(memory + history, disk)
 
 
-def _training_models(method: DeviceMethod, devices: int) -> int:
+def _download_bytes(method: DeviceMethod, downlink: Downlink) -> int:
+    """The memory for receiving a round, in addition to the current model."""
+    if downlink.bits is None:
+        return method.width * method.dtype.itemsize
+    senders = 1 if mask_scope(method.compressor) == "round" else method.device_count
+    changed = min(senders * sent_count(method.compressor, method.width), method.width)
+    return _MESSAGE_COPIES * downlink.quantizer.max_bytes(changed)
+
+
+def _training_models(method: DeviceMethod, devices: int, threads: int) -> int:
     """The model-sized vectors with which built-in training computes the updates."""
     objective = method.local.objective
     settings = method.local.settings
     identity = np.arange(method.device_count)
     load = method.coding.subsets(identity[:1], identity).shape[1]
-    threads = min(objective.threads, devices * load)
 
     gradients = devices * load
-    if CodingCapabilities.of(method.coding).sums_in_order:
-        gradients = min(gradients, gradients_at_once(objective))
+    if CodingCapabilities.of(method.coding).sums_in_order and load > 1:
+        gradients = min(gradients, gradients_at_once(objective.dimension, threads))
+    threads = min(threads, gradients)
+
     count = max(gradients - devices, 0)  # the compressor later reuses the memory of one gradient
     count += threads * objective.working_vectors
     if settings.steps > 1 or settings.optimizer is not None:
@@ -173,10 +195,8 @@ def _compressor_bytes(method: DeviceMethod) -> int:
     if float_type(stages[-1]) == method.dtype.name:  # the values are sent as they are
         return size
 
-    works_in_blocks = CompressorCapabilities.of(stages[-1]).separable
-    is_cast = float_type(stages[-1]) in ("float32", "float64")
-    size += kept * (itemsize if works_in_blocks or is_cast else _ROUNDING_BYTES)
-    return size + _REPLY_COPIES * method.compressor.max_bytes(method.width)
+    size += kept * (_ROUNDING_BYTES if needs_float64_copies(method.compressor) else itemsize)
+    return size + _MESSAGE_COPIES * method.compressor.max_bytes(method.width)
 
 
 def simulation_bytes(method: DeviceMethod, participants: int) -> int:

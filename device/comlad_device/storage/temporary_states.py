@@ -5,7 +5,7 @@ checkpoints, but usually reads only the newest. The files have no names and are 
 system deletes each one when its vector is freed, even if the process is killed.
 """
 
-from contextlib import suppress
+import logging
 from pathlib import Path
 from tempfile import TemporaryFile
 
@@ -15,6 +15,8 @@ from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.arrays.memory import is_large
 from comlad.rounds import DeviceStates
 from comlad.rounds.stages import DeviceMethod
+
+logger = logging.getLogger(__name__)
 
 
 def temporary_directory(root: Path | None, method: DeviceMethod) -> Path | None:
@@ -32,9 +34,13 @@ def temporary_directory(root: Path | None, method: DeviceMethod) -> Path | None:
 
 def in_temporary_files(directory: Path, before: DeviceStates, after: DeviceStates) -> DeviceStates:
     """Return `after`, with read-only maps of files in place of its new large vectors."""
+    files: dict[int, Vector] = {}  # by id(), because colluding attackers share their vectors
 
     def moved(vectors: StateVectors) -> StateVectors:
-        return {name: _moved_to_file(vector, directory) for name, vector in vectors.items()}
+        for vector in vectors.values():
+            if id(vector) not in files:
+                files[id(vector)] = _moved_to_file(vector, directory)
+        return {name: files[id(vector)] for name, vector in vectors.items()}
 
     return {
         device: state if state is before.get(device) else state.converted(moved)
@@ -45,8 +51,11 @@ def in_temporary_files(directory: Path, before: DeviceStates, after: DeviceState
 def _moved_to_file(vector: Vector, directory: Path) -> Vector:
     if not is_large(vector.size, vector.dtype) or isinstance(vector.base, np.memmap):
         return vector
-    with suppress(OSError), TemporaryFile(dir=directory) as file:
-        file.write(np.ascontiguousarray(vector).data)
-        file.flush()
-        return np.asarray(np.memmap(file, vector.dtype, mode="r", shape=vector.shape))
-    return vector  # for example, the disk is full
+    try:
+        with TemporaryFile(dir=directory) as file:
+            file.write(np.ascontiguousarray(vector).data)
+            file.flush()
+            return np.asarray(np.memmap(file, vector.dtype, mode="r", shape=vector.shape))
+    except OSError as error:
+        logger.info("cannot write to %s, so a state stays in memory: %s", directory, error.strerror)
+        return vector

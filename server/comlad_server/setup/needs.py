@@ -6,7 +6,12 @@ and the activations of an evaluation. `bench.memory` compares them with real run
 
 from typing import NamedTuple, cast
 
-from comlad.algorithms.compression import decodes_in_blocks, is_identity, sent_count
+from comlad.algorithms.compression import (
+    decodes_in_blocks,
+    is_identity,
+    needs_float64_copies,
+    sent_count,
+)
 from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
 from comlad.rounds.stages import MAX_UPDATES
 from comlad_server.setup._prepared import PreparedRun
@@ -19,8 +24,10 @@ _INDEX_BYTES = 8
 _MASK_BYTES = _INDEX_BYTES + 2
 # Decoding the indices of one reply takes about three arrays of them.
 _DECODED_INDEX_BYTES = 3 * _INDEX_BYTES
-# Validated weights hold three float64 vectors: the mean, a clipped update and a candidate.
-_CANDIDATE_BYTES_PER_COORDINATE = 3 * 8
+# A format that is not decoded in blocks passes through float64.
+_DECODED_VALUE_BYTES = 10
+# An aggregator that does not work in blocks holds about three float64 vectors.
+_WORKING_BYTES_PER_COORDINATE = 3 * 8
 
 
 class ServerNeeds(NamedTuple):
@@ -48,7 +55,7 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
 
     memory = max(state + _step_bytes(prepared, state), 2 * model)  # loading the model takes two
     if prepared.evaluates_on_server or experiment.audit is not None:
-        memory += state  # that of the last recorded round, while later rounds run
+        memory += state  # the last recorded round's state is kept during an evaluation
     if prepared.evaluates_on_server and prepared.objective.working_vectors:
         memory += model  # a loss needs fewer working vectors than a gradient
     if experiment.evaluation.monitored:
@@ -59,8 +66,6 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
         memory += min(update * min(experiment.rounds, MAX_UPDATES), model)
         memory += 2 * update  # the new one, and the buffer in which it is encoded
     if experiment.aggregator.uses_validation:
-        aggregated = kept if method.aggregator.uses_shared_mask else method.width
-        memory += aggregated * _CANDIDATE_BYTES_PER_COORDINATE
         memory += 2 * model  # the candidate model, and the copy that the loss receives
 
     replies = experiment.devices.participants * _reply_bytes(method)
@@ -90,6 +95,14 @@ def _step_bytes(prepared: PreparedRun, state: int) -> int:
         stays_sparse = aggregator.allows_columns and aggregator.aggregation.accepts_sparse_vectors
         if stays_sparse and changed <= MAX_NONZERO_FRACTION * method.width:
             size -= model
+
+    if not aggregator.aggregation.accepts_lazy_rows:
+        aggregated = kept if aggregator.uses_shared_mask else method.width
+        size += aggregated * _WORKING_BYTES_PER_COORDINATE
+    if needs_float64_copies(method.compressor):
+        size += kept * _DECODED_VALUE_BYTES
+    if prepared.experiment.downlink.dtype not in (None, prepared.objective.dtype.name):
+        size += model  # the rounded model
     return size
 
 
@@ -109,7 +122,7 @@ def _state_vectors(prepared: PreparedRun) -> int:
 def _optimizer_vectors(step: Step) -> int:
     if StepCapabilities.of(step).like_sgd:
         return 1 if cast("Sgd", step).momentum else 0
-    if StepCapabilities.of(step).skips_zeros:  # any state would move the other coordinates too
+    if StepCapabilities.of(step).skips_zeros:  # which declares that the step has no state
         return 0
     return 2  # two moments, as in Adam
 

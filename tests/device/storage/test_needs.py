@@ -3,22 +3,26 @@
 import pytest
 
 from comlad.experiment import read_experiment
+from comlad.rounds.stages import Downlink
 from comlad_device.storage.needs import DeviceNeeds, Saving, estimate_needs
 from comlad_server.setup import prepare
 
-DIMENSION = 2**22
+DIMENSION = 2**24
 MODEL_BYTES = 8 * DIMENSION
 
 
-def needs(count: int, saves: Saving) -> DeviceNeeds:
+def needs(count: int, saves: Saving, threads: int = 1) -> DeviceNeeds:
     problem = {"kind": "quadratic", "dimension": DIMENSION}
     tables = {"rounds": 1, "preset": "low-bandwidth", "devices": {"count": count}}
     method = prepare(read_experiment(tables | {"problem": problem})).method
-    return estimate_needs(method, devices=1, downloads_models=False, saves=saves)
+    return estimate_needs(
+        method, devices=1, downlink=Downlink(bits=1), saves=saves, threads=threads
+    )
 
 
-def test_does_not_grow_with_the_cluster() -> None:
-    assert needs(100, Saving.NEVER) == needs(7, Saving.NEVER)
+@pytest.mark.parametrize("threads", [1, 64])
+def test_does_not_grow_with_the_cluster(threads: int) -> None:
+    assert needs(100, Saving.NEVER, threads) == needs(7, Saving.NEVER, threads)
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ from support.samples import exchanging, first_plan
 from comlad.arrays.lazy import LazyVector
 from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
+from comlad.rounds.stages import Downlink
 from comlad_device.storage import state_files
 from comlad_device.storage.needs import Saving, estimate_needs
 from comlad_device.storage.state_files import StateFiles
@@ -251,7 +252,7 @@ def test_needs_the_estimated_disk_space(has_spare: bool, tmp_path: Path, monkeyp
     # The server announces each checkpoint together with the two before it.
     replies(tmp_path, range(9), checkpoints=(1, 2, 3))
 
-    needs = estimate_needs(method, devices=1, downloads_models=True, saves=Saving.EVERY_ROUND)
+    needs = estimate_needs(method, devices=1, downlink=Downlink(), saves=Saving.EVERY_ROUND)
     assert any(tmp_path.glob("*/spare")) == has_spare
     assert max(model_counts) * model_bytes == needs.disk
 

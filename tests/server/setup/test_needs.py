@@ -8,6 +8,7 @@ from support.samples import small
 
 from comlad import save_initial
 from comlad.experiment import read_experiment
+from comlad.rounds.stages import Downlink
 from comlad_device.storage import needs as device_needs
 from comlad_lab.engines import needs as engine_needs
 from comlad_server._options import ServerOptions
@@ -59,7 +60,7 @@ def test_both_sides_warn_if_memory_is_short(
         prepared.method,
         devices=1,
         directory=tmp_path,
-        downloads_models=True,
+        downlink=Downlink(),
         saves=device_needs.Saving.EVERY_ROUND,
     )
 
@@ -82,7 +83,7 @@ def test_every_program_counts_its_files_in_a_tmpfs(
         prepared.method,
         devices=1,
         directory=tmp_path,
-        downloads_models=True,
+        downlink=Downlink(),
         saves=device_needs.Saving.EVERY_ROUND,
     )
     [in_process] = engine_needs.resource_warnings(prepared, tmp_path, saves_checkpoints=True)

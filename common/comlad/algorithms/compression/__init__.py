@@ -15,6 +15,7 @@ from comlad.algorithms.compression._blockwise import (
     blocks_to_check,
     decodes_in_blocks,
     encode_blocks,
+    needs_float64_copies,
     read_encoded,
     read_signs,
 )
@@ -132,6 +133,7 @@ __all__ = [
     "matches_its_bytes",
     "max_index_bytes",
     "mean_index_bytes",
+    "needs_float64_copies",
     "preserved_structure",
     "read_all",
     "read_encoded",

@@ -299,7 +299,8 @@ class LocalTraining(Objective):
         count = len(subsets)
         if needs_running_sum(self.base, count):
             terms = np.arange(count)[np.newaxis]
-            return np.asarray(running_sums(compute, terms, gradients_at_once(self.base))[0])
+            at_once = gradients_at_once(len(model), self.base.threads)
+            return np.asarray(running_sums(compute, terms, at_once)[0])
         gradients = compute(slice(0, count))
         return np.asarray(gradients[0] if count == 1 else gradients.sum(axis=0))
 

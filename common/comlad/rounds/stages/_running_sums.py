@@ -12,6 +12,10 @@ from comlad.problems import Objective
 
 # Gradients with up to this many values in total are computed in one call, which is faster.
 _MAX_VALUES_AT_ONCE = 2**22
+# Each thread needs its own gradient. Without this limit, memory would grow with the host's cores.
+_MAX_VALUES_IN_THREADS = 2**25
+# Even a huge model may use this many threads, which is the load of the presets with ten devices.
+_MIN_THREADS = 3
 
 
 def needs_running_sum(objective: Objective, load: int) -> bool:
@@ -19,9 +23,10 @@ def needs_running_sum(objective: Objective, load: int) -> bool:
     return load > 1 and load * objective.dimension > _MAX_VALUES_AT_ONCE
 
 
-def gradients_at_once(objective: Objective) -> int:
-    """The number of gradients that may be in memory together: at least one for each thread."""
-    return max(objective.threads, _MAX_VALUES_AT_ONCE // objective.dimension)
+def gradients_at_once(dimension: int, threads: int) -> int:
+    """The number of gradients of this length that may be in memory together."""
+    max_threads = max(_MAX_VALUES_IN_THREADS // dimension, _MIN_THREADS)
+    return max(min(threads, max_threads), _MAX_VALUES_AT_ONCE // dimension)
 
 
 def running_sums(
