@@ -2,6 +2,8 @@
 
 Run `make results-flower`. Both systems use plain TCP on loopback, through a relay that counts the
 bytes between the sites and the server. The script itself logs its start, end and test accuracy.
+
+A second table shows how the bytes of a small model depend on its number of tensors.
 """
 
 import asyncio
@@ -14,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import psutil
@@ -22,7 +24,7 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 import comlad
-from bench.flower_app.task import build_model
+from bench.flower_app import small_tensors, task
 from bench.harness import Rows, describe_machine, markdown
 from comlad.problems.datasets import read_samples
 
@@ -34,7 +36,17 @@ _EXPERIMENT = f"""
 devices = {{ count = {SITES}, deadline_s = 600 }}
 problem = {{ kind = "script", initial = "initial.safetensors" }}
 """
-Traffic = list[tuple[float, int]]  # the time of each relayed chunk, and its size
+
+
+class _Chunk(NamedTuple):
+    """Bytes that the relay has forwarded, at a `time.time()`."""
+
+    sent_at: float
+    size: int
+    is_upload: bool
+
+
+Traffic = list[_Chunk]
 
 
 @dataclass(frozen=True)
@@ -44,6 +56,7 @@ class _System:
     preset: str | None  # None for Flower
     rounds: int
     downloads_model: bool = False
+    tensors: int | None = None  # of small_tensors.py; None for the network of task.py
 
     @property
     def label(self) -> str:
@@ -64,12 +77,7 @@ def measure() -> Rows:
     headings = [f"to {accuracy:.0%}: rounds, MB" for accuracy in _ACCURACIES]
     yield "", "overhead per round (s)", "MB per round", *headings
     for system in _SYSTEMS:
-        with TemporaryDirectory() as name:
-            directory = Path(name)
-            _write_data(directory)
-            traffic = asyncio.run(_train(system, directory))
-            logs = np.array([_read_log(directory, site) for site in range(SITES)])
-        start, end, accuracy = logs.transpose(2, 0, 1)  # each of shape (sites, rounds)
+        traffic, (start, end, accuracy) = _run(system)
 
         # A round starts when the first site has received its model. The overhead is the duration of
         # a round, minus the local work of its slowest site.
@@ -82,6 +90,37 @@ def measure() -> Rows:
         yield system.label, float(np.median(overhead)), float(np.median(np.diff(megabytes))), *costs
 
 
+def measure_small_tensors() -> Rows:
+    yield "", "tensors", "kB up per site and round", "kB down per site and round"
+    for tensors in (1, 200):
+        for preset in (None, "fedavg"):
+            system = _System(preset, rounds=3, tensors=tensors)
+            traffic, (start, _, _) = _run(system)
+            round_starts = start.min(axis=0)
+            up = _kilobytes_per_site([each for each in traffic if each.is_upload], round_starts)
+            down = _kilobytes_per_site(
+                [each for each in traffic if not each.is_upload], round_starts
+            )
+            yield system.label, tensors, f"{up:,.0f}", f"{down:,.0f}"
+
+
+def _kilobytes_per_site(traffic: Traffic, round_starts: NDArray[Any]) -> float:
+    """The traffic of the median round, divided by the number of sites."""
+    megabytes = [_megabytes_until(traffic, round_start) for round_start in round_starts]
+    return 1000 * float(np.median(np.diff(megabytes))) / SITES
+
+
+def _run(system: _System) -> tuple[Traffic, NDArray[Any]]:
+    """The traffic of a run, and the columns of its logs with the shape (3, sites, rounds)."""
+    with TemporaryDirectory() as name:
+        directory = Path(name)
+        if system.tensors is None:
+            _write_data(directory)
+        traffic = asyncio.run(_train(system, directory))
+        logs = np.array([_read_log(directory, site) for site in range(SITES)])
+    return traffic, logs.transpose(2, 0, 1)
+
+
 def _read_log(directory: Path, site: int) -> list[list[float]]:
     """A site's start time, end time and test accuracy in each round."""
     lines = (directory / f"site-{site}.jsonl").read_text().splitlines()
@@ -89,7 +128,7 @@ def _read_log(directory: Path, site: int) -> list[list[float]]:
 
 
 def _megabytes_until(traffic: Traffic, moment: float) -> float:
-    return sum(size for sent_at, size in traffic if sent_at <= moment) / 1e6
+    return sum(chunk.size for chunk in traffic if chunk.sent_at <= moment) / 1e6
 
 
 def _cost_to_reach(target: float, accuracies: NDArray[Any], megabytes: list[float]) -> str:
@@ -103,6 +142,7 @@ def _cost_to_reach(target: float, accuracies: NDArray[Any], megabytes: list[floa
 async def _train(system: _System, directory: Path) -> Traffic:
     """Run the server and the sites of a system, and return the traffic between them."""
     os.environ.update(BENCH_DIRECTORY=str(directory), OMP_NUM_THREADS="1", COMLAD_CACHE="none")
+    os.environ["BENCH_TENSORS"] = str(system.tensors or "")
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
     port = _free_port()
@@ -137,7 +177,8 @@ async def _train(system: _System, directory: Path) -> Traffic:
 
 def _comlad_commands(system: _System, directory: Path, port: int, relay: str) -> list[str]:
     """Write the experiment and its initial model; return the commands of server and sites."""
-    _, arrays = build_model(_SEED)
+    script = task if system.tensors is None else small_tensors
+    arrays = script.initial_arrays(_SEED)
     comlad.save_initial(arrays, directory / "initial.safetensors")
     text = f'rounds = {system.rounds}\nseed = {_SEED}\npreset = "{system.preset}"{_EXPERIMENT}'
     if system.preset == "robust-fine-tuning":
@@ -149,7 +190,7 @@ def _comlad_commands(system: _System, directory: Path, port: int, relay: str) ->
     commands = [f"comlad-server --experiment experiment.toml --listen 127.0.0.1:{port}"]
     for site in range(SITES):
         device = f"comlad-device --server {relay} --state state --device {site}"
-        commands.append(f"{device} -- python '{APP}/task.py' {site_seed}")
+        commands.append(f"{device} -- python '{script.__file__}' {site_seed}")
     return commands
 
 
@@ -172,16 +213,20 @@ def _flower_commands(rounds: int, home: Path, port: int, relay: str) -> list[str
 async def _start_relay(port: int, traffic: Traffic) -> asyncio.Server:
     """Forward connections from a free port to `port`, and record each chunk in `traffic`."""
 
-    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def copy(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_upload: bool
+    ) -> None:
         with suppress(OSError):
             while chunk := await reader.read(2**20):
-                traffic.append((time.time(), len(chunk)))
+                traffic.append(_Chunk(time.time(), len(chunk), is_upload))
                 writer.write(chunk)
         writer.close()
 
     async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         server_reader, server_writer = await asyncio.open_connection("127.0.0.1", port)
-        await asyncio.gather(copy(reader, server_writer), copy(server_reader, writer))
+        upload = copy(reader, server_writer, is_upload=True)
+        download = copy(server_reader, writer, is_upload=False)
+        await asyncio.gather(upload, download)
 
     return await asyncio.start_server(connect, "127.0.0.1", 0)
 
@@ -209,4 +254,6 @@ def _is_listening(port: int) -> bool:
 
 
 if __name__ == "__main__":
-    print(f"{markdown(measure())}\n\n{describe_machine()}")
+    print(markdown(measure()), end="\n\n", flush=True)
+    print(markdown(measure_small_tensors()), end="\n\n")
+    print(describe_machine())

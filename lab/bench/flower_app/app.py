@@ -1,11 +1,17 @@
 # mypy: ignore-errors
-"""task.py as a Flower app: FedAvg with one message per node and round."""
+"""task.py or small_tensors.py as a Flower app: FedAvg with one message per node and round."""
+
+import os
 
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
-from task import build_model, local_work
+
+if os.environ["BENCH_TENSORS"]:
+    from small_tensors import initial_arrays, local_work
+else:
+    from task import initial_arrays, local_work
 
 server = ServerApp()
 client = ClientApp()
@@ -18,7 +24,7 @@ def record(arrays):
 @server.main()
 def main(grid, context):
     sites = context.run_config["sites"]
-    _, arrays = build_model(context.run_config["seed"])
+    arrays = initial_arrays(context.run_config["seed"])
     strategy = FedAvg(min_train_nodes=sites, min_available_nodes=sites, fraction_evaluate=0.0)
     strategy.start(grid, record(arrays), num_rounds=context.run_config["rounds"])
 

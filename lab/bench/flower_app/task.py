@@ -30,6 +30,11 @@ def build_model(seed: int) -> tuple[Any, dict[str, Any]]:
     return model, {str(i): array for i, array in enumerate(model.coefs_ + model.intercepts_)}
 
 
+def initial_arrays(seed: int) -> dict[str, Any]:
+    _, arrays = build_model(seed)
+    return arrays
+
+
 def local_work(arrays: dict[str, Any], site: int, round_number: int) -> int:
     """Test the global model, train it in place for an epoch, and return the number of samples."""
     start = time.time()
@@ -55,7 +60,7 @@ def local_work(arrays: dict[str, Any], site: int, round_number: int) -> int:
 if __name__ == "__main__":
     import comlad
 
-    _, arrays = build_model(seed=int(sys.argv[1]))
+    arrays = initial_arrays(seed=int(sys.argv[1]))
     with comlad.join(arrays) as run:
         for round in run:
             round.send(samples=local_work(arrays, run.device, round.number))

@@ -1,5 +1,5 @@
 # Run with `make results-flower`.
-# Duration: ten minutes
+# Duration: 12 minutes
 # Environment: flower
 # Needs: an idle machine
 set -eu
