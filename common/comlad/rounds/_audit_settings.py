@@ -146,6 +146,11 @@ def with_audit_defaults(
     return {**tables, "problem": problem_on_cpu}, keys
 
 
+def saves_before_reply(state: StateLayout, *, is_audited: bool) -> bool:
+    """Return True if devices write their state to disk before each reply, even by default."""
+    return state.has_training_state or (is_audited and needs_commitments(state))
+
+
 def needs_commitments(state: StateLayout) -> bool:
     """Return True if devices have state that the server cannot derive, such as a momentum."""
     # The server also knows the last model, which is the only state of Byz-VR-MARINA.

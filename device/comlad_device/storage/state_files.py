@@ -39,7 +39,7 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.memory import load_mapped
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.rounds import DeviceStates, StateHistory, needs_commitments
+from comlad.rounds import DeviceStates, StateHistory, saves_before_reply
 from comlad.system.files import open_synced, replacing, state_home
 from comlad.system.locks import lock, lock_if_supported
 from comlad.wire import Welcome
@@ -115,8 +115,7 @@ def needs_files(option: Path | Literal["auto"] | None, run: Welcome, signature: 
 
 def saves_every_round(run: Welcome) -> bool:
     """Return True if the states of this run are saved before each reply, even by default."""
-    is_audited = run.audited and needs_commitments(run.device_state)
-    return run.device_state.has_training_state or is_audited
+    return saves_before_reply(run.device_state, is_audited=run.audited)
 
 
 def has_saved_checkpoint(parent: Path, run_id: str, devices: tuple[int, ...], round: int) -> bool:

@@ -99,6 +99,7 @@ __all__ = [
     "HasScales",
     "Identity",
     "LayerwiseCompressor",
+    "Natural",
     "Payload",
     "PayloadSize",
     "Qsgd",

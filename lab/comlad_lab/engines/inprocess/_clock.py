@@ -14,13 +14,14 @@ from typing import Any
 from comlad.errors import RoundError
 from comlad.experiment.network import Fleet
 from comlad.rounds import byzantine_devices
-from comlad.rounds.stages import Local
 from comlad_lab.engines.inprocess._arrivals import UNRECORDED, ArrivalSource, may_proceed
 from comlad_lab.engines.inprocess._processes import SimulatedProcesses
 from comlad_lab.engines.inprocess._timeline import Delivery, Timeline
+from comlad_lab.engines.processing import DeviceSeconds, device_seconds
 from comlad_server.coordinator import SILENCE_S, Coordinator, Process, events
 from comlad_server.records import Participation
 from comlad_server.rounds import Workload
+from comlad_server.stages import Method
 
 # A reply that is due when the round closes must not miss it because of a rounding error.
 _MARGIN_S = 1e-9
@@ -28,6 +29,9 @@ _MARGIN_S = 1e-9
 _PROGRESS_INTERVAL_S = 10.0
 # A run fails if devices leave or return this many times while it waits for a single round.
 _MAX_ABSENCE_CHANGES = 10_000
+# A smaller model is processed in no simulated time. Its real time is comparable to the fixed costs
+# of a round, which the clock omits too.
+_MIN_PROCESSED_PARAMETERS = 500_000
 
 
 class SimulatedClock(ArrivalSource):
@@ -35,10 +39,15 @@ class SimulatedClock(ArrivalSource):
 
     now: float
 
-    def __init__(self, fleet: Fleet, processes: Iterable[Process], local: Local) -> None:
+    def __init__(
+        self, fleet: Fleet, processes: Iterable[Process], method: Method, *, is_audited: bool
+    ) -> None:
         self.now = 0.0
         self._fleet = fleet
-        self._local = local
+        self._local = method.local.settings
+        self._processing = DeviceSeconds()
+        if method.width >= _MIN_PROCESSED_PARAMETERS:
+            self._processing = device_seconds(method, method.state, is_audited=is_audited)
         self._timeline = Timeline(fleet)
         self._processes = list(processes)
         self._banned: list[Process] = []
@@ -219,6 +228,7 @@ class SimulatedClock(ArrivalSource):
             down_bytes, up_bytes = network.message_bytes(process)
             delivery = Delivery(self.now, compute_s, up_bytes)
             delivery = self._with_training_ahead(delivery, process, network)
+            delivery = self._with_processing(delivery)
             self._timeline.start(process, delivery, down_bytes)
             self._remaining_bytes.pop(process, None)
         if instant_repliers:
@@ -246,6 +256,13 @@ class SimulatedClock(ArrivalSource):
         is_usable = were_accepted and trained_round == plan.round
         compute_s = 0.0 if is_usable else delivery.compute_s
         return delivery._replace(compute_s=compute_s, busy_until=max(busy_until, 0.0))
+
+    def _with_processing(self, delivery: Delivery) -> Delivery:
+        """Account for the time that a device spends on its messages and on saving its state."""
+        processing = self._processing
+        # Not a sum: an emulated device also compresses within the time that `compute_s` sets.
+        update_s = max(delivery.compute_s, processing.compression)
+        return delivery._replace(compute_s=processing.messages + update_s + processing.saving)
 
     def _withholding_end(self, coordinator: Coordinator) -> float:
         """Return the last time at which the withheld replies are sure to count."""

@@ -15,6 +15,7 @@ from comlad.errors import ConfigError, Notice, RoundError
 from comlad.experiment import read_experiment
 from comlad.experiment.network._link import packet_bytes
 from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup_seconds
+from comlad_lab.engines.processing import device_seconds
 from comlad_server.records import RoundRecord, model_sha256
 from comlad_server.setup import PreparedRun, prepare, subsets_for, training_data
 
@@ -62,6 +63,24 @@ def test_adds_the_download_the_computation_the_upload_and_a_round_trip() -> None
 
     # 80 kbit/s is 10,000 B/s, and 8 kbit/s is 1,000 B/s.
     expected = wire_bytes(first, "down") / 10_000 + 2 + wire_bytes(first, "up") / 1000 + 0.3
+    assert first.simulated_seconds == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("compute_s", [0, 2])
+def test_charges_a_large_model_for_its_processing_once(compute_s: int) -> None:
+    prepared = experiment(
+        'problem={kind="quadratic", dimension=500_000}',
+        'local={steps=1, optimizer={kind="sgd", learning_rate=0.1, momentum=0.5}}',
+        f"network.compute_s={compute_s}",
+    )
+    processing = device_seconds(prepared.method, prepared.method.state, is_audited=False)
+
+    [first] = records(Simulation(prepared), rounds=1)
+
+    # The links are unlimited. As on an emulated device, 2 s of computation cover the compression.
+    update_s = compute_s or processing.compression
+    assert min(processing) > 0
+    expected = processing.messages + update_s + processing.saving
     assert first.simulated_seconds == pytest.approx(expected)
 
 
