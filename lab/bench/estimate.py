@@ -7,6 +7,12 @@
 by 20%. The mean computation time is subtracted from the measured rounds, but a busy machine still
 lengthens them.
 
+`rounds` runs a large model on a slow and a fast emulated link. It compares the median round,
+without its training, with the estimate and with the simulated clock. Both may differ by 25%. The
+clock omits the server's time by default, so it is compared with the wait for the replies. The
+predictions assume a machine for each device, so the default is one device. They may fail on
+different hardware than the reference machine of `comlad_lab.engines.processing`.
+
 A difference is estimate / measurement − 1. The exit status is 1 if a comparison fails.
 """
 
@@ -18,11 +24,12 @@ import time
 from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple, get_args
 
 import numpy as np
+import tomli_w
 
 import comlad
 from bench import estimate_script
@@ -34,6 +41,7 @@ from comlad.wire import readable_bytes
 from comlad_deploy.processes import run_processes
 from comlad_lab.bandwidth import TransferTimes
 from comlad_lab.bandwidth.estimate import estimate_bandwidth
+from comlad_lab.bandwidth.links import network_table
 from comlad_server.events import Event
 from comlad_server.events.training import RoundProgress
 from comlad_server.records import RunReader
@@ -41,6 +49,7 @@ from comlad_server.setup import prepare
 
 MAX_BYTES_ERROR = 0.03
 _MAX_TIME_ERROR = 0.2
+_MAX_ROUND_ERROR = 0.25
 _MIN_SECONDS = 1.0
 # These presets run with f = 1, and therefore with a robust aggregator.
 _ROBUST_PRESETS = ("low-bandwidth", "validated-fedavg", "robust-fine-tuning")
@@ -49,7 +58,17 @@ _TRAINING_SETTINGS: dict[str, dict[str, Any]] = {
     "diloco": {"step": {"momentum": 0.9}},
     "sparseloco": {"estimator": {"into": "update"}},
 }
-_DEFAULT_SIZES = {"bytes": (1e5, 1e6, 1e7), "times": (1e6,)}
+_VARIANTS = {"diloco-4": {"kind": "diloco", "bits": 4}}
+_DEFAULTS: dict[str, dict[str, Any]] = {
+    "bytes": {"parameters": [1e5, 1e6, 1e7]},
+    "times": {"parameters": [1e6], "links": ["lte", "cable"]},
+    "rounds": {
+        "parameters": [2e7],
+        "links": ["lte", "uplink=200mbit,downlink=200mbit,rtt_ms=10"],
+        "presets": ["fedavg", "diloco-4", "sparseloco", "low-bandwidth"],
+        "devices": 1,
+    },
+}
 
 
 class Comparison(NamedTuple):
@@ -72,6 +91,7 @@ class Trial(NamedTuple):
     rounds: int = 4
     updates: Workload = "noise"
     link: str | None = None
+    downloads_models: bool = True  # the initial and the final one
 
 
 class Comparisons(NamedTuple):
@@ -85,22 +105,24 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("comparison", choices=("bytes", "times"))
+    parser.add_argument("comparison", choices=_DEFAULTS)
     parser.add_argument("--parameters", type=float, nargs="+", metavar="Q")
     parser.add_argument("--presets", nargs="+", default=list(PRESETS.builtin), metavar="NAME")
     parser.add_argument("--devices", type=int, default=3, metavar="N")
     parser.add_argument("--rounds", type=int, default=4, metavar="T")
     parser.add_argument("--updates", choices=get_args(Workload), default="noise")
-    parser.add_argument("--links", nargs="+", default=["lte", "cable"], metavar="PROFILE")
+    parser.add_argument("--links", nargs="+", metavar="LINK")
+    comparison = parser.parse_args().comparison
+    parser.set_defaults(**_DEFAULTS[comparison])
     options = parser.parse_args()
 
-    sizes = options.parameters or _DEFAULT_SIZES[options.comparison]
-    links = options.links if options.comparison == "times" else [None]
+    links = [None] if comparison == "bytes" else options.links
     trials = [
         Trial(preset, int(size), options.devices, options.rounds, options.updates, link)
-        for link, size, preset in product(links, sizes, options.presets)
+        for link, size, preset in product(links, options.parameters, options.presets)
     ]
-    agree = _print_times(trials) if options.comparison == "times" else _print_bytes(trials)
+    printers = {"bytes": _print_bytes, "times": _print_times, "rounds": _print_rounds}
+    agree = printers[comparison](trials)
     print(f"\n{describe_machine()}")
     return 0 if agree else 1
 
@@ -110,15 +132,11 @@ def compare(trial: Trial) -> Comparisons:
     with TemporaryDirectory() as name:
         directory = Path(name)
         tables = _write_experiment(trial, directory)
-        links = [trial.link or "lan"]
-        report = estimate_bandwidth(
-            tables["problem"]["initial"], trial.devices, links, as_json=True
-        )
+        estimate = _estimate(trial, tables, directory)
         summary, closed_at = _run(tables, directory / "out")
         first, *later = RunReader(directory / "out").read()
         final_seconds = float((directory / "finished_at").read_text()) - closed_at
 
-    estimate = json.loads(report)["presets"][trial.preset]
     sizes = estimate["bytes"]
     measured = {
         "up": mean(record.bytes["up"]["message"] for record in later) / trial.devices,
@@ -136,14 +154,53 @@ def compare(trial: Trial) -> Comparisons:
 
     # The first download can be timed only together with the upload that follows it.
     seconds = estimate["seconds"][trial.link]
-    times = TransferTimes.of(Network(profile=trial.link), trial.devices)
+    times = TransferTimes.of(Network.from_table(tables["network"]), trial.devices)
     first_round = times.round(sizes["first"], sizes["up"], is_new_connection=True)
     durations = {
-        "round": Comparison(seconds["round"], mean(later_s)),
+        "round": Comparison(seconds["transfer"], mean(later_s)),
         "first": Comparison(first_round, first_s),
         "final": Comparison(seconds["final"], final_seconds),
     }
     return Comparisons(byte_counts, durations)
+
+
+def compare_rounds(trial: Trial) -> dict[str, Comparison]:
+    """Compare the median round after the first with its estimate and its simulation."""
+    with TemporaryDirectory() as name:
+        directory = Path(name)
+        tables = _write_experiment(trial._replace(downloads_models=False), directory)
+        estimate = _estimate(trial, tables, directory)
+        _run(tables, directory / "out")
+        _, *records = RunReader(directory / "out").read()
+        _, *training_s = np.loadtxt(directory / "training_seconds")
+
+        simulated = directory / "simulated"
+        comlad.run(tables, {"rounds": 2}, engine="inprocess", out=simulated, progress=False)
+        start, end = (record.simulated_seconds or 0.0 for record in RunReader(simulated).read())
+
+    replies_s = np.array([record.phases["replies"] for record in records]) - training_s
+    server_s = np.array([record.phases["close"] for record in records])
+    round_s = median(replies_s + server_s)
+    seconds = estimate["seconds"][trial.link]
+    return {
+        "estimate": Comparison(seconds["round"], round_s),
+        "transfer": Comparison(seconds["transfer"], round_s),
+        "clock": Comparison(end - start, median(replies_s)),
+    }
+
+
+def _estimate(trial: Trial, tables: dict[str, Any], directory: Path) -> Any:
+    """The trial's entry in the output of `comlad bandwidth --json`."""
+    initial = tables["problem"]["initial"]
+    links = [trial.link or "lan"]
+    if trial.preset not in _VARIANTS:
+        report = estimate_bandwidth(initial, trial.devices, links, as_json=True)
+        return json.loads(report)["presets"][trial.preset]
+
+    file = directory / "experiment.toml"
+    file.write_text(tomli_w.dumps(tables))
+    report = estimate_bandwidth(initial, trial.devices, links, files=[file], as_json=True)
+    return json.loads(report)["experiments"][str(file)]
 
 
 def _run(tables: dict[str, Any], out: Path) -> tuple[dict[str, Any], float]:
@@ -170,13 +227,15 @@ def _write_experiment(trial: Trial, directory: Path) -> dict[str, Any]:
         np.savez(directory / "digits.npz", images=(images / 16).astype(np.float32), labels=labels)
 
     script = estimate_script.__file__
+    seed = "1" if trial.downloads_models else "0"
     tables: dict[str, Any] = {
-        "preset": trial.preset,
+        "preset": _VARIANTS.get(trial.preset, trial.preset),
         "rounds": trial.rounds,
         "problem": {"kind": "script", "initial": str(initial)},
         "devices": {
             "count": trial.devices,
-            "command": [sys.executable, script, trial.updates, str(trial.parameters)],
+            "command": [sys.executable, script, trial.updates, str(trial.parameters), seed],
+            "final_model": trial.downloads_models,
             "directory": str(directory),
         },
     }
@@ -187,7 +246,7 @@ def _write_experiment(trial: Trial, directory: Path) -> dict[str, Any]:
     if trial.updates == "digits":
         tables |= _TRAINING_SETTINGS.get(trial.preset, {})
     if trial.link is not None:
-        tables["network"] = {"profile": trial.link}
+        tables["network"] = network_table(trial.link)
     return tables
 
 
@@ -215,6 +274,20 @@ def _print_times(trials: Sequence[Trial]) -> bool:
         print(f"| {settings} | {' | '.join(cells)} |", flush=True)
         long_enough = [each for each in comparisons if each.measured > _MIN_SECONDS]
         agree &= all(abs(each.error) <= _MAX_TIME_ERROR for each in long_enough)
+    return agree
+
+
+def _print_rounds(trials: Sequence[Trial]) -> bool:
+    print("| Link | Parameters | Preset | Round (estimate) | Round (transfer) | Replies (clock) |")
+    print("|---|--:|---|--:|--:|--:|")
+    agree = True
+    for trial in trials:
+        comparisons = compare_rounds(trial)
+        cells = [f"{each.measured:.2f} s ({each.error:+.0%})" for each in comparisons.values()]
+        settings = f"{trial.link} | {trial.parameters:,} | {trial.preset}"
+        print(f"| {settings} | {' | '.join(cells)} |", flush=True)
+        errors = [comparisons[name].error for name in ("estimate", "clock")]
+        agree &= all(abs(error) <= _MAX_ROUND_ERROR for error in errors)
     return agree
 
 

@@ -1,6 +1,10 @@
-"""The training script of `bench.estimate`. Its arguments are a `Workload` and a parameter count.
+"""The training script of `bench.estimate`.
 
-Device 0 writes the monotonic time at which it has the final model to the file finished_at.
+Its arguments are a `Workload`, a parameter count and the seed of its weights. Unless that seed is
+0, the device must download the first model.
+
+Device 0 writes the monotonic time at which it has the final model to the file finished_at, and the
+seconds of training in each round to training_seconds.
 """
 
 import math
@@ -26,9 +30,9 @@ _BATCH_SIZE = 32
 _LEARNING_RATE = 1e-3
 
 
-def main(workload: str, parameters: int) -> None:
-    # These weights differ from the server's, so the device must download the first model.
-    model = initial_model(workload, parameters, seed=1)
+def main(workload: str, parameters: int, seed: int) -> None:
+    model = initial_model(workload, parameters, seed)
+    training_seconds = []
     with comlad.join(model) as run:
         rng = np.random.default_rng(run.device)
         if workload == "noise":
@@ -37,10 +41,13 @@ def main(workload: str, parameters: int) -> None:
             training = _train(model, rng, share=slice(run.device, None, run.device_count))
         for round in run:
             _ = round.subsets  # gradient coding requires this read; the shares are IID anyway
+            started = time.monotonic()
             next(training)
+            training_seconds.append(time.monotonic() - started)
             round.send(samples=100)
         if run.device == 0:
             Path("finished_at").write_text(str(time.monotonic()))
+            np.savetxt("training_seconds", training_seconds)
 
 
 def initial_model(workload: str, parameters: int, seed: int = 0) -> Model:
@@ -108,4 +115,4 @@ def _gradients(model: Model, images: NDArray[Any], labels: NDArray[Any]) -> Mode
 
 
 if __name__ == "__main__":
-    main(workload=sys.argv[1], parameters=int(sys.argv[2]))
+    main(workload=sys.argv[1], parameters=int(sys.argv[2]), seed=int(sys.argv[3]))

@@ -1,4 +1,4 @@
-"""Estimate the bytes and the transfer times of presets or experiments from the size of a model."""
+"""Estimate the bytes and the round times of presets or experiments from the size of a model."""
 
 import json
 import math
@@ -16,20 +16,17 @@ import numpy as np
 from comlad.arrays.tensors import Layout, read_layout, total_size
 from comlad.config import Override, error_context, invalid_value_error, require
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, describe_overridden, read_experiment_file
+from comlad.experiment import PRESETS, Experiment, describe_overridden, read_experiment_file
 from comlad.experiment.network import Network
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth._estimated_times import TransferTimes
-from comlad_lab.bandwidth.expected_sizes import (
-    MessageSizes,
-    expected_message_sizes,
-    usually_changing_buffers,
-)
+from comlad_lab.bandwidth._round_cost import RoundCost
+from comlad_lab.bandwidth.expected_sizes import usually_changing_buffers
 from comlad_lab.bandwidth.links import network_table
 from comlad_lab.bandwidth.traffic import RANGE_NOTE, Federation, readable_download, readable_range
+from comlad_lab.engines.processing import REFERENCE_MACHINE
 from comlad_lab.output.tables import Table
 from comlad_lab.subcommands import ESTIMATED_DEVICES
-from comlad_server.setup import method_for_layout
 
 _DEFAULT_LINKS = ("dsl", "lte", "satellite")
 # Sparsifiers compute their coordinates exactly only for models below 2^50 parameters.
@@ -39,13 +36,18 @@ _COUNT = re.compile(r"([0-9][0-9_]{0,30}(?:\.[0-9]{1,30})?(?:e\+?[0-9]{1,3})?)([
 _FACTORS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
 _MODEL_SUFFIXES = (".safetensors", ".json")
 _TIME_UNITS = {"s": 1, "min": 60, "h": 3600, "days": 86_400}
+_RATE_UNITS = {"kbit/s": 10**3, "Mbit/s": 10**6, "Gbit/s": 10**9}
+_UNCOMPRESSED_PRESET = "fedavg"
 _WIDTH = 100
 
 _ESTIMATE_NOTE = (
     "This is an estimate, and it ignores convergence: a preset that sends fewer bytes per round "
-    "may need more rounds. Bytes are those of the protobuf messages (the message layer). Times add "
-    "packet headers and latency, but neither computation nor packet loss. Training is assumed to "
-    "change every parameter; otherwise diloco and sparseloco download less."
+    "may need more rounds. Bytes are those of the message layer, if training changes every "
+    "parameter. Times exclude training and packet loss."
+)
+_PROCESSING_NOTE = (
+    f"Processing is compressing, saving state, decoding and averaging on {REFERENCE_MACHINE}; "
+    "robust aggregators take longer. Fewer bits gain little once processing exceeds the transfer."
 )
 _EXPERIMENTS_NOTE = (
     "The given model replaces each experiment's model, and --link replaces its [network]. Every "
@@ -53,26 +55,30 @@ _EXPERIMENTS_NOTE = (
     "an estimator that has uncompressed rounds. Datasets and the uploads for audits are excluded."
 )
 _DOWNLOADS_NOTE = (
-    "The first and the final download are the whole model. With a compressed downlink, a device "
-    "that already has the initial weights skips the first, except for buffers. The server's link "
-    "is unlimited unless --link sets server.egress or server.ingress."
+    "With a compressed downlink, a device that has the initial weights skips their download. The "
+    "server's link is unlimited unless --link sets server.egress or server.ingress."
 )
 
 
 class Seconds(NamedTuple):
-    """The transfer times that belong to `MessageSizes`. A round is a download and an upload."""
+    """The times on one link. A round is its `transfer` in both directions, plus its processing."""
 
+    transfer: float
     round: float
     round_if_same_coordinates: float
     first: float
     final: float
 
     @classmethod
-    def of(cls, sizes: MessageSizes, times: TransferTimes) -> "Seconds":
+    def of(cls, cost: RoundCost, times: TransferTimes) -> "Seconds":
+        sizes = cost.sizes
+        transfer_s = times.round(sizes.down, sizes.up)
+        shortest_transfer_s = times.round(sizes.down_if_same_coordinates, sizes.up)
         offer_and_request_s = times.round(down_bytes=0, up_bytes=0)
         return cls(
-            round=times.round(sizes.down, sizes.up),
-            round_if_same_coordinates=times.round(sizes.down_if_same_coordinates, sizes.up),
+            transfer=transfer_s,
+            round=transfer_s + cost.processing_s,
+            round_if_same_coordinates=shortest_transfer_s + cost.processing_s,
             first=times.download(sizes.first, is_new_connection=True),
             final=offer_and_request_s + times.download(sizes.final),
         )
@@ -110,10 +116,11 @@ def estimate_bandwidth(
     times = {link: _transfer_times(link, devices) for link in links or _DEFAULT_LINKS}
 
     if experiments:
-        sizes = _traffic_of_experiments(experiments, federation)
+        costs = _costs_of_experiments(experiments, federation)
     else:
-        sizes = federation.traffic_of_presets()
-    report = _Report(federation, sizes, times, has_experiments=bool(experiments))
+        costs = {name: _cost_of_preset(name, federation) for name in PRESETS.builtin}
+    uncompressed = _cost_of_preset(_UNCOMPRESSED_PRESET, federation)
+    report = _Report(federation, costs, uncompressed, times, has_experiments=bool(experiments))
     return json.dumps(report.to_json(), indent=2) if as_json else report.to_text()
 
 
@@ -132,18 +139,21 @@ def _common_device_count(experiments: Mapping[Path, Experiment]) -> int:
     return count
 
 
-def _traffic_of_experiments(
+def _cost_of_preset(name: str, federation: Federation) -> RoundCost:
+    return RoundCost.of(federation.experiment({"preset": name}), federation)
+
+
+def _costs_of_experiments(
     experiments: Mapping[Path, Experiment], federation: Federation
-) -> dict[str, MessageSizes]:
-    """The message sizes by file, if each experiment trained a model with these tensors."""
-    sizes = {}
+) -> dict[str, RoundCost]:
+    """The cost of a round by file, if each experiment trained a model with these tensors."""
+    costs = {}
     for file, experiment in experiments.items():
         if overridden := describe_overridden(experiment):
             print(f"{file}: {overridden}", file=sys.stderr)
         with error_context(f"{file}:"):
-            method = method_for_layout(experiment, federation.layout)
-            sizes[str(file)] = expected_message_sizes(method, federation.changing_buffers)
-    return sizes
+            costs[str(file)] = RoundCost.of(experiment, federation)
+    return costs
 
 
 def _layout(model: Path | str) -> Layout:
@@ -173,10 +183,11 @@ def _transfer_times(link: str, devices: int) -> TransferTimes:
 
 @dataclass(frozen=True)
 class _Report:
-    """The message sizes by preset or by experiment file, and the transfer times by link."""
+    """The cost of a round by preset or by experiment file, and the transfer times by link."""
 
     federation: Federation
-    sizes: Mapping[str, MessageSizes]
+    costs: Mapping[str, RoundCost]
+    uncompressed: RoundCost
     times: Mapping[str, TransferTimes]
     has_experiments: bool
 
@@ -184,16 +195,22 @@ class _Report:
         layout = self.federation.layout
         devices = self.federation.devices
         methods = {}
-        for method, sizes in self.sizes.items():
+        for method, cost in self.costs.items():
+            sizes = cost.sizes
+            break_even = cost.break_even_rate(self.uncompressed)
             methods[method] = {
                 "bytes": sizes._asdict(),
                 "server_bytes": {name: devices * size for name, size in sizes._asdict().items()},
                 "seconds": {
-                    link: Seconds.of(sizes, times)._asdict() for link, times in self.times.items()
+                    link: Seconds.of(cost, times)._asdict() for link, times in self.times.items()
                 },
+                "processing_seconds": {"device": cost.device_s, "server": cost.server_s},
+                "processing_is_guess": cost.is_guess,
+                "processing_bound_bits_per_s": cost.processing_bound_rate,
+                "break_even_bits_per_s": None if break_even == math.inf else break_even,
             }
         return {
-            "note": _ESTIMATE_NOTE,
+            "note": f"{_ESTIMATE_NOTE} {_PROCESSING_NOTE}",
             "parameters": total_size(layout.parameters),
             "buffers": total_size(layout.buffers),
             "changing_buffers": self.federation.changing_buffers,
@@ -204,9 +221,11 @@ class _Report:
         }
 
     def to_text(self) -> str:
-        tables = [self._bytes_table(), *(self._time_table(link) for link in self.times)]
-        notes = [fill(note, _WIDTH) for note in self._notes()]
-        return "\n\n".join([self._title(), *(table.to_text() for table in tables), *notes])
+        notes = [fill(f"- {note}", _WIDTH, subsequent_indent="  ") for note in self._notes()]
+        tables = [self._bytes_table(), self._processing_table()]
+        tables += [self._time_table(link) for link in self.times]
+        texts = [table.to_text() for table in tables]
+        return "\n\n".join([self._title(), "\n".join(notes), *texts])
 
     def _title(self) -> str:
         layout = self.federation.layout
@@ -219,7 +238,8 @@ class _Report:
     def _bytes_table(self) -> Table:
         devices = self.federation.devices
         rows = []
-        for method, sizes in self.sizes.items():
+        for method, cost in self.costs.items():
+            sizes = cost.sizes
             per_round = [readable_bytes(sizes.up), readable_download(sizes)]
             once = [readable_bytes(sizes.first), readable_bytes(sizes.final)]
             server = [readable_bytes(devices * sizes.up), readable_download(sizes, copies=devices)]
@@ -229,24 +249,41 @@ class _Report:
         in_total = ["server in\nper round", "server out\nper round"]
         return Table(["Bytes per device", *per_device, *in_total], rows)
 
-    def _time_table(self, link: str) -> Table:
+    def _processing_table(self) -> Table:
         rows = []
-        for method, sizes in self.sizes.items():
-            seconds = Seconds.of(sizes, self.times[link])
+        for method, cost in self.costs.items():
+            times = [_readable_time(cost.device_s), _readable_time(cost.server_s)]
+            pays = _readable_break_even(cost.break_even_rate(self.uncompressed))
+            gains_little = f"above {_readable_rate(cost.processing_bound_rate)}"
+            rows.append([method, *times, pays, gains_little])
+
+        rates = ["compression pays", "fewer bits gain little"]
+        return Table(["Processing per round", "device", "server", *rates], rows)
+
+    def _time_table(self, link: str) -> Table:
+        uncompressed = Seconds.of(self.uncompressed, self.times[link])
+        rows = []
+        for method, cost in self.costs.items():
+            seconds = Seconds.of(cost, self.times[link])
             shortest = _readable_time(seconds.round_if_same_coordinates)
             per_round = readable_range(shortest, _readable_time(seconds.round))
             once = [_readable_time(seconds.first), _readable_time(seconds.final)]
-            rows.append([method, per_round, *once])
-        return Table(
-            [f"Transfer time on {link}", "round", "first download", "final download"], rows
-        )
+            speedup = uncompressed.round / seconds.round
+            rows.append([method, *once, per_round, f"{speedup:,.1f}×"])
+
+        downloads = ["first download", "final download"]
+        rounds = ["round", f"speedup over {_UNCOMPRESSED_PRESET}"]
+        return Table([f"Time on {link}", *downloads, *rounds], rows)
 
     def _notes(self) -> Iterator[str]:
         yield _ESTIMATE_NOTE
+        yield _PROCESSING_NOTE
+        if any(cost.is_guess for cost in self.costs.values()):
+            yield "A custom compressor is assumed to be as fast as top-k or chunk-quantization."
         yield _DOWNLOADS_NOTE
         if self.has_experiments:
             yield _EXPERIMENTS_NOTE
-        if any(sizes.is_range for sizes in self.sizes.values()):
+        if any(cost.sizes.is_range for cost in self.costs.values()):
             yield RANGE_NOTE
         if any(times.has_trace for times in self.times.values()):
             yield "A trace counts with its mean rate, so a short transfer may take much longer."
@@ -275,6 +312,22 @@ def _buffers_note(layout: Layout, changing: int) -> str:
         f"{note} The other {constant:,} values are assumed to be constant; otherwise they add up "
         f"to {size} per round in each direction. comlad check measures a script's changes."
     )
+
+
+def _readable_break_even(bits_per_s: float) -> str:
+    if bits_per_s == 0:
+        return "saves no bytes"
+    if bits_per_s == math.inf:
+        return "on any link"
+    return f"below {_readable_rate(bits_per_s)}"
+
+
+def _readable_rate(bits_per_s: float) -> str:
+    """Format a link's rate with two significant digits."""
+    rounded = float(f"{bits_per_s:.2g}")
+    fitting_units = [unit for unit, size in _RATE_UNITS.items() if rounded >= size]
+    unit = fitting_units[-1] if fitting_units else "kbit/s"
+    return f"{rounded / _RATE_UNITS[unit]:,g} {unit}"
 
 
 def _readable_time(seconds: float) -> str:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.arrays.tensors import Layout
-from comlad.experiment import PRESETS, read_experiment
+from comlad.experiment import PRESETS, Experiment, read_experiment
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
 from comlad_server.setup import method_for_layout
@@ -47,10 +47,13 @@ class Federation:
         Raises:
             ConfigError: The tables are invalid, or do not fit the model.
         """
-        run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "script"}}
-        experiment = read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR}, directory)
-        method = method_for_layout(experiment, self.layout)
+        method = method_for_layout(self.experiment(tables, directory), self.layout)
         return expected_message_sizes(method, self.changing_buffers)
+
+    def experiment(self, tables: Mapping[str, Any], directory: Path | None = None) -> Experiment:
+        """An experiment of these devices. The arguments are those of `traffic`."""
+        run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "script"}}
+        return read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR}, directory)
 
 
 def readable_download(sizes: MessageSizes, copies: int = 1) -> str:

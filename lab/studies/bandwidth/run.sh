@@ -1,5 +1,5 @@
 # Run with `make results-bandwidth`.
-# Duration: half an hour
+# Duration: 45 minutes
 # Environment: lab
 # Needs: Linux and an idle machine
 set -eu
@@ -9,3 +9,6 @@ here=$(dirname "$0")
 comlad study "$here/links.toml" time-to-accuracy.toml --out "$here"
 comlad study bandwidth.toml --set 'network={}' --out "$here/bandwidth"
 cp "$here/links/time.png" "$here/figure.png"
+
+# Prints the table of estimated round times.
+python -m bench.estimate rounds

@@ -88,11 +88,66 @@ def test_estimates_every_preset() -> None:
     assert list(fedavg["bytes"].values()) == pytest.approx([4e9] * 5)  # 4 bytes per parameter
     assert fedavg["server_bytes"]["up"] == pytest.approx(4e10)
     # 32e9 bits travel each way at LTE's 12 Mbit/s. A 1,500-byte packet has 1,448 data bytes.
-    assert fedavg["seconds"]["lte"]["round"] == pytest.approx(64e9 / 12e6 * 1500 / 1448, rel=1e-4)
+    assert fedavg["seconds"]["lte"]["transfer"] == pytest.approx(
+        64e9 / 12e6 * 1500 / 1448, rel=1e-4
+    )
     # The preset's default is 0.156 bits per parameter.
     assert sparse["bytes"]["up"] == pytest.approx(0.156e9 / 8, rel=1e-4)
     assert sparse["bytes"]["first"] == pytest.approx(4e9)
     assert list(Path().iterdir()) == []
+
+
+def test_a_round_is_its_transfer_and_the_processing_at_both_ends() -> None:
+    entry = estimate_json("--parameters 1e8 --link lan")["presets"]["sparseloco"]
+
+    seconds = entry["seconds"]["lan"]
+    processing_s = sum(entry["processing_seconds"].values())
+    assert seconds["round"] == pytest.approx(seconds["transfer"] + processing_s)
+
+
+def seconds_at_threshold(preset: str, threshold: str) -> dict[str, Any]:
+    """The times of all presets on a link without latency, at one of a preset's threshold rates."""
+    bits_per_s = estimate_json("--parameters 1e8")["presets"][preset][threshold]
+    rate = f"{bits_per_s / 1000:.3f}kbit"
+    link = f"uplink={rate},downlink={rate}"
+    presets = estimate_json(f"--parameters 1e8 --link {link}")["presets"]
+    return {name: entry["seconds"][link] for name, entry in presets.items()}
+
+
+def test_compression_gains_nothing_at_the_break_even_rate() -> None:
+    seconds = seconds_at_threshold("com-lad", "break_even_bits_per_s")
+
+    assert seconds["com-lad"]["round"] == pytest.approx(seconds["fedavg"]["round"])
+
+
+def test_the_transfer_is_half_of_a_round_at_the_processing_bound_rate() -> None:
+    seconds = seconds_at_threshold("sparseloco", "processing_bound_bits_per_s")["sparseloco"]
+
+    assert seconds["transfer"] == pytest.approx(seconds["round"] / 2)
+
+
+def test_reports_methods_without_a_break_even_rate() -> None:
+    presets = estimate_json("--parameters 1e8 --devices 1000")["presets"]
+
+    # diloco sends 32 bits by default. A shared mask spares the server most of 1,000 dense sums.
+    assert presets["diloco"]["break_even_bits_per_s"] == 0
+    assert presets["robust-fine-tuning"]["break_even_bits_per_s"] is None
+
+
+def test_charges_only_a_script_for_saving_its_momentum() -> None:
+    file = EXAMPLES / "digits/low-bandwidth.toml"
+
+    built_in = estimate_json(f"{file} --parameters 1e8")["experiments"][str(file)]
+    script = estimate_json("--parameters 1e8")["presets"]["low-bandwidth"]
+
+    assert built_in["processing_seconds"]["device"] < script["processing_seconds"]["device"]
+
+
+def test_says_that_it_guesses_the_speed_of_a_custom_compressor() -> None:
+    note = "A custom compressor is assumed"
+
+    assert note in estimate(f"{EXAMPLES}/plugins/experiment.toml --parameters 1e6")
+    assert note not in estimate("--parameters 1e6")
 
 
 def test_says_what_it_ignores_and_which_bytes_it_counts() -> None:

@@ -1,0 +1,74 @@
+"""The bytes and the processing time of a round, and the link rates at which compression pays.
+
+A rate is in bit/s, and applies to both directions of each device's own link.
+"""
+
+import math
+from typing import NamedTuple
+
+from comlad.experiment import Experiment
+from comlad.experiment.network import packet_bytes
+from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
+from comlad_lab.bandwidth.traffic import Federation
+from comlad_lab.engines.processing import device_seconds, has_measured_cost, server_seconds
+from comlad_server.setup import method_for_layout
+
+# The messages of uncompressed methods differ by fields such as a sample count.
+_NEGLIGIBLE_BITS = 8 * 128
+
+
+class RoundCost(NamedTuple):
+    """The cost of a method's round, without training.
+
+    Attributes:
+        sizes: The message bytes of one device.
+        device_s: The processing time of a device.
+        server_s: The processing time of the server.
+        is_guess: Whether the times include a custom compressor, whose speed is unknown.
+    """
+
+    sizes: MessageSizes
+    device_s: float
+    server_s: float
+    is_guess: bool = False
+
+    @classmethod
+    def of(cls, experiment: Experiment, federation: Federation) -> "RoundCost":
+        """Estimate an experiment with the federation's model; raises ConfigError on a mismatch."""
+        method = method_for_layout(experiment, federation.layout)
+        # That method always runs a script, but built-in training saves a different state.
+        state = method.state._replace(
+            optimizer=experiment.local.optimizer, has_script=experiment.uses_scripts
+        )
+        device = device_seconds(method, state, is_audited=experiment.audit is not None)
+        return cls(
+            sizes=expected_message_sizes(method, federation.changing_buffers),
+            device_s=device.total,
+            server_s=server_seconds(method),
+            is_guess=not has_measured_cost(method.compressor),
+        )
+
+    @property
+    def processing_s(self) -> float:
+        return self.device_s + self.server_s
+
+    @property
+    def bits(self) -> int:
+        """The size of a device's IP packets in both directions."""
+        return 8 * (packet_bytes(self.sizes.down) + packet_bytes(self.sizes.up))
+
+    @property
+    def processing_bound_rate(self) -> float:
+        """The rate above which processing takes longer than the transfer."""
+        return self.bits / self.processing_s
+
+    def break_even_rate(self, uncompressed: "RoundCost") -> float:
+        """The rate below which compression shortens the round.
+
+        It is 0 if the method saves no bytes, and infinite if it also saves processing time.
+        """
+        saved_bits = uncompressed.bits - self.bits
+        if saved_bits <= _NEGLIGIBLE_BITS:
+            return 0.0
+        added_s = self.processing_s - uncompressed.processing_s
+        return saved_bits / added_s if added_s > 0 else math.inf
