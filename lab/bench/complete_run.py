@@ -26,6 +26,7 @@ import comlad
 from bench.harness import Rows, describe_machine, markdown
 from bench.large_models import Workload, free_address, server_arguments, write_inputs
 from bench.large_script import INITIAL_VALUE, TENSOR_VALUES, tensor_name
+from comlad_server.storage.checkpoint_files import checkpoint_path
 
 _LAB = Path(__file__).resolve().parents[1]
 _ROUNDS = 4
@@ -63,13 +64,15 @@ def _measure(workload: Workload, directory: Path) -> Rows:
 
     with _federation(workload, directory, is_first=True) as processes:
         meter.watch(processes, until=lambda: _has_checkpoint(directory))
+    # On a slow machine, the time alone can make an earlier checkpoint due.
+    saved = max(round for round in range(_ROUNDS) if checkpoint_path(out, round).exists())
     with _federation(workload, directory, is_first=False) as processes:
         meter.watch(processes, until=lambda: all(each.poll() == 0 for each in processes.values()))
     seconds = time.monotonic() - started
 
     script = json.loads((directory / "script.json").read_text())
     model = np.load(out / "model.npy", mmap_mode="r")
-    if script["rounds"] != list(range(_CHECKPOINT_ROUND, _ROUNDS)):
+    if script["rounds"] != list(range(saved, _ROUNDS)):
         raise RuntimeError(f"the resumed script has trained the rounds {script['rounds']}")
     if hashlib.sha256(model).hexdigest() != script["sha256"]:
         raise RuntimeError("the script's final model differs from the server's")
