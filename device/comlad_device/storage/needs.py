@@ -32,7 +32,7 @@ from comlad.system.resources import disk_warnings, memory_warnings
 _FINAL_DOWNLOAD_MODELS = 3.6
 # Its measured working memory during the rounds.
 _SCRIPT_WORKING_MODELS = 0.6
-# Overlap adds one model for its start, and up to two more if the script evaluates.
+# With overlap, a device also holds its own start, and saves its weights while it evaluates.
 _OVERLAP_MODELS = 2
 # Local steps need a local model, its gradient, and the optimizer's temporary vector.
 _LOCAL_STEP_MODELS = 3

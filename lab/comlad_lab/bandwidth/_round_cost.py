@@ -10,7 +10,12 @@ from comlad.experiment import Experiment
 from comlad.experiment.network import packet_bytes
 from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
 from comlad_lab.bandwidth.traffic import Federation
-from comlad_lab.engines.processing import device_seconds, has_measured_cost, server_seconds
+from comlad_lab.engines.processing import (
+    device_seconds,
+    has_measured_cost,
+    seconds_saved_by_same_coordinates,
+    server_seconds,
+)
 from comlad_server.setup import method_for_layout
 
 # The messages of uncompressed methods differ by fields such as a sample count.
@@ -25,12 +30,14 @@ class RoundCost(NamedTuple):
         device_s: The processing time of a device.
         server_s: The processing time of the server.
         is_guess: Whether the times include a custom compressor, whose speed is unknown.
+        saved_if_same_coordinates_s: The processing time that the shortest download saves.
     """
 
     sizes: MessageSizes
     device_s: float
     server_s: float
     is_guess: bool = False
+    saved_if_same_coordinates_s: float = 0.0
 
     @classmethod
     def of(cls, experiment: Experiment, federation: Federation) -> "RoundCost":
@@ -46,6 +53,7 @@ class RoundCost(NamedTuple):
             device_s=device.total,
             server_s=server_seconds(method),
             is_guess=not has_measured_cost(method.compressor),
+            saved_if_same_coordinates_s=seconds_saved_by_same_coordinates(method),
         )
 
     @property

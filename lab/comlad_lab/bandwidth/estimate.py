@@ -47,16 +47,19 @@ _ESTIMATE_NOTE = (
 )
 _PROCESSING_NOTE = (
     f"Processing is compressing, saving state, decoding and averaging on {REFERENCE_MACHINE}; "
-    "robust aggregators take longer. Fewer bits gain little once processing exceeds the transfer."
+    "robust aggregators take longer. Fewer bits gain little once processing exceeds the transfer. "
+    "Both rates assume symmetric links and an unlimited server; otherwise, read the speedup."
 )
 _EXPERIMENTS_NOTE = (
     "The given model replaces each experiment's model, and --link replaces its [network]. Every "
     "device is assumed to send a compressed update in every round, even with devices.per_round or "
-    "an estimator that has uncompressed rounds. Datasets and the uploads for audits are excluded."
+    "an estimator that has uncompressed rounds. Datasets and audits are excluded. With overlap, "
+    "training can hide the transfer."
 )
 _DOWNLOADS_NOTE = (
-    "With a compressed downlink, a device that has the initial weights skips their download. The "
-    "server's link is unlimited unless --link sets server.egress or server.ingress."
+    "With a compressed downlink, a device that has the initial weights skips the first download, "
+    "except for buffers. The server's link is unlimited unless --link sets "
+    "server.egress or server.ingress."
 )
 
 
@@ -74,11 +77,12 @@ class Seconds(NamedTuple):
         sizes = cost.sizes
         transfer_s = times.round(sizes.down, sizes.up)
         shortest_transfer_s = times.round(sizes.down_if_same_coordinates, sizes.up)
+        shortest_processing_s = cost.processing_s - cost.saved_if_same_coordinates_s
         offer_and_request_s = times.round(down_bytes=0, up_bytes=0)
         return cls(
             transfer=transfer_s,
             round=transfer_s + cost.processing_s,
-            round_if_same_coordinates=shortest_transfer_s + cost.processing_s,
+            round_if_same_coordinates=shortest_transfer_s + shortest_processing_s,
             first=times.download(sizes.first, is_new_connection=True),
             final=offer_and_request_s + times.download(sizes.final),
         )
@@ -284,7 +288,7 @@ class _Report:
         if self.has_experiments:
             yield _EXPERIMENTS_NOTE
         if any(cost.sizes.is_range for cost in self.costs.values()):
-            yield RANGE_NOTE
+            yield f"{RANGE_NOTE} The other columns use the upper end."
         if any(times.has_trace for times in self.times.values()):
             yield "A trace counts with its mean rate, so a short transfer may take much longer."
 

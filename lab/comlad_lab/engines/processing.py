@@ -99,7 +99,7 @@ class _MessageCost(NamedTuple):
 def device_seconds(method: Method, state: StateLayout, *, is_audited: bool) -> DeviceSeconds:
     """Predict the time of a device that keeps this state and has a machine to itself."""
     upload = _upload_cost(method)
-    download = _download_cost(method)
+    download = _download_cost(method, senders=method.device_count)
     transport_ns = download.transport + upload.transport
     messages_ns = _LOAD_MODEL_NS * method.width + download.decode + transport_ns
 
@@ -115,9 +115,16 @@ def device_seconds(method: Method, state: StateLayout, *, is_audited: bool) -> D
 def server_seconds(method: Method) -> float:
     """Predict the server's time to average the replies of all devices, and to encode the model."""
     upload = _upload_cost(method)
-    download = _download_cost(method)
+    download = _download_cost(method, senders=method.device_count)
     once_ns = _STEP_NS * method.width + download.encode
     return (method.device_count * upload.decode + once_ns) / 1e9
+
+
+def seconds_saved_by_same_coordinates(method: Method) -> float:
+    """The time by which both sides are faster together if all devices send the same coordinates."""
+    independent = _download_cost(method, senders=method.device_count)
+    same = _download_cost(method, senders=1)
+    return max(sum(independent) - sum(same), 0) / 1e9
 
 
 def has_measured_cost(compressor: Compressor) -> bool:
@@ -149,11 +156,11 @@ def _upload_cost(method: Method) -> _MessageCost:
     return _MessageCost(encode_ns, decode_ns, _TRANSPORT_NS * (size.values + size.indices))
 
 
-def _download_cost(method: Method) -> _MessageCost:
+def _download_cost(method: Method, senders: int) -> _MessageCost:
     """The cost of a round's model. The server encodes it once for all devices."""
     downlink = method.downlink
     dimension = method.local.objective.dimension
-    changed = method.expected_changes(method.device_count)
+    changed = method.expected_changes(senders)
     if downlink.settings.bits is None:
         count = changed if downlink.settings.delta else dimension
         transport_ns = _TRANSPORT_NS * count * method.dtype.itemsize

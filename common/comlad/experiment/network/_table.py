@@ -95,7 +95,7 @@ class _LinkKeys(Validated):
         queue_ms: The drop-tail queue's size in milliseconds (default: `rtt_ms`, but at least 100).
         outages: Periods in which the link drops all packets, while the device keeps computing.
         compute_s: Seconds per gradient of one subset; a list has one time per device (default: 0).
-            A device also compresses its update within this time, unless that takes longer.
+            Without overlap, a device compresses within this time, unless that takes longer.
         compute_jitter: Randomly varies each reply's computation time by up to this fraction.
         absences: Periods in which the device is switched off. In-process engine only.
     """
