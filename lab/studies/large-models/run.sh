@@ -1,13 +1,14 @@
 # Run with `make results-large-models`.
-# Duration: not recorded
+# Duration: 25 minutes
 # Environment: lab
-# Needs: Linux, an idle machine, 24 GB of memory and 20 GB of disk space
+# Needs: Linux, an idle machine, 24 GB of memory and 30 GB of disk space
 set -eu
 
-# Prints the main numbers of README.md.
-python -m bench.large_models
+# Prints the numbers of README.md.
+python -m bench.memory
 python -m bench.large_models --state
-for sites in 5 10 20; do
+python -m bench.large_models --evaluate --set devices.overlap=true
+for sites in 5 20; do
   python -m bench.large_models --millions 10 --rounds 6 --sites "$sites" \
     --set "devices.tolerate=$((sites / 5))"
 done
