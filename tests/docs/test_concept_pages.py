@@ -67,7 +67,7 @@ def test_shows_the_cost_of_overlap_on_non_iid_data(overlap: bool, loss: float) -
 def test_shows_a_valid_time_budget_and_study() -> None:
     (setting,) = re.findall(r"`(local\.budget_s = .+?)`", read_page("docs/guides/failures.md"))
     budget = tomllib.loads(setting)
-    file = Path(__file__).parents[2] / "lab/studies/fine-tuning/time-budget.toml"
+    file = Path(__file__).parents[2] / "lab/studies/stragglers/time-budget.toml"
 
     assert all(read_experiment(each.tables) for each in Changes([]).read(file).variants())
     assert written(local=PRESET["local"] | budget["local"])["local"]["budget_s"] == 60

@@ -58,8 +58,6 @@ def test_counts_the_reproduced_claims(section: int, text: str) -> None:
         ("bandwidth/links/table.md", "Com-LAD", "takes {1} s"),
         ("broken-sites/README.md", "shifted labels", "only {0:.0f}% of runs"),
         ("broken-sites/README.md", "none, non-IID", "in {0:.0f}% of clean"),
-        ("fine-tuning/text/table.md", "round-robin", "perplexity of {1:.0f} with"),
-        ("fine-tuning/text/table.md", "DiLoCo", "and {1:.0f} with undefended"),
         ("frontier/tables.md", "Low-bandwidth preset", "{0} on digits with {2} kB"),
         ("frontier/tables.md", "Two-bit Adam, tuned", "{0} with {2} kB"),
         ("frontier/tables.md", "Fashion-MNIST, MLP", "reaches only {0},"),
@@ -80,10 +78,6 @@ def test_quotes_a_row(file: str, label: str, text: str) -> None:
 @pytest.mark.parametrize(
     ("study", "label", "text"),
     [
-        ("networks/networks", "d = 1", "raises the accuracy from {0:.2f}"),
-        ("networks/networks", "d = 3", "to {0:.2f}. Momentum"),
-        ("networks/networks", "d = 1, momentum", "alone gives {0:.2f}"),
-        ("networks/networks", "d = 3, momentum", "together give {0:.2f}"),
         ("robustness/suite", "nnm + trimmed-mean", "defense an accuracy of {1:.2f}"),
         ("robustness/suite", "LAD, d = 3: nnm + trimmed-mean", "load 3 only {1:.2f}"),
         ("stragglers/stragglers-classes", "wait for all", "lowers the accuracy from {0:.2f}"),

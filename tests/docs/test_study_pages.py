@@ -20,7 +20,6 @@ STUDIES = ROOT / "lab/studies"
         "bandwidth/time-to-accuracy",
         "load/load-suite",
         "load/load-sweep",
-        "robustness",
         "robustness/suite",
     ],
 )

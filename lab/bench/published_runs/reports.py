@@ -2,8 +2,6 @@
 
 import csv
 import io
-import json
-import re
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
@@ -30,14 +28,12 @@ from comlad_lab.study import (
     read_study,
     study_file,
 )
-from comlad_lab.study._file import leaves
 from comlad_lab.study._result_tables import results_rows
 from comlad_lab.study._workers import compute
 
 ROOT = Path(__file__).parents[3]
 
-_MEASURED_ON_LINKS = {"overlap/distilgpt2.csv"}
-# The directories in which a study caches runs or prepares its inputs. Git ignores them.
+# The directories in which a study caches runs or writes scratch files. Git ignores them.
 _UNPUBLISHED = {"runs", "out"}
 
 
@@ -76,7 +72,7 @@ class PublishedReport(ABC):
         If the report does not say which setting was chosen, this yields one row for each choice.
 
         Raises:
-            NotCheckableError: This machine lacks a package or a file.
+            NotCheckableError: This machine lacks a package or a dataset.
         """
 
 
@@ -115,12 +111,10 @@ class StudyFileReport(PublishedReport):
         return study
 
     def _narrowed(self, study: Study, run: Row) -> Study:
-        """The study with a single variant and seed, and with the outcome of its search."""
+        """The study with a single variant and seed."""
         labels = {axis: run[axis] for axis in study.axes}
         variant = next(each for each in study.variants() if each.labels == labels)
         experiment = dict(variant.tables)
-        if study.search is not None:
-            experiment |= _searched_overrides(self.file.with_name("search.csv"), labels)
         if study.engine == "processes":
             # Emulated links affect only the measured times, which are not compared.
             experiment.pop("network", None)
@@ -132,7 +126,6 @@ class StudyFileReport(PublishedReport):
             seeds=(int(run["seed"]),),
             tables=(TableOptions(),),
             tune=None,
-            search=None,
         )
 
 
@@ -194,8 +187,8 @@ def find_reports(root: Path = ROOT) -> list[PublishedReport]:
         files = []
         for file in sorted(directory.rglob("*.csv")):
             is_published = _UNPUBLISHED.isdisjoint(file.relative_to(directory).parts)
-            # table.csv is derived from results.csv, and search.csv is an input of the reruns.
-            if is_published and file.name not in ("table.csv", "search.csv"):
+            # table.csv is derived from results.csv.
+            if is_published and file.name != "table.csv":
                 files.append(file)
 
         reports += [_report_of(file, directory) for file in files]
@@ -207,8 +200,6 @@ def find_reports(root: Path = ROOT) -> list[PublishedReport]:
 def _report_of(file: Path, topic_directory: Path) -> PublishedReport:
     path = file.relative_to(topic_directory.parent).as_posix()
     name = path.removesuffix("/results.csv").removesuffix(".csv")
-    if path in _MEASURED_ON_LINKS:
-        return UncheckedReport(name, file, "its script measures times on emulated links")
 
     stem = file.stem
     if stem in ("results", "tuning"):
@@ -235,38 +226,12 @@ def _compute(study: Study) -> RunResult:
         return result
     except ConfigError as error:
         _raise_if_not_installed(error)
-        if error.code == "unreadable":
-            _raise_if_not_prepared(study, error)
         return RunResult(failure=str(error))
 
 
 def _raise_if_not_installed(error: ConfigError) -> None:
     if error.code in ("not-installed", "unavailable"):
         raise NotCheckableError(str(error)) from error
-
-
-def _raise_if_not_prepared(study: Study, error: ConfigError) -> None:
-    """Excuse an unreadable input only if it is not part of the repository."""
-    paths = [Path(value) for _, value in leaves(study.experiment) if isinstance(value, str)]
-    uses_prepared_files = any(path.parts[:1] == ("out",) for path in paths)
-    if uses_prepared_files and not (study.directory / "out").exists():
-        reason = f"{study.directory / 'out'} does not exist; the topic's run.sh prepares it"
-        raise NotCheckableError(reason) from error
-    if "downloading it from Hugging Face failed" in str(error):
-        raise NotCheckableError(str(error)) from error
-
-
-def _searched_overrides(search_file: Path, labels: Row) -> dict[str, Any]:
-    """The attack that [search] chose for a variant; empty if the variant has its own attack."""
-    for trial in _parsed(search_file.read_text("utf-8")):
-        method_axes = (labels.keys() & trial.keys()) - {"attack"}
-        is_same_method = all(trial[axis] == labels[axis] for axis in method_axes)
-        if is_same_method and labels["attack"] in trial["chosen_as"].split(", "):
-            kind, *parameters = re.split(r", (\w+) = ", trial["attack"])  # as in "alie, z = 1.5"
-            keys = parameters[::2]
-            values = map(json.loads, parameters[1::2])
-            return {"attack": {"kind": kind, **dict(zip(keys, values, strict=True))}}
-    return {}
 
 
 def _list_in_script(directory: Path) -> list[Mapping[str, Any]]:

@@ -1,12 +1,9 @@
 # Run with `make results-overlap`.
-# Duration: not recorded
+# Duration: three minutes
 # Environment: torch
-# Needs: the Debian package dataset-fashion-mnist
+# Needs: Linux
 set -eu
 here=$(dirname "$0")
 
 python -m bench.overlap
-comlad study "$here/momentum.toml" --out "$here/out/momentum"
-comlad study "$here/cnn.toml" --out "$here/out/cnn"
-python "$here/distilgpt2.py"
-cp "$here/distilgpt2.png" "$here/figure.png"
+comlad study "$here/momentum.toml" --out "$here/momentum"

@@ -1,6 +1,5 @@
 """The experiments, tables and claims of the built-in and documented studies, without training."""
 
-from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
@@ -9,7 +8,6 @@ from support.long_cases import long_except
 from support.study_samples import figures
 
 import comlad_lab.study.shipped
-from comlad.algorithms.aggregation import PREAGGREGATORS
 from comlad.experiment import describe_default_defense, read_experiment
 from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._cells import Cells
@@ -18,21 +16,17 @@ from comlad_lab.study._tuning import Choices
 
 ROOT = Path(__file__).parents[4]
 BUILT_IN = sorted(Path(comlad_lab.study.shipped.__file__).parent.glob("*.toml"))
-# The fine-tuning studies need downloads, and have their own tests.
 DOCUMENTED = [
-    path
-    for path in sorted((ROOT / "lab/studies").rglob("*.toml"))
-    if path.parent.name != "fine-tuning" and "runs" not in path.parts
+    path for path in sorted((ROOT / "lab/studies").rglob("*.toml")) if "runs" not in path.parts
 ]
 
 # These are base experiments, not studies.
 NO_STUDIES = {
     "audits-experiment",
     "load-experiment",
-    "networks-experiment",
     "stragglers-experiment",
 }
-NO_STUDIES |= {"backdoors-setting", "digits-adam", "digits-dense", "distilgpt2", "fashion-dense"}
+NO_STUDIES |= {"backdoors-setting", "digits-adam", "digits-dense", "fashion-dense"}
 STUDIES = {path.stem: path for path in BUILT_IN + DOCUMENTED if path.stem not in NO_STUDIES}
 
 
@@ -98,15 +92,6 @@ def test_tables_and_claims_find_their_labels(name: str) -> None:
     assert bool(verdicts) is (study.claims is not None)
     assert len({verdict.text for verdict in verdicts}) == len(verdicts)
     assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.comparisons)
-
-
-def test_robustness_covers_every_preaggregator() -> None:
-    used = defaultdict(set)
-    for variant in read_study(STUDIES["robustness"]).variants():
-        for before in variant.tables.get("aggregator", {}).get("before", ()):
-            used[before["kind"]].add(variant.labels["attack"])
-
-    assert used.keys() == {*PREAGGREGATORS.builtin}
 
 
 @pytest.mark.parametrize(("name", "byzantine", "step"), [("fig4", 20, 1e-6), ("fig6", 30, 3e-7)])
