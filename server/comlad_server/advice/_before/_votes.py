@@ -21,7 +21,7 @@ from comlad.rng import RandomStream, server_generator
 from comlad_server.setup import PreparedRun
 from comlad_server.stages import Method
 
-# On digits under attack, 15 votes per parameter reach an accuracy of 0.87, and 50 reach 0.94.
+# Fewer votes per parameter cost accuracy; see the short runs in lab/studies/frontier/README.md.
 _MIN_VOTES = 20
 # The longest step without a warning, if all parameters move. The preset's step has length 2.
 _MAX_STEP_LENGTH = 20
