@@ -20,6 +20,7 @@ STUDIES = ROOT / "lab/studies"
         "bandwidth/time-to-accuracy",
         "load/load-suite",
         "load/load-sweep",
+        "overlap/momentum",
         "robustness/suite",
     ],
 )
