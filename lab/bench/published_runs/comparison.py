@@ -15,17 +15,6 @@ _COUNT_TOLERANCE = 1e-12
 _COUNTS = {"rounds", "bytes", *RunResult().totals} - {"seconds", "setup_bytes"}
 # The setup is measured at the TCP layer, where the number of HTTP/2 frames depends on timing.
 _SETUP_TOLERANCE = 0.1
-# A file without the column attack_arrived may have means over all devices instead of medians.
-# The devices' encoded indices have slightly different sizes.
-_AVERAGED_COUNTS = {
-    "uplink_bytes",
-    "payload_bits",
-    "saving",
-    "bytes_up",
-    "bytes_down",
-    "two_way_saving",
-}
-_EARLIER_AVERAGE_TOLERANCE = 0.005
 # A smaller metric is rounding noise, such as the loss at an exact optimum.
 _NEGLIGIBLE = 1e-12
 # A control run gives only the order of magnitude of the effect of rounding.
@@ -67,7 +56,6 @@ def deviations(before: Row, after: Row) -> list[Deviation]:
     if before.get("clock") != "simulated":
         ignored.add("seconds")
 
-    has_earlier_averages = "attack_arrived" in after.keys() - before.keys()
     found = []
     for column, cell in before.items():
         if column in ignored:
@@ -77,10 +65,7 @@ def deviations(before: Row, after: Row) -> list[Deviation]:
             size = 0.0 if bool(cell) == bool(other_cell) else math.inf
         else:
             size = _cell_difference(cell, other_cell)
-        tolerance = _tolerance(column)
-        if has_earlier_averages and column in _AVERAGED_COUNTS:
-            tolerance = _EARLIER_AVERAGE_TOLERANCE
-        if size > tolerance:
+        if size > _tolerance(column):
             found.append(Deviation(column, cell, other_cell, size))
     return found
 

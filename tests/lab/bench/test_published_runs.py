@@ -268,11 +268,3 @@ def test_knows_every_published_results_file() -> None:
     assert {file for file in files if "out" not in file.relative_to(ROOT).parts} <= {
         report.file for report in PUBLISHED
     }
-
-
-@pytest.mark.parametrize(("saving", "agrees"), [("3.001", True), ("3.9", False)])
-def test_an_earlier_file_may_have_averaged_over_the_attackers(saving: str, agrees: bool) -> None:
-    rerun = {"saving": "3.0", "attack_arrived": "1.0"}
-
-    assert (not deviations({"saving": saving}, rerun)) == agrees
-    assert deviations({"saving": saving, "attack_arrived": "1.0"}, rerun)
