@@ -96,9 +96,14 @@ def memory_needs(experiment: Experiment, prepared: PreparedRun | None) -> Memory
         byzantine = device + _attack_arrays(prepared)
         replay = server + _simulation_arrays(prepared)
 
-    has_network = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
-    device_program = _DEVICE_WITH_NETWORK if has_network else _DEVICE
-    server_program = _SERVER_WITH_NETWORK if has_network else _SERVER
+    optimizer = experiment.local.optimizer
+    needs_torch = (
+        isinstance(experiment.problem, NeuralNetwork)
+        or experiment.uses_scripts
+        or (optimizer is not None and "torch" in optimizer.MODULES)
+    )
+    device_program = _DEVICE_WITH_NETWORK if needs_torch else _DEVICE
+    server_program = _SERVER_WITH_NETWORK if needs_torch else _SERVER
     if experiment.uses_scripts and prepared is not None and not _evaluates_models(prepared):
         server_program = _SERVER
     return MemoryNeeds(

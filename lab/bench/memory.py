@@ -11,7 +11,6 @@ import sys
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 from subprocess import DEVNULL, Popen
 from tempfile import TemporaryDirectory
@@ -78,11 +77,17 @@ def main() -> int:
         pairs = list(
             zip(measure(job, options.millions), estimate(job, options.millions), strict=True)
         )
-        is_off |= any(abs(guess - peak) > _TOLERANCE * max(peak, 1) for peak, guess in pairs)
+        is_off |= any(_is_off(guess, peak) for peak, guess in pairs)
         server, device, disk = (f"{peak:.1f} ({guess:.1f})" for peak, guess in pairs)
         rows.append((name, str(job.devices), server, device, disk))
     print(f"{markdown(iter(rows))}\n\nEstimates are in parentheses. {describe_machine()}")
     return int(is_off)
+
+
+def _is_off(guess: float, peak: float) -> bool:
+    """Compare two sizes as they are printed, because peaks vary by a tenth of a model."""
+    peak = round(peak, 1)
+    return not (1 - _TOLERANCE) * peak <= round(guess, 1) <= (1 + _TOLERANCE) * peak
 
 
 def estimate(job: Job, millions: int) -> Sizes:
@@ -119,7 +124,8 @@ def measure(job: Job, millions: int) -> Sizes:
         )
 
     model_bytes = 4 * workload.tensors * workload.tensor_values
-    pairs = zip(_peak_bytes(workload), _idle_bytes(), strict=True)
+    tiny = replace(workload, tensors=1, tensor_values=1000)
+    pairs = zip(_peak_bytes(workload), _peak_bytes(tiny), strict=True)
     return Sizes(*((peak - idle) / model_bytes for peak, idle in pairs))
 
 
@@ -133,11 +139,6 @@ def _workload(job: Job, millions: int) -> Workload:
         checkpoint_every=3,
         overrides=job.overrides,
     )
-
-
-@cache
-def _idle_bytes() -> list[int]:
-    return _peak_bytes(replace(_workload(JOBS["gradients"], millions=1), tensor_values=1000))
 
 
 def _write_inputs(directory: Path, workload: Workload) -> None:

@@ -34,8 +34,8 @@ _FINAL_DOWNLOAD_MODELS = 3.6
 _SCRIPT_WORKING_MODELS = 0.6
 # With overlap, a device also holds its own start, and saves its weights while it evaluates.
 _OVERLAP_MODELS = 2
-# Local steps need a local model, its gradient, and the optimizer's temporary vector.
-_LOCAL_STEP_MODELS = 3
+# Local steps need a local model and its gradient.
+_LOCAL_STEP_MODELS = 2
 # Error feedback needs the residual, the decoded message, and a temporary vector.
 _FEEDBACK_MODELS = 3
 # A device that has missed rounds holds its old model, the downloaded one, and a writable copy.

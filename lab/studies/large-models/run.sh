@@ -1,6 +1,6 @@
 # Run with `make results-large-models`.
 # Duration: 25 minutes
-# Environment: lab
+# Environment: torch
 # Needs: Linux, an idle machine, 24 GB of memory and 30 GB of disk space
 set -eu
 

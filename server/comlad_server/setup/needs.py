@@ -34,7 +34,7 @@ class ServerNeeds(NamedTuple):
     """The server's peak needs in bytes."""
 
     memory: int  # without the replies
-    replies: int  # of one round
+    replies: int  # the additional memory for the replies of one round
     checkpoint: int  # the size of one
     results: int
 
@@ -69,6 +69,10 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
         memory += 2 * model  # the candidate model, and the copy that the loss receives
 
     replies = experiment.devices.participants * _reply_bytes(method)
+    if is_identity(method.compressor, "float32"):
+        # The optimizer's new state reuses the memory of uncompressed replies.
+        replies = max(replies - _optimizer_vectors(experiment.step) * model, 0)
+
     # The results are model.npy and model.safetensors.
     return ServerNeeds(memory=memory, replies=replies, checkpoint=state, results=2 * model)
 

@@ -10,7 +10,9 @@ from bench.memory import JOBS, estimate
 REPORT = (Path(__file__).parents[3] / "lab/studies/large-models/README.md").read_text()
 
 
-@pytest.mark.parametrize("job", JOBS)
+@pytest.mark.parametrize(
+    "job", [pytest.param(job, marks=pytest.mark.torch) if job == "adamw" else job for job in JOBS]
+)
 def test_estimates_are_within_a_quarter_of_the_measured_peaks(job: str) -> None:
     [row] = re.findall(rf"^\| {job} \|.*", REPORT, re.MULTILINE)
     cells = re.findall(r"([\d.]+) \(([\d.]+)\)", row)
@@ -19,4 +21,4 @@ def test_estimates_are_within_a_quarter_of_the_measured_peaks(job: str) -> None:
 
     for estimated, (peak, published) in zip(estimates, cells, strict=True):
         assert f"{estimated:.1f}" == published
-        assert estimated == pytest.approx(float(peak), rel=0.25)
+        assert 0.75 * float(peak) <= float(published) <= 1.25 * float(peak)

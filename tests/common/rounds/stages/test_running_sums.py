@@ -16,7 +16,7 @@ LOCAL_TABLES: dict[str, dict[str, Any]] = {
     "gradients": {},
     "local steps": {"steps": 3, "learning_rate": 0.01},
     "time budget": {"steps": 3, "learning_rate": 0.01, "budget_s": 1.0},
-    "optimizer": {"steps": 2, "optimizer": {"kind": "adamw", "learning_rate": 0.01}},
+    "optimizer": {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 0.01}},
 }
 
 
