@@ -12,9 +12,10 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar, copy_context
 from functools import cache
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, TypeVarTuple
 from unittest.mock import patch
+from uuid import uuid4
 
 from threadpoolctl import threadpool_info, threadpool_limits
 
@@ -152,6 +153,10 @@ def virtual_machine(seed: int) -> Iterator[VirtualLoop]:
         "random.uniform": entropy.uniform,
         "secrets.randbits": entropy.getrandbits,
         "secrets.token_bytes": entropy.randbytes,
+        # Markers name real processes. Two runs of one seed must not kill each other's filters.
+        "comlad.system.watchdog.secrets": SimpleNamespace(
+            token_hex=lambda size: entropy.randbytes(size).hex() + uuid4().hex
+        ),
         "os.fsync": lambda _: None,
     }
     # The product imports these by name. The last three are replaced only because they are slow.
