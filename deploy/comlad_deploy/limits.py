@@ -53,11 +53,13 @@ class Memory:
         program: The needs of the program with a tiny model.
         arrays: The estimated peak of the arrays that grow with the model and the data.
         margin: The multiple of `arrays` for which the limit has room.
+        headroom: Further room in the limit, which only a run with faults uses.
     """
 
     program: _Program
     arrays: int
     margin: float
+    headroom: int = 0
 
     @property
     def request(self) -> int:
@@ -69,7 +71,7 @@ class Memory:
         """The memory above which the container is killed."""
         program = self.program
         needed = program.usual + program.activations + math.ceil(self.margin * self.arrays)
-        return max(needed, program.min_limit)
+        return max(needed + self.headroom, program.min_limit)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +109,7 @@ def memory_needs(experiment: Experiment, prepared: PreparedRun | None) -> Memory
     if experiment.uses_scripts and prepared is not None and not _evaluates_models(prepared):
         server_program = _SERVER
     return MemoryNeeds(
-        server=Memory(server_program, server, margin),
+        server=Memory(server_program, server, margin, headroom=_stalled_bytes(prepared)),
         device=Memory(device_program, device, _WIDE_MARGIN if experiment.uses_scripts else margin),
         byzantine=Memory(device_program, byzantine, _WIDE_MARGIN),
         replay=Memory(server_program, replay, _WIDE_MARGIN),
@@ -135,6 +137,17 @@ def unknown_memory(experiment: Experiment) -> list[str]:
     if has_program and experiment.devices.byzantine_count:
         parts.append("the attack's program")
     return parts
+
+
+def _stalled_bytes(prepared: PreparedRun | None) -> int:
+    """Each device that stalls its download can keep a different old model in the server."""
+    if prepared is None:
+        return 0
+    return prepared.experiment.devices.tolerated * _model_bytes(prepared)
+
+
+def _model_bytes(prepared: PreparedRun) -> int:
+    return prepared.objective.dimension * prepared.objective.dtype.itemsize
 
 
 def _evaluates_models(prepared: PreparedRun) -> bool:
@@ -193,7 +206,7 @@ def _device_arrays(prepared: PreparedRun) -> int:
     own_samples = _size(prepared.data.train) * subset_count // devices.count
     arrays = needs_of_device(prepared).memory + _DATA_COPIES * own_samples
     if prepared.experiment.uses_scripts:  # the script's own copy of the trained weights
-        arrays += prepared.objective.dimension * prepared.objective.dtype.itemsize
+        arrays += _model_bytes(prepared)
     return arrays
 
 

@@ -66,6 +66,14 @@ def test_a_device_requests_disk_space_for_its_temporary_files(tmp_path: Path) ->
     assert request < mebibytes(resources["limits"]["memory"]) < 1.1 * request
 
 
+def test_the_server_gets_room_for_the_model_that_an_attacker_keeps_downloading() -> None:
+    server = pod_limits(quadratic(dimension=20 * DIMENSION), {}, None).memory["server"]
+
+    # The request is 256 MiB plus the arrays. The limit adds a tenth of them, and one model.
+    arrays = mebibytes(server.request) - 256
+    assert mebibytes(server.limit) == pytest.approx(256 + 1.1 * arrays + 160, abs=2)
+
+
 def test_an_omniscient_attacker_gets_room_for_all_devices() -> None:
     memory = pod_limits(quadratic("alie"), {}, None).memory
 
