@@ -14,6 +14,7 @@ from comlad.algorithms.compression import chain_stages, needs_float64_copies
 from comlad.config import is_plugin
 from comlad.experiment import Experiment, ExternalAttack
 from comlad.problems import Arrays, NeuralNetwork
+from comlad.rounds import saves_before_reply
 from comlad_device.storage import needs as device_needs
 from comlad_device.storage.needs import DeviceNeeds, Saving
 from comlad_server.setup import PreparedRun, subsets_for
@@ -41,8 +42,8 @@ class _Program(NamedTuple):
 _SERVER = _Program(256 * MIB, min_limit=GIB)
 _DEVICE = _Program(128 * MIB, min_limit=256 * MIB)
 # Importing PyTorch alone takes 216 MiB.
-_SERVER_WITH_NETWORK = _Program(GIB, activations=3 * GIB)
-_DEVICE_WITH_NETWORK = _Program(512 * MIB, activations=512 * MIB)
+_SERVER_WITH_TORCH = _Program(GIB, activations=3 * GIB)
+_DEVICE_WITH_TORCH = _Program(512 * MIB, activations=512 * MIB)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +105,8 @@ def memory_needs(experiment: Experiment, prepared: PreparedRun | None) -> Memory
         or experiment.uses_scripts
         or (optimizer is not None and "torch" in optimizer.MODULES)
     )
-    device_program = _DEVICE_WITH_NETWORK if needs_torch else _DEVICE
-    server_program = _SERVER_WITH_NETWORK if needs_torch else _SERVER
+    device_program = _DEVICE_WITH_TORCH if needs_torch else _DEVICE
+    server_program = _SERVER_WITH_TORCH if needs_torch else _SERVER
     if experiment.uses_scripts and prepared is not None and not _evaluates_models(prepared):
         server_program = _SERVER
     return MemoryNeeds(
@@ -191,12 +192,15 @@ def needs_of_device(prepared: PreparedRun) -> DeviceNeeds:
     method = prepared.method
     problem = prepared.experiment.problem
     uses_threads = isinstance(problem, NeuralNetwork) and not problem.all_cores
+    saves_states = saves_before_reply(
+        method.state, is_audited=prepared.experiment.audit is not None
+    )
     return device_needs.estimate_needs(
         method,
         devices=1,
         downlink=prepared.experiment.downlink,
         threads=method.device_count if uses_threads else None,  # its host may have many cores
-        saves=Saving.EVERY_ROUND if method.state.has_training_state else Saving.NEVER,
+        saves=Saving.EVERY_ROUND if saves_states else Saving.NEVER,
     )
 
 

@@ -10,9 +10,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-
-from comlad.algorithms.coding import CodingCapabilities
+from comlad.algorithms.coding import CodingCapabilities, task_load
 from comlad.algorithms.compression import (
     CompressorCapabilities,
     Sparsifier,
@@ -63,7 +61,7 @@ _WORKING_VECTORS = 2
 class Saving(Enum):
     """When a process saves its states. In between, large ones are in temporary files."""
 
-    IMPOSSIBLE = auto()  # there is no directory, not even for temporary files
+    IMPOSSIBLE = auto()  # the process cannot even write temporary files
     NEVER = auto()
     AT_CHECKPOINTS = auto()
     EVERY_ROUND = auto()
@@ -104,7 +102,7 @@ def estimate_needs(
     saves: Saving,
     threads: int | None = None,
 ) -> DeviceNeeds:
-    """Estimate the needs of a process.
+    """Estimate the peak memory and disk space of a process, in bytes.
 
     Args:
         method: The stages that its devices run.
@@ -118,13 +116,11 @@ def estimate_needs(
     memory = model + _download_bytes(method, downlink) + devices * update
     memory = max(memory, _CATCH_UP_MODELS * model)
     if method.state.has_script:
-        memory = max(
-            memory + round(_SCRIPT_WORKING_MODELS * model), round(_FINAL_DOWNLOAD_MODELS * model)
-        )
+        memory += round(_SCRIPT_WORKING_MODELS * model)
+        memory = max(memory, round(_FINAL_DOWNLOAD_MODELS * model))
     else:
-        memory += (
-            _training_models(method, devices, threads or method.local.objective.threads) * model
-        )
+        threads = threads or method.local.objective.threads
+        memory += _training_models(method, devices, threads) * model
     if method.state.overlaps:
         memory += _OVERLAP_MODELS * model
 
@@ -150,8 +146,7 @@ def _training_models(method: DeviceMethod, devices: int, threads: int) -> int:
     """The model-sized vectors with which built-in training computes the updates."""
     objective = method.local.objective
     settings = method.local.settings
-    identity = np.arange(method.device_count)
-    load = method.coding.subsets(identity[:1], identity).shape[1]
+    load = task_load(method.coding, method.device_count)
 
     gradients = devices * load
     if CodingCapabilities.of(method.coding).sums_in_order and load > 1:

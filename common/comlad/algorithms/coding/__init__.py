@@ -24,6 +24,7 @@ from comlad.algorithms.coding._interface import (
     DecodingResult,
     ReceivedVectors,
     coded_dtype,
+    task_load,
 )
 from comlad.config import Registry
 
@@ -42,6 +43,7 @@ __all__ = [
     "draw_round",
     "is_coded",
     "possible_subsets",
+    "task_load",
     "task_mode",
 ]
 

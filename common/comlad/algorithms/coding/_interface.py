@@ -134,6 +134,13 @@ class DecodingResult:
     state: Mapping[str, NDArray[np.generic]]
 
 
+def task_load(coding: Coding, devices: int) -> int:
+    """Return d, the number of subsets in each task of a run with N = `devices` devices."""
+    identity = np.arange(devices)
+    subsets = coding.subsets(identity[:1], identity)  # one row, for the first task
+    return int(subsets.shape[1])
+
+
 def coded_dtype(coding: Coding, dtype: np.dtype[Any]) -> np.dtype[Any]:
     """Return the dtype of the coded vectors, given the `dtype` of the gradients.
 
