@@ -19,6 +19,7 @@ from comlad_deploy.limits import (
     GIB,
     MIB,
     Memory,
+    disk_of_attacker,
     memory_needs,
     needs_of_device,
     unknown_memory,
@@ -52,13 +53,13 @@ class PodLimits:
     Attributes:
         memory: The memory of "server", "device" and "byzantine", for the roles that have pods.
         results: The size of the results volume, as a Kubernetes quantity.
-        device_disk: The space for a device's state files, as a quantity; None if it has none.
+        disk: The space for the state files of "device" and "byzantine", if they have any.
         warnings: The reasons why these sizes may be too small.
     """
 
     memory: Mapping[str, PodMemory]
     results: str
-    device_disk: str | None
+    disk: Mapping[str, str]
     warnings: Sequence[Notice]
 
     def describe(self) -> list[str]:
@@ -128,9 +129,13 @@ def pod_limits(
     estimates["results"] = model_files + _MIN_RECORDS_BYTES
     warnings += _small_limit_warnings(chosen, estimates)
 
-    state_files = 0 if prepared is None else needs_of_device(prepared).disk
-    device_disk = _quantity(state_files) if state_files else None
-    return PodLimits(memory, results=results, device_disk=device_disk, warnings=warnings)
+    disk = {} if prepared is None else _state_disk(prepared)
+    return PodLimits(memory, results=results, disk=disk, warnings=warnings)
+
+
+def _state_disk(prepared: PreparedRun) -> dict[str, str]:
+    sizes = {"device": needs_of_device(prepared).disk, "byzantine": disk_of_attacker(prepared)}
+    return {role: _quantity(size) for role, size in sizes.items() if size}
 
 
 def _roles(experiment: Experiment) -> list[str]:

@@ -159,7 +159,12 @@ def _has_known_arrays(prepared: PreparedRun) -> bool:
     """Return True if the estimates count all large arrays of the run's method."""
     experiment = prepared.experiment
     downlink = experiment.downlink
-    components = [experiment.estimator, experiment.step, *chain_stages(experiment.compressor)]
+    components = [
+        experiment.problem,
+        experiment.estimator,
+        experiment.step,
+        *chain_stages(experiment.compressor),
+    ]
     return (
         experiment.audit is None
         and experiment.aggregator.accepts_lazy_rows  # so it works in blocks
@@ -202,6 +207,14 @@ def needs_of_device(prepared: PreparedRun) -> DeviceNeeds:
         threads=method.device_count if uses_threads else None,  # its host may have many cores
         saves=Saving.EVERY_ROUND if saves_states else Saving.NEVER,
     )
+
+
+def disk_of_attacker(prepared: PreparedRun) -> int:
+    """The bytes of an attacker's state files, which include the states that it simulates."""
+    own = needs_of_device(prepared).disk
+    if not AttackCapabilities.of(prepared.experiment.attack).uses_honest_vectors:
+        return own
+    return own + prepared.method.device_count * own
 
 
 def _device_arrays(prepared: PreparedRun) -> int:

@@ -8,6 +8,7 @@ import yaml
 from support.expected_errors import raises
 from support.notices import codes
 
+from bench import float32_problem
 from comlad import save_initial
 from comlad.experiment import Experiment, read_experiment
 from comlad_deploy._pod_limits import PodMemory, parse_limits, pod_limits
@@ -64,6 +65,31 @@ def test_a_device_requests_disk_space_for_its_temporary_files(tmp_path: Path) ->
     request = mebibytes(resources["requests"]["memory"])
     assert resources["requests"]["ephemeral-storage"] == f"{7 * 64}Mi"  # seven momenta
     assert request < mebibytes(resources["limits"]["memory"]) < 1.1 * request
+
+
+@pytest.mark.parametrize(("attack", "states"), [("sign-flip", 1), ("alie", 1 + 4)])
+def test_an_attacker_requests_disk_space_for_simulated_states(attack: str, states: int) -> None:
+    tables = {
+        "rounds": 2,
+        "preset": "low-bandwidth",
+        "devices": {"count": 4, "byzantine": 1},
+        "problem": {"kind": "quadratic", "dimension": 8 * DIMENSION},
+        "attack": {"kind": attack},
+    }
+
+    disk = pod_limits(read_experiment(tables), {}, None).disk
+
+    assert mebibytes(disk["byzantine"]) == states * mebibytes(disk["device"])
+
+
+def test_a_custom_problem_gets_room_for_arrays_that_it_does_not_declare() -> None:
+    problem = {"kind": f"{float32_problem.__file__}:Float32Quadratic", "dimension": 16 * DIMENSION}
+    tables = {"rounds": 2, "preset": "low-bandwidth", "devices": {"count": 4}, "problem": problem}
+
+    device = pod_limits(read_experiment(tables), {}, None).memory["device"]
+
+    arrays = mebibytes(device.request) - 128
+    assert mebibytes(device.limit) == pytest.approx(128 + 2 * arrays, abs=2)
 
 
 def test_the_server_gets_room_for_the_model_that_an_attacker_keeps_downloading() -> None:

@@ -123,8 +123,8 @@ spec:
             requests:
               cpu: 50m
               memory: {{ job.memory.request }}
-              {% if device_disk %}
-              ephemeral-storage: {{ device_disk }}  # for the volume `state`
+              {% if job.disk %}
+              ephemeral-storage: {{ job.disk }}  # for the volume `state`
               {% endif %}
             limits:
               cpu: "1"
