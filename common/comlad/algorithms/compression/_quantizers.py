@@ -133,8 +133,8 @@ class Qsgd(Quantizer):
       that 4s² is a sum of Q odd squares.
 
     Unlike the paper's Elias codes, our codes have a fixed width, so byte counts overstate QSGD's
-    cost: zlib shrinks a network's payloads 5 to 40 times. If s is far below √Q, most values become
-    zero. The median and the trimmed mean then discard the others, unless NNM comes first.
+    cost. If s is far below √Q, most values become zero. The median and the trimmed mean then
+    discard the others, unless NNM comes first.
 
     Args:
         levels: s, from 1 to 65,535. A coordinate takes 1 + ⌈log₂(s + 1)⌉ bits.
