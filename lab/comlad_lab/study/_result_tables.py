@@ -181,6 +181,8 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
         text += " The target is the best value that every run reaches in some round."
     if "payload_bits_bound" in cells.values:
         text += " Payload bits: per parameter and update; the bound assumes optimal index coding."
+    if "uplink_bytes" in cells.values:
+        text += " Uplink bytes: the messages of all devices."
     if "saving" in cells.values:
         text += " Saving: the size of a dense float32 vector divided by the payload size."
     if set(ROUND_BYTES) & set(cells.values):
