@@ -58,6 +58,29 @@ def test_refuses_a_reply_to_a_round_that_a_busy_process_was_not_sent() -> None:
     assert 3 in inbox.replies.cohort.missing
 
 
+@pytest.mark.parametrize(("banned", "strays"), [((), 1), ((3,), 1), ((3, 4), 0)])
+def test_a_late_reply_is_no_fault_if_a_ban_has_ended_the_wait(banned: Stream, strays: int) -> None:
+    prepared = small()
+    plan = first_plan(prepared)
+    coordinator = prepared.coordinator()
+    coordinator.handle(events.Ready([(3, 4)]))
+    coordinator.open(0)
+    coordinator.handle(events.Planned())
+    for device in banned:
+        coordinator.handle(events.Banned(device, "caught", first_round=0, is_provisional=True))
+    coordinator.open(1)
+    coordinator.handle(events.Planned())
+    inbox = Inbox(Replies(prepared.method, replace(plan, round=1), coordinator), ByteCount(5))
+    late_reply = reply_of(prepared, plan, (3, 4))
+
+    reject(inbox, (3, 4), late_reply)
+
+    assert len(inbox.replies.stray) == strays
+    for _ in range(20):
+        inbox.receive((3, 4), late_reply)
+    assert inbox.is_flooding((3, 4))
+
+
 def test_lists_missing_devices() -> None:
     prepared = small()
     inbox, plan, _ = open_inbox(prepared)
