@@ -179,16 +179,7 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
 
     if cells.options.target == "common":
         text += " The target is the best value that every run reaches in some round."
-    if "payload_bits_bound" in cells.values:
-        text += " Payload bits: per parameter and update; the bound assumes optimal index coding."
-    if "uplink_bytes" in cells.values:
-        text += " Uplink bytes: the messages of all devices."
-    if "saving" in cells.values:
-        text += " Saving: the size of a dense float32 vector divided by the payload size."
-    if set(ROUND_BYTES) & set(cells.values):
-        text += " Bytes up and down: payload per round and device."
-    if "two_way_saving" in cells.values:
-        text += " Two-way saving: compared with uncompressed float32 in both directions."
+    text += _byte_definitions(cells)
     if setup := _setup_caption(cells):
         text += setup + _upload_caption(cells.results)
     text += _payload_caveats(cells)
@@ -212,6 +203,22 @@ def cell_notes(cells: Cells) -> list[str]:
     if any(math.isnan(cell.mean) and not cell.shortfall for cell in all_cells):
         notes.append("–: no value." if cells.target is None else "–: not reached.")
     return notes
+
+
+def _byte_definitions(cells: Cells) -> str:
+    """Define the byte counts and savings that a table shows."""
+    text = ""
+    if "payload_bits_bound" in cells.values:
+        text += " Payload bits: per parameter and update; the bound assumes optimal index coding."
+    if "uplink_bytes" in cells.values:
+        text += " Uplink bytes: the messages of all devices."
+    if "saving" in cells.values:
+        text += " Saving: the size of a dense float32 vector divided by the payload size."
+    if set(ROUND_BYTES) & set(cells.values):
+        text += " Bytes up and down: payload per round and device."
+    if "two_way_saving" in cells.values:
+        text += " Two-way saving: compared with uncompressed float32 in both directions."
+    return text
 
 
 def _setup_caption(cells: Cells) -> str:
