@@ -1,5 +1,5 @@
 # Run with `make results-stragglers`.
-# Duration: 25 minutes
+# Duration: 35 minutes
 # Environment: torch
 # Needs: the Debian package dataset-fashion-mnist
 set -eu
@@ -12,4 +12,8 @@ comlad study --out "$here" \
   "$here/stragglers-budget.toml" \
   "$here/stragglers-fashion-iid.toml" \
   "$here/stragglers-fashion-classes.toml" \
-  "$here/stragglers-fashion-single.toml"
+  "$here/stragglers-fashion-single.toml" \
+  "$here/time-budget.toml"
+
+# Prints the table of late devices.
+python -m bench.late_devices
