@@ -1,10 +1,11 @@
 """Rounds continue while the server evaluates a large model, and the results do not depend on it."""
 
+import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from threading import Condition, get_ident
+from threading import Condition
 from types import SimpleNamespace
 from typing import Any
 
@@ -40,18 +41,26 @@ def evaluated_by(evaluate: Any, prepared: PreparedRun) -> PreparedRun:
 def test_evaluates_a_large_model_in_a_thread(
     large: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    threads = []
+    in_thread = []
 
     def evaluate(model: NDArray[np.float64]) -> Mapping[str, float]:
-        threads.append(get_ident())
+        in_thread.append(not is_on_event_loop())
         return EVERY_THIRD.objective.evaluate(model)
 
     monkeypatch.setattr(_record_queue, "_LONG_EVALUATION_S", 0.0 if large else np.inf)
 
     run_on_loopback(evaluated_by(evaluate, EVERY_THIRD), tmp_path)
 
-    server, *others = threads  # the first is that of x_0, before the first round
-    assert [thread != server for thread in others] == [large] * 3
+    # The time of the first evaluation is not yet known, so it always gets a thread.
+    assert in_thread == [True, large, large, large]
+
+
+def is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 @pytest.mark.parametrize(
