@@ -59,7 +59,9 @@ def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) 
     harm = {label: trial.harm for trial in results.trials for label in trial.chosen_as}
     assert defaults == {*ATTACKS.kinds()} - {"shift", "filter", "foe"}
     assert len(results.trials) == len(defaults) + 10 + 3  # the sleeper and the two bursts
-    assert harm["searched"] > harm["best default"]
+    finalists = [trial for trial in results.trials if len(trial.values) > 1]  # one value per seed
+    assert harm["searched"] == max(trial.harm for trial in finalists)
+    assert harm["best default"] == max(trial.harm for trial in finalists if trial.is_default)
     assert chosen(results)["searched"] in StudyReport(results).page()
     # Backdoors do not apply to this problem, and a run that is refused is not cached.
     ran = [[row for row in search_rows(each) if not row["failure"]] for each in (results, again)]
