@@ -58,16 +58,24 @@ def test_refuses_a_reply_to_a_round_that_a_busy_process_was_not_sent() -> None:
     assert 3 in inbox.replies.cohort.missing
 
 
-@pytest.mark.parametrize(("banned", "strays"), [((), 1), ((3,), 1), ((3, 4), 0)])
-def test_a_late_reply_is_no_fault_if_a_ban_has_ended_the_wait(banned: Stream, strays: int) -> None:
+BAN = events.Banned(3, "caught", first_round=0, is_provisional=True)
+
+
+@pytest.mark.parametrize(
+    ("sanctions", "strays"),
+    [([], 1), ([BAN], 1), ([BAN, replace(BAN, device=4)], 0), ([BAN, events.Suspended(4)], 0)],
+)
+def test_a_late_reply_is_not_a_fault_if_sanctions_have_ended_the_wait(
+    sanctions: list[events.Event], strays: int
+) -> None:
     prepared = small()
     plan = first_plan(prepared)
     coordinator = prepared.coordinator()
     coordinator.handle(events.Ready([(3, 4)]))
     coordinator.open(0)
     coordinator.handle(events.Planned())
-    for device in banned:
-        coordinator.handle(events.Banned(device, "caught", first_round=0, is_provisional=True))
+    for sanction in sanctions:
+        coordinator.handle(sanction)
     coordinator.open(1)
     coordinator.handle(events.Planned())
     inbox = Inbox(Replies(prepared.method, replace(plan, round=1), coordinator), ByteCount(5))
