@@ -9,7 +9,6 @@ import subprocess
 import tomllib
 from collections.abc import Iterator
 from dataclasses import replace
-from importlib.metadata import version
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -27,6 +26,7 @@ from comlad.config import parse_overrides
 from comlad.experiment import read_experiment_file
 from comlad.experiment.network import Network
 from comlad.rounds import byzantine_devices
+from comlad.version import __version__
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
 from comlad_lab.cli import main
 from comlad_server.setup import prepare
@@ -350,7 +350,7 @@ def test_selectors_match_the_right_pods() -> None:
 
 
 def test_all_pods_run_one_image_with_minimal_rights() -> None:
-    image = f"comlad:{version('comlad')}"
+    image = f"comlad:{__version__}"
     assert f"--tag {image} " in PAGE
     for pod in (*PODS.values(), OBJECTS["Pod", "comlad-upload"]):
         assert not pod["spec"].keys() & {"hostNetwork", "hostPID", "hostIPC"}
