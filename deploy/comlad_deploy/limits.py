@@ -231,7 +231,11 @@ def _attack_arrays(prepared: PreparedRun) -> int:
     """The memory that an attacker needs in addition to that of an honest device."""
     if not AttackCapabilities.of(prepared.experiment.attack).uses_honest_vectors:
         return 0
-    return _simulation_arrays(prepared) + _DATA_COPIES * _size(prepared.data.train)
+    arrays = _simulation_arrays(prepared) + _DATA_COPIES * _size(prepared.data.train)
+    keeps_states_in_memory = needs_of_device(prepared).disk == 0
+    if keeps_states_in_memory:
+        arrays += prepared.method.device_count * device_needs.history_bytes(prepared.method)
+    return arrays
 
 
 def _simulation_arrays(prepared: PreparedRun) -> int:

@@ -107,6 +107,22 @@ def test_an_omniscient_attacker_gets_room_for_all_devices() -> None:
     assert mebibytes(memory["byzantine"].request) - mebibytes(memory["device"].request) == 80
 
 
+def test_an_omniscient_attacker_gets_room_for_the_states_that_stay_in_memory() -> None:
+    tables = {
+        "rounds": 2,
+        "preset": "low-bandwidth",
+        "devices": {"count": 4, "byzantine": 1},
+        "problem": {"kind": "quadratic", "dimension": DIMENSION // 8},
+        "attack": {"kind": "alie"},
+    }
+
+    memory = pod_limits(read_experiment(tables), {}, None).memory
+
+    # Each simulated device has two working vectors, two momenta in use, and seven kept ones.
+    extra = mebibytes(memory["byzantine"].request) - mebibytes(memory["device"].request)
+    assert extra == 4 * (2 + 2 + 7)
+
+
 def test_a_large_model_raises_the_volume_and_the_limits_of_compose() -> None:
     experiment = quadratic(dimension=10 * DIMENSION)
 

@@ -124,13 +124,18 @@ def estimate_needs(
     if method.state.overlaps:
         memory += _OVERLAP_MODELS * model
 
-    history = _SAVED_STATES * devices * method.state.vector_count * model
+    history = devices * history_bytes(method)
     disk = history if saves in (Saving.AT_CHECKPOINTS, Saving.EVERY_ROUND) else 0
     if saves == Saving.EVERY_ROUND:
         return DeviceNeeds(memory, disk)
     if saves != Saving.IMPOSSIBLE and is_large(method.width, method.dtype):
         return DeviceNeeds(memory, disk + history)  # in temporary files
     return DeviceNeeds(memory + history, disk)
+
+
+def history_bytes(method: DeviceMethod) -> int:
+    """The size of all versions that a process keeps of one device's state."""
+    return _SAVED_STATES * method.state.vector_count * method.width * method.dtype.itemsize
 
 
 def _download_bytes(method: DeviceMethod, downlink: Downlink) -> int:
