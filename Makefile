@@ -78,7 +78,7 @@ help:
 	@echo "CONTRIBUTING.md describes the other tests and the maintenance targets."
 
 demo: $(VENV)/.lab
-	$(BIN)/comlad demo --out "$(OUT)" --rounds $(ROUNDS)
+	$(BIN)/comlad demo --out "$(OUT:~/%=$(HOME)/%)" --rounds $(ROUNDS)
 
 # Needs Docker with docker compose or docker-compose 1.29+, but not Python.
 cluster-demo:
