@@ -64,6 +64,22 @@ def test_shows_the_cost_of_overlap_on_non_iid_data(overlap: bool, loss: float) -
     assert str(loss) in COMPRESSION
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "settings", ['`dtype = "float32"`', "`bits = 4`", "`bits = 2`, `keep = 0.06`"]
+)
+def test_shows_the_accuracy_of_a_compressed_downlink(settings: str) -> None:
+    (percent,) = re.findall(rf"\| {settings} \| [\d,]+ \| ([\d.]+)%", COMPRESSION)
+    downlink = tomllib.loads("\n".join(re.findall(r"`(.+?)`", settings)))
+    file = Path(__file__).parents[2] / "examples/digits/digits.toml"
+
+    runs = [comlad.run(file, {"downlink": downlink, "seed": seed}) for seed in range(5)]
+
+    accuracy = np.mean([run.metrics["accuracy"] for run in runs])
+    # The page rounds to 0.1 points, and one test image of one run adds 0.06.
+    assert 100 * accuracy == pytest.approx(float(percent), abs=0.11)
+
+
 def test_shows_a_valid_time_budget_and_study() -> None:
     (setting,) = re.findall(r"`(local\.budget_s = .+?)`", read_page("docs/guides/failures.md"))
     budget = tomllib.loads(setting)

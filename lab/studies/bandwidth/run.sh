@@ -12,3 +12,8 @@ cp "$here/links/time.png" "$here/figure.png"
 
 # Prints the table of estimated round times.
 python -m bench.estimate rounds
+
+# Print the errors of the estimated bytes and of the simulated clock, which the guide quotes.
+python -m bench.estimate bytes --parameters 1e6
+python -m bench.estimate bytes --parameters 1e6 --updates digits --presets diloco sparseloco
+python -m bench.simulated_time
