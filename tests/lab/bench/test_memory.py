@@ -21,4 +21,4 @@ def test_estimates_are_within_a_quarter_of_the_measured_peaks(job: str) -> None:
 
     for estimated, (peak, published) in zip(estimates, cells, strict=True):
         assert f"{estimated:.1f}" == published
-        assert 0.75 * float(peak) <= float(published) <= 1.25 * float(peak)
+        assert 0.75 * float(peak) <= estimated <= 1.25 * float(peak)
