@@ -211,7 +211,7 @@ def _byte_definitions(cells: Cells) -> str:
     if "payload_bits_bound" in cells.values:
         text += " Payload bits: per parameter and update; the bound assumes optimal index coding."
     if "uplink_bytes" in cells.values:
-        text += " Uplink bytes: the messages of all devices."
+        text += " Uplink bytes: the median device's messages, scaled to all devices."
     if "saving" in cells.values:
         text += " Saving: the size of a dense float32 vector divided by the payload size."
     if set(ROUND_BYTES) & set(cells.values):
