@@ -12,12 +12,15 @@ from contextlib import suppress
 
 import psutil
 from grpclib.client import Channel, StreamStreamMethod, UnaryStreamMethod
-from grpclib.exceptions import GRPCError, StreamTerminatedError
+from grpclib.exceptions import GRPCError
 
 from bench.harness import Rows, peak_memory, serving
+from comlad.errors import ConfigError
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._control import PROTOCOL
+from comlad_server.security.slots import SPARE_CONNECTIONS
 
+_SMALL_RUN = 1000  # devices
 _ROUNDS = 5
 _KEPT = 100  # the number of coordinates in a reply
 _REJOINS = 100
@@ -36,17 +39,26 @@ def measure() -> Rows:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     files = min(hard_limit, _MAX_FILES)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    max_devices = min(10_000, (files - _SPARE_FILES) // 2)
 
     headings = [f"{phase}, ms" for phase in ("join", "round", "reconnect", "leave", "return")]
     yield "devices", "model, bytes", *headings, "memory, kB"
     for count, problem, dimension in (
-        (1000, "linear-regression", _KEPT),
-        (max_devices, "linear-regression", _KEPT),
+        (_SMALL_RUN, "linear-regression", _KEPT),
+        (max_devices(files), "linear-regression", _KEPT),
         (300, "quadratic", 125_000),
     ):
         model_bytes = 8 * dimension  # float64
         yield count, model_bytes, *measure_run(count, problem, dimension)
+
+
+def max_devices(files: int) -> int:
+    """The largest run for this limit on open files, in whole hundreds of devices."""
+    connections = (files - _SPARE_FILES) // 2
+    # Without its spare slots, the server closes connections that are still queued to join.
+    devices = connections - SPARE_CONNECTIONS
+    if devices < _SMALL_RUN:
+        raise ConfigError(f"{files} open files are too few; raise the limit with ulimit -n 8192")
+    return min(10_000, devices // 100 * 100)
 
 
 def measure_run(count: int, problem: str, dimension: int) -> list[float]:
@@ -112,7 +124,7 @@ async def _cpu_when_idle(process: psutil.Process) -> float:
 
 
 class _Device:
-    """One device on its own connection to a local port; its update is always zero.
+    """One device on its own connection to a local port; its update is constant.
 
     All devices share `connecting`. Otherwise the event loop would open thousands of sockets before
     it begins their handshakes, and the server would close them as silent.
@@ -126,7 +138,8 @@ class _Device:
     async def join(self) -> None:
         """Join, fetch the dataset, send Ready and receive a Round; retry if the server is busy."""
         for _ in range(_JOIN_ATTEMPTS):
-            with suppress(OSError, GRPCError, StreamTerminatedError):
+            # Not StreamTerminatedError, which grpclib may raise instead of a cancellation.
+            with suppress(OSError, GRPCError):
                 return await self._enter()
             await self.leave()
             await asyncio.sleep(0.5)
