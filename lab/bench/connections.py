@@ -52,12 +52,16 @@ def measure() -> Rows:
 
 
 def max_devices(files: int) -> int:
-    """The largest run for this limit on open files, in whole hundreds of devices."""
+    """The largest run for this limit on open files, in whole hundreds of devices.
+
+    Raises:
+        ConfigError: The limit does not allow 1,000 devices.
+    """
     connections = (files - _SPARE_FILES) // 2
     # Without its spare slots, the server closes connections that are still queued to join.
     devices = connections - SPARE_CONNECTIONS
     if devices < _SMALL_RUN:
-        raise ConfigError(f"{files} open files are too few; raise the limit with ulimit -n 8192")
+        raise ConfigError(f"{files} open files are too few; run ulimit -n 8192 as root")
     return min(10_000, devices // 100 * 100)
 
 
