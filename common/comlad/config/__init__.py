@@ -6,7 +6,7 @@ build the error messages, and _installation.py says how to install a missing pac
 _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
 _copies.py gives each user of a plug-in its own copy, and _hidden_state.py finds a plug-in's state.
-_saved.py reads the settings that a run has saved.
+_saved.py reads the settings that a run has saved. _paths.py checks the paths that a peer sends.
 _overrides.py applies changes such as those of --set.
 """
 
@@ -62,6 +62,7 @@ from comlad.config._installation import install_advice
 from comlad.config._live_functions import register_function
 from comlad.config._names import OptionParser, unknown_name_error
 from comlad.config._overrides import Override, add_change_options, parse_overrides, with_overrides
+from comlad.config._paths import peer_path
 from comlad.config._plugin_files import (
     DEVICE_ID,
     import_root,
@@ -139,6 +140,7 @@ __all__ = [
     "parse_overrides",
     "parse_ranges",
     "parts_of",
+    "peer_path",
     "plugins_in",
     "promise",
     "read_fields",

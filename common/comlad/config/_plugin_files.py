@@ -30,10 +30,11 @@ from types import CodeType, ModuleType
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
-from comlad.config._checks import error_context, invalid_value_error, read_file, require
+from comlad.config._checks import error_context, invalid_value_error, read_file
 from comlad.config._installation import install_advice
 from comlad.config._live_functions import check_live_reference, is_live_reference, live_function
 from comlad.config._names import unknown_name_error
+from comlad.config._paths import peer_path
 from comlad.errors import ConfigError, describe_exception
 
 
@@ -224,14 +225,15 @@ def load_server_references(
         A copy of the tables in which every reference has an absolute path on this host.
 
     Raises:
-        ConfigError: A file is missing, differs from the server's version, or fails to load.
+        ConfigError: A path is unsafe, or a file is missing, differs from the server's version, or
+            fails to load.
     """
 
     def load(key: str, reference: str) -> str:
         file, name = _split_reference(key, reference)
-        is_inside = not file.startswith("/") and ".." not in PurePath(file).parts
-        require(is_inside, key, reference, "must be inside a --code directory")
-        path = _find_in_code_directories(file, digests.get(file), directories).resolve()
+        fix = "rename it on the server and in the --code directory"
+        relative = peer_path(file, subject="the server's plugin file", fix=fix, key=key)
+        path = _find_in_code_directories(relative, digests.get(file), directories).resolve()
 
         # Compare only the files that the local copy imports. If every announced name were checked,
         # a server could probe this host for unrelated files.
@@ -290,7 +292,9 @@ def _split_reference(key: str, reference: str) -> tuple[str, str]:
     return path, name
 
 
-def _find_in_code_directories(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
+def _find_in_code_directories(
+    file: PurePath, digest: bytes | None, directories: Sequence[Path]
+) -> Path:
     """Find the file with this name and SHA-256 in the --code directories."""
     candidates = []
     for directory in directories:
@@ -298,7 +302,7 @@ def _find_in_code_directories(file: str, digest: bytes | None, directories: Sequ
         if not isfile(path):  # Path.is_file would raise OSError for a name that is too long
             continue
         # A file in a subdirectory must belong to a package that the directory contains.
-        is_top_level = "/" not in file
+        is_top_level = len(file.parts) == 1
         if import_root(path) in directories or is_top_level:
             candidates.append(path)
 

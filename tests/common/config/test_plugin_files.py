@@ -202,6 +202,11 @@ class TestFromAServer:
         with raises("invalid-value", "kind"):
             load_server_references({"kind": form.format(tmp_path)}, digests, [tmp_path / "code"])
 
+    @pytest.mark.parametrize("file", ["Z:\\a.py", "Z:a.py", "\\\\host\\share\\a.py", "..\\a.py"])
+    def test_refuses_a_windows_path_on_every_system(self, tmp_path: Path, file: str) -> None:
+        with raises("invalid-value", "kind"):
+            load_server_references({"kind": f"{file}:Mirror"}, {}, [tmp_path])
+
     @pytest.mark.parametrize("file", ["my_attack.py", "a" * 5000 + ".py"], ids=["short", "long"])
     def test_needs_a_directory_that_has_the_file(self, tmp_path: Path, file: str) -> None:
         table = {"kind": f"{file}:Mirror"}

@@ -1,0 +1,58 @@
+"""The check for every path that a peer chooses, such as a plugin file that a server announces.
+
+The rules of both Windows and POSIX apply on every system. All devices of a run therefore accept the
+same paths, and tests on Linux cover Windows. The check never accesses the file system, because on
+Windows, merely looking up a network path sends the user's credentials to its host.
+
+A peer's run IDs, datasets and invitations contain no paths: their files are named with hexadecimal
+digits.
+"""
+
+import re
+from pathlib import PurePosixPath, PureWindowsPath
+
+from comlad.errors import ConfigError
+
+# On Windows, a backslash separates directories, and a colon selects a drive or a data stream. The
+# rest are wildcards, the pipe, control characters, and surrogates, which UTF-8 cannot encode.
+_FORBIDDEN_CHARACTER = re.compile(r'[\\:*?"<>|\x00-\x1f\x7f-\x9f\ud800-\udfff]')
+# Windows opens a device for these names, in every directory and with any suffix.
+_RESERVED_NAME = re.compile(
+    r"(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE
+)
+_MAX_QUOTED_LENGTH = 200
+
+
+def peer_path(text: str, *, subject: str, fix: str, key: str = "") -> PurePosixPath:
+    """Parse an untrusted path, which must stay inside any directory that it is joined to.
+
+    Args:
+        text: A relative path with forward slashes.
+        subject: The start of the error message, such as "the server's plugin file".
+        fix: The end of the error message.
+        key: The setting to which the error is attributed.
+
+    Raises:
+        ConfigError: The path leaves its directory, or is not an ordinary name on every system.
+    """
+    problem = _find_problem(text)
+    if problem is not None:
+        raise ConfigError(f"{subject} {text[:_MAX_QUOTED_LENGTH]!r} {problem}; {fix}", key=key)
+    return PurePosixPath(text)
+
+
+def _find_problem(text: str) -> str | None:
+    path = PureWindowsPath(text)  # recognizes both kinds of slash
+    if path.anchor or ".." in path.parts:
+        return "is outside its directory"
+    if not path.parts:
+        return "has no name"
+    if match := _FORBIDDEN_CHARACTER.search(text):
+        return f"contains {match[0]!r}, which is not allowed in a portable file name"
+
+    for name in path.parts:
+        if name.endswith((".", " ")):
+            return "has a name with a trailing dot or space, which Windows ignores"
+        if match := _RESERVED_NAME.fullmatch(name):
+            return f"uses the name {match[1]!r}, which Windows reserves"
+    return None

@@ -1,0 +1,48 @@
+"""The check for paths that a peer chooses."""
+
+from pathlib import PurePosixPath
+
+import pytest
+from support.expected_errors import raises
+
+from comlad.config import peer_path
+
+REFUSED = {
+    "outside its directory": [
+        "/a",
+        "\\a",
+        "C:\\a",
+        "C:/a",
+        "C:a",
+        "//host/share/a",
+        "\\\\host\\share\\a",
+        "\\\\?\\C:\\a",
+        "\\\\.\\pipe\\a",
+        "..",
+        "a/../../b",
+        "..\\a",
+    ],
+    "no name": ["", ".", "./"],
+    "contains": ["a\\b", "./C:a", "a/C:/b", "a.py:stream", "a*", "a\0", "a\n", "a\x9b", "\ud800"],
+    "trailing dot or space": ["a.", "a ", ".. /a", ".../a"],
+    "reserves": ["NUL", "con.py", "aux .tar.gz", "a/Com1/b", "LPT²", "CONIN$"],
+}
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["a.py", "pkg/a.py", "./Qwen2.5-0.5B", ".base", "my model (2)", "模型", "a..b", "config.py"],
+)
+def test_accepts_an_ordinary_relative_path(text: str) -> None:
+    assert peer_path(text, subject="the file", fix="rename it") == PurePosixPath(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"), [(text, problem) for problem in REFUSED for text in REFUSED[problem]]
+)
+def test_states_the_problem_and_then_the_fix(text: str, problem: str) -> None:
+    with raises("invalid-value", "model") as caught:
+        peer_path(text, subject="the file", fix="rename it", key="model")
+
+    assert caught.match(f"^the file .*{problem}.*; rename it$")
+    assert str(caught.value).isprintable()
