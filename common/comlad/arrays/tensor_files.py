@@ -8,6 +8,7 @@ A sharded model, as `save_pretrained` writes it, has an index that names the fil
 """
 
 import json
+import os
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import read_file, unreadable_file_error
+from comlad.config import peer_path, read_file, unreadable_file_error
 from comlad.errors import ConfigError
 
 # The numpy dtype for each dtype of the safetensors format.
@@ -180,18 +181,18 @@ def _read_index(path: Path) -> dict[str, Path]:
     """The file of each tensor, from the index of a sharded model."""
     content = read_file(path)
     try:
-        files = {name: Path(file) for name, file in json.loads(content)["weight_map"].items()}
+        files = {name: os.fspath(file) for name, file in json.loads(content)["weight_map"].items()}
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         problem = f'{path} is not an index of safetensors files with a "weight_map"'
         message = f"{problem}; name a .safetensors file instead"
         raise ConfigError(message, code="unreadable") from error
 
     # A downloaded index must not make the server send any other model on its disk to the devices.
-    for file in files.values():
-        if file.anchor or ".." in file.parts:
-            problem = f"{path} names the file {str(file)!r}, which is outside its directory"
-            raise ConfigError(f"{problem}; save or download the model again", code="unreadable")
-    return {name: path.parent / file for name, file in files.items()}
+    fix = "save or download the model again"
+    return {
+        name: path.parent / peer_path(file, subject=f"{path}: the shard", fix=fix)
+        for name, file in files.items()
+    }
 
 
 def _model_file(path: Path) -> Path:

@@ -19,7 +19,14 @@ from os.path import isdir
 from pathlib import Path, PurePath
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from comlad.config import PositiveFloat, Validated, is_reference, require, unreadable_file_error
+from comlad.config import (
+    PositiveFloat,
+    Validated,
+    is_reference,
+    peer_path,
+    require,
+    unreadable_file_error,
+)
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, importing_extra, setting_error
 
@@ -163,13 +170,22 @@ class Pretrained(NeuralNetwork):
             code: The --code directories, one of which must contain each announced directory.
 
         Raises:
-            ConfigError: A directory is not found, or the server did not send `sha256`.
+            ConfigError: A name is unsafe, a directory is not found, or the server did not send
+                `sha256`.
         """
         # The digest proves that the server has the same files. Without it, a server could name a
         # private model on this device, and obtain its gradients.
         if self.sha256 is None and self._source_names:
             message = f"the server did not send the sha256 of the model {self.model!r}"
             raise ConfigError(message, key="sha256", code="missing")
+
+        # A name on the Hub and its revision also become paths, in the Hub's cache.
+        fix = "rename it on the server and on this device"
+        for key, name in self._source_names.items():
+            peer_path(name, subject=f"the server's {key}", fix=fix, key=key)
+        if self.revision is not None:
+            fix = "set problem.revision to a commit on the server"
+            peer_path(self.revision, subject="the server's revision", fix=fix, key="revision")
         return self._with_directories(lambda name: _find_directory(name, code))
 
     def files(self) -> dict[str, Path]:
@@ -232,10 +248,9 @@ def _is_directory(name: str) -> bool:
 def _find_directory(name: str, code: Sequence[Path]) -> str:
     """Find the subdirectory of a --code directory that has the same name as the server's."""
     basename = PurePath(name).name
-    if basename not in ("", ".."):  # these would not be a subdirectory
-        for directory in code:
-            if isdir(directory / basename):
-                return str((directory / basename).absolute())
+    for directory in code:
+        if isdir(directory / basename):
+            return str((directory / basename).absolute())
     message = (
         f"the model directory {basename!r} was not found; copy it into DIR and pass --code DIR"
     )

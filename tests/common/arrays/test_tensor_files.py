@@ -82,6 +82,9 @@ def test_reading_needs_little_more_memory_than_the_model(tmp_path: Path) -> None
         ('{"weight_map": {"w": "part-0.safetensors"}}', "lists the tensor 'w'"),
         ('{"weight_map": {"w": "../other.safetensors"}}', "outside its directory"),
         ('{"weight_map": {"w": "/models/other.safetensors"}}', "outside its directory"),
+        ('{"weight_map": {"w": "C:/other.safetensors"}}', "outside its directory"),
+        ('{"weight_map": {"w": "NUL"}}', "Windows reserves"),
+        ('{"weight_map": {"w": 1}}', "not an index"),
     ],
 )
 def test_names_the_fault_of_a_sharded_model(

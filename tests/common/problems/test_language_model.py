@@ -421,10 +421,9 @@ class TestOnDevice:
         with raises("mismatch", "sha256"):
             problem.read_source("0.txt")
 
-    @pytest.mark.parametrize("path", ["{}/base", "./base", "../base", "./..", "."])
-    def test_loads_no_directory_outside_those_of_code(self, path: str) -> None:
+    def test_loads_no_directory_outside_those_of_code(self) -> None:
         Path("code").mkdir()
-        problem = LanguageModel(model=path.format(Path.cwd()), sha256="0")
+        problem = LanguageModel(model="./base", sha256="0")
 
         with raises("missing", "--code"):
             problem.on_device([Path("code")])

@@ -1,11 +1,12 @@
 """The settings of pretrained models, which work without PyTorch."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from support.expected_errors import raises
 
-from comlad.problems._network_kinds import Vision
+from comlad.problems._network_kinds import LanguageModel, Vision
 from comlad.problems._pretrained import check_model_files
 
 
@@ -28,3 +29,26 @@ def test_refuses_a_malformed_index_of_weight_files(index: str, tmp_path: Path) -
 
     with raises("unreadable", "model"):
         check_model_files("./model", tmp_path)
+
+
+@pytest.mark.parametrize("key", ["model", "tokenizer", "revision"])
+@pytest.mark.parametrize("path", ["/base", "../base", "./..", ".", "./C:", "./.. ", "\\\\host\\a"])
+def test_a_device_refuses_an_unsafe_path(key: str, path: str, tmp_path: Path) -> None:
+    settings: dict[str, Any] = {key: path, "sha256": "0"}
+    problem = LanguageModel(**settings)
+
+    with raises("invalid-value", key):
+        problem.on_device([tmp_path])
+
+
+def test_a_device_accepts_a_model_on_the_hub() -> None:
+    problem = LanguageModel(model="Qwen/Qwen2.5-0.5B", revision="refs/pr/1", sha256="0")
+
+    assert problem.announced().on_device([]) == problem
+
+
+def test_the_parents_of_the_servers_directory_may_have_any_name(tmp_path: Path) -> None:
+    (tmp_path / "my base").mkdir()
+    problem = LanguageModel(model="/aux/12:00/my base", sha256="0")
+
+    assert problem.announced().on_device([tmp_path]).model == str(tmp_path / "my base")
