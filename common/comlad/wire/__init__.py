@@ -108,7 +108,7 @@ from comlad.wire._run_id import RUN_ID_BYTES, UNRECORDED_RUN_ID, is_run_id
 from comlad.wire._time_shares import Utilization, median_share
 from comlad.wire._utilization import encode_utilization, is_utilization, parse_utilization
 from comlad.wire._views import MIN_VIEWED_BYTES, NO_VIEWS, Views, parse_large, parse_with_views
-from comlad.wire._welcome import T, Welcome, decode_welcome, with_scaled_problem
+from comlad.wire._welcome import T, Welcome, decode_welcome, server_only_keys, with_scaled_problem
 
 __all__ = [
     "BYTE_UNITS",
@@ -207,6 +207,7 @@ __all__ = [
     "reply_messages",
     "report_bound",
     "require_size",
+    "server_only_keys",
     "small_chunks",
     "split_message",
     "starts_with_event",

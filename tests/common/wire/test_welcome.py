@@ -240,6 +240,23 @@ class TestRejects:
 
         assert error == ("unknown-name", f"{part}s")
 
+    @pytest.mark.parametrize(
+        ("kind", "settings"),
+        [
+            ("script", {"initial": "/home/guest/private.safetensors"}),
+            ("script", {"initial": "private.safetensors"}),
+            ("softmax-regression", {"data": "private.csv"}),
+            ("softmax-regression", {"validation": "private.csv"}),
+            ("softmax-regression", {"data": "devices", "test": "private.csv"}),
+        ],
+    )
+    def test_a_file_that_only_the_server_reads(self, kind: str, settings: dict[str, str]) -> None:
+        problem = pb.Component(kind=kind, parameters=json.dumps(settings))
+
+        error = rejection_of(lambda welcome: welcome.problem.CopyFrom(problem))
+
+        assert error == ("unexpected", "problems")
+
     def test_an_unknown_compressor(self) -> None:
         error = rejection_of(lambda welcome: setattr(welcome.compressors[0], "kind", "newer"))
 
