@@ -36,6 +36,8 @@ def experiment(dimension: int, **tables: Any) -> PreparedRun:
         ("mean", [], None, np.float32),
         ("trimmed-mean", [{"kind": "nnm"}], None, np.float32),
         ("trimmed-mean", [{"kind": "nnm"}], [1, 3, 2, 2, 1], np.float64),
+        ("trimmed-mean", [{"kind": "arc"}, {"kind": "nnm"}], None, np.float32),
+        ("trimmed-mean", [{"kind": "arc"}, {"kind": "nnm"}], [1, 1, 2, 2, 1], np.float64),
         ("median", [{"kind": "bucketing"}], None, np.float64),
         ("meamed", [{"kind": "arc"}], None, np.float32),
         ("phocas", [], [1, 3, 2, 2, 1], np.float64),
@@ -208,13 +210,30 @@ def test_rows_with_32_bit_indices_can_be_read_beyond_their_range() -> None:
     assert rows[:, 2**32 : 2**32 + 2].tolist() == [[0, 0]]
 
 
-def test_rows_can_have_the_bits_of_their_matrix() -> None:
+@pytest.mark.parametrize("before", [["nnm"], ["arc", "nnm"]])
+def test_rows_can_have_the_bits_of_their_matrix(before: list[str]) -> None:
     matrix = fresh_rng().standard_normal((10, 70_001), np.float32)
     rows = Rows([(None, row) for row in matrix], matrix.shape[1], matrix.dtype)
-    aggregation = Aggregation.of(NNM)
+    aggregation = Aggregation.of(NNM | {"before": [{"kind": kind} for kind in before]})
     context = Context(2, fresh_rng)
 
     out = np.empty(matrix.shape[1])
     found = aggregation.aggregate_lazy_rows(rows, context, out, rounds_like_array=True)
 
     assert np.array_equal(found, aggregation(matrix, context))
+
+
+def test_mixing_finds_the_neighbors_of_the_clipped_rows() -> None:
+    # ARC turns 12 into 1, so the honest rows are equal. Unclipped, −1 would be nearer than 12.
+    rows = Rows([(None, np.array([value])) for value in (12.0, 1.0, 1.0, -1.0)], 1, np.dtype(float))
+    aggregation = Aggregation.of(NNM | {"before": [{"kind": "arc"}, {"kind": "nnm"}]})
+
+    found = aggregation.aggregate_lazy_rows(rows, Context(1, fresh_rng), np.empty(1))
+
+    assert found == pytest.approx([1])
+
+
+def test_rows_cannot_be_merged_before_a_second_preaggregator() -> None:
+    before = [{"kind": "bucketing"}, {"kind": "nnm"}]
+
+    assert not Aggregation.of(NNM | {"before": before}).accepts_lazy_rows
