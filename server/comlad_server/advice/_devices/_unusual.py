@@ -14,6 +14,13 @@ _CAUSES = {
     "opposed": "wrong labels or unusual data can cause this",
     "worse": "wrong labels or unusual data can cause this",
 }
+# Unlike a built-in training loop, a script chooses its own number of steps.
+_SCRIPT_CAUSES = _CAUSES | {
+    "large": (
+        "unequal step counts can cause this, so take the same number of steps per round on every "
+        "device; otherwise, check its learning rate, input normalization and labels"
+    ),
+}
 
 
 def unusual_device_warnings(review: DeviceReview, concerns: Concerns) -> list[Notice]:
@@ -54,9 +61,11 @@ def _broken_device_warnings(review: DeviceReview, concerns: Concerns) -> Iterato
         for device, concern in concerns.by_device.items()
         if concern.kind in _CAUSES and device not in review.attackers
     ]
+    uses_scripts = review.experiment.get("problem", {}).get("kind") == "script"
+    causes = _SCRIPT_CAUSES if uses_scripts else _CAUSES
     for device in devices[:MAX_DESCRIBED]:
         kind, evidence, _ = concerns.by_device[device]
-        text = f"check {name_devices([device], review.devices)}: {evidence}; {_CAUSES[kind]}"
+        text = f"check {name_devices([device], review.devices)}: {evidence}; {causes[kind]}"
         yield _broken_device_notice(text, devices=(device,))
     if others := devices[MAX_DESCRIBED:]:
         text = f"also check {name_devices(others, review.devices)}; see comlad report"
@@ -69,8 +78,8 @@ def _broken_device_notice(text: str, devices: tuple[int, ...]) -> Notice:
     Warns:
         device-may-be-broken: A device's updates or loss differ strongly from those of the other
             devices.
-            Fix: Check its learning rate, input normalization and labels. `comlad report` compares
-            the devices.
+            Fix: Check its number of steps per round, learning rate, input normalization and labels.
+            `comlad report` compares the devices.
     """
     return Notice("device-may-be-broken", text, devices)
 
