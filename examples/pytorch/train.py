@@ -3,7 +3,7 @@
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import comlad  # comlad
 
@@ -22,7 +22,9 @@ def evaluate(model):
 if __name__ == "__main__":
     with comlad.join(model, evaluate=evaluate) as run:  # comlad
         own = slice(run.device, 1500, run.device_count)  # comlad
-        loader = DataLoader(TensorDataset(images[own], labels[own]), batch_size=30, shuffle=True)
+        dataset = TensorDataset(images[own], labels[own])
+        sampler = RandomSampler(dataset, num_samples=10 * 30)  # ten steps per round
+        loader = DataLoader(dataset, batch_size=30, sampler=sampler)
         # Each iteration starts with the global weights in the model.
         for round in run:  # comlad
             torch.manual_seed(round.seed)  # comlad

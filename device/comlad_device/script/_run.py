@@ -54,8 +54,9 @@ def join(
 
         with comlad.join(model, evaluate=evaluate) as run:
             for round in run:                           # `model` now holds the global weights
-                train_one_epoch(model, loader, optimizer)
-                round.send(samples=len(loader.dataset))
+                for _ in range(20):                     # the same number of steps on every device
+                    train_step(model, optimizer, next(batches))
+                round.send(samples=len(dataset))
         # `model` now holds the final global weights
 
     The experiment must have `[problem] kind = "script"`. The call blocks until the server has
