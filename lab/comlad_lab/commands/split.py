@@ -41,7 +41,7 @@ class _SplitFile(NamedTuple):
 class _SplitData(SampleData):
     def has_raw_labels(self) -> bool:
         """Keep the shape of the labels for a custom loss, unless the split needs their classes."""
-        return self.split in ("iid", "owner")
+        return self.split_kind in ("iid", "owner")
 
 
 def split_data(
@@ -54,7 +54,7 @@ def split_data(
     Args:
         data: The name of a dataset, or the path of a file.
         devices: The number of devices.
-        overrides: Data options from --set, such as "split=iid".
+        overrides: Data options from --set, such as "split=label".
         out: The output directory.
         overwrite: Whether to replace existing files that have different contents.
 
@@ -86,7 +86,9 @@ def _split_samples(data: str, devices: int, overrides: Sequence[Override]) -> li
             different split.
             Fix: Select that split with `--set split=NAME`, or remove the key.
     """
-    table = load_references(with_overrides({"data": data, "split": "dirichlet"}, overrides))
+    table = load_references(with_overrides({"data": data}, overrides))
+    if "alpha" in table:
+        table.setdefault("split", "dirichlet")
     problem = read_fields(_SplitData, {"standardize": False, **table})
     for key, split in (("alpha", "dirichlet"), ("similarity", "similarity")):
         if key in table and problem.split != split:

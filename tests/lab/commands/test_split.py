@@ -161,3 +161,10 @@ def test_does_not_treat_a_libsvm_file_as_text(tmp_path: Path) -> None:
     assert "device-1.npz" in split_data(
         str(tmp_path / "all.txt"), 2, parse_overrides(["split=iid"]), tmp_path
     )
+
+
+@pytest.mark.parametrize(("settings", "split"), [([], "iid"), (["alpha=0.5"], "dirichlet")])
+def test_splits_iid_unless_asked_otherwise(tmp_path: Path, settings: list[str], split: str) -> None:
+    expected = split_data("iris", 3, parse_overrides([f"split={split}"]), tmp_path)
+
+    assert split_data("iris", 3, parse_overrides(settings), tmp_path) == expected
