@@ -100,7 +100,7 @@ def test_study_has_the_rows_and_columns_of_its_table(directory: Path) -> None:
 
 
 @pytest.mark.long
-def test_make_demo_trains_five_methods(tmp_path: Path) -> None:
+def test_make_demo_trains_six_methods(tmp_path: Path) -> None:
     done = subprocess.run(
         ["make", "--silent", "demo", f"OUT={tmp_path}", "ROUNDS=30"],
         cwd=ROOT,
@@ -112,13 +112,13 @@ def test_make_demo_trains_five_methods(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     runs = json.loads((tmp_path / "results.json").read_text())["runs"]
     accuracies = [run["metrics"]["accuracy"][-1] for run in runs]
-    assert len(accuracies) == 5
+    assert len(accuracies) == 6
     assert min(accuracies[3:]) > accuracies[1] > accuracies[0]
     dense = 2 * 4 * 650 * 10 * 30  # float32 in both directions
     # The TCP bytes would include retransmissions, which depend on the machine's load.
     shares = [sum(way["message"] for way in run["bytes"].values()) / dense for run in runs]
     assert min(shares[:2]) > 1 > max(shares[2:])
-    assert shares[4] < 0.1
+    assert shares[5] < 0.1
     assert "Com-LAD" in done.stdout
     assert (tmp_path / "curves.png").read_bytes().startswith(b"\x89PNG")
 

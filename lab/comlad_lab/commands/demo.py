@@ -21,12 +21,14 @@ from comlad_server.dashboard import Baseline, Baselines, write_dashboard
 
 # These texts fit a terminal with 80 columns.
 _INTRODUCTION = (
-    "Training five methods on non-IID handwritten digits, with ten device processes.\n"
+    "Training six methods on non-IID handwritten digits, with ten device processes.\n"
     "Three devices attack: they send −2 times their update."
 )
 _CAPTION = (
     "Test accuracy after {rounds} rounds, seed {seed}. *: best. Bytes: payload per round and\n"
-    "device. Saving: compared with float32, without the one-time setup bytes."
+    "device. Saving: compared with float32, without the one-time setup bytes.\n"
+    "This attack is weak, and can even help Com-LAD. The README also has the results\n"
+    "without attackers and under stronger attacks."
 )
 _BASELINES_NOTE = "All methods ran with the same data, attack, rounds and seed."
 

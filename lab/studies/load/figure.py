@@ -1,4 +1,4 @@
-"""Draw load.png from the results of load-sweep.toml."""
+"""Draw load.png from the results of load-sweep.toml and load-momentum.toml."""
 
 import csv
 from collections import defaultdict
@@ -12,15 +12,18 @@ from comlad_lab.output.figures import COLORS, drawing
 HERE = Path(__file__).parent
 SUBSETS = 10
 GRAY, RED, GREEN, BLUE, *_ = COLORS
+PURPLE = "#7B3294"
+WITH_MOMENTUM = "3 attackers, with momentum"
 
 
 def main() -> None:
     with drawing(8.2, 2.9) as figure:
         axes = figure.subplots()
-        draw_curve(axes, "no attack", GRAY, label_at=(1, 0.97), style="--")
+        draw_curve(axes, "no attack", GRAY, label_at=(9.1, 0.97), style="--")
         draw_curve(axes, "1 attacker", GREEN, label_at=(2.15, 0.38))
         draw_curve(axes, "2 attackers", BLUE, label_at=(5.1, 0.38))
         draw_curve(axes, "3 attackers", RED, label_at=(8.1, 0.38))
+        draw_curve(axes, WITH_MOMENTUM, PURPLE, label_at=(1, 0.97), style="s-")
         axes.set(ylim=(-0.04, 1.06), ylabel="test accuracy")
 
         loads = range(1, SUBSETS + 1)
@@ -29,9 +32,10 @@ def main() -> None:
             "load: subset gradients per device and round, and their share of the whole dataset"
         )
     figure.add_heading(
-        "Com-LAD withstands more attackers if each device computes more",
+        "Com-LAD withstands more attackers with more computation, or with momentum",
         "Ten devices train on digits, with one class per subset. The attack is whitened-oppose, "
-        "and the learning rate is untuned. Error bars are standard errors over three seeds.",
+        "and the learning rate is untuned. The variant with momentum also has rotating tasks and a "
+        "common mask. Error bars are standard errors over three seeds.",
     )
     figure.save_reproducibly(HERE / "load.png")
 
@@ -51,9 +55,10 @@ def draw_curve(
 def read_accuracies(attackers: str) -> dict[int, list[float]]:
     """Map each load to the accuracies of its seeds."""
     by_load = defaultdict(list)
-    with (HERE / "load-sweep/results.csv").open(encoding="utf-8") as file:
+    study = "load-momentum" if attackers == WITH_MOMENTUM else "load-sweep"
+    with (HERE / study / "results.csv").open(encoding="utf-8") as file:
         for row in csv.DictReader(file):
-            if row["attackers"] == attackers:
+            if attackers == WITH_MOMENTUM or row["attackers"] == attackers:
                 by_load[int(row["load"])].append(float(row["accuracy"]))
     return by_load
 

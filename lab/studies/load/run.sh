@@ -1,8 +1,9 @@
 # Run with `make results-load`.
-# Duration: five minutes
+# Duration: ten minutes
 # Environment: lab
 set -eu
 here=$(dirname "$0")
 
-comlad study --out "$here" "$here/load-sweep.toml" "$here/load-suite.toml"
+comlad study --out "$here" "$here/load-sweep.toml" "$here/load-suite.toml" \
+  "$here/load-momentum.toml" "$here/ablation.toml" "$here/methods.toml"
 python "$here/figure.py"

@@ -18,8 +18,9 @@ from comlad_lab.study import read_study, study_file
 PNG = b"\x89PNG"
 DIGITS = Path(__file__).parents[3] / "examples" / "digits"
 COM_LAD = "Com-LAD (paper), load 3"
+MOMENTUM = "Com-LAD with momentum"
 LOW_BANDWIDTH = "low-bandwidth, load 3"
-METHODS = ["no defense (mean)", "NNM + trimmed mean", "Byz-DM21", COM_LAD, LOW_BANDWIDTH]
+METHODS = ["no defense (mean)", "NNM + trimmed mean", "Byz-DM21", COM_LAD, MOMENTUM, LOW_BANDWIDTH]
 
 
 def settings_of(experiment: Experiment) -> dict[str, Any]:
@@ -33,6 +34,7 @@ def settings_of(experiment: Experiment) -> dict[str, Any]:
     [
         (COM_LAD, "digits.toml"),
         ("Byz-DM21", "byz-dm21.toml"),
+        (MOMENTUM, "com-lad-with-momentum.toml"),
         (LOW_BANDWIDTH, "low-bandwidth.toml"),
     ],
 )
@@ -41,7 +43,8 @@ def test_a_method_is_its_example(method: str, file: str) -> None:
 
     experiment = read_experiment(variants[method].tables)
 
-    assert settings_of(experiment) == settings_of(read_experiment_file(DIGITS / file))
+    example = read_experiment_file(DIGITS / file, parse_overrides(["attack.kind=sign-flip"]))
+    assert settings_of(experiment) == settings_of(example)
 
 
 @pytest.mark.parametrize(("name", "bits"), [("bandwidth", 0.5), ("time-to-accuracy", 1.0)])
@@ -78,7 +81,7 @@ def rows_of(markdown: str) -> dict[str, list[str]]:
 
 @pytest.mark.long
 @pytest.mark.integration
-def test_compares_five_methods(
+def test_compares_six_methods(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     main(["demo", "--rounds", "3", "--out", str(tmp_path)])
@@ -86,11 +89,11 @@ def test_compares_five_methods(
     text, progress = capsys.readouterr()
     introduction, printed_table, caption, next_steps = text.split("\n\n")
     assert "Watch the runs at http://127.0.0.1:" in introduction
-    assert [line[:3] for line in progress.splitlines()] == ["1/5", "2/5", "3/5", "4/5", "5/5"]
+    assert [line[:3] for line in progress.splitlines()] == [f"{run}/6" for run in range(1, 7)]
     assert all(re.search(r"seed 0: accuracy [\d.]+$", line) for line in progress.splitlines())
     assert codes(caplog) == []
     assert all(method in printed_table for method in METHODS)
-    assert len(caption.splitlines()) == 2
+    assert len(caption.splitlines()) == 4
     assert "after 3 rounds, seed 0" in caption
     *saved_files, next_page = [line.rpartition(": ")[2] for line in next_steps.splitlines()]
     assert saved_files == [str(tmp_path / "demo.md"), str(tmp_path / "dashboard.html")]
