@@ -38,8 +38,8 @@ SYNC_OUTPUT := $(addprefix --,$(filter output-sync,$(.FEATURES)))
 # defenses, authorization, recovery and deployment.
 CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
   $(patsubst %,tests/integration/test_%.py,bytes bytes_in_faults compression default_defense \
-    faults filter_attacks five_hosts hostile_peers identity invitations multi_host operations parity \
-    plugin quorum resume revocation)
+    default_accuracy faults filter_attacks five_hosts hostile_peers identity invitations multi_host \
+    operations parity plugin quorum resume revocation)
 # The exceptions, whose long tests need a second environment or a Slurm cluster, or set up new SSH
 # hosts for each variation of the runs in test_hosts_acceptance.py.
 NOT_CENTRAL := tests/server/audit/test_verifier.py tests/deploy/test_distribution.py \
@@ -54,7 +54,7 @@ OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRA
 
 help:
 	@echo "Try comlad"
-	@echo "  make demo          compare the accuracy and bytes of five methods under attack"
+	@echo "  make demo          compare the accuracy and bytes of six methods under attack"
 	@echo "  make cluster-demo  run a server and ten devices in containers (needs Docker)"
 	@echo "  make docs          build the documentation in out/site/html"
 	@echo "  make results-NAME  recompute a published study; make results-list names them"

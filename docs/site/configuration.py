@@ -34,7 +34,8 @@ _INLINE_TABLES = ("outage", "trace")
 _MIN_SHARED = 3
 _DEFAULT_AGGREGATOR = (
     'If f > 0 (see `devices.tolerate`), the default kind is `"trimmed-mean"`, with '
-    '`before = [{ kind = "nnm" }]`. If f = 0, or with audits or DRACO, it is `"mean"`. See '
+    '`before = [{ kind = "nnm" }]`. Scripts and local steps get `arc` before `nnm`, and minibatch '
+    'gradients get worker momentum. If f = 0, or with audits or DRACO, the kind is `"mean"`. See '
     "[Choosing a defense](../concepts/choosing-a-defense.md)."
 )
 

@@ -10,7 +10,7 @@ from comlad.system.allocator import keep_freed_memory
 _DIGITS: dict[str, Any] = {
     "rounds": 400,
     "devices": {"count": 10, "tolerate": 3},
-    "problem": {"kind": "softmax-regression"},
+    "problem": {"kind": "softmax-regression", "split": "label"},
     "coding": {"tasks": "redrawn"},
     "compressor": {"kind": "random-sparsification", "keep": 0.3},
     "aggregator": {"kind": "mean", "before": [{"kind": "arc"}]},
@@ -19,7 +19,13 @@ _DIGITS: dict[str, Any] = {
 _CNN = _DIGITS | {
     "rounds": 60,
     "devices": {"count": 13, "tolerate": 3},
-    "problem": {"kind": "torch", "model": "cnn", "data": "digits", "device": "cpu"},
+    "problem": {
+        "kind": "torch",
+        "model": "cnn",
+        "data": "digits",
+        "split": "label",
+        "device": "cpu",
+    },
     "sampling": {"batch_size": 25},
 }
 

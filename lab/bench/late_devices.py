@@ -30,7 +30,7 @@ _ORDINARY_S = 1.0
 _MAX_SLOWDOWN = 2.3
 _EXPERIMENT = {
     "devices": {"count": _DEVICES, "tolerate": 3},
-    "problem": {"kind": "softmax-regression", "data": "digits"},
+    "problem": {"kind": "softmax-regression", "data": "digits", "split": "label"},
 }
 # The README's method shares the data. With fixed tasks, each device keeps its own subset.
 _SHARED_DATA = {"rounds": 300, "preset": "com-lad"}

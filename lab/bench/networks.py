@@ -30,7 +30,13 @@ _WARMUP = 3  # rounds in which libraries allocate memory and start threads
 _EXPERIMENT: dict[str, Any] = {
     "rounds": _WARMUP + 40,
     "devices": {"count": _DEVICES, "byzantine": _BYZANTINE},
-    "problem": {"kind": "torch", "model": "cnn", "data": "fashion-mnist", "device": "cpu"},
+    "problem": {
+        "kind": "torch",
+        "model": "cnn",
+        "data": "fashion-mnist",
+        "split": "label",
+        "device": "cpu",
+    },
     "sampling": {"batch_size": _BATCH},
     "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
     "attack": {"kind": "sign-flip"},

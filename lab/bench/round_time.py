@@ -35,14 +35,20 @@ _ROBUST = {
 _CNN = _ROBUST | {
     "rounds": 50,
     "devices": {"count": 13, "byzantine": 3},
-    "problem": {"kind": "torch", "model": "cnn", "data": "fashion-mnist", "device": "cpu"},
+    "problem": {
+        "kind": "torch",
+        "model": "cnn",
+        "data": "fashion-mnist",
+        "split": "label",
+        "device": "cpu",
+    },
     "sampling": {"batch_size": 25},
     "evaluation": {"every": 10**6, "samples": 200},  # only after the last round
 }
 _DIGITS = _ROBUST | {
     "rounds": 500,
     "devices": {"count": 5, "byzantine": 1},
-    "problem": {"kind": "softmax-regression", "data": "digits"},
+    "problem": {"kind": "softmax-regression", "data": "digits", "split": "label"},
 }
 _WORKLOADS = ("cnn", "digits", "digits-inprocess")
 

@@ -20,11 +20,13 @@ from numpy.typing import NDArray
 from comlad.config import is_reference, read_toml, require, require_packages, unknown_name_error
 from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad.experiment import (
+    Experiment,
     changed_tables,
     describe_filled_in,
     override_warnings,
     read_experiment,
     read_experiment_file,
+    with_saved_defaults,
 )
 from comlad.problems.model_files import BEST
 from comlad.system.threads import restoring_torch_threads
@@ -139,7 +141,10 @@ def run(
         objects = PythonObjects(directory, is_inprocess=is_inprocess)
         with objects.during_run():
             experiment = objects.replaced(experiment)
-            prepared = _prepare(experiment, objects.replaced(changes), is_inprocess=is_inprocess)
+            resolved = _read(experiment, objects.replaced(changes), is_inprocess=is_inprocess)
+            if resume:
+                resolved = with_saved_defaults(resolved, directory)
+            prepared = prepare(resolved)
             return _train(prepared, directory, settings, progress=progress, on_round=on_round)
 
 
@@ -176,23 +181,23 @@ def _train(
     return finished
 
 
-def _prepare(
+def _read(
     experiment: Mapping[str, Any] | str | os.PathLike[str],
     changes: Mapping[str, Any] | None,
     *,
     is_inprocess: bool,
-) -> PreparedRun:
-    """Read an experiment from a dict or a file, apply the changes, and prepare it."""
+) -> Experiment:
+    """Read an experiment from a dict or a file, and apply the changes."""
     if isinstance(experiment, Mapping):
         overrides = to_overrides(changes, lambda: experiment, is_inprocess=is_inprocess)
         tables = to_toml_value(experiment, is_inprocess)
         changed = changed_tables(tables, overrides, Path.cwd())
         warnings = override_warnings(tables, overrides)
-        return prepare(replace(read_experiment(changed, Path.cwd()), override_warnings=warnings))
+        return replace(read_experiment(changed, Path.cwd()), override_warnings=warnings)
 
     path = Path(experiment)
     overrides = to_overrides(changes, lambda: read_toml(path), is_inprocess=is_inprocess)
-    return prepare(read_experiment_file(path, overrides))
+    return read_experiment_file(path, overrides)
 
 
 @_without_error_chain()

@@ -62,7 +62,7 @@ def advice(summary: Tables) -> str:
 
 
 def settings_in(summary: Tables) -> Tables:
-    return tomllib.loads("\n".join(SETTING.findall(advice(summary))))
+    return tomllib.loads("\n".join(SETTING.findall(advice(summary).replace("} and ", "}\n"))))
 
 
 def score(summary: Tables) -> float:
@@ -183,6 +183,7 @@ def test_a_large_learning_rate_is_still_named_if_the_run_has_attackers() -> None
 
 
 NOISY = {"devices": {"byzantine": 4}, "attack": {"kind": "ipm"}, "sampling": {"batch_size": 2}}
+NO_MOMENTUM = {"estimator": {"kind": "plain"}}
 STRONG = {"attack": {"factor": -1000.0}}
 OVERFLOWING = merged(RIDGE, rate(0.1), {"attack": {"factor": -1e200}})
 
@@ -195,7 +196,7 @@ OVERFLOWING = merged(RIDGE, rate(0.1), {"attack": {"factor": -1e200}})
         (STRONG | NON_IID | {"devices": {"tolerate": 1}}, {"devices", "coding"}),
         (OVERFLOWING | {"devices": {"tolerate": 1}}, {"devices"}),
         (OVERFLOWING | {"aggregator": {"kind": "trimmed-mean", "trim": 1}}, {"aggregator"}),
-        (NOISY, {"audit", "aggregator"}),  # the default defense is too weak here
+        (NOISY | NO_MOMENTUM, {"audit", "aggregator"}),  # the aggregator alone is too weak here
         (
             OVERFLOWING | MEAN | {"audit": {"per_round": 0.05, "rollback": False}},
             {"audit", "aggregator"},
@@ -208,7 +209,7 @@ OVERFLOWING = merged(RIDGE, rate(0.1), {"attack": {"factor": -1e200}})
                 "aggregator": {"kind": "krum"},
                 "sampling": {"batch_size": 4},
             },
-            {"aggregator"},
+            {"aggregator", "estimator"},
         ),
     ],
 )
@@ -351,11 +352,27 @@ def test_devices_with_their_own_data_are_advised_to_tolerate_fewer_attackers(
     assert score(better) > score(bad) + 0.05
 
 
-def test_larger_batches_strengthen_a_defense_that_cannot_use_audits(tmp_path: Path) -> None:
+def test_the_default_split_of_images_is_not_blamed() -> None:
+    too_short = {"rounds": 10, "devices": {"tolerate": 3}, "sampling": {"batch_size": 8}}
+    tables = merged(DIGITS, too_short) | {"problem": {"kind": "softmax-regression"}}
+
+    assert "try more rounds" in advice(comlad.run(tables, progress=False).summary)
+
+
+def test_more_rounds_help_a_defense_with_momentum_that_cannot_use_audits(tmp_path: Path) -> None:
     bad = run_on_own_data(tmp_path, NOISY, is_iid=True)
 
+    assert "slow the training, so increase rounds" in advice(bad)
+    assert is_good(run_on_own_data(tmp_path, NOISY, {"rounds": 200}, is_iid=True))
+
+
+def test_larger_batches_strengthen_a_defense_that_cannot_use_audits(tmp_path: Path) -> None:
+    bad = run_on_own_data(tmp_path, NOISY, NO_MOMENTUM, is_iid=True)
+
     assert "use larger batches" in advice(bad)
-    assert is_good(run_on_own_data(tmp_path, NOISY, {"sampling": {"batch_size": 64}}, is_iid=True))
+    assert is_good(
+        run_on_own_data(tmp_path, NOISY, NO_MOMENTUM, {"sampling": {"batch_size": 64}}, is_iid=True)
+    )
 
 
 def test_attacked_devices_with_their_own_data_need_more_similar_data(tmp_path: Path) -> None:

@@ -21,6 +21,8 @@ from comlad.experiment import (
     read_experiment_file,
     write_experiment,
 )
+from comlad.problems.datasets import SampleData
+from comlad_lab.cli import main
 from comlad_lab.commands.verify import VerificationError, verify
 from comlad_lab.study._file import merge_tables
 from comlad_server.setup import prepare
@@ -184,7 +186,7 @@ class TestChangedDefault:
     def first(self, monkeypatch: pytest.MonkeyPatch) -> Any:
         """A run with the default defense, which a later version replaces with the median."""
         run = comlad.run(BASE, out="out")
-        monkeypatch.setattr(_toml_tables, "robust_aggregator", lambda: {"kind": "median"})
+        monkeypatch.setattr(_toml_tables, "robust_aggregator", lambda **_: {"kind": "median"})
         return run
 
     @pytest.mark.usefixtures("first")
@@ -200,10 +202,63 @@ class TestChangedDefault:
         assert np.array_equal(again.model, first.model)
         assert read_toml(Path("again/experiment.toml")) == BASE
 
+    @pytest.mark.parametrize("source", [BASE, "out/experiment.toml"])
+    def test_does_not_affect_a_resume(self, first: Any, source: Any) -> None:
+        expected = comlad.run(first.summary["experiment"], {"rounds": 5})
+
+        comlad.run(source, {"rounds": 4}, out="out", resume=True)
+        resumed = comlad.run(source, {"rounds": 5}, out="out", resume=True)
+
+        assert np.array_equal(resumed.model, expected.model)
+
     @pytest.mark.usefixtures("first")
-    def test_prevents_a_resume(self) -> None:
+    def test_is_refused_in_a_resume_if_the_user_asks_for_it(self) -> None:
         with pytest.raises(ConfigError, match="aggregator"):
-            comlad.run("out/experiment.toml", {"rounds": 5}, out="out", resume=True)
+            comlad.run(BASE | MEDIAN, {"rounds": 5}, out="out", resume=True)
+
+
+class TestRunOfVersion050:
+    """That version sorted images by label without recording it, and added no momentum."""
+
+    @pytest.fixture(params=[("digits", "label"), ("iris", "iid")], ids=["images", "table"])
+    def expected(self, request: pytest.FixtureRequest) -> Any:
+        """Save three rounds of such a run in out/, and return its model after five rounds."""
+        data, split = request.param
+        problem = {"kind": "softmax-regression", "data": data}
+        tables = BASE | {"problem": problem, "sampling": {"batch_size": 4}}
+        Path("own.toml").write_text(tomli_w.dumps(tables))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(SampleData, "split_kind", split)
+            patch.setattr(_toml_tables, "gradient_estimator", lambda *_: {})
+            comlad.run(tables, out="out")
+
+        record = read_toml(Path("out/resolved.toml"))
+        del record["version"]
+        Path("out/resolved.toml").write_text(tomli_w.dumps(record))
+        changes = {"rounds": 5, "problem.split": split, "estimator.kind": "plain"}
+        return comlad.run(tables, changes).model
+
+    @pytest.mark.parametrize(
+        "engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)]
+    )
+    def test_resumes_with_its_own_defaults(self, expected: Any, engine: str) -> None:
+        command = ["run", "own.toml", f"--engine={engine}", "--out=out", "--resume"]
+
+        main([*command, "--set=rounds=4"])
+        main([*command, "--set=rounds=5"])
+
+        assert np.array_equal(np.load("out/model.npy"), expected)
+
+    @pytest.mark.usefixtures("expected")
+    def test_is_repeated_by_its_record(self) -> None:
+        assert np.array_equal(comlad.run("out/resolved.toml").model, np.load("out/model.npy"))
+
+    @pytest.mark.usefixtures("expected")
+    def test_refuses_a_different_split(self) -> None:
+        changes = {"rounds": 5, "problem.split": "similarity"}
+
+        with pytest.raises(ConfigError, match="different training data"):
+            comlad.run("own.toml", changes, out="out", resume=True)
 
 
 def test_refuses_to_change_the_record() -> None:

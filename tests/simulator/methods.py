@@ -102,10 +102,15 @@ def _with_stateless_audits(tables: Tables) -> Tables:
     return tables | {"audit": audit, "local": {"steps": 2, "optimizer": optimizer}}
 
 
-def _with_data_file(_: Random, tables: Tables) -> Iterator[Tables]:
+def _with_data_file(rng: Random, tables: Tables) -> Iterator[Tables]:
     """A problem whose samples a device can take from its cache or from a local copy."""
-    if tables["problem"]["kind"] != "script":
-        yield tables | {"problem": {"kind": "softmax-regression", "data": "data.npz"}}
+    if tables["problem"]["kind"] == "script":
+        return
+    variant = tables | {"problem": {"kind": "softmax-regression", "data": "data.npz"}}
+    can_get_momentum = tables["devices"]["tolerate"] > 0 and "audit" not in tables
+    if can_get_momentum and rng.random() < 0.5:  # from the default defense for minibatches
+        yield _without(variant, "aggregator", "estimator") | {"sampling": {"batch_size": 2}}
+    yield variant
 
 
 def _with_preset(rng: Random, tables: Tables) -> Iterator[Tables]:

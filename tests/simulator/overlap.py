@@ -22,7 +22,7 @@ class StartOracle:
 
     def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
         self._violate = violate
-        method = scenario.estimator or scenario.tables["preset"]
+        method = scenario.estimator or scenario.tables.get("preset")
         self._sends_increments = method in ("ef21", "byz-dm21")
         self._rate = scenario.tables.get("step", {}).get("learning_rate", 1.0)
         self._vectors: dict[tuple[int, bytes], Vector] = {}  # by device id and update

@@ -116,7 +116,7 @@ class Scenario:
 
     @property
     def estimator(self) -> str | None:
-        """The kind of the estimator; None if a preset chooses it."""
+        """The kind of the estimator; None if a preset or the default defense chooses it."""
         return str(self.tables["estimator"]["kind"]) if "estimator" in self.tables else None
 
     def reply_s(self, site: Site) -> float:

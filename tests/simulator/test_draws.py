@@ -29,9 +29,9 @@ def of_one_kind(request: pytest.FixtureRequest, scenarios: list[Scenario]) -> li
 
 
 def test_draws_every_preset_with_its_own_method(of_one_kind: list[Scenario]) -> None:
-    presets = {each.tables["preset"] for each in of_one_kind if each.estimator is None}
+    presets = {each.tables.get("preset") for each in of_one_kind if each.estimator is None}
 
-    assert presets == PRESETS.builtin.keys()
+    assert presets - {None} == PRESETS.builtin.keys()
 
 
 def test_draws_every_compressor(scenarios: list[Scenario]) -> None:

@@ -30,7 +30,7 @@ DIGITS: dict[str, Any] = {
     "name": "digits",
     "rounds": 25,
     "devices": {"count": 10, "byzantine": 3},
-    "problem": {"kind": "softmax-regression"},
+    "problem": {"kind": "softmax-regression", "split": "label"},
     "coding": {"kind": "cyclic", "load": 3},
     "compressor": {"kind": "random-sparsification", "keep": 0.3},
     "aggregator": {"kind": "trimmed-mean", "trim": 0.2, "before": [{"kind": "nnm"}]},

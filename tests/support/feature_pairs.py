@@ -7,7 +7,7 @@ BASE = {
     "rounds": 6,
     "seed": 3,
     "devices": {"count": 9, "byzantine": [4]},
-    "problem": {"kind": "softmax-regression", "data": "digits"},
+    "problem": {"kind": "softmax-regression", "data": "digits", "split": "label"},
     "coding": {"tasks": "fixed"},
     "aggregator": {"kind": "trimmed-mean"},
     "attack": {"kind": "sign-flip"},

@@ -71,7 +71,7 @@ COMPRESSOR_TABLES: list[Any] = [
 ]
 _BASE = {
     "devices": {"count": 10},
-    "problem": {"kind": "softmax-regression"},
+    "problem": {"kind": "softmax-regression", "split": "label"},
     "coding": {"tasks": "redrawn"},
     "sampling": {"batch_size": 16},
     "step": {"learning_rate": 0.1},
@@ -157,7 +157,10 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[PreparedRun]:
     if suite == "networks":
         dm21: dict[str, Any] = {"estimator": {"kind": "byz-vr-dm21"}, "compressor": _TOP}
         variants = [
-            {"problem": {"kind": "torch", "model": model, "data": "digits"}, **more}
+            {
+                "problem": {"kind": "torch", "model": model, "data": "digits", "split": "label"},
+                **more,
+            }
             for model in ("mlp", "cnn")
             for more in (
                 {"sampling": {"batch_size": 128}},

@@ -110,7 +110,7 @@ def pair_runs() -> dict[str, Tables]:
 
 def with_features(*features: str) -> Tables:
     """The base experiment with some of `FEATURES`."""
-    inputs = ["problem.data=samples.npz", "start_from=start.npy"]
+    inputs = ["problem.data=samples.npz", "problem.split=iid", "start_from=start.npy"]
     if "large-model" in features:  # it brings its own problem
         inputs = []
     return _changed(BASE, [*inputs, *assignments_of(*features)])

@@ -29,7 +29,7 @@ _REMOVED_DEVICE_KEYS = ("final_wait_s", "min_bytes_per_s", "repeats")
 def read_saved_tables(directory: Path) -> dict[str, Any]:
     """Read all settings of a run or a saved model; raises ConfigError if they are unreadable."""
     if (directory / RESOLVED_FILE).exists():
-        return without_removed_keys(_read_record(directory)["resolved"])
+        return without_removed_keys(read_record(directory)["resolved"])
 
     refuse_outdated_run(directory)
     file = directory / "experiment.toml"
@@ -68,7 +68,7 @@ def was_edited(directory: Path) -> bool:
     Raises:
         ConfigError: A file is unreadable.
     """
-    return bool(read_toml(directory / "experiment.toml") != _read_record(directory)["chosen"])
+    return bool(read_toml(directory / "experiment.toml") != read_record(directory)["chosen"])
 
 
 def is_record(tables: Mapping[str, Any]) -> bool:
@@ -76,7 +76,8 @@ def is_record(tables: Mapping[str, Any]) -> bool:
     return all(isinstance(tables.get(name), Mapping) for name in ("resolved", "chosen"))
 
 
-def _read_record(directory: Path) -> dict[str, Any]:
+def read_record(directory: Path) -> dict[str, Any]:
+    """Read a run's resolved.toml; raises ConfigError if it is missing or unreadable."""
     file = directory / RESOLVED_FILE
     record = read_toml(file)
     if not is_record(record):

@@ -2,18 +2,24 @@
 
 Read _experiment.py first: an `Experiment` holds every setting of a run. _toml_tables.py reads one
 from TOML tables, and _files.py from a file. `comlad_server.setup` then loads its data, and returns
-a run that is ready to start.
+a run that is ready to start. _saved_defaults.py gives a resumed run its original defaults.
 """
 
 from comlad.experiment._attack_settings import attack_claim, attack_settings, comparable_value
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
-from comlad.experiment._defense import ROBUST_LINE, naming_default_defense, robust_aggregator
+from comlad.experiment._defense import (
+    aggregator_line,
+    audited_aggregator,
+    naming_default_defense,
+    robust_aggregator,
+)
 from comlad.experiment._descriptions import (
     DescriptionLine,
     describe_default_defense,
     describe_filled_in,
     describe_overridden,
     describe_surprises,
+    suggest_default_defense,
 )
 from comlad.experiment._device_data import HeldOutEvaluator, can_evaluate, secrets_of
 from comlad.experiment._experiment import Experiment, ExternalAttack
@@ -24,6 +30,7 @@ from comlad.experiment._files import (
     read_experiment_file,
 )
 from comlad.experiment._presets import PRESETS
+from comlad.experiment._saved_defaults import read_saved_settings, with_saved_defaults
 from comlad.experiment._toml_tables import (
     as_control,
     changed_tables,
@@ -41,15 +48,16 @@ from comlad.experiment._toml_tables import (
 __all__ = [
     "CONFLICTS",
     "PRESETS",
-    "ROBUST_LINE",
     "DescriptionLine",
     "Experiment",
     "ExternalAttack",
     "HeldOutEvaluator",
     "Setup",
+    "aggregator_line",
     "as_control",
     "attack_claim",
     "attack_settings",
+    "audited_aggregator",
     "can_evaluate",
     "changed_tables",
     "check_compatibility",
@@ -69,9 +77,12 @@ __all__ = [
     "read_attack_options",
     "read_experiment",
     "read_experiment_file",
+    "read_saved_settings",
     "replaces_table",
     "robust_aggregator",
     "secrets_of",
     "selects_external_attack",
+    "suggest_default_defense",
+    "with_saved_defaults",
     "write_experiment",
 ]

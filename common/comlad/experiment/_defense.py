@@ -3,19 +3,25 @@
 f is `devices.tolerate`, which defaults to the number of Byzantine devices. If f > 0, and the run
 has neither audits nor a gradient code that corrects errors:
 
-- Without `aggregator.kind`, the aggregator is NNM followed by the trimmed mean.
+- Without `aggregator.kind`, the aggregator is NNM followed by the trimmed mean. Scripts and local
+  steps also get ARC, and single minibatch gradients get worker momentum.
 - A preset that stands for the mean is refused, until the user names an aggregator.
 - A mean that the user has named is allowed, with a warning.
+
+lab/studies/presets/README.md has the measurements behind these defaults.
 """
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from comlad.algorithms.coding import Coding, DecodableCoding
+from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
+from comlad.config import inline_toml
 from comlad.errors import ConfigError
 from comlad.rounds import Devices
+from comlad.rounds.stages import Sampling
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,13 +39,44 @@ class DefaultSource:
 
 DEFAULT_DEFENSE = DefaultSource("the default defense for f > 0")
 
-ROBUST_LINE = 'aggregator = { kind = "trimmed-mean", before = [{ kind = "nnm" }] }'
-_MEAN_LINE = 'aggregator = { kind = "mean" }'
+
+def robust_aggregator(*, trains_locally: bool = False) -> dict[str, Any]:
+    """The default [aggregator] table for f > 0.
+
+    Args:
+        trains_locally: Whether the devices run a script or take local steps. A device that takes
+            more steps sends a larger update, which NNM alone would drop instead of an attacker's.
+    """
+    before = [{"kind": "nnm"}]
+    if trains_locally:
+        before.insert(0, {"kind": "arc"})
+    return {"kind": "trimmed-mean", "before": before}
 
 
-def robust_aggregator() -> dict[str, Any]:
-    """The default [aggregator] table for f > 0."""
-    return {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+def audited_aggregator() -> dict[str, Any]:
+    """The [aggregator] table for audits. They remove attackers, so no update need be dropped."""
+    return {"kind": "mean", "before": [{"kind": "arc"}]}
+
+
+def aggregator_line(table: dict[str, Any]) -> str:
+    """The line of an experiment file that selects this aggregator."""
+    return f"aggregator = {inline_toml(table)}"
+
+
+def gradient_estimator(devices: Devices, sampling: Sampling, step: Step) -> dict[str, Any]:
+    """The default defense's [estimator] table for single gradients; empty if it adds nothing.
+
+    Attackers hide in the noise of minibatches, which worker momentum averages out (Karimireddy
+    et al., ICML 2021).
+    """
+    if sampling.batch_size is None:
+        return {}
+    if devices.per_round is not None:  # a sampled device's momentum would be stale
+        return {}
+    is_plain_sgd = StepCapabilities.of(step).like_sgd and not cast("Sgd", step).momentum
+    if not is_plain_sgd:  # a second momentum makes training oscillate even without attackers
+        return {}
+    return {"kind": "momentum", "start": "cold"}
 
 
 def expects_attackers(devices: Devices) -> bool:
@@ -53,20 +90,23 @@ def needs_robust_aggregator(devices: Devices, coding: Coding, *, is_audited: boo
     return expects_attackers(devices) and not has_other_defense
 
 
-def unnamed_aggregator_error(preset: str, *, has_table: bool) -> ConfigError:
+def unnamed_aggregator_error(preset: str, *, has_table: bool, trains_locally: bool) -> ConfigError:
     """The error for a preset that stands for the mean, in a run that needs a robust aggregator.
 
     Args:
         preset: The preset's name in messages.
         has_table: Whether the user has written an [aggregator] table, which lacks a `kind`.
+        trains_locally: Whether the devices run a script or take local steps.
     """
+    robust_line = aggregator_line(robust_aggregator(trains_locally=trains_locally))
+    mean_line = aggregator_line({"kind": "mean"})
     action = "replace [aggregator] with" if has_table else "add"
     message = (
         f"{preset} uses the mean, which withstands no attacker, but [devices] tolerate or "
         f"byzantine sets f > 0; {action} one of these lines at the top of the file, before the "
         "first table:\n"
-        f"  {ROBUST_LINE}  # withstands f attackers\n"
-        f"  {_MEAN_LINE}  # no defense"
+        f"  {robust_line}  # withstands f attackers\n"
+        f"  {mean_line}  # no defense"
     )
     return ConfigError(message, key="aggregator.kind", code="missing")
 

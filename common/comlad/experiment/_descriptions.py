@@ -6,7 +6,13 @@ from itertools import groupby
 from typing import Any
 
 from comlad.config import inline_toml
-from comlad.experiment._defense import DEFAULT_DEFENSE, DefaultSource
+from comlad.experiment._defense import (
+    DEFAULT_DEFENSE,
+    DefaultSource,
+    aggregator_line,
+    gradient_estimator,
+    robust_aggregator,
+)
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._toml_tables import write_experiment
 
@@ -40,10 +46,21 @@ def describe_filled_in(experiment: Experiment) -> list[DescriptionLine]:
 
 
 def describe_default_defense(experiment: Experiment) -> str | None:
-    """The line of `describe_filled_in` about the aggregator that f > 0 has selected, if any."""
+    """The lines of `describe_filled_in` about the defense that f > 0 has selected, joined."""
     if not experiment.has_default_defense:
         return None
-    return next(_describe_source(experiment, DEFAULT_DEFENSE))
+    return "; ".join(_describe_source(experiment, DEFAULT_DEFENSE))
+
+
+def suggest_default_defense(experiment: Experiment) -> str:
+    """The settings that give the default defense to an experiment with a different aggregator."""
+    line = aggregator_line(robust_aggregator(trains_locally=experiment.trains_locally))
+    has_own_method = "estimator" in experiment.chosen or "preset" in experiment.chosen
+    if has_own_method or experiment.trains_locally:
+        return line
+    if estimator := gradient_estimator(experiment.devices, experiment.sampling, experiment.step):
+        return f"{line} and estimator = {inline_toml(estimator)}"
+    return line
 
 
 def describe_overridden(experiment: Experiment) -> str | None:

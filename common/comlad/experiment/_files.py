@@ -23,16 +23,16 @@ from comlad.config import (
     error_context,
     is_record,
     is_saved_by_run,
-    read_saved_tables,
     read_toml,
     refuse_outdated_run,
     was_edited,
-    without_removed_keys,
 )
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
+from comlad.experiment._saved_defaults import read_saved_settings, recorded_settings
 from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
 from comlad.problems.datasets import is_table_file
+from comlad.version import __version__
 
 _RECORD_HEADER = "# The record of all settings of a run. To change one, use experiment.toml.\n"
 
@@ -47,7 +47,7 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
     tables = read_toml(path)
     if is_record(tables) and not overrides:
         with error_context(f"{path}:"):
-            experiment = read_experiment(without_removed_keys(tables["resolved"]), directory)
+            experiment = read_experiment(recorded_settings(tables, directory), directory)
         return replace(experiment, chosen=tables["chosen"])
 
     is_saved = is_saved_by_run(path)
@@ -59,7 +59,7 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
 
     has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
     if has_record and changed == tables and not was_edited(directory):
-        return replace(experiment, recorded=read_saved_tables(directory))
+        return replace(experiment, recorded=read_saved_settings(directory))
     return replace(experiment, override_warnings=override_warnings(tables, overrides))
 
 
@@ -97,5 +97,9 @@ def encode_chosen(experiment: Experiment) -> bytes:
 
 def encode_resolved(experiment: Experiment) -> bytes:
     """The contents of resolved.toml."""
-    record = {"resolved": write_experiment(experiment), "chosen": experiment.chosen}
+    record = {
+        "version": __version__,
+        "resolved": write_experiment(experiment),
+        "chosen": experiment.chosen,
+    }
     return (_RECORD_HEADER + tomli_w.dumps(record)).encode()

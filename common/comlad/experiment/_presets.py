@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 from comlad.algorithms.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config import Registry, error_context, invalid_value_error, require
 from comlad.errors import ConfigError
-from comlad.experiment._defense import expects_attackers, robust_aggregator
+from comlad.experiment._defense import audited_aggregator, expects_attackers, robust_aggregator
 from comlad.problems import Problem, runs_scripts
 from comlad.problems.datasets import SampleData, is_on_devices
 from comlad.rounds import Devices
@@ -30,6 +30,8 @@ Table = dict[str, Any]
 Bits = Literal[1, 2, 4, 8, 16, 32]
 
 _FIXED_SUBSETS = {"kind": "cyclic", "load": 1, "tasks": "fixed"}
+# The highest default load of low-bandwidth; lab/studies/presets/README.md compares the loads.
+_MAX_VOTE_LOAD = 9
 
 
 class UserSettings(NamedTuple):
@@ -55,6 +57,16 @@ class UserSettings(NamedTuple):
         return bool(self.tables.get("coding", {}).get("kind", "cyclic") == "cyclic")
 
     @property
+    def relies_on_audits(self) -> bool:
+        """True if audits replace the robust aggregator. Setting `trim` keeps that aggregator."""
+        return "audit" in self.tables and "trim" not in self.tables.get("aggregator", {})
+
+    @property
+    def trains_locally(self) -> bool:
+        """True if an update is the result of a script or of local steps, not a single gradient."""
+        return self.uses_scripts or self.local.trains
+
+    @property
     def sends_model_changes(self) -> bool:
         """True if an update is a model difference, rather than a gradient or a sum of them."""
         return self.uses_scripts or self.local.optimizer is not None
@@ -75,7 +87,8 @@ class ComLad:
 
     arXiv 2603.28780. Each device averages the gradients of three subsets, which are redrawn in
     every round, and sends a random 30% of the coordinates. The server applies NNM and the trimmed
-    mean. A higher coding.load withstands stronger attacks, and costs more computation.
+    mean, or with audits, ARC and the mean. A higher coding.load withstands stronger attacks, and
+    costs more computation.
 
     The default learning rate is 0.5, or 0.1 for a regression's gradients. Tune it for your data.
     """
@@ -97,7 +110,7 @@ class ByzDm21:
     """Byz-DM21: double momentum with error feedback and top-k. It needs no shared data.
 
     Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144. Each device sends 10% of the coordinates. The
-    server applies NNM and the trimmed mean.
+    server applies NNM and the trimmed mean, or with audits, ARC and the mean.
 
     If the server splits the data itself, the subsets are redrawn in every round, as for com-lad.
     In the paper, each device keeps its subset, as with coding.tasks = "fixed". That is much less
@@ -132,8 +145,9 @@ class LowBandwidth:
     The devices send the signs of their momentum, and the server follows the majority, as in Signum
     (Bernstein et al., arXiv 1810.05291). Three additions make that robust and cheap:
 
-    - Each device computes 30% of the subsets, with the cyclic code of LAD (arXiv 2603.28780).
-    - The tasks rotate, so that the momentum of every device covers all subsets.
+    - Each device computes 30% of the subsets, but at most nine, with the cyclic code of LAD
+      (arXiv 2603.28780).
+    - The tasks rotate, so that the momentum of every device averages over different subsets.
     - All devices send the same part of the coordinates, and receive one bit for each of them.
 
     No learning rate is needed. A vote first moves one of Q parameters by about 2/√Q, and this step
@@ -155,8 +169,8 @@ class LowBandwidth:
         _check_changing_tasks("low-bandwidth", settings)
         _refuse_separate_keep(settings)
 
-        load = ceil(3 * settings.devices.count / 10)
-        # The momentum averages over a twelfth of the run, and at least one rotation of the tasks.
+        load = min(ceil(3 * settings.devices.count / 10), _MAX_VOTE_LOAD)
+        # The momentum averages over a twelfth of the run, within limits.
         averaged_rounds = min(max(settings.rounds / 12, 5), 50)
         return {
             "local": {"optimizer": {"weight_decay": 0.0}} if settings.local.optimizer else {},
@@ -479,7 +493,7 @@ def _can_redraw_subsets(settings: UserSettings) -> bool:
 def _papers_common_defaults(settings: UserSettings, learning_rate: float) -> Table:
     """The defaults that Com-LAD and Byz-DM21 share. Neither paper compresses the downlink."""
     return {
-        "aggregator": robust_aggregator(),
+        "aggregator": audited_aggregator() if settings.relies_on_audits else robust_aggregator(),
         "step": _sgd_step(settings, {"learning_rate": learning_rate}),
         "downlink": {} if _chose_downlink_format(settings) else {"dtype": "float32"},
     }
@@ -489,7 +503,6 @@ def _with_common_defaults(
     preset: _CompressingPreset, settings: UserSettings, method: Table
 ) -> Table:
     """Combine the tables of a preset's `method` with the defaults that these presets share."""
-    aggregator = robust_aggregator() if expects_attackers(settings.devices) else {"kind": "mean"}
     step = _sgd_step(settings, method["step"])
     has_attack = "kind" in settings.tables.get("attack", {})
     chose_estimator = "kind" in settings.tables.get("estimator", {})
@@ -499,10 +512,18 @@ def _with_common_defaults(
         "local": {} if settings.uses_scripts else {"optimizer": {"clip": 1.0}},
         "estimator": method["estimator"],
         "compressor": method["compressor"],
-        "aggregator": method.get("aggregator", aggregator),
+        "aggregator": method.get("aggregator", _local_training_aggregator(settings)),
         "step": step,
         "downlink": _downlink_defaults(preset, settings, step),
     }
+
+
+def _local_training_aggregator(settings: UserSettings) -> Table:
+    if not expects_attackers(settings.devices):
+        return {"kind": "mean"}
+    if settings.relies_on_audits:
+        return audited_aggregator()
+    return robust_aggregator(trains_locally=True)
 
 
 def _downlink_defaults(preset: _CompressingPreset, settings: UserSettings, step: Table) -> Table:

@@ -10,7 +10,7 @@ from typing import Any
 
 from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.experiment import describe_surprises, read_experiment_file
+from comlad.experiment import describe_surprises, read_experiment_file, with_saved_defaults
 from comlad.problems import NeuralNetwork
 from comlad_lab.commands.dashboard import open_browser
 from comlad_lab.commands.track import Kind, check_installed, tracked
@@ -27,7 +27,7 @@ from comlad_server.closing import closing_lines, saved_summary
 from comlad_server.events import Event
 from comlad_server.events.startup import DashboardServed
 from comlad_server.records import Summary
-from comlad_server.setup import describe_run, prepare, with_earlier_scales
+from comlad_server.setup import PreparedRun, describe_run, prepare, with_earlier_scales
 from comlad_server.storage.output_directory import default_directory
 
 logger = logging.getLogger(__name__)
@@ -77,6 +77,8 @@ def run_file(
     name = experiment.name
     rounds = experiment.rounds
     out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
+    if settings.resume:
+        experiment = with_saved_defaults(experiment, out)
 
     if replay is not None:
         check_replayable(experiment)
@@ -93,12 +95,7 @@ def run_file(
         # The devices that reported the feature scales need not be those that the replay loads.
         prepared = with_earlier_scales(prepared, saved_settings["problem"])
     prepared, start_notices = ready_to_run(prepared, out, settings)
-    if not as_json:
-        for line in describe_run(prepared):
-            print(line.text, flush=True)
-    else:
-        for surprise in describe_surprises(experiment):
-            print(surprise, file=sys.stderr)
+    _print_description(prepared, as_json=as_json)
 
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
@@ -125,6 +122,15 @@ def run_file(
         print(summary.to_text().rstrip() if as_json else _closing_text(summary, out), flush=True)
     if error := summary.error():
         raise error
+
+
+def _print_description(prepared: PreparedRun, *, as_json: bool) -> None:
+    if as_json:
+        for surprise in describe_surprises(prepared.experiment):
+            print(surprise, file=sys.stderr)
+    else:
+        for line in describe_run(prepared):
+            print(line.text, flush=True)
 
 
 def _closing_text(summary: Summary, out: Path) -> str:

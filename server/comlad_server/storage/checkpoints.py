@@ -290,6 +290,9 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
     earlier = header["experiment"]
+    if "split" in settings["problem"]:
+        # A default split is not recorded. The checksum of the data shows whether it was the same.
+        earlier["problem"].setdefault("split", settings["problem"]["split"])
 
     snapshot = Snapshot(header["round"], arrays, header["values"])
     devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())

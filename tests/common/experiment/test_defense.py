@@ -11,8 +11,15 @@ from support.expected_errors import raises
 from support.notices import codes
 from support.samples import exchanging
 
-from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
+from comlad.algorithms.aggregation import (
+    AdaptiveRobustClipping,
+    Aggregation,
+    Mean,
+    NearestNeighborMixing,
+    TrimmedMean,
+)
 from comlad.algorithms.aggregation._coordinate_wise import Median
+from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import parse_overrides
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import (
@@ -28,6 +35,8 @@ from comlad_server.setup import check_weights, prepare
 
 NNM = (NearestNeighborMixing(),)
 DEFAULT = Aggregation(TrimmedMean(), NNM)
+ARC = (AdaptiveRobustClipping(),)
+FOR_LOCAL_STEPS = Aggregation(TrimmedMean(), ARC + NNM)
 MEAN = Aggregation(Mean())
 BASE: dict[str, Any] = {
     "rounds": 2,
@@ -38,6 +47,8 @@ BASE: dict[str, Any] = {
 ATTACKED = BASE | {"devices": {"count": 7, "byzantine": 1}, "attack": {"kind": "sign-flip"}}
 WEIGHTED = "problem.kind=softmax-regression problem.data=iris problem.weights=samples"
 DRACO = "coding.kind=draco-cyclic coding.load=3"
+BATCHES = "problem.kind=softmax-regression problem.data=iris sampling.batch_size=4"
+OPTIMIZER = "local.optimizer={kind='sgd',learning_rate=0.1}"
 FEDAVG = "preset=fedavg local.steps=2 local.learning_rate=0.01"
 
 
@@ -70,6 +81,97 @@ def test_f_selects_nnm_and_the_trimmed_mean(settings: str) -> None:
 
     assert experiment.aggregator == DEFAULT
     assert all_warnings(experiment) == []
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "local.steps=2",
+        OPTIMIZER,
+        f"{OPTIMIZER} {WEIGHTED}",
+        f"{OPTIMIZER} preset=diloco",
+        f"{OPTIMIZER} preset=streaming-diloco",
+        f"{OPTIMIZER} preset=robust-fine-tuning",
+        "problem={kind='script',initial='initial.safetensors'}",
+    ],
+)
+def test_local_training_is_clipped_first(settings: str) -> None:
+    assert read(settings).aggregator == FOR_LOCAL_STEPS
+
+
+@pytest.mark.parametrize("preset", ["com-lad", "byz-dm21"])
+def test_the_papers_presets_keep_their_aggregator_with_local_steps(preset: str) -> None:
+    assert read(f"{OPTIMIZER} preset={preset}").aggregator == DEFAULT
+
+
+@pytest.mark.parametrize("preset", ["com-lad", "byz-dm21", "diloco", "robust-fine-tuning"])
+def test_an_audited_preset_only_clips(preset: str) -> None:
+    experiment = read(f"{OPTIMIZER} preset={preset} audit.per_round=1")
+
+    assert experiment.aggregator == Aggregation(Mean(), ARC)
+
+
+def test_an_audited_preset_keeps_a_robust_aggregator_that_the_user_has_adjusted() -> None:
+    experiment = read("preset=com-lad audit.per_round=1 aggregator.trim=2")
+
+    assert experiment.aggregator == Aggregation(TrimmedMean(trim=2), NNM)
+
+
+class TestWorkerMomentum:
+    @pytest.mark.parametrize(
+        "settings",
+        [
+            "",
+            "coding.load=3",
+            "compressor.dtype=float32",
+            "compressor.kind=random-sparsification compressor.keep=0.5",
+            "local.steps=1",
+            "aggregator.trim=2",
+            "problem.weights=samples",
+        ],
+    )
+    def test_is_the_default_for_minibatch_gradients(self, settings: str) -> None:
+        experiment = read(f"{BATCHES} {settings}")
+
+        assert experiment.estimator == ESTIMATORS.read({"kind": "momentum", "start": "cold"})
+        assert 'estimator.kind = "momentum"' in str(describe_default_defense(experiment))
+        assert all_warnings(experiment) == []
+
+    @pytest.mark.parametrize(
+        "settings",
+        [
+            "sampling={}",
+            "devices.tolerate=0",
+            "devices.per_round=5",
+            "devices.per_round=7",
+            "local.steps=2",
+            OPTIMIZER,
+            "step.momentum=0.9",
+            "step.kind=adam",
+            "estimator.kind=plain",
+            "aggregator.kind=median",
+            "preset=com-lad",
+            "audit.per_round=1",
+            DRACO,
+        ],
+    )
+    def test_is_not_added_otherwise(self, settings: str) -> None:
+        assert read(f"{BATCHES} {settings}").estimator == ESTIMATORS.read({"kind": "plain"})
+
+    def test_is_part_of_the_advice_for_an_undefended_run(self) -> None:
+        undefended = read(f"{BATCHES} aggregator.kind=mean")
+        (warning,) = all_warnings(undefended)
+
+        lines = warning.text.rpartition(", set ")[2].replace(" and ", "\n")
+
+        assert read_experiment({**undefended.chosen, **tomllib.loads(lines)}) == read(BATCHES)
+
+
+@pytest.mark.parametrize(("devices", "load"), [(4, 2), (10, 3), (30, 9), (31, 9), (1000, 9)])
+def test_the_load_of_low_bandwidth_stops_growing(devices: int, load: int) -> None:
+    experiment = read(f"preset=low-bandwidth devices.count={devices}")
+
+    assert write_experiment(experiment)["coding"]["load"] == load
 
 
 def test_a_fraction_of_the_samples_counts_even_if_it_covers_no_device() -> None:
@@ -160,7 +262,7 @@ class TestFedAvg:
         assert ("replace [aggregator]" in instruction) == ("aggregator" in tables)
         rest = tomli_w.dumps({name: tables[name] for name in tables if name != "aggregator"})
         pasted = [read_experiment(tomllib.loads(f"{line}\n{rest}")) for line in lines]
-        assert [experiment.aggregator for experiment in pasted] == [DEFAULT, MEAN]
+        assert [experiment.aggregator for experiment in pasted] == [FOR_LOCAL_STEPS, MEAN]
 
     @pytest.mark.parametrize("last_table", ["devices", "problem", "local", "step", "evaluation"])
     def test_a_line_at_the_end_of_the_file_is_sent_to_the_top(self, last_table: str) -> None:
@@ -196,7 +298,8 @@ class TestNamedMean:
 
         assert warning.code == "undefended"
         advice = warning.text.rpartition(", set ")[2]
-        assert read_experiment(BASE | tomllib.loads(advice)).aggregator == DEFAULT
+        expected = FOR_LOCAL_STEPS if settings == FEDAVG else DEFAULT
+        assert read_experiment(BASE | tomllib.loads(advice)).aggregator == expected
 
     def test_gets_one_warning_with_top_k(self) -> None:
         tables = exchanging("devices.tolerate=1", "aggregator.kind=mean", rounds=20)

@@ -37,7 +37,8 @@ class Server:
         tables = {
             "rounds": 1,
             "devices": {"count": 4},
-            "problem": {"kind": "softmax-regression", "data": "images.npz"} | (problem or {}),
+            "problem": {"kind": "softmax-regression", "data": "images.npz", "split": "label"}
+            | (problem or {}),
             "coding": {"load": 2, "tasks": "rotating"},
             "step": {"learning_rate": 0.1},
         }

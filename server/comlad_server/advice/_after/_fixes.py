@@ -18,9 +18,15 @@ from comlad.algorithms.coding import Cyclic, DecodableCoding, cyclic_load
 from comlad.algorithms.estimators import ESTIMATORS, ByzDm21, Vector
 from comlad.config import fresh_copy
 from comlad.errors import ConfigError
-from comlad.experiment import ROBUST_LINE, Experiment, robust_aggregator
+from comlad.experiment import (
+    Experiment,
+    aggregator_line,
+    audited_aggregator,
+    robust_aggregator,
+    suggest_default_defense,
+)
 from comlad.problems import Pretrained
-from comlad.problems.datasets import weights_by_samples
+from comlad.problems.datasets import SampleData, weights_by_samples
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import Audit
 from comlad_server.advice._after._model_facts import class_sizes
@@ -33,9 +39,7 @@ _RARE_FACTOR = 3
 _TRIAL_COLUMNS = 4
 _IN_SCRIPT = ", in the script or in step.learning_rate"
 _WEIGHT_CLASSES = 'set [problem] class_weights = "balanced"'
-# An [aggregator] table, and the line that a message suggests for it.
-_CLIPPED_MEAN = {"kind": "mean", "before": [{"kind": "arc"}]}
-_CLIPPED_MEAN_LINE = 'aggregator = { kind = "mean", before = [{ kind = "arc" }] }'
+_CLIPPED_MEAN_LINE = aggregator_line(audited_aggregator())
 _DISCARDS_DATA = "the robust aggregator discards unusual honest updates"
 
 
@@ -71,9 +75,8 @@ def suggest_fix(run: PreparedRun, model: Vector, symptom: Symptom) -> str:
         return _advise_under_attack(run, on_training, suspects_training=suspects_training)
     # Real attackers are not in devices.byzantine.
     if experiment.is_undefended and _can_use_default_aggregator(experiment):
-        return (
-            f"{on_training}; the mean is not a defense, so if a device attacks, set {ROBUST_LINE}"
-        )
+        defense = suggest_default_defense(experiment)
+        return f"{on_training}; the mean is not a defense, so if a device attacks, set {defense}"
     if _filters_updates(experiment) and not suspects_training:
         return _advise_on_unusual_data(run, otherwise=on_training)
     return on_training
@@ -181,16 +184,20 @@ def _stronger_defense(run: PreparedRun) -> str:
     if coding := _coding_settings(run):
         return f"set {coding}; a strong attack may need a load close to {experiment.devices.count}"
 
-    clipped_mean = Aggregation.from_table(_CLIPPED_MEAN)
+    clipped_mean = Aggregation.from_table(audited_aggregator())
     can_recompute = not (experiment.has_device_data or experiment.uses_scripts)
     if can_recompute and _is_valid(experiment, audit=Audit(), aggregator=clipped_mean):
         return f"set audit.per_round = 1 and {_CLIPPED_MEAN_LINE}"
+    if experiment.estimator.has_momentum:  # it has already averaged out most of the noise
+        return "attackers slow the training, so increase rounds"
     return "attackers hide in the noise of the honest updates, so use larger batches"
 
 
 def _default_defense_settings(run: PreparedRun) -> list[str]:
     """The settings of the default defense that the run lacks, and could use."""
-    settings = [ROBUST_LINE] if _can_use_default_aggregator(run.experiment) else []
+    settings = []
+    if _can_use_default_aggregator(run.experiment):
+        settings.append(suggest_default_defense(run.experiment))
     # On non-IID subsets, the default aggregator alone is no better than the mean.
     if coding := _first_coding_settings(run):
         settings.append(coding)
@@ -205,7 +212,7 @@ def _can_use_default_aggregator(experiment: Experiment) -> bool:
     """Return True if the run could use the default aggregator, but does not."""
     if experiment.audit or isinstance(experiment.coding, DecodableCoding):
         return False
-    default = Aggregation.from_table(robust_aggregator())
+    default = Aggregation.from_table(robust_aggregator(trains_locally=experiment.trains_locally))
     return experiment.aggregator != default and _is_valid(experiment, aggregator=default)
 
 
@@ -277,12 +284,7 @@ def _coding_settings(run: PreparedRun) -> str | None:
 def _is_non_iid(run: PreparedRun) -> bool:
     """Return True if the server has split the samples by their labels or their owners."""
     problem = run.experiment.problem
-    if split := getattr(problem, "split", None):
-        return bool(split != "iid")
-    # These are the data whose default split is not IID.
-    encoding = run.data.encoding  # it keeps the shape of images that a linear model has flattened
-    are_images = run.data.has_classes and encoding is not None and len(encoding.shape) > 1
-    return are_images or getattr(problem, "owner", None) is not None
+    return isinstance(problem, SampleData) and problem.split_kind != "iid"
 
 
 def _is_valid(experiment: Experiment, **changes: Any) -> bool:

@@ -6,7 +6,7 @@ Throughout, f is the number of Byzantine devices that the aggregator tolerates i
 from collections.abc import Iterator
 
 from comlad.errors import Notice
-from comlad.experiment import ROBUST_LINE, Experiment
+from comlad.experiment import Experiment, suggest_default_defense
 from comlad.problems.datasets import weights_by_samples
 
 # A run gets a warning if the expected number of rounds that sample more than f attackers reaches
@@ -38,12 +38,13 @@ def _defense_warnings(experiment: Experiment) -> Iterator[Notice]:
     f = devices.tolerated_per_round
 
     if experiment.is_undefended:
-        # The text does not depend on the experiment, so that a study shows it only once.
+        # The text contains no numbers, so that a study shows it only once.
         if experiment.rounds > 0:
+            defense = suggest_default_defense(experiment)
             yield Notice(
                 "undefended",
                 "[aggregator] the mean ignores f, so a single attacker can ruin the model; "
-                f"unless this run is an undefended baseline, set {ROBUST_LINE}",
+                f"unless this run is an undefended baseline, set {defense}",
             )
         return  # the limits of a defense do not matter without one
 

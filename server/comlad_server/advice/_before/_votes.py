@@ -84,13 +84,13 @@ def _may_be_non_iid(prepared: PreparedRun) -> bool:
     problem = prepared.experiment.problem
     if prepared.experiment.has_device_data or not isinstance(problem, SampleData):
         return True
-    if problem.split == "iid":
+    if problem.split_kind == "iid":
         return False
     if problem.owner is not None or problem.split == "owner":
         return True
     if prepared.data.has_classes and prepared.data.train["labels"].ndim == 1:
         return _class_divergence(prepared.data) > _MAX_IID_DIVERGENCE
-    return problem.split is not None  # without classes, the default split is IID
+    return True
 
 
 def _class_divergence(data: Data) -> float:

@@ -30,7 +30,7 @@ def digits(attack: dict[str, Any] | None, **changes: Any) -> PreparedRun:
     """Ten devices with one class per subset, of which device 0 is Byzantine."""
     tables = {
         "devices": {"count": 10, "byzantine": [0] if attack else 0, "tolerate": 1},
-        "problem": {"kind": "softmax-regression", "data": "digits"},
+        "problem": {"kind": "softmax-regression", "data": "digits", "split": "label"},
         "coding": {"tasks": "redrawn"},
         "compressor": None,
         "aggregator": None,
@@ -93,7 +93,7 @@ def test_class_swap_trains_the_model_to_confuse_classes() -> None:
 def test_selective_omission_withholds_exactly_the_chosen_classes() -> None:
     attack = {"kind": "selective-omission", "classes": [2, 5]}
     devices = {"count": 10, "byzantine": [*range(4)]}
-    problem = {"kind": "softmax-regression", "data": "digits", "split_among": "all"}
+    problem = {"kind": "softmax-regression", "split": "label", "split_among": "all"}
     fixed = {"devices": devices, "problem": problem, "coding": {"tasks": "fixed"}}
 
     payloads = first_payloads(digits(attack, **fixed))

@@ -50,7 +50,7 @@ def loss_decrease(attack: dict[str, Any], changes: dict[str, Any]) -> float:
     tables = {
         "rounds": 4,
         "devices": {"count": 10, "byzantine": 3},
-        "problem": {"kind": "softmax-regression", "data": "digits"},
+        "problem": {"kind": "softmax-regression", "data": "digits", "split": "label"},
         "coding": {"load": 3},
         "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
         "step": {"learning_rate": 0.5},
@@ -73,7 +73,7 @@ def test_reaches_the_aggregate(method: str) -> None:
 
 @pytest.mark.parametrize("kind", ["oppose", "class-swap", "model-negation"])
 def test_reads_only_a_sample_of_a_large_dataset(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    problem = {"kind": "softmax-regression", "data": "digits"}
+    problem = {"kind": "softmax-regression", "data": "digits", "split": "label"}
     prepared = small(problem=problem, attack={"kind": kind}, sampling={"batch_size": 4}, rounds=1)
 
     def refuse(*_: object) -> None:

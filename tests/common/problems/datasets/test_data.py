@@ -10,7 +10,7 @@ NETWORK = pytest.param("torch", marks=pytest.mark.torch)
 
 
 def test_a_sample_has_as_many_subsets_and_fewer_samples() -> None:
-    data = SampleData().load(10, 0)
+    data = SampleData(split="label").load(10, 0)
 
     few = data.sampled(50, fresh_rng())
 
@@ -41,7 +41,7 @@ def test_a_sample_of_real_targets_need_not_have_the_largest() -> None:
 
 
 def test_a_sample_of_all_is_the_data() -> None:
-    data = SampleData().load(3, 0)
+    data = SampleData(split="label").load(3, 0)
 
     everything = data.sampled(10_000, fresh_rng())
 
@@ -83,7 +83,7 @@ def test_a_sample_is_data_of_the_same_problem(kind: str) -> None:
     ],
 )
 def test_description_has_samples_and_classes(subsets: int, holders: str, expected: str) -> None:
-    assert SampleData().load(subsets, 0).describe(holders) == expected
+    assert SampleData(split="label").load(subsets, 0).describe(holders) == expected
 
 
 def test_data_without_samples_has_no_description() -> None:

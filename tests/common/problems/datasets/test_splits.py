@@ -167,7 +167,7 @@ def test_rejects_invalid_parameters(key: str, value: Any, code: ErrorCode) -> No
     ("problem", "subsets", "code", "key"),
     [
         (SampleData(), 1439, "conflict", "data"),
-        (SampleData(), 1430, "conflict", "split"),
+        (SampleData(split="label"), 1430, "conflict", "split"),
         (SampleData(split="dirichlet"), 1000, "invalid-value", "alpha"),
         (SampleData(split="dirichlet", alpha=1e-9), 10, "invalid-value", "alpha"),
         (SampleData(split="dirichlet", alpha=1e-320), 10, "invalid-value", "alpha"),

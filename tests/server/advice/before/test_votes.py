@@ -65,7 +65,7 @@ def test_warns_until_the_setting_is_fixed(settings: str, code: str, fix: str) ->
         "coding.load=1",
         "coding.tasks=redrawn",
         "coding={load=10,tasks='fixed'}",
-        f"{UNCODED} problem.data=breast-cancer",  # a table is split at random by default
+        f"{UNCODED} problem={{kind='softmax-regression'}}",  # data is split at random by default
         "aggregator.before=[{kind='nnm'}]",
         "aggregator.kind=trimmed-mean rounds=30",
         "downlink.delta=true",
@@ -96,7 +96,7 @@ def test_an_evaluation_needs_no_votes() -> None:
 def test_refuses_private_data_unless_coding_is_off(tmp_path: Path) -> None:
     file = tmp_path / "test.npz"
     np.savez(file, features=np.eye(4), labels=np.arange(4) % 2)
-    private = f"problem.data=devices problem.test={file}"
+    private = f"problem={{kind='softmax-regression',data='devices',test='{file}'}}"
 
     with raises("conflict", "preset.kind"):
         changed(private)
