@@ -1,10 +1,14 @@
 # Run with `make results-presets`.
-# Duration: not recorded
+# Duration: an hour on two cores
 # Environment: torch
 set -eu
-
-# Prints the first table of README.md.
-python -m bench.defaults
-
 here=$(dirname "$0")
-comlad study "$here/late-burst.toml" --out "$here/late-burst"
+
+rm -f "$here/results.csv"
+python "$here/study.py"
+python "$here/report.py"
+comlad study --out "$here" "$here/planned-drift.toml" "$here/momentum.toml"
+
+# These print the remaining tables of README.md.
+python "$here/costs.py"
+python -m bench.defaults

@@ -12,6 +12,8 @@ ATTACKS_ON_AUDITS = {
     "late burst, alarm only": ATTACKS["late burst"],
     "rollback relay": {"kind": "relay.py:RollbackRelay"},
 }
+# These face only the late burst, and their time is not modeled.
+UNTIMED_DEFENSES = ("default", "ARC + Phocas")
 LONG_AUDITS = "audits, ten times as long"
 
 
@@ -32,10 +34,14 @@ def experiment(defense: str) -> dict:
     tables["sampling"]["batch_size"] = 16
     tables["local"]["steps"] = 18
     del tables["audit"]
-    del tables["aggregator"]  # the preset's default is NNM with the trimmed mean
+    del tables["aggregator"]
     # Only audits need stateless devices. The others gain from their moments and error feedback.
     tables["local"]["optimizer"]["stateless"] = False
-    if defense == "validated weights":
+    if defense == "NNM + trimmed mean":
+        tables["aggregator"] = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+    elif defense == "ARC + Phocas":
+        tables["aggregator"] = {"kind": "phocas", "before": [{"kind": "arc"}]}
+    elif defense == "validated weights":
         tables["aggregator"] = {"kind": "validated-weights"}
         tables["problem"]["validation"] = "task.py:validation_text"
     elif defense == "low-bandwidth":

@@ -11,6 +11,7 @@ from defenses import (
     DEFENSES,
     LASTING_ATTACKS,
     LONG_AUDITS,
+    UNTIMED_DEFENSES,
     experiment,
     shortened,
     with_attack,
@@ -47,7 +48,8 @@ EXCHANGE_MS = 160  # about the time that the example's messages spend on the lin
 
 
 class Run(NamedTuple):
-    # "full", "one machine", "timing" without a loss, or "short" and "until caught" to rank attacks
+    # "full", "one machine", "timing" without a loss, "untimed" without a time, or "short" and
+    # "until caught" to rank attacks
     size: str
     method: str
     attack: str
@@ -68,6 +70,7 @@ def all_runs() -> list[Run]:
     for attack in ["none", *FULL_SIZE_ATTACKS["audits"]]:
         runs.append(Run("full", LONG_AUDITS, attack, SEEDS[0]))
     runs += [Run("timing", "audits", "rollback relay", seed) for seed in SEEDS]
+    runs += [Run("untimed", defense, "late burst", SEEDS[0]) for defense in UNTIMED_DEFENSES]
     return runs
 
 
@@ -87,8 +90,11 @@ def compute(run: Run) -> dict:
         summary = train(shortened(tables), changes)
         return run._asdict() | {"loss": summary["metrics"]["held_out_loss"]}
 
+    changes["problem.split_among"] = "all"  # the attackers' share of the text is lost
+    if run.size == "untimed":
+        return run._asdict() | {"loss": train(tables, changes)["metrics"]["held_out_loss"]}
+
     changes |= {
-        "problem.split_among": "all",  # the attackers' share of the text is lost
         "network.profile": "lte",
         "network.compute_s": costs[f"{run.method}: compute_s"],
         "network.server.aggregate_s": costs[f"{run.method}: aggregate_s"],

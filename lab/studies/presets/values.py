@@ -1,0 +1,8 @@
+"""The value of the tables whose runs differ in length."""
+
+from comlad_lab.study import RunResult
+
+
+def final_accuracy(run: RunResult) -> float:
+    """Unlike the value "accuracy", this does not stop at the end of the shortest run."""
+    return run.final["accuracy"]
