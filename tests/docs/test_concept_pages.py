@@ -123,8 +123,6 @@ def test_each_defense_trains_under_attack(
         rows = [f"{x},{y},{int(x > y)}\n" for x, y in rng.normal(size=(300, 2))]
         Path(name).write_text("x,y,label\n" + "".join(rows), "utf-8")
     tables = {"rounds": 20, "attack": {"kind": "sign-flip"}}
-    if "local optimizer" in row[3]:
-        tables["local"] = {"steps": 10, "optimizer": {"kind": "sgd", "learning_rate": 0.1}}
     changes = {
         "devices": {"count": 10, "byzantine": 3},
         "problem.kind": "softmax-regression",

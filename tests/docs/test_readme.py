@@ -1,41 +1,56 @@
 """The code and the numbers in the README; integration/test_tutorial.py runs its commands."""
 
+import csv
 import re
+from functools import partial
 from pathlib import Path
+from statistics import mean
 
 import numpy as np
 import pytest
 from support.document_text import code_blocks, read_page
-from support.example_copies import run_script
+from support.example_copies import EXAMPLES, run_script
 
 import comlad
-from comlad_lab.study import read_study, study_file
+from comlad.algorithms.attacks import standard_attacks
+from comlad_lab.study import read_study
 
 README = read_page("README.md")
+# Maps a part of each row's label to the method's name in the demo.
+METHODS = {
+    "Plain averaging": "no defense (mean)",
+    "[Byz-DM21]": "Byz-DM21",
+    "[Com-LAD]": "Com-LAD (paper), load 3",
+    "with momentum": "Com-LAD with momentum",
+    "low-bandwidth": "low-bandwidth, load 3",
+}
 BEFORE_THE_LOOP = """
-from types import SimpleNamespace
+from itertools import repeat
 import numpy as np
 import comlad
 
 model = {"weights": np.zeros(2, np.float32)}
-loader = SimpleNamespace(dataset=[0])
+dataset = [0]
+batches = repeat(dataset)
 optimizer = None
 
-def train_one_epoch(model, loader, optimizer):
+def train_step(model, optimizer, batch):
     model["weights"] += 1
 
 """
 
 
-def frontier_accuracy(method: str) -> float:
-    """The worst-case accuracy of a method on digits."""
-    tables = read_page("lab/studies/frontier/tables.md")
-    return float(re.findall(rf"\| {re.escape(method)} \| ([\d.]+) ± ", tables)[0])
+def published(study: str, column: str, **labels: str) -> float:
+    """The mean of a column over the runs with these labels."""
+    rows = csv.DictReader(read_page(f"lab/studies/{study}/results.csv").splitlines())
+    return mean(float(row[column]) for row in rows if labels.items() <= row.items())
 
 
-def test_states_the_accuracies_under_the_strongest_attacks() -> None:
-    assert f"Our preset keeps {frontier_accuracy('Low-bandwidth preset'):.0%} " in README
-    assert f"takes Com-LAD to {frontier_accuracy('Com-LAD, load 3'):.0%} " in README
+def test_states_the_accuracy_under_the_tailored_attack() -> None:
+    defense = "Com-LAD with momentum, one class per subset"
+    accuracy = published("presets/planned-drift", "accuracy", defense=defense)
+
+    assert f"takes Com-LAD with momentum to {accuracy:.0%}." in README
 
 
 def test_states_the_speed_ups_of_the_defenses_with_local_training() -> None:
@@ -48,27 +63,31 @@ def test_states_the_speed_ups_of_the_defenses_with_local_training() -> None:
     assert f"between {min(attacked):.1f} and {max(attacked):.1f}×" in README
 
 
+@pytest.mark.parametrize(("label", "method"), METHODS.items())
+def test_shows_the_published_results_of_the_demos_methods(label: str, method: str) -> None:
+    result = partial(published, "load/methods", method=method)
+    unattacked = result("accuracy", attack="no attack")
+    flipped = result("accuracy", attack="sign-flip")
+    worst = min(result("accuracy", attack=attack) for attack in standard_attacks())
+    payload = result("bytes_up") + result("bytes_down")
+
+    (row,) = re.findall(rf"(?m)^\|.*{re.escape(label)}.*", README.replace("*", ""))
+
+    assert row.endswith(f"| {unattacked:.0%} | {flipped:.0%} | {worst:.0%} | {payload:,.0f} B |")
+
+
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("label", "method"),
-    [
-        ("Plain averaging", "no defense (mean)"),
-        ("Com-LAD", "Com-LAD (paper), load 3"),
-        ("Byz-DM21", "Byz-DM21"),
-        ("low-bandwidth", "low-bandwidth, load 3"),
-    ],
-)
-def test_shows_the_results_of_the_demo(label: str, method: str) -> None:
-    plain_text = re.sub(r"[*,]", "", README)
-    ((percent, payload),) = re.findall(rf"{label}.* \| (\d+)% \| (\d+) B", plain_text)
-    variants = {str(variant): variant for variant in read_study(study_file("demo")).variants()}
+@pytest.mark.parametrize("method", METHODS.values())
+def test_the_documented_study_gives_the_published_results(method: str) -> None:
+    (command,) = code_blocks(read_page("lab/studies/load/README.md"), "sh")
+    study = read_study(EXAMPLES.parent / command.strip().removeprefix("comlad study "))
+    labels = {"method": method, "attack": "sign-flip"}
+    variant = next(each for each in study.variants() if each.labels == labels)
 
-    run = comlad.run(variants[method].tables, progress=False)
+    run = comlad.run(variant.tables, {"seed": 21}, progress=False)
 
-    per_round = run.summary["traffic"]["per_round"]
-    measured = sum(per_round[way]["payload"]["median"] for way in ("up", "down"))
-    assert measured == pytest.approx(int(payload), rel=0.01)
-    assert 100 * run.metrics["accuracy"] == pytest.approx(int(percent), abs=1)
+    expected = published("load/methods", "accuracy", seed="21", **labels)
+    assert run.metrics["accuracy"] == pytest.approx(expected, abs=0.01)
 
 
 @pytest.mark.long
@@ -78,4 +97,4 @@ def test_the_wrapped_loop_trains_after_init(tmp_path: Path) -> None:
 
     run_script("comlad init train.py\ncomlad run experiment.toml --set rounds=3", tmp_path)
 
-    assert np.load(tmp_path / "out/train/model.npy").tolist() == [3, 3]  # each epoch adds 1
+    assert np.load(tmp_path / "out/train/model.npy").tolist() == [60, 60]  # each step adds 1
