@@ -21,7 +21,8 @@ PRESET, ESTIMATOR, LOCAL, OVERLAP = map(tomllib.loads, code_blocks(COMPRESSION, 
 EXPERIMENT = tomllib.loads(code_blocks(read_page("docs/reference/experiment.md"), "toml")[0])
 DEFENSES = read_page("docs/concepts/choosing-a-defense.md")
 (DEFENSE,) = map(tomllib.loads, code_blocks(DEFENSES, "toml"))
-_, *DEFENSE_ROWS = [row.split(" | ") for row in re.findall(r"(?m)^\| (.+) \|$", DEFENSES)]
+CHOICES, _, _ = DEFENSES.partition("\n## ")
+_, *DEFENSE_ROWS = [row.split(" | ") for row in re.findall(r"(?m)^\| (.+) \|$", CHOICES)]
 
 
 def written(**tables: Any) -> dict[str, Any]:

@@ -34,3 +34,13 @@ def test_interpolates_the_time_of_one_machine_geometrically(tmp_path: Path) -> N
     results = runpy.run_path(str(STUDY / "report.py"))["Results"](file)
 
     assert results.speed_ups("audits", "none") == pytest.approx([4])
+
+
+def test_quotes_the_untimed_runs() -> None:
+    results = runpy.run_path(str(STUDY / "report.py"))["Results"](STUDY / "results.csv")
+    losses = {row["method"]: float(row["loss"]) for row in results.rows if row["size"] == "untimed"}
+
+    page = read_page(STUDY / "README.md")
+
+    assert f"The test loss is {losses['default']:.3f}," in page
+    assert f"Phocas reaches {losses['ARC + Phocas']:.3f}," in page

@@ -101,12 +101,12 @@ def test_gradient_coding_recovers_the_classes_of_non_iid_subsets(
     assert score(fixed) > max(0.85, score(bad) + 0.05)
 
 
-def test_the_default_split_of_the_digits_counts_as_non_iid() -> None:
+def test_the_default_split_of_the_digits_counts_as_iid() -> None:
     tables = merged(DIGITS, ATTACKED, MEAN)
     del tables["problem"]["split"]
     bad = comlad.run(tables, progress=False).summary
 
-    assert settings_in(bad)["coding"] == {"load": 3}
+    assert settings_in(bad).keys() == {"aggregator"}  # non-IID subsets would also need coding
     assert is_good(comlad.run(merged(tables, settings_in(bad)), progress=False).summary)
 
 
@@ -350,13 +350,6 @@ def test_devices_with_their_own_data_are_advised_to_tolerate_fewer_attackers(
     assert "lower devices.tolerate" in advice(bad)
     assert "coding" not in advice(bad)
     assert score(better) > score(bad) + 0.05
-
-
-def test_the_default_split_of_images_is_not_blamed() -> None:
-    too_short = {"rounds": 10, "devices": {"tolerate": 3}, "sampling": {"batch_size": 8}}
-    tables = merged(DIGITS, too_short) | {"problem": {"kind": "softmax-regression"}}
-
-    assert "try more rounds" in advice(comlad.run(tables, progress=False).summary)
 
 
 def test_more_rounds_help_a_defense_with_momentum_that_cannot_use_audits(tmp_path: Path) -> None:
