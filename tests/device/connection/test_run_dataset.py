@@ -37,8 +37,7 @@ class Server:
         tables = {
             "rounds": 1,
             "devices": {"count": 4},
-            "problem": {"kind": "softmax-regression", "data": "images.npz", "split": "label"}
-            | (problem or {}),
+            "problem": {"kind": "softmax-regression", "data": "images.npz"} | (problem or {}),
             "coding": {"load": 2, "tasks": "rotating"},
             "step": {"learning_rate": 0.1},
         }
@@ -95,7 +94,7 @@ def test_fetches_no_index_without_a_cache_or_a_copy() -> None:
     "changes",
     [
         {"seed": 7},
-        {"problem": {"split": "iid"}},
+        {"problem": {"split": "label"}},
         {"problem": {"split": "dirichlet"}},
         {"problem": {"sizes": [5, 6, 7, 222]}},
         ATTACKED,
@@ -119,9 +118,10 @@ def test_reuses_samples_that_were_compressed_differently(monkeypatch: pytest.Mon
 
 
 def test_a_device_with_fixed_tasks_caches_only_its_own_samples() -> None:
-    Server(coding=FIXED).join(CACHE)
+    by_label = {"split": "label"}
+    Server(by_label, coding=FIXED).join(CACHE)
 
-    assert Server(coding=FIXED, seed=7).join(CACHE) == ["index"]  # it keeps class 0
+    assert Server(by_label, coding=FIXED, seed=7).join(CACHE) == ["index"]  # it keeps class 0
     assert Server().join(CACHE) == BOTH
 
 

@@ -27,7 +27,7 @@ def prepared(attack: dict[str, Any] | None, **tables: Any) -> PreparedRun:
     experiment = {
         "rounds": 3,
         "devices": {"count": 6, "byzantine": [1, 4] if attack else 0, "deadline_s": PATIENCE_S},
-        "problem": {"kind": "softmax-regression", "data": "digits"},
+        "problem": {"kind": "softmax-regression", "data": "digits", "split": "label"},
         "aggregator": {"kind": "mean"},
         "step": {"learning_rate": 0.5},
     }
