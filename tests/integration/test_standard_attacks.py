@@ -16,7 +16,7 @@ from comlad_server.setup import prepare
 DIGITS: dict[str, Any] = {
     "rounds": 4,
     "devices": {"count": 10, "byzantine": 3},
-    "problem": {"kind": "softmax-regression", "data": "digits"},
+    "problem": {"kind": "softmax-regression", "data": "digits", "split": "label"},
     "coding": {"load": 3, "tasks": "redrawn"},
     "estimator": {"kind": "momentum", "momentum": 0.8, "start": "cold"},
     "aggregator": {"kind": "caf"},
