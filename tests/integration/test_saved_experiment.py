@@ -19,6 +19,7 @@ from comlad.experiment import (
     _toml_tables,
     read_experiment,
     read_experiment_file,
+    with_saved_defaults,
     write_experiment,
 )
 from comlad.problems.datasets import SampleData
@@ -259,6 +260,14 @@ class TestRunOfVersion050:
 
         with pytest.raises(ConfigError, match="different training data"):
             comlad.run("own.toml", changes, out="out", resume=True)
+
+
+def test_a_problem_without_the_key_split_can_resume() -> None:
+    problem = {"kind": "language-model", "model": "owner/model", "data": "notes.txt"}
+    experiment = read_experiment(BASE | {"problem": problem}, Path.cwd())
+    write_experiment_file(Path("out"), experiment)
+
+    assert with_saved_defaults(experiment, Path("out")) == experiment
 
 
 def test_refuses_to_change_the_record() -> None:

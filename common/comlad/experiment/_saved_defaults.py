@@ -45,7 +45,8 @@ def with_saved_defaults(experiment: Experiment, directory: Path) -> Experiment:
     is_same_problem = experiment.chosen["problem"] == rederived.chosen["problem"]
     if is_same_problem and isinstance(problem, SampleData):
         assert isinstance(saved.problem, SampleData)
-        changes["problem"] = replace(problem, split=saved.problem.split)
+        if problem.split != saved.problem.split:  # a language model's split cannot be replaced
+            changes["problem"] = replace(problem, split=saved.problem.split)
     return replace(experiment, **changes)
 
 
