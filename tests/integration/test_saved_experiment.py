@@ -213,6 +213,13 @@ class TestChangedDefault:
         assert np.array_equal(resumed.model, expected.model)
 
     @pytest.mark.usefixtures("first")
+    @pytest.mark.parametrize("changes", [{"seed": 4}, {"audit": {}}])
+    def test_applies_to_a_different_run_in_the_same_directory(self, changes: Tables) -> None:
+        experiment = read_experiment(BASE | changes)
+
+        assert with_saved_defaults(experiment, Path("out")) == experiment
+
+    @pytest.mark.usefixtures("first")
     def test_is_refused_in_a_resume_if_the_user_asks_for_it(self) -> None:
         with pytest.raises(ConfigError, match="aggregator"):
             comlad.run(BASE | MEDIAN, {"rounds": 5}, out="out", resume=True)
@@ -260,6 +267,13 @@ class TestRunOfVersion050:
 
         with pytest.raises(ConfigError, match="different training data"):
             comlad.run("own.toml", changes, out="out", resume=True)
+
+
+def test_a_new_run_on_images_resumes_with_its_iid_split() -> None:
+    experiment = read_experiment(BASE | {"problem": {"kind": "softmax-regression"}})
+    write_experiment_file(Path("out"), experiment)
+
+    assert with_saved_defaults(experiment, Path("out")) == experiment
 
 
 def test_a_problem_without_the_key_split_can_resume() -> None:
