@@ -30,7 +30,7 @@ from comlad.experiment._files import (
     read_experiment_file,
 )
 from comlad.experiment._presets import PRESETS
-from comlad.experiment._saved_defaults import read_saved_settings, with_saved_defaults
+from comlad.experiment._saved_defaults import read_rerun_tables, with_saved_defaults
 from comlad.experiment._toml_tables import (
     as_control,
     changed_tables,
@@ -77,7 +77,7 @@ __all__ = [
     "read_attack_options",
     "read_experiment",
     "read_experiment_file",
-    "read_saved_settings",
+    "read_rerun_tables",
     "replaces_table",
     "robust_aggregator",
     "secrets_of",

@@ -90,15 +90,17 @@ def needs_robust_aggregator(devices: Devices, coding: Coding, *, is_audited: boo
     return expects_attackers(devices) and not has_other_defense
 
 
-def unnamed_aggregator_error(preset: str, *, has_table: bool, trains_locally: bool) -> ConfigError:
+def unnamed_aggregator_error(
+    preset: str, defense: dict[str, Any], *, has_table: bool
+) -> ConfigError:
     """The error for a preset that stands for the mean, in a run that needs a robust aggregator.
 
     Args:
         preset: The preset's name in messages.
+        defense: The tables of the run's default defense.
         has_table: Whether the user has written an [aggregator] table, which lacks a `kind`.
-        trains_locally: Whether the devices run a script or take local steps.
     """
-    robust_line = aggregator_line(robust_aggregator(trains_locally=trains_locally))
+    robust_line = aggregator_line(defense["aggregator"])
     mean_line = aggregator_line({"kind": "mean"})
     action = "replace [aggregator] with" if has_table else "add"
     message = (
@@ -108,6 +110,8 @@ def unnamed_aggregator_error(preset: str, *, has_table: bool, trains_locally: bo
         f"  {robust_line}  # withstands f attackers\n"
         f"  {mean_line}  # no defense"
     )
+    if estimator := defense.get("estimator"):
+        message += f"\nWith minibatches, a defense also needs estimator = {inline_toml(estimator)}"
     return ConfigError(message, key="aggregator.kind", code="missing")
 
 

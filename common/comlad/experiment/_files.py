@@ -29,7 +29,7 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._saved_defaults import read_saved_settings, recorded_settings
+from comlad.experiment._saved_defaults import read_rerun_tables, rerun_tables
 from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
 from comlad.problems.datasets import is_table_file
 from comlad.version import __version__
@@ -47,7 +47,7 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
     tables = read_toml(path)
     if is_record(tables) and not overrides:
         with error_context(f"{path}:"):
-            experiment = read_experiment(recorded_settings(tables, directory), directory)
+            experiment = read_experiment(rerun_tables(tables, directory), directory)
         return replace(experiment, chosen=tables["chosen"])
 
     is_saved = is_saved_by_run(path)
@@ -59,7 +59,7 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
 
     has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
     if has_record and changed == tables and not was_edited(directory):
-        return replace(experiment, recorded=read_saved_settings(directory))
+        return replace(experiment, recorded=read_rerun_tables(directory))
     return replace(experiment, override_warnings=override_warnings(tables, overrides))
 
 

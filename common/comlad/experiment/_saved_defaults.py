@@ -28,7 +28,7 @@ def with_saved_defaults(experiment: Experiment, directory: Path) -> Experiment:
     """
     try:
         record = read_record(directory)
-        saved = read_experiment(recorded_settings(record, directory), directory)
+        saved = read_experiment(rerun_tables(record, directory), directory)
         # The user's original settings, with today's defaults.
         rederived = read_experiment(without_removed_keys(record["chosen"]), directory)
     except ConfigError:
@@ -50,12 +50,12 @@ def with_saved_defaults(experiment: Experiment, directory: Path) -> Experiment:
     return replace(experiment, **changes)
 
 
-def read_saved_settings(directory: Path) -> dict[str, Any]:
+def read_rerun_tables(directory: Path) -> dict[str, Any]:
     """Read the tables that repeat a saved run; raises ConfigError if they are unreadable."""
-    return recorded_settings(read_record(directory), directory)
+    return rerun_tables(read_record(directory), directory)
 
 
-def recorded_settings(record: Mapping[str, Any], directory: Path) -> dict[str, Any]:
+def rerun_tables(record: Mapping[str, Any], directory: Path) -> dict[str, Any]:
     """The tables that repeat a run, given the contents and the directory of its resolved.toml.
 
     Raises:

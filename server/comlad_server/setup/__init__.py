@@ -7,11 +7,7 @@ feature has a module in `_features`.
 from comlad_server.setup._checks import check_device_data, check_weights
 from comlad_server.setup._description import describe_data, describe_run
 from comlad_server.setup._distribution import data_digests_for, subsets_for, training_data
-from comlad_server.setup._features.local_training import (
-    sends_model_changes,
-    sgd_step,
-    trains_locally,
-)
+from comlad_server.setup._features.local_training import sends_model_changes, sgd_step
 from comlad_server.setup._membership_changes import check_membership_change
 from comlad_server.setup._on_devices import (
     with_device_data,
@@ -41,7 +37,6 @@ __all__ = [
     "start_tables",
     "subsets_for",
     "training_data",
-    "trains_locally",
     "with_device_data",
     "with_earlier_scales",
     "with_remote_data",

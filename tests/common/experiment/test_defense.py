@@ -272,6 +272,18 @@ class TestFedAvg:
         with pytest.raises(ConfigError, match=r"top (level )?of the file, before the first table"):
             read_experiment(tables)
 
+    def test_suggests_the_whole_default_defense_for_minibatch_gradients(self) -> None:
+        with pytest.raises(ConfigError) as raised:
+            read(f"{BATCHES} preset=fedavg")
+        _, aggregator, _, last_line = str(raised.value).splitlines()
+        _, _, estimator = last_line.partition("also needs ")
+
+        fixed = read(f"{BATCHES} preset=fedavg", BASE | tomllib.loads(f"{aggregator}\n{estimator}"))
+
+        default = read(BATCHES)
+        assert fixed.aggregator == default.aggregator
+        assert fixed.estimator == default.estimator
+
     def test_validated_fedavg_names_its_own_aggregator(self) -> None:
         validation = "problem.kind=softmax-regression problem.validation=samples.csv"
 

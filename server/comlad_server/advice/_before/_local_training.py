@@ -9,14 +9,14 @@ from comlad.algorithms.optimizers import StepCapabilities
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rounds.stages import skipped_decay_notice
-from comlad_server.setup import sends_model_changes, sgd_step, trains_locally
+from comlad_server.setup import sends_model_changes, sgd_step
 
 USE_ROUND_ROBIN = 'use preset = "robust-fine-tuning"'
 
 
 def local_training_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn if the devices train locally, and the other settings do not suit that."""
-    if not trains_locally(experiment):
+    if not experiment.trains_locally:
         return
     yield from _learning_rate_warnings(experiment)
     yield from _compression_warnings(experiment)

@@ -96,7 +96,7 @@ def find_concerns(
     concerns: dict[int, Concern] = {}
     has_groups = False
     concerns.update(_high_initial_losses(all_updates, devices))
-    uses_scripts = experiment.get("problem", {}).get("kind") == "script"
+    uses_scripts = has_script_problem(experiment)
     initial_norm = records.updates.initial_norm or 0
     unusual_norms = partial(
         _unusual_norms, samples=samples, initial_norm=initial_norm, uses_scripts=uses_scripts
@@ -287,6 +287,11 @@ def _ignored_devices(
         if updates.chances >= _MIN_CHANCES and updates.influence < _MIN_INFLUENCE * expected:
             evidence = f"{updates.influence / steps:.1%} instead of {expected / steps:.1%}"
             yield device, Concern("ignored", evidence, is_relative=False)
+
+
+def has_script_problem(experiment: Mapping[str, Any]) -> bool:
+    """Return True if the devices run the user's training script."""
+    return bool(experiment.get("problem", {}).get("kind") == "script")
 
 
 def _keeps_data_apart(experiment: Mapping[str, Any]) -> bool:

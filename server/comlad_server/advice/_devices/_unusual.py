@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from comlad.errors import Notice, join_names
-from comlad_server.advice._devices._checks import Concerns
+from comlad_server.advice._devices._checks import Concerns, has_script_problem
 from comlad_server.records import MAX_DESCRIBED, DeviceReview, name_devices
 
 # The usual causes of each kind of concern about a device that may be broken.
@@ -61,8 +61,7 @@ def _broken_device_warnings(review: DeviceReview, concerns: Concerns) -> Iterato
         for device, concern in concerns.by_device.items()
         if concern.kind in _CAUSES and device not in review.attackers
     ]
-    uses_scripts = review.experiment.get("problem", {}).get("kind") == "script"
-    causes = _SCRIPT_CAUSES if uses_scripts else _CAUSES
+    causes = _SCRIPT_CAUSES if has_script_problem(review.experiment) else _CAUSES
     for device in devices[:MAX_DESCRIBED]:
         kind, evidence, _ = concerns.by_device[device]
         text = f"check {name_devices([device], review.devices)}: {evidence}; {causes[kind]}"

@@ -27,11 +27,6 @@ class LocalSteps(Feature):
         return {"local": replace(local, learning_rate=step.learning_rate)}
 
 
-def trains_locally(experiment: Experiment) -> bool:
-    """Return True if a device does more in a round than compute one gradient."""
-    return experiment.local.steps > 1 or sends_model_changes(experiment)
-
-
 def sends_model_changes(experiment: Experiment) -> bool:
     """Return True if an update is a model difference instead of a gradient."""
     return experiment.local.optimizer is not None or experiment.uses_scripts
