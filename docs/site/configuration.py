@@ -34,9 +34,10 @@ _INLINE_TABLES = ("outage", "trace")
 _MIN_SHARED = 3
 _DEFAULT_AGGREGATOR = (
     'If f > 0 (see `devices.tolerate`), the default kind is `"trimmed-mean"`, with '
-    '`before = [{ kind = "nnm" }]`. Scripts and local steps get `arc` before `nnm`, and minibatch '
-    'gradients get worker momentum. If f = 0, or with audits or DRACO, the kind is `"mean"`. See '
-    "[Choosing a defense](../concepts/choosing-a-defense.md)."
+    '`before = [{ kind = "nnm" }]`. Scripts and local steps get `arc` before `nnm`. If f = 0, or '
+    'with audits or DRACO, the kind is `"mean"`. '
+    "[The default defense](../concepts/choosing-a-defense.md#the-default-defense) may also add "
+    "worker momentum."
 )
 
 

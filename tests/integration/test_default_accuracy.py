@@ -45,6 +45,26 @@ def test_attackers_cannot_hide_in_the_noise_of_small_batches() -> None:
     assert accuracy(batches | attack) > accuracy(batches | PLAIN_AVERAGING) - 0.1
 
 
+def test_worker_momentum_defends_adam_and_costs_little() -> None:
+    adam = {"sampling.batch_size": 32, "step": {"kind": "adam", "learning_rate": 0.02}}
+    attacked = adam | {"devices.byzantine": 3, "attack.kind": "whitened-oppose"}
+
+    assert accuracy(attacked) > accuracy(attacked | {"estimator.kind": "plain"}) + 0.1
+    # With a momentum of 0.9, Adam loses about 20 points.
+    assert accuracy(adam) > accuracy(adam | PLAIN_AVERAGING) - 0.03
+
+
+def test_the_default_defense_keeps_server_momentum_stable() -> None:
+    regression = DIGITS | {
+        "problem": {"kind": "ridge-regression", "data": "diabetes"},
+        "sampling": {"batch_size": 16},
+        "step": {"learning_rate": 0.1, "momentum": 0.9},
+    }
+
+    # It diverges with a worker momentum of 0.5.
+    assert (comlad.run(regression, progress=False).metrics["r2"] or 0) > 0.4
+
+
 def test_audited_com_lad_keeps_all_classes() -> None:
     com_lad = {"preset": "com-lad", "problem.split": "label"}
 

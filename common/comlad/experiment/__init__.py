@@ -12,6 +12,7 @@ from comlad.experiment._defense import (
     audited_aggregator,
     naming_default_defense,
     robust_aggregator,
+    worker_momentum,
 )
 from comlad.experiment._descriptions import (
     DescriptionLine,
@@ -84,5 +85,6 @@ __all__ = [
     "selects_external_attack",
     "suggest_default_defense",
     "with_saved_defaults",
+    "worker_momentum",
     "write_experiment",
 ]

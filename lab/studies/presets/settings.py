@@ -35,6 +35,7 @@ METHODS = {
         "coding": {"tasks": "rotating"},
         "compressor": {"index": "common"},
     },
+    "byz-dm21, CAF": {"preset": "byz-dm21", "aggregator": {"kind": "caf", "before": []}},
     **CANDIDATES,
     **{
         f"load {load}": {"preset": "low-bandwidth", "coding": {"load": load}}
@@ -72,10 +73,14 @@ def local_steps(steps: int, optimizer: str, rounds: int) -> dict:
     }
 
 
+SERVER_ADAM = {"step": {"kind": "adam", "learning_rate": 0.02}}
+SERVER_MOMENTUM = {"step": {"learning_rate": 0.05, "momentum": 0.9}}
 UPDATES = {
     "full gradient": gradients(),
     "batch of 8": gradients(batch_size=8),
     "batch of 32": gradients(batch_size=32),
+    "batch of 32 with server Adam": gradients(batch_size=32) | SERVER_ADAM,
+    "batch of 32 with server momentum": gradients(batch_size=32) | SERVER_MOMENTUM,
     "2 SGD steps": local_steps(2, "sgd", rounds=100),
     "10 SGD steps": local_steps(10, "sgd", rounds=20),
     "5 AdamW steps": local_steps(5, "adamw", rounds=20),
@@ -135,12 +140,21 @@ DEFAULTS = {
         *FOR_SHARED_DATA,
         "com-lad, momentum",
         "com-lad, audits",
+        "byz-dm21, CAF",
     ),
     Setting("digits", "batch of 8", 1, 4, "unequal"): FOR_GRADIENTS,
     Setting("table", "batch of 8", 3, 10, "unequal"): FOR_GRADIENTS,
     Setting("network", "batch of 32", 1, 4): (*FOR_GRADIENTS, *FOR_SHARED_DATA),
+    Setting("network", "batch of 32", 3, 10): (NO_PRESET,),
     Setting("network", "batch of 8", 3, 10): (NO_PRESET,),
-    Setting("digits", "2 SGD steps", 3, 10): (NO_PRESET, "diloco", "robust-fine-tuning"),
+    Setting("digits", "batch of 32 with server Adam", 3, 10): (NO_PRESET,),
+    Setting("digits", "batch of 32 with server momentum", 3, 10): (NO_PRESET,),
+    Setting("digits", "2 SGD steps", 3, 10): (
+        NO_PRESET,
+        "diloco",
+        "robust-fine-tuning",
+        "ARC, CAF",
+    ),
     Setting("digits", "10 SGD steps", 3, 10): (*FOR_LOCAL_STEPS, *MORE_FOR_LOCAL_STEPS, "diloco"),
     Setting("digits", "10 SGD steps", 1, 4, "weighted"): (*FOR_LOCAL_STEPS, *MORE_FOR_LOCAL_STEPS),
     Setting("table", "10 SGD steps", 3, 10, "unequal"): (*FOR_LOCAL_STEPS, *MORE_FOR_LOCAL_STEPS),

@@ -4,5 +4,6 @@ from comlad_lab.study import RunResult
 
 
 def final_accuracy(run: RunResult) -> float:
-    """Unlike the value "accuracy", this does not stop at the end of the shortest run."""
+    """Final test accuracy."""
+    # The built-in value "accuracy" stops at the end of the shortest run.
     return run.final["accuracy"]

@@ -147,7 +147,6 @@ class TestWorkerMomentum:
             "local.steps=2",
             OPTIMIZER,
             "step.momentum=0.9",
-            "step.kind=adam",
             "estimator.kind=plain",
             "aggregator.kind=median",
             "preset=com-lad",
@@ -157,6 +156,12 @@ class TestWorkerMomentum:
     )
     def test_is_not_added_otherwise(self, settings: str) -> None:
         assert read(f"{BATCHES} {settings}").estimator == ESTIMATORS.read({"kind": "plain"})
+
+    @pytest.mark.parametrize("step", ["adam", "fedadam", "fedyogi", "normalized-sgd"])
+    def test_is_lower_with_normalized_steps(self, step: str) -> None:
+        expected = ESTIMATORS.read({"kind": "momentum", "start": "cold", "momentum": 0.5})
+
+        assert read(f"{BATCHES} step.kind={step}").estimator == expected
 
     def test_is_part_of_the_advice_for_an_undefended_run(self) -> None:
         undefended = read(f"{BATCHES} aggregator.kind=mean")
