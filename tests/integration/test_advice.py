@@ -66,7 +66,8 @@ def settings_in(summary: Tables) -> Tables:
 
 
 def score(summary: Tables) -> float:
-    return float(summary["metrics"].get("balanced_accuracy") or summary["metrics"]["r2"])
+    metrics = summary["metrics"]
+    return float(metrics.get("balanced_accuracy", metrics.get("r2")))
 
 
 def is_good(summary: Tables) -> bool:
@@ -225,6 +226,28 @@ def test_every_defeated_defense_is_named_with_a_fix(changes: Tables, tables: set
     assert is_good(run(ATTACKED, changes, settings))
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [
+        NON_IID | {"preset": "com-lad"},
+        {"preset": "com-lad", "sampling": {"batch_size": 8}},
+        {
+            "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
+            "sampling": {"batch_size": 8},
+        },
+    ],
+)
+def test_momentum_stops_an_attack_that_hides_in_noise(changes: Tables) -> None:
+    attack = {"attack": {"kind": "whitened-oppose"}}
+    bad = run(ATTACKED, attack, changes)
+
+    fixed = run(ATTACKED, attack, changes, settings_in(bad))
+
+    assert settings_in(bad)["estimator"]["kind"] == "momentum"
+    assert score(bad) < 0.5
+    assert score(fixed) > 0.8
+
+
 def test_rare_audits_survive_an_overflow_because_of_the_loss_alarm() -> None:
     summary = run(ATTACKED, OVERFLOWING, MEAN, {"audit": {"per_round": 0.05}})
 
@@ -355,8 +378,9 @@ def test_devices_with_their_own_data_are_advised_to_tolerate_fewer_attackers(
 def test_more_rounds_help_a_defense_with_momentum_that_cannot_use_audits(tmp_path: Path) -> None:
     bad = run_on_own_data(tmp_path, NOISY, is_iid=True)
 
-    assert "slow the training, so increase rounds" in advice(bad)
-    assert is_good(run_on_own_data(tmp_path, NOISY, {"rounds": 200}, is_iid=True))
+    assert "slow the training, so increase rounds and use larger batches" in advice(bad)
+    fix = {"rounds": 200, "sampling": {"batch_size": 64}}
+    assert is_good(run_on_own_data(tmp_path, NOISY, fix, is_iid=True))
 
 
 def test_larger_batches_strengthen_a_defense_that_cannot_use_audits(tmp_path: Path) -> None:

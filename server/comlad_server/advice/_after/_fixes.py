@@ -16,7 +16,7 @@ import numpy as np
 from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.algorithms.coding import Cyclic, DecodableCoding, cyclic_load
 from comlad.algorithms.estimators import ESTIMATORS, ByzDm21, Vector
-from comlad.config import fresh_copy
+from comlad.config import fresh_copy, inline_toml
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
@@ -24,6 +24,7 @@ from comlad.experiment import (
     audited_aggregator,
     robust_aggregator,
     suggest_default_defense,
+    worker_momentum,
 )
 from comlad.problems import Pretrained
 from comlad.problems.datasets import SampleData, weights_by_samples
@@ -175,11 +176,11 @@ def _advise_on_tolerance(run: PreparedRun) -> str:
 
 
 def _stronger_defense(run: PreparedRun) -> str:
-    """The next step: the default defense, a higher load, audits, or an audit of every update."""
+    """The next step: the default defense, momentum, a higher load, audits, or more audits."""
     experiment = run.experiment
     if experiment.audit is not None:
         return f"set audit.per_round = {experiment.devices.participants} and {_CLIPPED_MEAN_LINE}"
-    if settings := _default_defense_settings(run):
+    if settings := _default_defense_settings(run) or _momentum_settings(experiment):
         return f"set {' and '.join(settings)}"
     if coding := _coding_settings(run):
         return f"set {coding}; a strong attack may need a load close to {experiment.devices.count}"
@@ -188,8 +189,8 @@ def _stronger_defense(run: PreparedRun) -> str:
     can_recompute = not (experiment.has_device_data or experiment.uses_scripts)
     if can_recompute and _is_valid(experiment, audit=Audit(), aggregator=clipped_mean):
         return f"set audit.per_round = 1 and {_CLIPPED_MEAN_LINE}"
-    if experiment.estimator.has_momentum:  # it has already averaged out most of the noise
-        return "attackers slow the training, so increase rounds"
+    if experiment.estimator.has_momentum:  # it starts slowly, so larger batches are not enough
+        return "attackers slow the training, so increase rounds and use larger batches"
     return "attackers hide in the noise of the honest updates, so use larger batches"
 
 
@@ -202,6 +203,20 @@ def _default_defense_settings(run: PreparedRun) -> list[str]:
     if coding := _first_coding_settings(run):
         settings.append(coding)
     return settings
+
+
+def _momentum_settings(experiment: Experiment) -> list[str]:
+    """The settings that average out the noise of minibatches, or of Com-LAD's tasks and masks."""
+    momentum = worker_momentum(experiment.devices, experiment.step)
+    if not momentum or experiment.trains_locally or "estimator" in experiment.chosen:
+        return []
+
+    estimator = f"estimator = {inline_toml(momentum)}"
+    if experiment.preset_name == "com-lad" and not experiment.overridden_tables:
+        return [estimator, 'coding.tasks = "rotating"', 'compressor.index = "common"']
+    if experiment.sampling.batch_size is not None and not experiment.estimator.has_momentum:
+        return [estimator]
+    return []
 
 
 def _first_coding_settings(run: PreparedRun) -> str | None:
