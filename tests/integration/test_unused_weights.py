@@ -74,6 +74,7 @@ def test_a_chosen_decay_gets_a_warning_until_it_is_zero() -> None:
     assert IGNORED in codes(before_run(digits(LOW_BANDWIDTH)))
     assert IGNORED not in codes(before_run(digits(LOW_BANDWIDTH, DECAY | {"weight_decay": 0})))
     assert IGNORED not in codes(before_run(digits({"preset": "robust-fine-tuning"})))
+    assert IGNORED not in codes(before_run(digits({"preset": {"kind": "diloco", "bits": 4}})))
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,6 @@ class SubsetReader:
             fix = (
                 "train on the subsets that it lists, or remove [coding] from the experiment; "
                 'the presets "com-lad" and "low-bandwidth" also set [coding], so replace them with '
-                '"byz-dm21" or "robust-fine-tuning" if each device keeps its own data'
+                '"diloco" if each device keeps its own data'
             )
         raise ConfigError(f"{problem}; {fix}", key="coding", code="conflict")

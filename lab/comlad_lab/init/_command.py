@@ -23,7 +23,7 @@ _WRAPPED_LOOP = """
 
     with comlad.join(model) as run:
         for round in run:
-            ...  # train on the data of device number run.device, for example for one epoch
+            ...  # take a fixed number of steps on the data of device number run.device
             round.send(samples=len(dataset))
 """
 

@@ -31,11 +31,10 @@ def ignored_setting_notice(problem: str, fix: str) -> Notice:
     Warns:
         optimizer-setting-ignored: The run keeps only the signs of the updates. Local learning rates
             therefore do not set the size of a step, and weight decay skips unused weights.
-            Fix: If the setting matters, use `preset = "robust-fine-tuning"`.
+            Fix: If the setting matters, use `preset = { kind = "diloco", bits = 4 }`.
     """
-    return Notice(
-        "optimizer-setting-ignored", f'{problem}; {fix}, or use preset = "robust-fine-tuning"'
-    )
+    preset = 'preset = { kind = "diloco", bits = 4 }'
+    return Notice("optimizer-setting-ignored", f"{problem}; {fix}, or use {preset}")
 
 
 def skipped_decay_notice(weight_decay: float) -> Notice:
