@@ -248,6 +248,23 @@ def test_momentum_stops_an_attack_that_hides_in_noise(changes: Tables) -> None:
     assert score(fixed) > 0.8
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"step": {"momentum": 0.9}},  # a second momentum can diverge
+        {"coding": {"load": 2}},  # the variant was tested only with the preset's own settings
+        {"preset": "byz-dm21", "sampling": {"batch_size": 8}},  # it already has momentum
+    ],
+)
+def test_momentum_is_not_suggested_where_it_may_not_help(changes: Tables) -> None:
+    defeated = {"rounds": 20, "preset": "com-lad", "attack": {"kind": "whitened-oppose"}}
+
+    bad = run(ATTACKED, NON_IID, defeated, changes)
+
+    assert "defeated the defense" in advice(bad)
+    assert "estimator" not in settings_in(bad)
+
+
 def test_rare_audits_survive_an_overflow_because_of_the_loss_alarm() -> None:
     summary = run(ATTACKED, OVERFLOWING, MEAN, {"audit": {"per_round": 0.05}})
 
@@ -379,6 +396,7 @@ def test_more_rounds_help_a_defense_with_momentum_that_cannot_use_audits(tmp_pat
     bad = run_on_own_data(tmp_path, NOISY, is_iid=True)
 
     assert "slow the training, so increase rounds and use larger batches" in advice(bad)
+    assert is_good(run_on_own_data(tmp_path, NOISY, {"rounds": 200}, is_iid=True))
     fix = {"rounds": 200, "sampling": {"batch_size": 64}}
     assert is_good(run_on_own_data(tmp_path, NOISY, fix, is_iid=True))
 

@@ -189,7 +189,7 @@ def _stronger_defense(run: PreparedRun) -> str:
     can_recompute = not (experiment.has_device_data or experiment.uses_scripts)
     if can_recompute and _is_valid(experiment, audit=Audit(), aggregator=clipped_mean):
         return f"set audit.per_round = 1 and {_CLIPPED_MEAN_LINE}"
-    if experiment.estimator.has_momentum:  # it starts slowly, so larger batches are not enough
+    if experiment.estimator.has_momentum:  # momentum starts slowly
         return "attackers slow the training, so increase rounds and use larger batches"
     return "attackers hide in the noise of the honest updates, so use larger batches"
 
