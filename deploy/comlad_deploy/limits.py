@@ -197,9 +197,7 @@ def needs_of_device(prepared: PreparedRun) -> DeviceNeeds:
     method = prepared.method
     problem = prepared.experiment.problem
     uses_threads = isinstance(problem, NeuralNetwork) and not problem.all_cores
-    saves_states = saves_before_reply(
-        method.state, is_audited=prepared.experiment.audit is not None
-    )
+    saves_states = saves_before_reply(method.state)
     return device_needs.estimate_needs(
         method,
         devices=1,

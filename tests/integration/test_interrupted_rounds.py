@@ -13,8 +13,7 @@ from support.simulated_rounds import simulate
 
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
-from comlad.wire import state_chunks
-from comlad_device.client import _stream, _trainer
+from comlad_device.client import _trainer
 from comlad_device.connection import pending_reply, reconnect
 from comlad_server.records import model_sha256
 from comlad_server.setup import prepare
@@ -70,31 +69,6 @@ def test_transfers_continue_from_their_offset(
     assert link.breaks >= 2
     assert summary["model_sha256"] == undisturbed(LARGE | changes)
     assert summary["faults"]["by_device"] == {}
-
-
-def test_an_audit_asks_again_after_a_disconnect(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    tables = SMALL | {"estimator": {"kind": "byz-dm21"}, "audit": {"per_round": 3, "closing": 0}}
-
-    def break_once(request: Any, state: Any, offset: int) -> Any:
-        if request.device == 0 and server.count("gone") == 0:
-            link.break_now()
-            return []
-        return state_chunks(request, state, offset)
-
-    monkeypatch.setattr(_stream, "state_chunks", break_once)
-    with (
-        loopback_server(tables | {"rounds": 4}, tmp_path) as server,
-        server.devices((1, 2)),
-        breaking_link(server.address) as link,
-    ):
-        device = server.connect((0,), address=link.address)
-        summary = server.finish()
-        device.cancel()
-
-    assert server.count("gone") == 1
-    assert summary["audit"]["caught"] == []
 
 
 class Computations:

@@ -165,12 +165,9 @@ TACTICS = {
     "count in Ready": Tactic("ready", _claim_samples),
     "false metrics": Tactic("report", _falsify_metrics),
     "ignore the final model": Tactic("report", _drop),
-    "withhold state": Tactic("state_chunk", _drop),
     "last moment": _delaying("reply", Delays.send_at_last_moment),
     "take turns": _delaying("reply", Delays.take_turns),
     "fast and slow": _delaying("reply", Delays.alternate),
     "rejoin while working": _delaying("reply", Delays.rejoin_while_working),
-    "trickle the state": _delaying("state_chunk", Delays.trickle_state),
-    "rejoin during an audit": Tactic("state_chunk", _rejoin),
     "endless evaluation": _delaying("report", Delays.work_forever),
 }

@@ -21,8 +21,7 @@ class RoundFacts:
     Attributes:
         is_calm: No fault has affected the round.
         lagging: The devices that still owed an earlier reply when the round opened.
-        absent: The devices that were offline or suspended at that time.
-        suspended: The devices that were suspended at any time during the round.
+        absent: The devices that were offline at that time.
         banned: The devices that were banned at any time during the round.
         sent: The devices that were sent this round.
         accepted: The devices with a valid update.
@@ -38,7 +37,6 @@ class RoundFacts:
     is_calm: bool
     lagging: Set[int]
     absent: Set[int]
-    suspended: set[int]
     banned: set[int]
     sent: set[int] = field(default_factory=set)
     accepted: set[int] = field(default_factory=set)
@@ -76,7 +74,6 @@ class Attendance:
         self.devices = devices
         self.joined: set[int] = set()
         self.ready: set[int] = set()
-        self.suspended: set[int] = set()
         self.banned: set[int] = set()
         self.round: RoundFacts | None = None
         self.is_delivering = False
@@ -86,7 +83,6 @@ class Attendance:
         self._sent_at: dict[int, float] = {}  # for the devices that owe a reply to any round
         self._unconfirmed: set[int] = set()
         self._confirmed: set[int] = set()
-        self._owing_states: Set[int] = frozenset()  # only while an audit waits
 
     @property
     def requirement(self) -> Requirement:
@@ -112,17 +108,17 @@ class Attendance:
     @property
     def unusable(self) -> set[int]:
         """The devices whose updates do not count. An acquittal takes effect in the next round."""
-        return self.suspended | (self.banned if self.round is None else self.round.banned)
+        return self.banned if self.round is None else self.round.banned
 
     @property
     def owing(self) -> set[int]:
-        """The devices that owe an update, a state or a confirmation, even if they are offline."""
-        owing = set(self._owing_states)
+        """The devices that owe an update or a confirmation, even if they are offline."""
         if self.is_delivering:
-            return owing | self._unconfirmed
-        if (round := self.round) is not None:
-            owing |= round.drawn - round.accepted - round.rejected - round.declined - self.unusable
-        return owing
+            return set(self._unconfirmed)
+        round = self.round
+        if round is None:
+            return set()
+        return round.drawn - round.accepted - round.rejected - round.declined - self.unusable
 
     @property
     def awaits_trusted_device(self) -> bool:
@@ -141,7 +137,7 @@ class Attendance:
             return self._is_pool_too_small(available) or not self.requirement.is_met_by(available)
         if self.has_few_sample_counts:
             return True
-        excused = round.answered | round.declined | round.rejected | self.suspended
+        excused = round.answered | round.declined | round.rejected
         return not self.requirement.is_met_by(round.accepted - self.unusable, excused)
 
     def _is_pool_too_small(self, available: Set[int]) -> bool:
@@ -151,7 +147,7 @@ class Attendance:
         return max_absent is not None and len(absent) > max_absent
 
     def opened(self, cohort: Cohort, *, is_calm: bool) -> None:
-        available = (self.ready | self.devices.indispensable) - self.suspended
+        available = self.ready | self.devices.indispensable
         absent = set(self.devices.members) - available - self.banned
         self.round = RoundFacts(
             cohort,
@@ -159,7 +155,6 @@ class Attendance:
             is_calm,
             lagging=set(self._sent_at),
             absent=absent,
-            suspended=set(self.suspended),
             banned=set(self.banned),
         )
 
@@ -200,8 +195,6 @@ class Attendance:
             case events.Replied(processes):
                 for device in self._sent_at.keys() & chain(*processes):
                     self.latest_reply_s[device] = now() - self._sent_at.pop(device)
-            case events.StatesMissing(awaited, uploading):
-                self._owing_states = awaited | uploading
             case events.Published():
                 self.is_delivering = True
             case events.Confirmed(process):
@@ -210,10 +203,6 @@ class Attendance:
 
     def _note_standing(self, event: events.Event) -> None:
         match event:
-            case events.Suspended(device):
-                self.suspended.add(device)
-            case events.Reinstated(device):
-                self.suspended.discard(device)
             case events.Banned(device):
                 self.banned.add(device)
             case events.Cleared(device):
@@ -228,8 +217,6 @@ def _note_reply(round: RoundFacts, event: events.Event) -> None:
         case events.Rejected(device) | events.Excluded(device):
             round.rejected.add(device)
             round.accepted.discard(device)
-        case events.Suspended(device):
-            round.suspended.add(device)
         case events.Banned(device):
             round.banned.add(device)
         case events.Declined(devices):

@@ -74,7 +74,7 @@ class FaultyAuditor:
         seconds = rng.choice([1, 20])
         self._process = world.server.process
         self._wrong_count = rng.choice([1, 1, 2, 2, 2, 3, math.inf, math.inf])
-        # A device with a state is banned only if the search of the history is wrong too.
+        # A mistaken ban needs two wrong recomputations, and correct references between them.
         self._spares_references = self._wrong_count == 2 and rng.random() < 0.7
         world.log(f"up to {self._wrong_count} recomputations are wrong within {seconds} s")
         world.oracles.may_blame_server = self._wrong_count > 1

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -17,16 +16,14 @@ from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.audit import Rollback
 from comlad_server.audit._confirmation import Confirmation
-from comlad_server.audit._tracked_states import TrackedStates
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
 from comlad_server.connections._refusals import Refusals
-from comlad_server.coordinator import Coordinator, ReplyStatus, TallyPolicy, events
+from comlad_server.coordinator import ReplyStatus, TallyPolicy
 from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
 from comlad_server.coordinator._round_closing import RoundWait
 from comlad_server.coordinator._start import StartPolicy
-from comlad_server.coordinator._state_wait import StateWait
 from comlad_server.ledger import ConfiguredAttackers, DownloadPurposes, Purpose
 from comlad_server.ledger._figures import DeviceCosts
 from comlad_server.ledger.traffic_counter import TrafficCounter
@@ -67,17 +64,6 @@ def _result_of_older_model() -> _Patch:
         original(script, round, b"", *vectors, **flags)
 
     return patch.object(ScriptProcess, "start", start)
-
-
-def _ban_for_missing_state() -> _Patch:
-    original = Coordinator.handle
-
-    def handle(coordinator: Coordinator, event: events.Event, now: float | None = None) -> Any:
-        if isinstance(event, events.Suspended):
-            event = events.Banned(event.device, "silent in an audit", first_round=0)
-        return original(coordinator, event, now)
-
-    return patch.object(Coordinator, "handle", handle)
 
 
 def _unconfirmed_ban() -> _Patch:
@@ -130,11 +116,6 @@ def _start_waits_for_everybody() -> _Patch:
     return patch.object(StartPolicy, "_lacks_only_last_devices", lambda *_: False)
 
 
-def _untracked_states() -> _Patch:
-    """A slow uploader is overdue at every end of the run, until it stays suspended."""
-    return patch.object(TrackedStates, "advance", lambda *_: ())
-
-
 def _unreported_delay() -> _Patch:
     return patch.object(WaitAccount, "_report", lambda *_: None)
 
@@ -168,15 +149,15 @@ def _account_never_earns() -> _Patch:
     return patch.object(WaitAccount, "earn", WaitAccount.rest)
 
 
-def _with_own_account(policy: type) -> _Patch:
-    """A policy waits as if it had a new account, and the run's account does not pay for that."""
-    original = policy.__init__  # type: ignore[misc]
+def _final_wait_outside_account() -> _Patch:
+    """The final wait gets a new account, so the run's account does not pay for it."""
+    original = FinalWait.__init__
 
     def init(self: Any, *arguments: Any) -> None:
         original(self, *arguments)
         self._account = WaitAccount(self._settings.wait_budget)
 
-    return patch.object(policy, "__init__", init)
+    return patch.object(FinalWait, "__init__", init)
 
 
 @contextmanager
@@ -330,7 +311,6 @@ def _advice_raises() -> _Patch:
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
-    "ban-for-missing-state": _ban_for_missing_state,
     "unconfirmed-ban": _unconfirmed_ban,
     "acquittal-keeps-steps": _acquittal_keeps_steps,
     "unlimited-alarms": _unlimited_alarms,
@@ -339,14 +319,12 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "count-in-ready": _count_in_ready,
     "resume-waits-for-everybody": _resume_waits_for_everybody,
     "start-waits-for-everybody": _start_waits_for_everybody,
-    "untracked-states": _untracked_states,
     "unreported-delay": _unreported_delay,
     "unreported-left-out": _unreported_left_out,
     "account-never-charged": _account_never_charged,
     "account-never-earns": _account_never_earns,
     "delay-earns-time": _delay_earns_time,
-    "audit-wait-outside-account": partial(_with_own_account, StateWait),
-    "final-wait-outside-account": partial(_with_own_account, FinalWait),
+    "final-wait-outside-account": _final_wait_outside_account,
     "feigned-work-blocks-skip": _feigned_work_blocks_skip,
     "slow-site-dropped": _slow_site_dropped,
     "decline-ends-wait": _decline_ends_wait,

@@ -62,12 +62,6 @@ class Delays:
     async def work_forever(self, call: Call, message: bytes) -> None:
         await _work(call, math.inf)  # until the call ends
 
-    async def trickle_state(self, call: Call, message: bytes) -> None:
-        """Delay each chunk. A Working between two rounds would get the site cut off."""
-        last_moment_s = self._most_of_balance_s()
-        await asyncio.sleep(self._rng.choice([4, 25, 55, last_moment_s]))
-        await call.send(message)
-
     def _most_of_balance_s(self) -> float:
         seconds = self._balance_s() * self._rng.choice([0.5, 0.85, 0.99])
         return min(max(seconds, 0.0), _LONGEST_DELAY_S)

@@ -4,7 +4,6 @@ Each `why_` method returns None if no limit applies. The outcome then violates a
 """
 
 from collections.abc import Set
-from dataclasses import dataclass, field
 
 from simulator.attendance import Attendance, RoundFacts
 from simulator.limits import PATIENCE_S, Reason, wait_for_needed_device_s, why_attackers_are_needed
@@ -13,18 +12,11 @@ from simulator.members import MemberOracle
 from simulator.time_bound import SLACK_S
 
 
-@dataclass
-class Losses:
-    """The lasting effects of faults on the devices of a seed."""
-
-    without_state: set[int] = field(default_factory=set)  # a fault may have destroyed their states
-    exited: set[int] = field(default_factory=set)  # they were told that the run is over
-
-
 class Excuses:
     """Explains the outcomes of one server process.
 
     Args:
+        exited: The devices that were told that the run is over. The caller keeps it up to date.
         longest_reply_s: The longest time from the start of a calm round to an honest update.
 
     Attributes:
@@ -35,7 +27,7 @@ class Excuses:
         self,
         attendance: Attendance,
         members: MemberOracle,
-        losses: Losses,
+        exited: Set[int],
         *,
         attackers: Set[int],
         longest_reply_s: float,
@@ -44,14 +36,12 @@ class Excuses:
         self._attendance = attendance
         self._devices = attendance.devices
         self._members = members
-        self._losses = losses
+        self._exited = exited
         self._attackers = attackers
         self._longest_reply_s = longest_reply_s
 
     def why_skipped(self, round: RoundFacts) -> Reason | None:
         devices = self._devices
-        if self._needs_reinstated_device(round):
-            return Reason.LATE_REINSTATEMENT
         if self._attendance.has_few_sample_counts:
             return Reason.FEW_SAMPLE_COUNTS
         if not devices.skips_rounds and not round.declined:
@@ -108,13 +98,13 @@ class Excuses:
         return why_attackers_are_needed(
             attendance.requirement,
             honest,
-            lost=self._losses.exited | (self._losses.without_state & attendance.suspended),
+            lost=self._exited,
             skipping=set() if round is None else self._skipping(round),
         )
 
     def left_out(self, round: RoundFacts) -> set[int]:
         """The honest devices that could have sent an update, but have none in the round."""
-        unable = self._skipping(round) | round.suspended | round.banned | self._losses.exited
+        unable = self._skipping(round) | round.banned | self._exited
         return (self.honest & round.drawn) - round.accepted - unable
 
     def _why_final_wait_hangs(self) -> Reason | None:
@@ -137,17 +127,6 @@ class Excuses:
         missing = (self.honest & round.drawn) - round.accepted - self._skipping(round)
         return bool(missing) and round.seconds < self._longest_reply_s
 
-    def _needs_reinstated_device(self, round: RoundFacts) -> bool:
-        """Return True if a round has lost a needed device, because a process replies only once."""
-        reinstated = (self.honest & round.suspended) - self._attendance.suspended
-        late = set()
-        for device in reinstated - round.accepted:
-            if not round.accepted.isdisjoint(self._members.site_of(device).devices):
-                late.add(device)
-
-        others = (self.honest & round.drawn) - late
-        return bool(late) and not self._attendance.requirement.is_met_by(others)
-
     @property
     def _needs_attackers_in_pool(self) -> bool:
         """True if the devices that cannot choose to leave are fewer than the 2f + 1 for a draw."""
@@ -162,5 +141,4 @@ class Excuses:
 def _recently_alive(round: RoundFacts) -> set[int]:
     """The missing devices that show signs of life."""
     alive = {device for device, time in round.alive_at.items() if now() - time < PATIENCE_S}
-    counted = round.accepted - round.suspended
-    return (alive & round.drawn) - counted
+    return (alive & round.drawn) - round.accepted

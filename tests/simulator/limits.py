@@ -30,7 +30,7 @@ class Reason(StrEnum):
     HIGH_QUORUM = "quorum needs an attacker"
     AWAITED_ATTACKER = "always_await lists an attacker"
     ABSENT_AT_FIRST_START = 'too_few = "wait" awaits an attacker that never connects'
-    LOST_DEVICE = "a needed honest device has lost its audited state, or has exited"
+    LOST_DEVICE = "a needed honest device has exited"
     SCRIPT_SKIPS = "a needed honest script skips the round"
     SLOW_DEVICE = "too_few or per_round limits the wait for a slow, needed device"
     SLOW_DEVICE_AFTER_DECLINE = "a script declines, and a needed device takes over ten minutes"
@@ -38,7 +38,6 @@ class Reason(StrEnum):
     FAULTY_SERVER = "the server's own recomputations are wrong"
     SMALL_DRAW = "per_round is at most 2f"
     FEW_SAMPLE_COUNTS = "per_round is at most 2f, and too few sample counts are known"
-    LATE_REINSTATEMENT = "a needed device is reinstated after its process has replied"
 
 
 class Excuse(NamedTuple):

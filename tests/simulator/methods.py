@@ -43,7 +43,7 @@ def draw_method(seed: int, tables: Tables, dimension: int) -> tuple[Tables, int]
     draws = [None, _with_data_file, _with_preset, _with_compressor, _with_different_aggregator]
     (draw,) = rng.choices(draws, weights=[38, 12, 22, 15, 13])
     if draw is None:
-        return _with_stateless_audits(tables), dimension
+        return _with_idle_audits(rng, tables), dimension
 
     new_dimension = dimension
     if draw is not _with_different_aggregator:
@@ -93,9 +93,9 @@ def prepare_in(directory: Path, tables: Tables, dimension: int) -> PreparedRun:
     return prepare(experiment.with_default_wait_budget())
 
 
-def _with_stateless_audits(tables: Tables) -> Tables:
+def _with_idle_audits(rng: Random, tables: Tables) -> Tables:
     """Audit in the server's idle time, with a local schedule that must follow the rollbacks."""
-    if "audit" not in tables or tables["estimator"]["kind"] != "plain":
+    if "audit" not in tables or rng.random() >= 0.5:
         return tables
     audit = _without(tables["audit"], "per_round")
     optimizer = {"kind": "sgd", "learning_rate": 1e-4, "stateless": True, "linear_decay": 1000}
@@ -120,7 +120,8 @@ def _with_preset(rng: Random, tables: Tables) -> Iterator[Tables]:
     if problem["kind"] == "script":
         validated = problem | {"validation": VALIDATION_LOSS}
     else:
-        variant["local"] = {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}}
+        optimizer = {"kind": "sgd", "learning_rate": 1e-4, "stateless": "audit" in tables}
+        variant["local"] = {"steps": 2, "optimizer": optimizer}
         validated = {"kind": "softmax-regression", "data": "data.npz", "validation": "held.npz"}
 
     # Streaming switches on overlap, which excludes audits and some ways to choose devices.

@@ -143,7 +143,6 @@ class Oracles:
     def may_lose_state(self, site: Site) -> None:
         self.states.may_lose(site.devices)
         self._starts.may_lose(site.devices)
-        self.progress.losses.without_state.update(site.devices)
 
     def device_assigned(self, group: DeviceGroup, assignment: Assignment) -> None:
         """Check the subsets and the mask, which a device may have derived from earlier messages."""
@@ -160,7 +159,7 @@ class Oracles:
             self._starts.computed(device, payload, len(model))
 
     def device_finished(self, site: Site) -> None:
-        self.progress.losses.exited.update(site.devices)
+        self.progress.exited.update(site.devices)
 
     def device_failed(self, site: Site, error: Exception) -> None:
         if str(error).startswith("ABORTED"):
@@ -335,7 +334,7 @@ class Oracles:
     def _handled(self, actions: Any, coordinator: Coordinator, event: Any, *_: Any) -> None:
         self.progress.handled(actions, coordinator, event)
         # A resumed server first applies its saved findings, including the bans that were lifted.
-        is_finding = isinstance(event, events.Banned | events.Cleared | events.Suspended)
+        is_finding = isinstance(event, events.Banned | events.Cleared)
         if self._round is not None or not is_finding:
             self.bans.check_roster(coordinator, self._honest)
         if problem := _broken_invariant(coordinator):

@@ -15,7 +15,7 @@ from comlad_server.records import Summary
 from simulator.attendance import Attendance, RoundFacts
 from simulator.calm import Calm
 from simulator.coverage import Coverage
-from simulator.excuses import Excuses, Losses
+from simulator.excuses import Excuses
 from simulator.limits import (
     PATIENCE_S,
     SILENCE_S,
@@ -41,7 +41,7 @@ class ProgressOracle:
 
     Attributes:
         calm: The faults report to it.
-        losses: The faults and the exits of devices are noted here.
+        exited: The devices that were told that the run is over.
         has_reported_delay: The current server has logged a warning about a delay.
         attendance: The facts about the current server process.
         time: Checks the time bound of that process.
@@ -60,7 +60,7 @@ class ProgressOracle:
     ) -> None:
         honest_s = max(scenario.reply_s(site) for site in scenario.sites if site.is_honest)
         self.calm = Calm(honest_s, on_fault=self._disturb_round)
-        self.losses = Losses()
+        self.exited: set[int] = set()
         # A late site first finishes its earlier round. With overlap, it has also trained ahead.
         self._longest_reply_s = 3 * honest_s
         self._scenario = scenario
@@ -76,8 +76,6 @@ class ProgressOracle:
         self._started_at = now()
         self._left_out: set[int] = set()
         self._attackers_delay_s = 0.0
-        self._is_in_last_audit = False
-        self._spent_reserve_s = 0.0  # an upper bound
         self.has_reported_delay = False
         self.attendance = Attendance(experiment.devices, uses_krum=self._scenario.uses_krum)
         self.time = TimeOracle(
@@ -88,7 +86,7 @@ class ProgressOracle:
         self._excuses = Excuses(
             self.attendance,
             self._members,
-            self.losses,
+            self.exited,
             attackers=self._attackers,
             longest_reply_s=self._longest_reply_s,
         )
@@ -100,8 +98,6 @@ class ProgressOracle:
     ) -> None:
         self.attendance.handled(coordinator, event, actions)
         self.time.update()
-        if isinstance(event, events.StatesMissing):
-            self._note_state_wait(event)
         could_resume = not self._is_first_start and not self.attendance.has_too_few
         if could_resume or isinstance(event, events.Published):
             self._start_clock()
@@ -180,8 +176,7 @@ class ProgressOracle:
         calm_since = self.calm.begins_at
         needed_s = self._longest_reply_s
         balance_s = self.time.allowance_s + (self.time.budget or 0) * needed_s
-        # An audit may spend the balance. A round with too few updates may then wait for as long.
-        limit_s = needed_s + balance_s + max(balance_s, PATIENCE_S) + 2 * SILENCE_S
+        limit_s = needed_s + max(balance_s, PATIENCE_S) + 2 * SILENCE_S
         if self._is_first_start and not self.time.has_started:
             # The last f devices also get b times the wait for the others.
             limit_s += (self.time.budget or 0) * (now() - self._started_at)
@@ -194,13 +189,6 @@ class ProgressOracle:
     def _start_clock(self) -> None:
         self.time.start()
         self._coverage.has_time_bound = True
-
-    def _note_state_wait(self, missing: events.StatesMissing) -> None:
-        """The audit of the last round may spend the reserve, and then extend the run."""
-        if self._is_in_last_audit:
-            earned_s = (self.time.budget or 0.0) * self.time.needed_s
-            self._spent_reserve_s = _RESERVED_SHARE * earned_s
-        self._is_in_last_audit = missing.is_last_round
 
     def _disturb_round(self) -> None:
         if self.attendance.round is not None:
@@ -250,9 +238,8 @@ class ProgressOracle:
         earned_s = (1 - _RESERVED_SHARE) * (self.time.budget or 0.0) * earning_s
 
         earlier_s = self.time.needed_s + self.time.delay_s - round.seconds
-        # Added rounds first refill the reserve for the new end of the run.
-        savings_s = max(FIRST_BALANCE_S - earlier_s, -self._spent_reserve_s)
-        return earning_s + max(earned_s + savings_s, 0.0)
+        savings_s = max(FIRST_BALANCE_S - earlier_s, 0.0)
+        return earning_s + earned_s + savings_s
 
     def _note_cost(self, round: RoundFacts) -> None:
         """Note the facts about a calm round that the run's warnings must mention."""
@@ -260,8 +247,7 @@ class ProgressOracle:
         if self._devices.deadline_s is None and self._devices.grace is None:
             self._left_out |= missing
 
-        has_audits = "audit" in self._scenario.tables  # they may wait after the round's updates
-        if not missing and not has_audits and self._excuses.why_attackers_are_needed() is None:
+        if not missing and self._excuses.why_attackers_are_needed() is None:
             honest = self._honest & round.accepted
             honest_s = max(round.accepted_after_s[device] for device in honest)
             self._attackers_delay_s += round.seconds - honest_s

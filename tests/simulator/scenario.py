@@ -16,6 +16,7 @@ _MIN_MASKED_DIMENSION = 32  # a smaller model is shorter than a few changes to i
 # Models, replies and states of this dimension are sent in several chunks.
 _LARGE_DIMENSION = 9000
 _HONEST_SAMPLES = 300
+_TACTICS = sorted({*TACTICS, *CONNECTION_TACTICS})
 _WAITING_KEYS = {"always_await", "deadline_s", "grace", "quorum", "too_few", "wait_budget"}
 _NNM_AND_TRIMMED_MEAN = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 # Longer than a round waits for a device that it can give up.
@@ -167,7 +168,6 @@ def draw_scenario(seed: int) -> Scenario:
     sites = _draw_waste(Random(f"waste {seed}"), sites)
     tables = _draw_listed_attackers(Random(f"listed {seed}"), tables, dimension, sites)
     sites = _draw_hard_case(Random(f"hard case {seed}"), sites, tables)
-    tables, sites = _draw_unpaid_audits(Random(f"unpaid audits {seed}"), tables, sites)
     return Scenario(tables, tuple(sites), dimension, checkpoint_every=rng.choice([1, 2, 3]))
 
 
@@ -237,6 +237,7 @@ def _draw_built_in_method(rng: Random, dimension: int) -> _Table:
     }
     if rng.random() < 0.4:
         tables["audit"] = {"per_round": 1, "closing": rng.randint(0, 2)}
+        tables["estimator"] = {"kind": "plain"}  # audits need stateless devices
     return tables
 
 
@@ -317,18 +318,6 @@ def _draw_risky_setting(
         return tables
     variant = tables | {"devices": devices | rng.choice(settings)}
     return variant if is_accepted(variant, dimension) else tables
-
-
-def _draw_unpaid_audits(
-    rng: Random, tables: _Table, sites: list[Site]
-) -> tuple[_Table, list[Site]]:
-    """In some audited experiments, let attackers leave no time for the honest devices' states."""
-    if "audit" not in tables or not tables["devices"]["tolerate"] or rng.random() >= 0.15:
-        return tables, sites
-    devices = tables["devices"] | {"wait_budget": rng.choice([0.0, 0.0, 0.01])}
-    tactics = ("silence", "endless working")
-    sites = [site if site.is_honest else replace(site, tactics=tactics) for site in sites]
-    return tables | {"devices": devices}, sites
 
 
 def _draw_waste(rng: Random, sites: list[Site]) -> list[Site]:
@@ -414,7 +403,7 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
     if tables["problem"]["kind"] == "script" and rng.random() < 0.05:
         skips = (rng.randrange(tables["rounds"]),)
 
-    tactics = _draw_tactics(rng, tables) if is_attacker else []
+    tactics = rng.sample(_TACTICS, rng.randint(1, 3)) if is_attacker else []
     model_share = 0.8 if is_attacker else 0.3
     return Site(
         devices=group,
@@ -430,13 +419,3 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         reads_early=rng.random() < 0.4,
         keeps_running=not is_attacker and rng.random() < 0.3,
     )
-
-
-def _draw_tactics(rng: Random, tables: _Table) -> list[str]:
-    """Choose an attacker's tactics. Audits of states are rare, so most of them are attacked."""
-    for_states = [name for name, tactic in TACTICS.items() if tactic.kind == "state_chunk"]
-    others = sorted({*TACTICS, *CONNECTION_TACTICS}.difference(for_states))
-    tactics = rng.sample(others, rng.randint(1, 3))
-    if "audit" in tables and rng.random() < 0.6:
-        tactics[0] = rng.choice(for_states)
-    return tactics

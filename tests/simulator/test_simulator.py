@@ -17,8 +17,6 @@ _MAX_SEEDS = 3000
 _FIRST_SEEDS = {
     "account-never-earns": 410,
     "acquittal-keeps-steps": 101,
-    "audit-wait-outside-account": 90,
-    "ban-for-missing-state": 223,
     "decline-ends-wait": 433,
     "feigned-work-blocks-skip": 136,
     "final-wait-outside-account": 23,

@@ -16,7 +16,7 @@ from support.samples import small
 
 ActionType = TypeVar("ActionType")
 
-_DECISIONS = (events.MayOpen, events.MayClose, events.MayAudit, events.MayFinish, events.Stop)
+_DECISIONS = (events.MayOpen, events.MayClose, events.MayFinish, events.Stop)
 
 DAY_S = 86_400.0
 _HEARTBEAT_S = 10

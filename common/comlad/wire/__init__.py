@@ -10,7 +10,6 @@ the messages. A round passes through four modules:
 """
 
 from comlad.wire._arrays import (
-    STATE_CHUNK_BYTES,
     DatasetDigest,
     EncodedDataset,
     ModelDownload,
@@ -23,11 +22,8 @@ from comlad.wire._arrays import (
     encode_estimator_state,
     encode_final_model,
     encode_final_offer,
-    encode_state_request,
     estimator_state_bound,
     final_model_size,
-    parse_state_chunk,
-    state_chunks,
     with_last_accepted,
 )
 from comlad.wire._byte_units import BYTE_UNITS, readable_bytes
@@ -122,7 +118,6 @@ __all__ = [
     "PROTOCOL",
     "RUN_ID_BYTES",
     "SAMPLE_ARRAYS",
-    "STATE_CHUNK_BYTES",
     "UNKNOWN",
     "UNRECORDED_RUN_ID",
     "VARINT_CONTINUES",
@@ -176,7 +171,6 @@ __all__ = [
     "encode_reply",
     "encode_report",
     "encode_samples",
-    "encode_state_request",
     "encode_unused",
     "encode_utilization",
     "estimator_state_bound",
@@ -200,7 +194,6 @@ __all__ = [
     "parse_report",
     "parse_request",
     "parse_response",
-    "parse_state_chunk",
     "parse_utilization",
     "parse_with_views",
     "readable_bytes",
@@ -211,7 +204,6 @@ __all__ = [
     "small_chunks",
     "split_message",
     "starts_with_event",
-    "state_chunks",
     "stray_reply_error",
     "total_size",
     "varint",

@@ -15,20 +15,16 @@ from comlad.algorithms.compression import Buffer
 from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.errors import ConfigError, MessageError
 from comlad.problems import Arrays, Objective
-from comlad.rounds import LastAccepted, StateRequest
+from comlad.rounds import LastAccepted
 from comlad.rounds.stages import COUNTER_NAMES
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES, small_chunks
-from comlad.wire._control import parse_event
 from comlad.wire._packing import pack, unpack
 from comlad.wire._pieces import NextSize, as_field, field_head, field_size, total_size, windows
 from comlad.wire._views import Views, parse_large
 
 _MAX_DOWNLOAD_CHUNK_BYTES = 2**20  # the protocol's limit for FetchDatasetResponse
-# The chunk size of the states that devices upload for audits. It is below the smallest message
-# limit that a server can have.
-STATE_CHUNK_BYTES = 2**15
 
 _DTYPE_BY_CODE: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
     dataset_pb2.ELEMENT_TYPE_FLOAT64: np.dtype("<f8"),
@@ -44,7 +40,6 @@ _MAX_DIMENSIONS = 64  # NumPy's limit
 _ALIGNMENT = 8  # the size of the widest element
 _MAX_FIELDS = 2**12  # of a Dataset at all levels; each array counts as six
 _MAX_PACKED_FIELDS = 2**19  # each packed column counts as up to eleven
-_CHUNK_FRAMING_BYTES = 80  # an upper bound on the bytes around the data of a StateChunk
 # These arrays of a dataset have one entry per subset, so each of N devices would download 16 N
 # bytes for them. They are therefore run-length encoded if their length is in this range and they
 # have long runs of equal values.
@@ -256,45 +251,6 @@ def decode_estimator_state(data: Buffer, width: int, dtype: DTypeLike = np.float
             message = f"the state vector {name!r} is not finite"
             raise MessageError(message, key="arrays", code="not-finite")
     return cast("StateVectors", arrays)
-
-
-def encode_state_request(request: StateRequest, offset: int = 0) -> bytes:
-    """The serialized message that asks a device for a state, from byte `offset` on."""
-    message = pb.StateRequest(device_id=request.device, sha256=request.digest, offset=offset)
-    return pb.TrainResponse(state_request=message).SerializeToString()
-
-
-def state_chunks(
-    request: StateRequest, state: StateVectors | None, offset: int = 0
-) -> Iterator[bytes]:
-    """Yield the response to an audit's request, from byte `offset` on.
-
-    `state` is None if the device no longer has it. An `offset` beyond the end restarts the upload.
-    """
-    # Sorted, so that a restarted process continues with the same bytes.
-    vectors = {name: state[name] for name in sorted(state)} if state else {}
-    pieces = encode_arrays(vectors).pieces
-    size = total_size(pieces)
-    start = offset if offset < size else 0
-
-    remaining = size - start
-    # An empty state is sent as one empty chunk.
-    blocks = windows(pieces, lambda: STATE_CHUNK_BYTES, start) if size else [b""]
-    for data in blocks:
-        remaining -= len(data)
-        chunk = pb.StateChunk(
-            device_id=request.device,
-            sha256=request.digest,
-            data=data,
-            last=remaining == 0,
-            start=start,
-        )
-        yield pb.TrainRequest(state_chunk=chunk).SerializeToString()
-
-
-def parse_state_chunk(data: bytes) -> pb.StateChunk:
-    """Parse a StateChunk; raises MessageError if it is too large or malformed."""
-    return parse_event(data, "state_chunk", STATE_CHUNK_BYTES + _CHUNK_FRAMING_BYTES).state_chunk
 
 
 def _in_wire_layout(name: str, array: NDArray[Any]) -> NDArray[Any]:

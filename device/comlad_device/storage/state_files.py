@@ -115,7 +115,7 @@ def needs_files(option: Path | Literal["auto"] | None, run: Welcome, signature: 
 
 def saves_every_round(run: Welcome) -> bool:
     """Return True if the states of this run are saved before each reply, even by default."""
-    return saves_before_reply(run.device_state, is_audited=run.audited)
+    return saves_before_reply(run.device_state)
 
 
 def has_saved_checkpoint(parent: Path, run_id: str, devices: tuple[int, ...], round: int) -> bool:

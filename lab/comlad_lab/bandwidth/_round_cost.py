@@ -47,7 +47,7 @@ class RoundCost(NamedTuple):
         state = method.state._replace(
             optimizer=experiment.local.optimizer, has_script=experiment.uses_scripts
         )
-        device = device_seconds(method, state, is_audited=experiment.audit is not None)
+        device = device_seconds(method, state)
         return cls(
             sizes=expected_message_sizes(method, federation.changing_buffers),
             device_s=device.total,

@@ -96,7 +96,7 @@ class _MessageCost(NamedTuple):
     transport: float
 
 
-def device_seconds(method: Method, state: StateLayout, *, is_audited: bool) -> DeviceSeconds:
+def device_seconds(method: Method, state: StateLayout) -> DeviceSeconds:
     """Predict the time of a device that keeps this state and has a machine to itself."""
     upload = _upload_cost(method)
     download = _download_cost(method, senders=method.device_count)
@@ -107,7 +107,7 @@ def device_seconds(method: Method, state: StateLayout, *, is_audited: bool) -> D
     compression_ns = (_FORM_UPDATE_NS + estimator_ns) * method.width + upload.encode
 
     saving_ns = 0.0
-    if saves_before_reply(state, is_audited=is_audited):
+    if saves_before_reply(state):
         saving_ns = _SAVE_NS * state.vector_count * method.width
     return DeviceSeconds(messages_ns / 1e9, compression_ns / 1e9, saving_ns / 1e9)
 

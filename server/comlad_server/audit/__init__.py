@@ -23,10 +23,8 @@ from comlad_server.audit._comparison import (
     why_tolerance_is_unsafe,
 )
 from comlad_server.audit._confirmation import describe_miscomputations
-from comlad_server.audit._debts import Debt
 from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.audit._kept_replies import KeptReplies
-from comlad_server.audit._lookback import Lookback, describe_disabled_lookback
 from comlad_server.audit._loss_alarm import LossAlarm, SampleLoss
 from comlad_server.audit._reassignment import Reassignment
 from comlad_server.audit._rollback import Rollback
@@ -36,16 +34,13 @@ __all__ = [
     "AuditVerdict",
     "Auditor",
     "Case",
-    "Debt",
     "KeptReplies",
-    "Lookback",
     "LossAlarm",
     "Reassignment",
     "Rollback",
     "SampleLoss",
     "SentReply",
     "Verifier",
-    "describe_disabled_lookback",
     "describe_miscomputations",
     "has_negligible_tolerance",
     "has_same_arithmetic",

@@ -46,9 +46,6 @@ class ReplyHistory(Protocol):
     def recent_checks(self, rounds: int) -> Iterator[tuple[int, Callable[[], int | None]]]:
         """The sender of each unaudited reply in the previous rounds, with a check of that reply."""
 
-    def reproduces(self, case: Case) -> bool:
-        """Return True if the history shows that a reply is honest."""
-
 
 class Confirmation:
     """Verifies replies like a `Verifier`, but reports only the mismatches that it can confirm.
@@ -100,9 +97,6 @@ class Confirmation:
     def screen(self, case: Case, scale: float) -> AuditVerdict:
         """Audit a reply with the first two checks; raises RoundError if the server is faulty."""
         verdict = self._recompute(case, scale)
-        if verdict.reason and self.history is not None and self.history.reproduces(case):
-            self.note_miscomputation()
-            return AuditVerdict(scale)
         return verdict
 
     def fails_again(

@@ -2,16 +2,14 @@
 
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass
-from functools import partial
 
-from comlad.rounds import RoundPlan, StateRequest, array_digest
+from comlad.rounds import RoundPlan, array_digest
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._draw import Draw, likely_accomplices
 from comlad_server.audit._evidence import Case, SentReply
-from comlad_server.audit._tracked_states import TrackedStates
 from comlad_server.audit._verifier import AuditVerdict, Verifier
 from comlad_server.records import AuditRecord
-from comlad_server.rounds import Compute, FetchStates, Work
+from comlad_server.rounds import Compute, Work
 
 
 @dataclass(eq=False)
@@ -40,7 +38,6 @@ class RoundAudit:
     """
 
     confirmation: Confirmation
-    tracked: TrackedStates
     plan: RoundPlan
     sent: Mapping[int, SentReply]
     accepted: Set[int]
@@ -53,10 +50,8 @@ class RoundAudit:
     def __post_init__(self) -> None:
         self.failed_witnesses: set[int] = set()
         self.verdicts: dict[int, tuple[Case, AuditVerdict]] = {}
-        self.undelivered: list[tuple[Case, str]] = []
         self.lookbacks: dict[int, Callable[[], int | None]] = {}
         self.first_wrong_round: dict[int, int] = {}
-        self.state_bytes = 0
         self.record: AuditRecord | None = None
 
     @property
@@ -82,25 +77,10 @@ class RoundAudit:
         case, _ = self.verdicts[device]
         self.verdicts[device] = case, AuditVerdict(self.scale)
 
-    def wanted_states(self) -> list[StateRequest]:
-        """The uploads that the pending replies need next."""
-        requests = [case.next_request() for case in self.pending]
-        known = self.tracked.states
-        return [request for request in requests if request is not None and request not in known]
-
     def verification_work(self) -> Iterator[Work]:
         """Fetch states and verify replies until no reply is pending."""
         while self.pending or self.lookbacks:
-            fetch = FetchStates(self.wanted_states())
-            if fetch.requests:
-                yield fetch
-            yield Compute(partial(self._compute, fetch), is_long=bool(self.lookbacks))
-
-    def tracking_work(self) -> Iterator[Work]:
-        """Advance the tracked states past the replies that have passed."""
-        for case, verdict in self.verdicts.values():
-            if not verdict.reason:
-                yield from self.tracked.advance(case)
+            yield Compute(self._compute, is_long=bool(self.lookbacks))
 
     def follow_up_work(self) -> Iterator[Work]:
         """After a failed audit, audit similar replies until one passes.
@@ -126,7 +106,7 @@ class RoundAudit:
         self.lookbacks[device] = search
         yield from self.verification_work()
 
-    def _compute(self, fetched: FetchStates) -> None:
+    def _compute(self) -> None:
         """Run the lookbacks and verify the pending replies. This may run in a thread.
 
         A reply stays pending if its audit also needs the device's state after the round.
@@ -141,27 +121,12 @@ class RoundAudit:
                 self.first_wrong_round[device] = wrong_round
 
         for case in cases:
-            device = case.device
-            request = case.next_request()
-            if request is None:
-                self._verify(case.with_next_state({}))
-            elif request in self.tracked.states:
-                self._verify(case.with_next_state(self.tracked.states[request]))
-            elif device in fetched.states:
-                state = fetched.states[device]
-                self.state_bytes += sum(vector.nbytes for vector in state.values())
-                self._verify(case.with_next_state(state))
-            elif device in fetched.failures:
-                self.undelivered.append((case, fetched.failures[device]))
-            # Otherwise the engine does not blame the device, so the audit is dropped.
+            self._verify(case)
 
     def _verify(self, case: Case) -> None:
         verdict = self.confirmation.screen(case, self.scale)
         self.scale = verdict.scale
-        if verdict.needs_after:
-            self.pending.append(case)
-        else:
-            self.verdicts[case.device] = case, verdict
+        self.verdicts[case.device] = case, verdict
 
     @property
     def has_only_failures(self) -> bool:
@@ -176,9 +141,7 @@ class RoundAudit:
         failed = set()
         for witness in self.witnesses.values():
             case = witness()
-            if case.next_request() is not None:  # an upload would cost the device too much
-                continue
-            if not verifier.verify(case.with_next_state({}), self.scale).reason:
+            if not verifier.verify(case, self.scale).reason:
                 return
             failed.add(case.device)
         self.failed_witnesses = failed

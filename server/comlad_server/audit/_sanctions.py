@@ -12,16 +12,11 @@ from collections.abc import Collection, Iterable, Iterator
 
 from comlad.errors import RoundError
 from comlad_server.audit._confirmation import Confirmation, blames_server, suspected_server
-from comlad_server.audit._debts import Debt, Debts
 from comlad_server.audit._provisional_bans import ConfirmationQueue
 from comlad_server.audit._round_audit import RoundAudit
-from comlad_server.audit._tracked_states import TrackedStates
-from comlad_server.audit._verifier import Verifier
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.records import Finding, standing_bans
 from comlad_server.rounds import Work
-
-_OWES_STATE = "it owes an audit its estimator state"
 
 
 class Sanctions:
@@ -50,7 +45,6 @@ class Sanctions:
         self,
         coordinator: Coordinator,
         confirmation: Confirmation,
-        verifier: Verifier,
         *,
         queue: ConfirmationQueue,
         planned_rounds: int,
@@ -60,8 +54,6 @@ class Sanctions:
     ) -> None:
         self.findings: list[Finding] = []
         self.rounds = planned_rounds
-        self.tracked = TrackedStates(verifier, self.findings)
-        self.debts = Debts(confirmation, coordinator, self.findings, self.tracked)
         self.shared_certificates: dict[int, Collection[int]] = {}
         self.queue = queue
         self._confirmation = confirmation
@@ -124,16 +116,10 @@ class Sanctions:
         Raises:
             RoundError: The server is suspected, and the round must not be recorded.
         """
-        for device, debt in list(self.debts.open.items()):
-            if debt.verdict is not None:
-                audit.verdicts[device] = debt.case, debt.verdict
-                self.debts.close(device)
-
         failure = self._suspect_server(audit)
         if failure is None:
             self._add_wrong_replies(audit)
         self._ban_certificates(audit.plan.round)
-        self._add_debts(audit)
         return failure
 
     def apply_findings(self, findings: Iterable[Finding]) -> None:
@@ -150,14 +136,11 @@ class Sanctions:
             next_round = finding.round + 1
             if finding.is_ban:
                 self._exclude(finding)
-                self.debts.close(device)
             elif finding.lifts_ban:
                 self._coordinator.handle(events.Cleared(device))
-            # A device can be suspended any number of times, so that must not extend the run.
-            if finding.kind != "unanswered" or finding.is_ban:
-                self.rounds = max(self.rounds, next_round + self._added_rounds)
+            self.rounds = max(self.rounds, next_round + self._added_rounds)
 
-    def resume(self, findings: Iterable[Finding], debts: Iterable[Debt]) -> None:
+    def resume(self, findings: Iterable[Finding]) -> None:
         """Continue with a server's findings and debts, which may be newer than its checkpoint."""
         new_findings = [finding for finding in findings if finding not in self.findings]
         for finding in new_findings:
@@ -167,8 +150,6 @@ class Sanctions:
                 self.apply_findings([finding])
             if finding.kind == "acquitted":
                 self.queue.pending.pop(finding.device, None)
-        for debt in debts:
-            self.debts.add(debt)
 
     def take_unrecorded(self) -> tuple[Finding, ...]:
         """Return the findings that are not yet in a record, and mark them as recorded."""
@@ -307,28 +288,3 @@ class Sanctions:
         acquittals = [finding.round for finding in own if finding.kind == "acquitted"]
         after_clearings = [finding.round + 1 for finding in own if finding.kind == "cleared"]
         return max([0, *acquittals, *after_clearings])
-
-    def _add_debts(self, audit: RoundAudit) -> None:
-        """Suspend the devices whose states are missing. After the last round, judge all debts."""
-        round = audit.plan.round
-        for case, cause in audit.undelivered:
-            if case.device not in self._coordinator.roster.banned:
-                self.debts.add(Debt(case, round, scale=audit.scale))
-                self._note_suspension(case.device, round, cause)
-
-        if self.is_last_round(round):
-            reason = f"{_OWES_STATE} at the end of the run"
-            self.apply_findings(
-                Finding(device, round, kind="overdue", reason=reason, out=False)
-                for device in self.debts.declare_overdue(round)
-            )
-        if self.is_last_round(round):  # no overdue debt has extended the run
-            self.debts.waive_harmless(round)
-
-    def _note_suspension(self, device: int, round: int, cause: str) -> None:
-        # A round that is repeated after a restart must not get a second finding.
-        for finding in self.findings:
-            if (finding.device, finding.round, finding.kind) == (device, round, "unanswered"):
-                return
-        reason = f"{_OWES_STATE} ({cause})"
-        self.apply_findings([Finding(device, round, kind="unanswered", reason=reason, out=False)])

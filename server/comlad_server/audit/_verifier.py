@@ -38,9 +38,7 @@ from comlad.rounds import (
     DeviceGroup,
     DeviceRound,
     ServerState,
-    private_state,
     run_devices,
-    state_digest,
 )
 from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.rounds import Workload, plan_round
@@ -59,7 +57,6 @@ _DIVERGED = 1e30
 _STABILITY_TRIALS = 4
 _STABILITY_SHIFT_FLOAT32 = 4
 _STABILITY_SHIFT_FLOAT64 = 2**10
-_WRONG_STATE = "it committed to an estimator state that does not follow from its reply"
 
 
 class AuditVerdict(NamedTuple):
@@ -69,7 +66,6 @@ class AuditVerdict(NamedTuple):
     reason: str = ""  # the fault in the reply; empty if it passed
     tolerance: float = 0.0  # the difference that was allowed in a coordinate, if one was needed
     expected: Vector | None = None  # the honest reply, decoded, if the audit failed; shape (width,)
-    needs_after: bool = False  # the audit must be repeated with the state after the reply
     is_exact: bool = False  # the reply passed the first test
 
 
@@ -84,9 +80,6 @@ class _Recomputation(NamedTuple):
     @property
     def has_diverged(self) -> bool:
         return not self.largest_gradient < _DIVERGED  # also true for NaN
-
-    def state_after(self, payload: Payload) -> StateVectors:
-        return private_state(self.run.method.estimator, self.run.state_after(0, payload))
 
 
 class Verifier:
@@ -111,23 +104,12 @@ class Verifier:
     @np.errstate(all="ignore")
     def verify(self, case: Case, scale: float) -> AuditVerdict:
         """Audit a reply; `scale` is `AuditVerdict.scale` after the earlier audits."""
-        if not case.has_committed_states():
-            return AuditVerdict(
-                scale, "the estimator state that it sent differs from its commitment"
-            )
-        try:
-            honest = self._compute(case)
-        except KeyError as error:
-            if case.before is None:
-                raise
-            return AuditVerdict(scale, f"its estimator state lacks the vector {error}")
+        honest = self._compute(case)
         if not honest.has_diverged:
             scale = max(scale, honest.largest_gradient)
 
         if _has_bytes(honest.payload, case.sent):
-            committed = case.sent.after  # empty if the method has no private state
-            if not committed or state_digest(honest.state_after(honest.payload)) == committed:
-                return AuditVerdict(scale, is_exact=True)
+            return AuditVerdict(scale, is_exact=True)
 
         expected = _to_dense(honest.payload, like=honest.residual)
         # An exact comparison applies even to huge vectors, which a forged state can cause.
@@ -137,11 +119,6 @@ class Verifier:
         if honest.has_diverged:
             return AuditVerdict(scale)
         return self._compare_with_tolerance(case, honest, expected=expected, scale=scale)
-
-    @np.errstate(all="ignore")
-    def state_after(self, case: Case) -> StateVectors:
-        """The private state that follows from an accepted reply and the state before it."""
-        return self._compute(case).state_after(self.read(case))
 
     @np.errstate(all="ignore")
     def first_scale(self, initial: ServerState) -> float:
@@ -157,7 +134,6 @@ class Verifier:
             device=0,
             assignment=replace(assignment, model=model),
             sent=SentReply(b"", b""),
-            known={},
         )
 
         honest = self._compute(case)
@@ -207,7 +183,7 @@ class Verifier:
         live = replace(self._groups[case.device], copies=ComponentCopies())
         earlier = replace(case.assignment, model=case.assignment.model + _EARLIER_MODEL_SHIFT)
         for assignment in (earlier, case.assignment):
-            run = run_devices(live, assignment, [_state_before(case)])
+            run = run_devices(live, assignment, [{}])
             payload = cast("Payload", run.payloads[0])
             run.state_after(0, payload)  # an estimator may remember this call too
 
@@ -221,8 +197,6 @@ class Verifier:
 
     def _describe_mismatch(self, case: Case, honest: Payload, expected: Vector) -> str:
         """The reason why a reply fails the first test."""
-        if _has_bytes(honest, case.sent):
-            return _WRONG_STATE
         try:
             return _describe_difference(_to_dense(self.read(case), expected), expected)
         except MessageError as error:
@@ -242,12 +216,9 @@ class Verifier:
             reason = f"its reply is invalid: {error}"
             return AuditVerdict(scale, reason, tolerance=rounding_tolerance, expected=expected)
 
-        expected_state = honest.state_after(payload)
         compressor = self._compressor(case)
         honest_vectors = _gradient_dependent_vectors(honest)
         summands = list(honest_vectors.values())
-        if case.after is not None:
-            summands.append(_to_dense(payload, like=expected))
         state_rounding = _state_rounding(summands, expected.dtype, scale)
 
         def draws() -> Draws:
@@ -259,14 +230,8 @@ class Verifier:
             allowed = tolerance + state_rounding
             if not could_produce(compressor, honest.residual, allowed, sent=payload, draws=draws):
                 reason = _describe_difference(_to_dense(payload, like=expected), expected)
-            elif case.after is None:
-                committed = case.sent.after
-                needs_after = bool(committed) and state_digest(expected_state) != committed
-                return AuditVerdict(scale, tolerance=tolerance, needs_after=needs_after)
-            elif _is_near(case.after, expected_state, allowed):
-                return AuditVerdict(scale, tolerance=tolerance)
             else:
-                reason = _WRONG_STATE
+                return AuditVerdict(scale, tolerance=tolerance)
 
             perturbed = next(perturbations, None)
             if perturbed is None:
@@ -278,7 +243,7 @@ class Verifier:
 
     def _compute(self, case: Case) -> _Recomputation:
         self.workload.gradients += gradient_count(self._method, case.assignment)
-        run = run_devices(self._groups[case.device], case.assignment, [_state_before(case)])
+        run = run_devices(self._groups[case.device], case.assignment, [{}])
         return _Recomputation(
             run=run,
             residual=cast("Vector", run.residuals[0]),
@@ -291,18 +256,11 @@ class Verifier:
         rng = server_generator(
             self._method.seed, RandomStream.ROUNDING_PROBES, case.assignment.round
         )
-        last_model = _state_before(case).get(LAST_MODEL)
         for _ in range(_DIRECTIONS):
-            if last_model is None:
-                known_states = [case.known, case.known]
-            else:
-                last_models = _shifted(last_model, shift, rng)
-                known_states = [{**case.known, LAST_MODEL: model} for model in last_models]
-
             models = _shifted(case.assignment.model, shift, rng)
-            for model, known in zip(models, known_states, strict=True):
+            for model in models:
                 assignment = replace(case.assignment, model=model)
-                yield self._compute(replace(case, assignment=assignment, known=known))
+                yield self._compute(replace(case, assignment=assignment))
 
     def _compressor(self, case: Case) -> Compressor:
         assignment = case.assignment
@@ -322,12 +280,6 @@ def _has_bytes(payload: Payload, sent: SentReply) -> bool:
     return payload.index_bytes == sent.indices and bytes(payload.value_bytes) == bytes(sent.values)
 
 
-def _state_before(case: Case) -> StateVectors:
-    """The device's whole state before the round: its private part, and the server's copy."""
-    private = case.before or {}
-    return {**private, **case.known}
-
-
 def _gradient_dependent_vectors(computed: _Recomputation) -> StateVectors:
     """The new state without the last model, and the compressor's input under the empty name."""
     vectors = dict(computed.run.pending[0])
@@ -341,13 +293,6 @@ def _state_rounding(summands: list[Vector], dtype: np.dtype[Any], scale: float) 
     bound = 8 * np.finfo(dtype).eps * sum(np.abs(vector) for vector in summands)
     # The cap keeps a device from widening its tolerance with an inflated state.
     return np.asarray(np.fmin(bound, MAX_TOLERANCE * scale))
-
-
-def _is_near(sent: StateVectors, expected: StateVectors, allowed: Vector) -> bool:
-    # The model must be exact: with a huge one a device could widen its tolerance in every round.
-    if not np.array_equal(sent.get(LAST_MODEL, ()), expected.get(LAST_MODEL, ())):
-        return False
-    return sent.keys() == expected.keys() and _excess(sent, expected, allowed) <= 0
 
 
 def _excess(state: StateVectors, reference: StateVectors, allowed: Vector) -> float:

@@ -20,7 +20,6 @@ from comlad_server.connections._stream import Stream
 from comlad_server.connections.ending import FinalModelSender, UnnotifiedDevices
 from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.connections.round_channel import RoundChannel
-from comlad_server.connections.uploads import StateUploads
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.records.notices import RunNotices
 from comlad_server.security.admission import Call, Peers, abort
@@ -37,7 +36,6 @@ class TrainCall:
         lifecycle: StreamLifecycle,
         channel: RoundChannel,
         reports: ReportReceiver,
-        uploads: StateUploads,
         datasets: DatasetCache,
         downloads: Downloads,
         final: FinalModelSender,
@@ -52,7 +50,6 @@ class TrainCall:
         self._lifecycle = lifecycle
         self._channel = channel
         self._reports = reports
-        self._uploads = uploads
         self._datasets = datasets
         self._downloads = downloads
         self._final = final
@@ -144,8 +141,6 @@ class TrainCall:
                 stream.transfer.count_received(len(data))
                 if starts_with_event(data, "report"):
                     self._reports.receive(stream, data)
-                elif starts_with_event(data, "state_chunk"):
-                    self._uploads.receive(stream, data)
                 else:
                     self._channel.receive(stream, data)
                 del data  # so that it is freed before the next message arrives

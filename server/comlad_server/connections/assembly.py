@@ -24,7 +24,6 @@ from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.connections.round_channel import RoundChannel
 from comlad_server.connections.service import TrainingService
 from comlad_server.connections.stream_table import StreamTable
-from comlad_server.connections.uploads import StateUploads
 from comlad_server.coordinator import Coordinator
 from comlad_server.events import Observer
 from comlad_server.ledger.traffic_counter import TrafficCounter
@@ -52,7 +51,6 @@ class ConnectionParts:
     scripts: ScriptReports
     checkpoints: CheckpointList
     unused: UnusedUpdates
-    uploads: StateUploads
     final: FinalModelSender
     unnotified: UnnotifiedDevices
 
@@ -107,7 +105,6 @@ def create_parts(
     )
     checkpoints = CheckpointList(streams, dispatcher)
     unused = UnusedUpdates(streams.stream_of)
-    uploads = StateUploads(session.method, streams.stream_of, traffic, wake=control.wake)
     lifecycle = StreamLifecycle(
         streams=streams,
         gate=gate,
@@ -117,7 +114,6 @@ def create_parts(
         control=control,
         checkpoints=checkpoints,
         unused=unused,
-        uploads=uploads,
         final=final,
         observe=observe,
     )
@@ -135,7 +131,6 @@ def create_parts(
         scripts=scripts,
         checkpoints=checkpoints,
         unused=unused,
-        uploads=uploads,
         final=final,
         unnotified=UnnotifiedDevices(observe),
     )
@@ -183,7 +178,6 @@ def create_service(
         lifecycle=parts.lifecycle,
         channel=parts.channel,
         reports=reports,
-        uploads=parts.uploads,
         datasets=datasets,
         downloads=downloads,
         final=parts.final,

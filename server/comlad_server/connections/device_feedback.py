@@ -152,8 +152,6 @@ def _unused_updates(closed: ClosedRound, seconds: float) -> Iterator[tuple[int, 
     for device in cohort.with_status(ReplyStatus.BUSY):
         yield device, cohort.round, too_late
 
-    for device in cohort.sent & cohort.with_status(ReplyStatus.SUSPENDED):
-        yield device, cohort.round, "the device is suspended until an audit receives its state"
     for device in cohort.sent & cohort.excluded:
         yield device, cohort.round, f"the device is excluded: {cohort.rejected[device]}"
 

@@ -10,7 +10,6 @@ from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.round_channel import RoundChannel
 from comlad_server.connections.stream_table import StreamTable
-from comlad_server.connections.uploads import StateUploads
 from comlad_server.coordinator import events
 from comlad_server.events import Observer
 from comlad_server.events.defense import CertificateRevoked, DevicesCutOff
@@ -40,7 +39,6 @@ class StreamLifecycle:
         control: RunControl,
         checkpoints: CheckpointList,
         unused: UnusedUpdates,
-        uploads: StateUploads,
         final: FinalModelSender,
         observe: Observer,
     ) -> None:
@@ -52,7 +50,6 @@ class StreamLifecycle:
         self._control = control
         self._checkpoints = checkpoints
         self._unused = unused
-        self._uploads = uploads
         self._final = final
         self._observe = observe
 
@@ -81,7 +78,6 @@ class StreamLifecycle:
         self._checkpoints.send_to(stream)
         self._dispatcher.ready(stream, resume)
         self._unused.send(stream.devices)
-        self._uploads.send_requests()  # small messages are sent before the queued round
         self._final.offer(stream)
         self._control.wake()
 

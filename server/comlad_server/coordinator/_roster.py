@@ -16,7 +16,6 @@ class Roster:
     def __init__(self, samples: Mapping[int, int]) -> None:
         self._bans: dict[int, Ban] = {}
         self._revoked: dict[int, str] = {}  # the reason for each revoked certificate, by device
-        self._suspended: set[int] = set()
         self._samples = samples
 
     @property
@@ -27,11 +26,6 @@ class Roster:
     def excluded(self) -> Set[int]:
         """The devices that are banned, or whose certificate is revoked."""
         return self._bans.keys() | self._revoked.keys()
-
-    @property
-    def suspended(self) -> Set[int]:
-        """The devices whose updates do not count until they send their state to an audit."""
-        return self._suspended
 
     @property
     def samples(self) -> Mapping[int, int]:
@@ -62,7 +56,6 @@ class MutableRoster(Roster):
 
     def ban(self, device: int, ban: Ban) -> None:
         self._bans[device] = ban
-        self._suspended.discard(device)
 
     def lift_ban(self, device: int) -> None:
         self._bans.pop(device, None)
@@ -73,13 +66,6 @@ class MutableRoster(Roster):
     def lift_revocation(self, device: int) -> None:
         """Lift a revocation. A ban stays."""
         self._revoked.pop(device, None)
-
-    def suspend(self, device: int) -> None:
-        if device not in self._bans:
-            self._suspended.add(device)
-
-    def reinstate(self, device: int) -> None:
-        self._suspended.discard(device)
 
     def set_samples(self, samples: Mapping[int, int]) -> None:
         """Add or replace the sample counts of these devices."""

@@ -44,7 +44,6 @@ def create_loop(
     worker = HookWorker(
         session,
         hooks,
-        uploads=connections.uploads,
         channel=connections.channel,
         dispatcher=connections.dispatcher,
         control=connections.control,

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from comlad.errors import MessageError, Notice, Status
+from comlad.errors import MessageError, Status
 from comlad.rounds import describe_build
 from comlad.wire import ReadyClaims
 from comlad_server.audit import (
@@ -21,7 +21,6 @@ from comlad_server.records.notices import RunNotices
 from comlad_server.rounds import Work
 from comlad_server.security.admission import Call, Peers
 from comlad_server.storage.audit_files import (
-    DebtFiles,
     DeviceKey,
     read_case,
     read_findings,
@@ -58,7 +57,6 @@ class AuditEnforcement(ServerHook):
         self._peers = peers
         self._directory = directory
         self._keys: dict[int, DeviceKey] = {}  # by device id
-        self._debt_files = DebtFiles(directory, auditor.method)
         self._build = describe_build()
         self._enforced: set[Finding] = set()  # the final bans
         self._resume(first_round, notices)
@@ -69,7 +67,7 @@ class AuditEnforcement(ServerHook):
         findings = read_findings(self._directory)
         sanctions = auditor.sanctions
         in_checkpoint = set(sanctions.findings)
-        auditor.resume(findings, self._debt_files.read())
+        auditor.resume(findings)
 
         for ban in standing_bans(sanctions.findings):
             if ban.kind == "wrong" and ban not in in_checkpoint:  # it may be provisional
@@ -84,8 +82,6 @@ class AuditEnforcement(ServerHook):
         # The server may have died right after writing a finding.
         self._restore_certificates(findings)
         self._enforce_final_bans()
-        for device, debt in auditor.sanctions.debts.open.items():
-            notices.report([_describe_suspension(device, debt.round)])
 
     def joined(self, devices: Iterable[int], call: Call) -> None:
         """Remember the devices' certificate: all devices that it names are banned together."""
@@ -134,15 +130,10 @@ class AuditEnforcement(ServerHook):
             )
             raise MessageError(reason, status, key="arithmetic", code="mismatch")
 
-    def work_while_waiting(self) -> Iterable[Work]:
-        self._debt_files.update(self._auditor.sanctions.debts.open)
-        return ()
-
     def work_after_close(self) -> Iterable[Work]:
         """Save and enforce the results of the round's audit; raises OSError if the disk is full."""
         # Write first, so that a server that dies from here on finds the bans when it resumes.
         findings = write_audit(self._directory, self._auditor, self._keys)
-        self._debt_files.update(self._auditor.sanctions.debts.open)
         for finding in findings:
             self._announce(finding)
         if any(finding.lifts_ban for finding in findings):
@@ -174,16 +165,3 @@ class AuditEnforcement(ServerHook):
         """Revoke the certificate of a device that has provably sent a wrong reply."""
         if self._auditor.settings.revoke and finding.kind in ("wrong", "earlier"):
             self._peers.revoke_caught(key.serial_number, finding)
-
-
-def _describe_suspension(device: int, round: int) -> Notice:
-    """The reminder of a suspension that has outlasted a restart of the server.
-
-    Warns:
-        device-still-suspended: A device has not yet sent the state that an audit requested, so it
-            stays suspended in the resumed run.
-            Fix: Restart the device with its `--state` directory, so that it can send the state.
-    """
-    owed = f"it has owed an audit its estimator state since round {round}"
-    text = f"device {device} remains suspended: {owed}"
-    return Notice("device-still-suspended", text, devices=(device,))

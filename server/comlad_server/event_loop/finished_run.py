@@ -58,7 +58,6 @@ class FinishedRunResponder:
         best_rounds = None if summary.best is None else summary.best.rounds
         parts.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))
         parts.control.end_rounds()
-        parts.uploads.close()
         parts.traffic.close()  # the summary is final
 
         final = _saved_model(out, rounds) if summary.stopped is None else None

@@ -176,28 +176,6 @@ class AuditFailed(Event, frozen=True, tag="caught"):
         )
 
 
-class DeviceReinstated(Event, frozen=True, tag="reinstated"):
-    """A suspended device has passed its overdue audit.
-
-    Warns:
-        device-reinstated: A suspended device has sent the state that an audit requested, and passed
-            the audit.
-            Fix: No action is needed, because its updates count again.
-    """
-
-    device: int
-    round: int
-
-    in_json_output = True
-
-    def message(self) -> Notice:
-        text = (
-            f"device {self.device} is reinstated: it sent the state that it owed since round "
-            f"{self.round}, and passed the audit"
-        )
-        return Notice("device-reinstated", text, (self.device,))
-
-
 class SearchStarted(Event, frozen=True, tag="searching"):
     """The search for earlier wrong updates of newly excluded devices has begun.
 

@@ -36,7 +36,6 @@ from comlad_server.ledger._byte_count import (
     MessageCounter,
     MessagePart,
     OutgoingMessage,
-    count_state_message,
     group_by_message_size,
 )
 from comlad_server.ledger._downloads import DownloadPurposes
@@ -71,7 +70,6 @@ __all__ = [
     "TrafficSummary",
     "add_accounts",
     "as_unfinished",
-    "count_state_message",
     "float32_round_bytes",
     "group_by_message_size",
     "medians",

@@ -235,20 +235,6 @@ class _Counts:
         )
 
 
-def count_state_message(
-    counter: MessageCounter,
-    direction: Direction,
-    stream: Sequence[int],
-    device: int,
-    message: bytes,
-) -> None:
-    """Count an audit's StateRequest or StateChunk as message bytes, but not as payload."""
-    part = MessagePart(slot=stream.index(device), payload_bytes=0, bytes=len(message))
-    counter.add_message(
-        direction, [tuple(stream)], len(message), parts=[part], purpose=Purpose.AUDITS
-    )
-
-
 def group_by_message_size(
     streams: Sequence[_Stream], sizes: Sequence[Hashable]
 ) -> Sequence[Sequence[_Stream]]:

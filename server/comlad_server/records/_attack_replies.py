@@ -34,8 +34,6 @@ class AttackReplies(Struct, kw_only=True):
         accepted = participation.accepted(device_count)
         expected = accepted.union(participation.missing, participation.rejected)
         expected -= participation.excluded
-        if participation.audit is not None:
-            expected -= participation.missing.intersection(participation.audit.suspended)
 
         attackers = expected & attacking
         rejected = sorted(attackers.intersection(participation.rejected))

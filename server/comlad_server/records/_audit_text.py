@@ -1,7 +1,6 @@
 """Describe the audits and rollbacks of a finished run in sentences."""
 
 from comlad.config import format_ids
-from comlad.wire import readable_bytes
 from comlad_server.records._findings import Finding, RollbackRecord, standing_bans
 from comlad_server.records._summary import Summary
 from comlad_server.records._summary_parts import AuditSummary
@@ -21,8 +20,6 @@ def describe_audit_result(audit: AuditSummary) -> str:
         parts.append(f"{discarded:,} rounds discarded")
 
     parts += _describe_unchecked(audit.caught, audit.rollbacks)
-    for device in audit.suspended:
-        parts.append(_describe_suspension(device, audit.caught, audit.rollbacks))
     return "; ".join(parts)
 
 
@@ -37,8 +34,6 @@ def describe_audits(summary: Summary) -> list[str]:
     extra_rounds = summary.rounds - summary.experiment["rounds"] - discarded
 
     overview = f"{audit.replies:,} updates recomputed"
-    if audit.state_bytes:
-        overview += f", using {readable_bytes(audit.state_bytes)} of state sent by devices"
     if discarded:
         overview += f"; {discarded:,} rounds discarded"
     if extra_rounds > 0:
@@ -52,27 +47,7 @@ def describe_audits(summary: Summary) -> list[str]:
         f"devices, {gradients.audits:,} for audits, {gradients.rollbacks:,} for rollbacks"
     )
     lines = [overview, cost, *_describe_events(findings, rollbacks)]
-    for device in audit.suspended:
-        lines.append(_describe_suspension(device, findings, rollbacks))
     return lines
-
-
-def _describe_suspension(
-    device: int, findings: list[Finding], rollbacks: list[RollbackRecord]
-) -> str:
-    """Say whether a device that still owes its state may have left wrong updates in the model."""
-    suspension_rounds = [
-        finding.round
-        for finding in findings
-        if finding.device == device and finding.kind == "unanswered"
-    ]
-    last_suspension_round = max(suspension_rounds, default=0)
-    later_searches = [rollback for rollback in rollbacks if rollback.round > last_suspension_round]
-    was_searched = any(device in search.devices for search in later_searches)
-    sentence = f"device {device} remains suspended, because it owes an audit its state"
-    if was_searched:
-        return f"{sentence}; the model has no unverified update from it"
-    return f"{sentence}; the model may contain wrong updates from it"
 
 
 def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -> list[str]:

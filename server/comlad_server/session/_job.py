@@ -5,7 +5,7 @@ from typing import Protocol
 
 from comlad.algorithms.estimators import Vector
 from comlad.experiment.network import Fleet
-from comlad.rounds import CommittedStates, DeviceGroup, Estimates, Evaluation, ServerState
+from comlad.rounds import DeviceGroup, Estimates, Evaluation, ServerState
 from comlad_server.coordinator import Coordinator
 from comlad_server.records import JobSummary, Metrics, Totals
 from comlad_server.rounds import HookContext, RoundHook
@@ -57,9 +57,6 @@ class Job(Protocol):
 
     def device_group(self) -> DeviceGroup:
         """Create all N devices; raises ConfigError if they cannot run in this process."""
-
-    def committed_states(self) -> CommittedStates | None:
-        """Create the devices' store of the states that hooks may fetch; None if none may."""
 
     def initial_model(self) -> Vector:
         """Return the initial model x_0, shape (Q,), where Q is the number of parameters."""

@@ -28,7 +28,7 @@ from comlad.rounds import describe_build
 from comlad.system.files import replacing
 from comlad.system.portability import sync_directory
 from comlad.version import __version__
-from comlad_server.audit import Auditor, AuditVerdict, Case, Debt, SentReply
+from comlad_server.audit import Auditor, AuditVerdict, Case, SentReply
 from comlad_server.records import (
     Finding,
     RoundRecord,
@@ -114,54 +114,6 @@ def _write_finding(
         draft.write(json.dumps(contents, indent=2).encode() + b"\n")
     sync_directory(directory / AUDITS)
     sync_directory(directory)
-
-
-class DebtFiles:
-    """Keeps one file for each open debt of a run.
-
-    Debts are not part of checkpoints. A server that returns to a checkpoint would otherwise forget
-    a newer debt, or ask for a state that the device has delivered and then dropped.
-    """
-
-    def __init__(self, directory: Path, method: Method) -> None:
-        self._folder = directory / AUDITS / "debts"
-        self._method = method
-        self._written: dict[int, Debt] = {}  # by device id
-
-    def read(self) -> list[Debt]:
-        """Read the debts of an earlier server; raises ConfigError if a file is damaged."""
-        for file in sorted(self._folder.glob("[0-9]*.npz")):
-            with translate_read_errors(file):
-                arrays = _read_npz(file.read_bytes())
-                values = json.loads(arrays["values"].tobytes())
-                case = Case.join(values["device"], values, arrays)
-                self._written[case.device] = Debt(case, values["round"], values["scale"])
-        return list(self._written.values())
-
-    def update(self, debts: Mapping[int, Debt]) -> None:
-        """Write the new debts, and delete the files of those that are no longer open."""
-        for device in self._written.keys() - debts.keys():
-            self._file(device).unlink(missing_ok=True)
-            del self._written[device]
-            sync_directory(self._folder)
-
-        for device in debts.keys() - self._written.keys():
-            self._write(debts[device])
-            self._written[device] = debts[device]
-
-    def _write(self, debt: Debt) -> None:
-        device = debt.case.device
-        values, arrays = debt.case.split(self._method.coding)
-        values |= {"device": device, "round": debt.round, "scale": debt.scale}
-        arrays["values"] = np.frombuffer(json.dumps(values).encode(), np.uint8)
-
-        self._folder.mkdir(parents=True, exist_ok=True)
-        with replacing(self._file(device)) as draft:
-            np.savez(draft, allow_pickle=False, **arrays)
-        sync_directory(self._folder.parent)
-
-    def _file(self, device: int) -> Path:
-        return self._folder / f"{device}.npz"
 
 
 def read_findings(directory: Path) -> list[Finding]:

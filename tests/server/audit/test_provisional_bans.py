@@ -122,7 +122,7 @@ def test_a_restart_does_not_lift_a_ban_that_follows_an_acquittal(
     acquittal = Finding(3, round=1, kind="acquitted", reason="", out=False)
     second_ban = Finding(3, round=4, kind="earlier", reason="")
 
-    sanctions.resume([acquittal, second_ban], debts=())
+    sanctions.resume([acquittal, second_ban])
     sanctions.confirm_after_restart(1)
 
     assert sanctions.final_bans == [second_ban]

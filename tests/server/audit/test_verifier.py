@@ -1,4 +1,4 @@
-"""The verdict on one reply: no honest device is accused, and commitments bind."""
+"""The verdict on one reply: no honest device is accused, and a small attack is caught."""
 
 import os
 import platform
@@ -15,7 +15,6 @@ from support.samples import fresh_rng, small
 from tools.audit_trials import audit_different_host
 
 from comlad.errors import MessageError
-from comlad.rounds._commitments import state_digest
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor, Case, SentReply, Verifier, why_tolerance_is_unsafe
 from comlad_server.session import Session
@@ -126,72 +125,6 @@ def test_rejects_an_infinite_value_of_a_narrower_type() -> None:
 
     with raises("not-finite", "values", MessageError):
         Verifier(prepared.method).read(with_vector(case, np.full(6, np.inf, np.float32)))
-
-
-def test_binds_a_device_to_its_states() -> None:
-    case = second_reply(prepared := honest(estimator={"kind": "momentum"}))
-    verify = Verifier(prepared.method).verify
-    momentum = np.frombuffer(case.sent.values)
-
-    def committed_to(state: dict[str, Any]) -> Case:
-        return replace(case, sent=case.sent._replace(after=state_digest(state)), after=state)
-
-    rounded, false = ({"momentum": factor * momentum} for factor in (1 + 1e-15, -1000))
-    assert not verify(case, 0).needs_after
-    assert verify(replace(committed_to(rounded), after=None), 0).needs_after
-    assert not verify(committed_to(rounded), 0).reason
-    assert "does not follow" in verify(committed_to(false), 0).reason
-    assert "does not follow" in verify(committed_to({}), 0).reason
-    assert "commitment" in verify(replace(case, before=false), 0).reason
-
-
-@pytest.mark.parametrize(
-    ("kind", "compressor"),
-    [
-        ("momentum", None),
-        ("ef14", {"kind": "qsgd", "levels": 255}),
-        ("ef21-sgdm", None),
-        ("byz-dm21", {"kind": "qsgd", "levels": 255}),
-        ("byz-vr-dm21", None),
-        ("byz-dasha-page", None),
-        pytest.param("all", None, marks=pytest.mark.torch),
-        pytest.param("round-robin", None, marks=pytest.mark.torch),
-        pytest.param("top-k", None, marks=pytest.mark.torch),
-    ],
-)
-def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None:
-    """In a round without an audit, a device can commit to any state."""
-    tables: dict[str, Any] = {"estimator": {"kind": kind}, "compressor": compressor}
-    if kind in ("all", "round-robin", "top-k"):
-        tables = {
-            "local": {"optimizer": {"kind": "adamw", "learning_rate": 0.01}, "steps": 2},
-            "preset": {"all": "diloco", "top-k": "sparseloco"}.get(kind, "robust-fine-tuning"),
-            "step": None,
-            "estimator": None,
-        }
-    case = second_reply(prepared := honest(**tables))
-    other = second_reply(honest(**tables, seed=99)).sent
-    own = dict(case.before or {})
-    states = [{}, *({key: own[key] for key in own if key != name} for name in own)]
-    for size in (-1.0, -0.5, 1e25, -1e25, 1.7e308):
-        states += [
-            own | {name: np.full(len(own.get(name, range(6))), size)} for name in (*own, "unused")
-        ]
-
-    for state in states:
-        sent = other._replace(before=state_digest(state))
-        forged = replace(case, sent=sent, before=state)
-        assert Verifier(prepared.method).verify(forged, 0).reason, state
-
-
-def test_allows_no_rounding_of_the_model_in_a_state() -> None:
-    _, case, following = replies(prepared := honest(estimator={"kind": "byz-vr-dm21"}), 3)
-
-    for name, is_wrong in (("momentum", False), ("model", True)):
-        state = dict(following.before or {})
-        state[name] = np.nextafter(state[name], 0)
-        changed = replace(case, sent=case.sent._replace(after=state_digest(state)), after=state)
-        assert bool(Verifier(prepared.method).verify(changed, 0).reason) == is_wrong
 
 
 @pytest.mark.parametrize("cause", ["randomness", "rounding"])

@@ -47,7 +47,6 @@ class TestParticipants:
             ({"per_round": 4}, 3, None, True),
             ({"per_round": 4}, 3, events.Revoked(0, "revoked"), False),
             ({"per_round": 4}, 3, events.Revoked(4, "revoked"), True),
-            ({"per_round": 4}, 3, events.Suspended(0), False),
         ],
     )
     def test_must_be_enough_to_open_a_round(
@@ -72,17 +71,6 @@ class TestParticipants:
         driver.handle(events.Dismissed([3, 4]))
 
         assert "too few devices are left" in str(driver.error().error)
-
-    def test_are_named_if_their_suspension_pauses_the_run(self) -> None:
-        driver = Driver(tolerate=1, per_round=4)
-        driver.play([1] * 5)
-        for device in (0, 1, 2):
-            driver.handle(events.Suspended(device))
-
-        assert driver.proceeds_at(10) == math.inf
-        (waiting,) = driver.actions(events.Waiting)
-        assert waiting.devices == [0, 1, 2]
-        assert "suspended" in waiting.advice
 
 
 def without_device_4(**keys: Any) -> Driver:

@@ -138,34 +138,6 @@ class TestAShortDraw:
 
         assert driver.cohort.participants == (0, 1, 2, 4)
 
-    def test_takes_a_suspended_device_once_it_is_reinstated(self) -> None:
-        driver = short_draw()
-        driver.handle(events.Suspended(3))
-        assert driver.join(3) == []
-
-        driver.handle(events.Reinstated(3))
-        driver.wait(0)
-
-        assert driver.cohort.status(3) is ReplyStatus.BUSY
-
-    def test_leaves_the_slots_of_a_busy_process_unchanged(self) -> None:
-        """The process may resume its download, which must then have the same bytes."""
-        driver = Driver(6, tolerate=1, per_round=4, connected=range(2))
-        connect(driver, (2, 3))
-        driver.handle(events.Suspended(3))
-        driver.open()
-
-        driver.handle(events.Reinstated(3))
-        driver.wait(0)
-
-        assert driver.cohort.participants == (0, 1, 2)
-
-
-def reply_without(driver: Driver, device: int, process: Process) -> None:
-    """Send a process's reply, in which the update of one device does not count."""
-    driver.handle(events.Accepted(set(process) - {device}))
-    driver.handle(events.Replied([process]))
-
 
 def regroup(driver: Driver, replied: int, unasked: int) -> None:
     """Open a round, reply for one device, and rejoin together with a second one."""
@@ -178,13 +150,10 @@ def regroup(driver: Driver, replied: int, unasked: int) -> None:
 class TestADeviceWhoseProcessHasReplied:
     @pytest.mark.parametrize("too_few", ["repeat", "wait"])
     def test_has_the_round_skipped_if_it_is_needed(self, too_few: str) -> None:
-        driver = Driver(3, tolerate=1, too_few=too_few, connected=[0])
-        connect(driver, (1, 2))
-        driver.handle(events.Suspended(2))
-        driver.open().reply(0)
-        reply_without(driver, 2, (1, 2))
+        driver = Driver(3, tolerate=1, too_few=too_few)
+        regroup(driver, replied=1, unasked=2)
 
-        driver.handle(events.Reinstated(2))
+        driver.reply(0)
 
         assert driver.proceeds_at() == 0
         assert isinstance(driver.close(), TooFew)
@@ -192,14 +161,11 @@ class TestADeviceWhoseProcessHasReplied:
 
     def test_does_not_hold_up_a_draw_that_it_fills(self) -> None:
         """The draw has 0, 1 and 2. Device 2 sends an invalid update, so the quorum needs 3."""
-        driver = Driver(6, tolerate=1, per_round=4, quorum=3, too_few="wait", connected=[0, 2])
-        connect(driver, (1, 3))
-        driver.handle(events.Suspended(3))
-        driver.open().reply(0)
+        driver = Driver(6, tolerate=1, per_round=4, quorum=3, too_few="wait", connected=range(3))
+        driver.open().reply(0, 1)
         driver.reject(2)
-        reply_without(driver, 3, (1, 3))
 
-        driver.handle(events.Reinstated(3))
+        connect(driver, (1, 3))
 
         assert driver.proceeds_at() == 0
         assert isinstance(driver.close(), TooFew)

@@ -189,15 +189,6 @@ class TestAlwaysAwait:
         assert driver.proceeds_at() == 5
         assert "always_await" in driver.too_few().reason
 
-    def test_applies_only_while_the_device_is_not_suspended(self) -> None:
-        driver = Driver(tolerate=1, always_await=[0])
-
-        driver.handle(events.Suspended(0))
-        assert driver.play([900, 1, 1, 1, 1]) == 1
-
-        driver.handle(events.Reinstated(0))
-        assert driver.play([900, 1, 1, 1, 1]) == 900
-
     def test_accepts_that_the_device_declines(self) -> None:
         driver = waiting_for_device_0(always_await=[0])
 

@@ -4,13 +4,11 @@ import json
 from pathlib import Path
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 from support.connection_parts import parts_of
 from support.disk import Disk
 from support.miscomputing import at_first, miscompute
 from support.samples import small
-from support.withholding import withhold
 
 from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys
@@ -187,33 +185,6 @@ def test_a_finding_survives_a_power_failure(
 
     assert disk.renamed_early == []
     assert disk.durable() == {"audits/0-0/finding.json", "audits/0-0/case.npz"}
-
-
-def test_a_missing_state_is_a_durable_debt_but_not_a_ban(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    withhold(monkeypatch, device=0, when=lambda round: round >= 1)
-    server = Server(tmp_path, HONEST)
-    server.join(0)
-    disk = Disk(tmp_path, monkeypatch)
-
-    server.run_round()
-    server.run_round()
-    restarted = Server(tmp_path, HONEST)
-
-    assert "audits/debts/0.npz" in disk.durable()
-    assert not restarted.banned()
-    assert not restarted.revoked()
-    saved = server.auditor.sanctions.debts.open[0]
-    restored = restarted.auditor.sanctions.debts.open[0]
-    assert (restored.round, restored.scale) == (saved.round, saved.scale)
-    assert restored.case.sent == saved.case.sent
-    np.testing.assert_equal(restored.case.assignment.model, saved.case.assignment.model)
-
-    restarted.auditor.sanctions.debts.open.clear()
-    restarted.enforcement.work_while_waiting()
-
-    assert not disk.flushed_names(tmp_path / "audits/debts")
 
 
 def test_a_restart_repeats_an_audit_with_its_tolerance(

@@ -67,7 +67,6 @@ EVENTS = [
     defense.CertificateRevoked(devices=[1], reason="revoked"),
     defense.CertificatesChecked(expires={"server": 86400.0}),
     defense.AuditFailed(round=5, device=1, out=True, reason="device 1 was caught"),
-    defense.DeviceReinstated(device=1, round=5),
     defense.SearchStarted(devices=[1]),
     defense.RollbackDecided.of(ROLLBACK),
     shutdown.StopRequested(reason="SIGTERM"),

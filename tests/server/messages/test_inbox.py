@@ -63,7 +63,7 @@ BAN = events.Banned(3, "caught", first_round=0, is_provisional=True)
 
 @pytest.mark.parametrize(
     ("sanctions", "strays"),
-    [([], 1), ([BAN], 1), ([BAN, replace(BAN, device=4)], 0), ([BAN, events.Suspended(4)], 0)],
+    [([], 1), ([BAN], 1), ([BAN, replace(BAN, device=4)], 0)],
 )
 def test_a_late_reply_is_not_a_fault_if_sanctions_have_ended_the_wait(
     sanctions: list[events.Event], strays: int

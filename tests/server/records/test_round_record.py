@@ -63,10 +63,8 @@ class TestRoundRecord:
         audit = AuditRecord(
             audited=(0,),
             findings=(Finding(device=0, round=2, kind="wrong", reason="it differs"),),
-            state_bytes=8,
             model_sha256="ab",
             replies_sha256=("cd",),
-            suspended=(1,),
         )
         participation = Participation(
             missing=frozenset({1}),

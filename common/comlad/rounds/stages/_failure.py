@@ -19,7 +19,6 @@ class FailureReason(StrEnum):
     DISCONNECTED = "disconnected"
     LATE = "late"  # it was connected, but no update had arrived when the round closed
     REJECTED = "rejected"
-    SUSPENDED = "suspended"
     EXCLUDED = "excluded"
     LOST_STATE = "lost state"
 

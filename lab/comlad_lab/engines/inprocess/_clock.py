@@ -39,15 +39,13 @@ class SimulatedClock(ArrivalSource):
 
     now: float
 
-    def __init__(
-        self, fleet: Fleet, processes: Iterable[Process], method: Method, *, is_audited: bool
-    ) -> None:
+    def __init__(self, fleet: Fleet, processes: Iterable[Process], method: Method) -> None:
         self.now = 0.0
         self._fleet = fleet
         self._local = method.local.settings
         self._processing = DeviceSeconds()
         if method.width >= _MIN_PROCESSED_PARAMETERS:
-            self._processing = device_seconds(method, method.state, is_audited=is_audited)
+            self._processing = device_seconds(method, method.state)
         self._timeline = Timeline(fleet)
         self._processes = list(processes)
         self._banned: list[Process] = []
@@ -96,9 +94,6 @@ class SimulatedClock(ArrivalSource):
             return
         self._server_busy_until = self._server_free_at + count * gradient_s
         workload.gradient_s = gradient_s
-
-    def charge_uploads(self, sizes: Mapping[Process, int]) -> None:
-        self._server_busy_until = self._timeline.upload_states(sizes, self._server_free_at)
 
     def charge_aggregation(self) -> None:
         self._server_busy_until = self._server_free_at + (self._fleet.aggregate_s or 0.0)

@@ -132,23 +132,6 @@ class Timeline:
             self.exchanges[process] = exchanges[process]
             heappush(self._events, _StageStart(until, process, _ARRIVED))
 
-    def upload_states(self, sizes: Mapping[Process, int], now: float) -> float:
-        """Request states of these sizes in bytes, and return the time at which all have arrived.
-
-        A process's next reply waits for its state. On the server's link, the states compete only
-        with each other. A link that has failed for good is not waited for.
-        """
-        total_size = packet_bytes(sum(sizes.values()))
-        arrivals = [now, self._shared[_UP].channel.departure(now, total_size)]
-        for process, size in sizes.items():
-            uplink = self._channel(process, _UP)
-            requested_at = now + self._channel(process, _DOWN).delay_s
-            sent_at = uplink.departure(requested_at, packet_bytes(size))
-            if sent_at < math.inf:
-                self._state_sent_at[process] = sent_at
-            arrivals.append(sent_at + uplink.delay_s)
-        return max(arrival for arrival in arrivals if arrival < math.inf)
-
     def activities(self, now: float) -> dict[Process, Activity]:
         """Return the progress of all exchanges. Call `next_replies` up to `now` first."""
         activities = {}

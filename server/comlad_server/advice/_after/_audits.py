@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from comlad.config import format_ids
 from comlad.errors import Notice
 from comlad.rounds import Devices
-from comlad_server.audit import describe_disabled_lookback, describe_miscomputations
+from comlad_server.audit import describe_miscomputations
 from comlad_server.session import SessionResult
 
 
@@ -15,8 +15,6 @@ def audit_warnings(result: SessionResult) -> Iterator[Notice]:
     if facts.miscomputations:
         yield describe_miscomputations(facts.miscomputations)
     yield from _excess_ban_warnings(facts.caught, result.review.devices)
-    if facts.has_disabled_lookback:
-        yield describe_disabled_lookback()
 
 
 def _excess_ban_warnings(caught: tuple[int, ...], devices: Devices) -> list[Notice]:

@@ -21,9 +21,7 @@ def audit_warnings(prepared: PreparedRun) -> Iterator[Notice]:
 
     yield from _clipping_warnings(experiment)
     yield from _lost_data_warnings(prepared)
-    if experiment.local.optimizer is not None:
-        yield from _upload_warnings(audit, experiment, prepared.method)
-    else:
+    if experiment.local.optimizer is None:
         yield from _tolerance_warnings(audit, prepared.method)
 
 
@@ -63,34 +61,6 @@ def _lost_data_warnings(prepared: PreparedRun) -> Iterator[Notice]:
             "[audit] with fixed tasks: the data of an excluded device is lost for "
             "training; to reassign it, set audit.reassign = true and remove "
             'problem.weights = "samples" and downlink.permutation = "own"',
-        )
-
-
-def _upload_warnings(audit: Audit, experiment: Experiment, method: Method) -> Iterator[Notice]:
-    """Warn if the device states that audits need are larger than all updates together.
-
-    Warns:
-        audit-uploads-large: The optimizer and estimator states that devices upload for audits take
-            more bytes than all updates together.
-            Fix: On slow links, reduce `audit.per_round`, `audit.alert` and `audit.closing`. To
-            upload no state, remove `[estimator]`, and set `local.optimizer.stateless = true` and
-            `preset = { kind = "diloco", bits = 4 }`.
-    """
-    rounds = experiment.rounds
-    participants = experiment.devices.participants
-    vector_count = method.state.vector_count - len(experiment.estimator.replicated)
-    state_bytes = vector_count * method.width * method.dtype.itemsize
-    audit_count = audit.expected_count(rounds, participants)
-    audit_bytes = audit_count * state_bytes
-    update_bytes = rounds * participants * method.max_payload_bytes
-    if audit_bytes > update_bytes:
-        yield Notice(
-            "audit-uploads-large",
-            f"[audit] uploads {state_bytes:,} bytes of device state per audit, so about "
-            f"{audit_count:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much "
-            "as all updates; on slow links, reduce per_round, alert and closing, or set "
-            'local.optimizer.stateless = true with preset = { kind = "diloco", bits = 4 } '
-            "and no [estimator]",
         )
 
 

@@ -1,6 +1,5 @@
 """Set up [audit]: resolve its defaults, and install its round hooks."""
 
-from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -11,17 +10,10 @@ from comlad.config import error_context, require
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Objective, rounding_bound
 from comlad.rng import RandomStream, server_generator
-from comlad.rounds import (
-    COMMITMENT_BYTES,
-    ArithmeticProbe,
-    Audit,
-    describe_build,
-    needs_commitments,
-)
+from comlad.rounds import ArithmeticProbe, Audit, describe_build
 from comlad.version import __version__
 from comlad_server.audit import (
     Auditor,
-    Lookback,
     LossAlarm,
     Reassignment,
     Rollback,
@@ -70,8 +62,7 @@ class Audits(Feature):
                 "hosts the server's CPU type and library builds"
             )
             raise ConfigError(message, key="audit.heterogeneous", code="conflict")
-        claim_bytes = COMMITMENT_BYTES if needs_commitments(method.state) else 0
-        return replace(method, claim_bytes=claim_bytes)
+        return method
 
     def hooks(self, method: Method, context: HookContext) -> Hooks:
         if self.experiment.reassigns_subsets:  # first, so that the auditor sees the final plan
@@ -105,8 +96,6 @@ class Audits(Feature):
             conditions = repr((__version__, describe_build(), self.experiment))
             rollback = Rollback(auditor, conditions, context.saved.get(Rollback.name))
             yield rollback
-            if auditor.known_states.has_commitments:
-                yield Lookback(auditor, rollback, context.saved.get(Lookback.name))
 
     def _sample_loss(self, seed: int) -> SampleLoss:
         """Draw the training samples of the loss alarm, which cost at most as much as one audit."""

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from comlad.rounds._commitments import state_digest
 from support.attack_samples import BACKDOORS, DEFAULT_ATTACKS
 from support.expected_errors import raises
 from support.long_cases import long_except
@@ -16,7 +17,6 @@ from support.summaries import session_summary
 
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment
-from comlad.rounds._commitments import state_digest
 from comlad.rounds.stages._local_steps import TRAINED_ROUNDS, LocalTraining
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
