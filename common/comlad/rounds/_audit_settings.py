@@ -34,7 +34,6 @@ class Audit(Validated):
         reassign: With one subset per device, give the subsets of unresponsive and banned devices to
             the remaining devices. To make this possible, every device receives all data.
         revoke: Revoke the certificate of a banned device, so that later runs refuse it too.
-        keep_replies: Write all replies to disk, so that `comlad verify --rounds` can check them.
     """
 
     per_round: int | float | Literal["idle"] | None = None
@@ -44,7 +43,6 @@ class Audit(Validated):
     history_mb: int | NonNegativeFloat = 256
     reassign: bool = True
     revoke: bool = True
-    keep_replies: bool = False
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)

@@ -19,12 +19,10 @@ from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import (
     has_negligible_tolerance,
     has_same_arithmetic,
-    why_honest_hosts_may_fail,
     why_tolerance_is_unsafe,
 )
 from comlad_server.audit._confirmation import describe_miscomputations
 from comlad_server.audit._evidence import Case, SentReply
-from comlad_server.audit._kept_replies import KeptReplies
 from comlad_server.audit._loss_alarm import LossAlarm, SampleLoss
 from comlad_server.audit._reassignment import Reassignment
 from comlad_server.audit._rollback import Rollback
@@ -34,7 +32,6 @@ __all__ = [
     "AuditVerdict",
     "Auditor",
     "Case",
-    "KeptReplies",
     "LossAlarm",
     "Reassignment",
     "Rollback",
@@ -44,6 +41,5 @@ __all__ = [
     "describe_miscomputations",
     "has_negligible_tolerance",
     "has_same_arithmetic",
-    "why_honest_hosts_may_fail",
     "why_tolerance_is_unsafe",
 ]

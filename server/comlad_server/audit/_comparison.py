@@ -31,7 +31,7 @@ def why_tolerance_is_unsafe(method: Method) -> str | None:
 
     Returns None if a tolerance is safe for this method.
     """
-    if risk := why_honest_hosts_may_fail(method):
+    if risk := _why_honest_hosts_may_fail(method):
         return risk
     if not StepCapabilities.of(method.optimizer.step).tolerates_rounding:
         return (
@@ -43,7 +43,7 @@ def why_tolerance_is_unsafe(method: Method) -> str | None:
     return None
 
 
-def why_honest_hosts_may_fail(method: Method) -> str | None:
+def _why_honest_hosts_may_fail(method: Method) -> str | None:
     """The reason why an honest reply from different hardware may exceed the tolerance.
 
     Returns None if such a reply always stays within the tolerance.
@@ -79,7 +79,7 @@ def _undeclared_rounding(method: Method) -> str | None:
 
 
 def has_same_arithmetic(
-    method: Method, claimed: Arithmetic, build: str, *, fingerprint_matches: bool = False
+    method: Method, claimed: Arithmetic, build: str, *, fingerprint_matches: bool
 ) -> bool:
     """Return True if a host with the `claimed` arithmetic computes the same bytes as `build`.
 

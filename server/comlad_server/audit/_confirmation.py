@@ -148,7 +148,7 @@ def describe_miscomputations(count: int) -> Notice:
     Warns:
         audit-miscomputed: The server recomputed an update several times, and its own results
             disagreed.
-            Fix: Check the server's hardware, and run `comlad verify` on a different machine.
+            Fix: Check the server's hardware, or resume the run on a different machine.
     """
     times = "once" if count == 1 else f"{count} times"
     return Notice(

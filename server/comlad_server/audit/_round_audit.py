@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass
 
-from comlad.rounds import RoundPlan, array_digest
+from comlad.rounds import RoundPlan
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._draw import Draw, likely_accomplices
 from comlad_server.audit._evidence import Case, SentReply
@@ -145,10 +145,3 @@ class RoundAudit:
                 return
             failed.add(case.device)
         self.failed_witnesses = failed
-
-    def digests(self) -> tuple[str, tuple[str, ...]]:
-        """The SHA-256 of the model and of each reply, as in `AuditRecord`."""
-        reply_digests = [""] * len(self.plan.tasks)
-        for device, reply in self.sent.items():
-            reply_digests[device] = reply.digest()
-        return array_digest(self.plan.model).hex(), tuple(reply_digests)

@@ -178,7 +178,7 @@ class Peers:
                 Fix: Run `comlad keys DIR --revoke ID`.
             certificate-revoked: A device failed an audit, and the server refuses its certificate in
                 this and all later runs.
-                Fix: No action is needed. `comlad verify` checks the evidence.
+                Fix: No action is needed. The evidence is in the run's `audits` folder.
         """
         if self._directory is None or serial_number in self._revoked_by_audit:
             return

@@ -1,17 +1,12 @@
-"""The files of an audited run, which `comlad verify` reads.
+"""The findings of an audited run, from which a restarted server restores its bans.
 
-    audits/ROUND-DEVICE/finding.json    a failed audit
-    audits/ROUND-DEVICE/case.npz        the inputs to repeat it, if the update was wrong
-    audits/debts/DEVICE.npz             an audit that waits for the state of a suspended device
-    audits/replies/ROUND.npz            all replies, with [audit] keep_replies
-
-Each line of rounds.jsonl ends with `chain`, a SHA-256 of the previous chain value and this line.
+audits/ROUND-DEVICE/finding.json    a failed audit
+audits/ROUND-DEVICE/case.npz        the inputs to repeat it, if the update was wrong
 """
 
 import json
 import shutil
 import zipfile
-from collections import deque
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from io import BytesIO
@@ -28,10 +23,9 @@ from comlad.rounds import describe_build
 from comlad.system.files import replacing
 from comlad.system.portability import sync_directory
 from comlad.version import __version__
-from comlad_server.audit import Auditor, AuditVerdict, Case, SentReply
+from comlad_server.audit import Auditor, AuditVerdict, Case
 from comlad_server.records import (
     Finding,
-    RoundRecord,
     Totals,
     from_json_values,
     to_json_values,
@@ -43,8 +37,6 @@ from comlad_server.stages import Method
 AUDITS = "audits"
 
 _Arrays = dict[str, NDArray[Any]]
-_CHAIN_KEY = b', "chain": "'
-_CHAIN_END = b'"}\n'
 
 
 class DeviceKey(NamedTuple):
@@ -74,22 +66,10 @@ def write_audit(
     """
     audit = auditor.audit
     assert audit.record is not None
-    if auditor.settings.keep_replies:
-        _write_replies(directory, audit.plan.round, audit.sent)
     for finding in audit.record.findings:
         key = keys.get(finding.device) if keys else None
         _write_finding(directory, auditor, finding, key)
     return audit.record.findings
-
-
-def _write_replies(directory: Path, round: int, replies: Mapping[int, SentReply]) -> None:
-    arrays: dict[str, Any] = {}
-    for device, reply in replies.items():
-        arrays |= reply.to_arrays(str(device))
-
-    folder = directory / AUDITS / "replies"
-    folder.mkdir(parents=True, exist_ok=True)
-    np.savez(folder / f"{round}.npz", **arrays)
 
 
 def _write_finding(
@@ -159,57 +139,16 @@ def read_tolerance(directory: Path, finding: Finding) -> float:
         return float(json.loads(file.read_bytes())["tolerance"])
 
 
-def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
-    """Read the replies of a round by device id; they exist only with [audit] keep_replies."""
-    file = directory / AUDITS / "replies" / f"{round}.npz"
-    with translate_read_errors(file):
-        arrays = _read_npz(file.read_bytes())
-        devices = {name.partition("/")[0] for name in arrays}
-        return {int(device): SentReply.from_arrays(arrays, device) for device in devices}
-
-
 def remove_audits(directory: Path) -> None:
     """Remove the audit files of an earlier run, but leave unrelated files in audits/."""
     for file in (directory / AUDITS).glob("*/finding.json"):
         shutil.rmtree(file.parent)
-    for pattern in ("replies/[0-9]*.npz", "debts/[0-9]*.npz"):
-        for file in (directory / AUDITS).glob(pattern):
-            file.unlink()
 
 
 def added_rounds(experiment: Experiment, totals: Totals) -> int:
     """The maximum number of rounds by which failed audits and rollbacks have extended a run."""
     per_finding = experiment.audit.added_rounds if experiment.audit else 0
     return per_finding * len(totals.findings) + totals.discarded
-
-
-def encode_record(record: RoundRecord, previous: bytes) -> tuple[bytes, bytes]:
-    """Return a line for rounds.jsonl and the new chain value; only audited rounds are chained."""
-    line = record.to_text().encode() + b"\n"
-    if record.participation.audit is None:
-        return line, previous
-    return chained(line, previous)
-
-
-def chained(line: bytes, previous: bytes) -> tuple[bytes, bytes]:
-    """Append `chain` to a JSON line; return the new line and the hexadecimal chain value."""
-    link = sha256(previous + line).hexdigest().encode()
-    open_object = line[: -len(b"}\n")]
-    return open_object + _CHAIN_KEY + link + _CHAIN_END, link
-
-
-def unchained(line: bytes) -> tuple[bytes, bytes]:
-    """Invert `chained`: return the original line and its chain value."""
-    text, _, link = line.rpartition(_CHAIN_KEY)
-    return text + b"}\n", link[: -len(_CHAIN_END)]
-
-
-def last_link(directory: Path) -> bytes:
-    """The chain value of the last line of rounds.jsonl; empty if the file is empty."""
-    with (directory / "rounds.jsonl").open("rb") as lines:
-        last_line = b"".join(deque(lines, maxlen=1))
-    _, link = unchained(last_line)
-    return link
 
 
 def _write_case(folder: Path, method: Method, case: Case, verdict: AuditVerdict) -> dict[str, Any]:
@@ -231,8 +170,7 @@ def _write_case(folder: Path, method: Method, case: Case, verdict: AuditVerdict)
 
 def _finding_folder(directory: Path, finding: Finding) -> Path:
     # A device can have several findings in a round, but only one for a wrong reply.
-    is_suspension = finding.kind in ("unanswered", "overdue") and not finding.is_ban
-    has_suffix = is_suspension or finding.kind == "key" or finding.lifts_ban
+    has_suffix = finding.kind == "key" or finding.lifts_ban
     suffix = f"-{finding.kind}" if has_suffix else ""
     return directory / AUDITS / f"{finding.round}-{finding.device}{suffix}"
 

@@ -3,7 +3,7 @@
 Read `_simulation.py` first. `_clock.py` and `_timeline.py` simulate the time that links take.
 """
 
-from comlad_lab.engines.inprocess._arrivals import ArrivalSource, RecordedArrivals
+from comlad_lab.engines.inprocess._arrivals import ArrivalSource
 from comlad_lab.engines.inprocess._overheads import aggregation_warnings, setup_seconds
 from comlad_lab.engines.inprocess._simulation import Simulation
 from comlad_lab.engines.inprocess._timeline import Delivery, Timeline
@@ -11,7 +11,6 @@ from comlad_lab.engines.inprocess._timeline import Delivery, Timeline
 __all__ = [
     "ArrivalSource",
     "Delivery",
-    "RecordedArrivals",
     "Simulation",
     "Timeline",
     "aggregation_warnings",

@@ -23,8 +23,8 @@ def _excess_ban_warnings(caught: tuple[int, ...], devices: Devices) -> list[Noti
     Warns:
         audit-caught-more-than-f: More devices failed audits than `devices.tolerate` assumes. Either
             that number is too low, or the server is faulty.
-            Fix: Run `comlad verify` on a different machine. If it confirms the bans, raise
-            `devices.tolerate`.
+            Fix: Repeat the run with the server on a different machine. If it bans the same devices,
+            raise `devices.tolerate`.
     """
     if len(caught) <= devices.tolerated:
         return []
@@ -32,7 +32,7 @@ def _excess_ban_warnings(caught: tuple[int, ...], devices: Devices) -> list[Noti
         Notice(
             "audit-caught-more-than-f",
             f"audits caught more devices than f = {devices.tolerated}: {format_ids(caught)}; to "
-            "rule out a faulty server, run comlad verify on a different machine",
+            "rule out a faulty server, repeat the run on a different machine",
             devices=caught,
         )
     ]
