@@ -157,7 +157,8 @@ check: $(VENV)/.dev
 hooks: $(VENV)/.checks
 	$(BIN)/pre-commit install
 
-# Run this at a release, and when the protocol version is raised for an incompatible change.
+# Run this at a release, when the protocol version is raised for an incompatible change, and after
+# reserving the number and the name of a retired field.
 proto-baseline:
 	$(BUF) build proto --exclude-source-info --output proto/baseline.binpb
 

@@ -61,7 +61,7 @@ def _attachment_fields(attached: Attachments) -> list[Buffer]:
         fields += as_field(pb.DevicePart.BUFFERS_FIELD_NUMBER, [attached.buffers])
     if attached.buffer_indices:
         fields += as_field(pb.DevicePart.BUFFER_INDICES_FIELD_NUMBER, [attached.buffer_indices])
-    claims = pb.DevicePart(commitment=attached.commitment, samples=attached.samples)
+    claims = pb.DevicePart(samples=attached.samples)
     return [*fields, claims.SerializeToString()]
 
 

@@ -44,7 +44,6 @@ class Attachments(NamedTuple):
 
     steps: int = 0
     buffers: bytes = b""
-    commitment: bytes = b""
     samples: int = 0
     buffer_indices: bytes = b""
 
@@ -67,8 +66,6 @@ class Payload:
             otherwise 0.
         buffers: The bytes of the device's model buffers, such as BatchNorm statistics; empty if
             they are unchanged.
-        commitment: In an audited run, the digests of the device's private state before and after
-            this reply; empty if it has no private state.
         samples: The number of samples that a training script has stated; 0 if it has stated none.
         buffer_indices: The Rice-coded positions of the values in `buffers`; empty if it has all.
     """
@@ -79,15 +76,12 @@ class Payload:
     index_bytes: bytes = b""
     steps: int = 0
     buffers: bytes = b""
-    commitment: bytes = b""
     samples: int = 0
     buffer_indices: bytes = b""
 
     @property
     def attachments(self) -> Attachments:
-        return Attachments(
-            self.steps, self.buffers, self.commitment, self.samples, self.buffer_indices
-        )
+        return Attachments(self.steps, self.buffers, self.samples, self.buffer_indices)
 
     def check(self, dimension: int) -> None:
         """Raise MessageError unless the values and indices form a vector of this length."""
