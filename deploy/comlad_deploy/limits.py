@@ -14,7 +14,6 @@ from comlad.algorithms.compression import chain_stages, needs_float64_copies
 from comlad.config import is_plugin
 from comlad.experiment import Experiment, ExternalAttack
 from comlad.problems import Arrays, NeuralNetwork
-from comlad.rounds import saves_before_reply
 from comlad_device.storage import needs as device_needs
 from comlad_device.storage.needs import DeviceNeeds, Saving
 from comlad_server.setup import PreparedRun, subsets_for
@@ -197,7 +196,7 @@ def needs_of_device(prepared: PreparedRun) -> DeviceNeeds:
     method = prepared.method
     problem = prepared.experiment.problem
     uses_threads = isinstance(problem, NeuralNetwork) and not problem.all_cores
-    saves_states = saves_before_reply(method.state)
+    saves_states = method.state.has_training_state
     return device_needs.estimate_needs(
         method,
         devices=1,

@@ -6,7 +6,7 @@ a gradient; in the run with a straggler, one needs 1 s. The times may differ by 
 `deadlines` runs random schedules with deadlines on fast links. Both engines must close the same
 rounds with the same devices, and their times may differ by 20%.
 
-`server` runs rounds of 3 s in which the server aggregates slowly, audits, fetches states or rolls
+`server` runs rounds of 3 s in which the server aggregates slowly, audits or rolls
 back. The times may differ by 10%.
 
 The exit status is 1 if a comparison fails.
@@ -40,12 +40,6 @@ _SERVER_WORK: dict[str, dict[str, Any]] = {
     "aggregation of 1 s": {"network.server.aggregate_s": 1},
     "audits in idle time": {"audit.closing": 1},
     "two audits per round": {"audit.closing": 0, "audit.per_round": 2},
-    "audits with state uploads, on cable": {
-        "audit.closing": 0,
-        "audit.per_round": 1,
-        "local.optimizer.stateless": False,
-        "network.profile": "cable",
-    },
     # Only the last round is audited, so that both engines catch the attacker in the same round.
     "a search and a rollback": {
         "audit.closing": 1,

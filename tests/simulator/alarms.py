@@ -56,11 +56,11 @@ class AlarmOracle:
         def investigation(alarm: LossAlarm, audit: RoundAudit) -> Iterator[Work]:
             with (
                 patch.object(audit, "extra_audit", wraps=audit.extra_audit) as audits,
-                patch.object(audit, "extra_lookback", wraps=audit.extra_lookback) as lookbacks,
+                patch.object(audit, "earlier_audit", wraps=audit.earlier_audit) as earlier,
             ):
                 yield from real_investigation(alarm, audit)
             if is_alive():
-                calls = [*audits.call_args_list, *lookbacks.call_args_list]
+                calls = [*audits.call_args_list, *earlier.call_args_list]
                 self._investigated(audit, [call.args[0] for call in calls])
 
         severe_rise = _loss_alarm._SEVERE_RISE if self._has_severe_alarms else math.inf

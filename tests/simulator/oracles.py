@@ -481,7 +481,7 @@ def _broken_invariant(coordinator: Coordinator) -> str | None:
     states = [device for status in _STATUSES for device in cohort.with_status(status)]
     if len(states) != len(set(states)) or not set(states).issuperset(cohort.devices):
         return f"not every device has exactly one state: {sorted(states)}"
-    if unexpected := coordinator.awaited - cohort.expected:
+    if unexpected := coordinator.awaited - cohort.missing:
         return f"the round awaits devices {sorted(unexpected)}, whose update would not count"
     if excluded := cohort.accepted & coordinator.roster.banned.keys():
         return f"the updates of the banned devices {sorted(excluded)} count"

@@ -110,7 +110,7 @@ class ByzDm21:
     """Byz-DM21: double momentum with error feedback and top-k. It needs no shared data.
 
     Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144. Each device sends 10% of the coordinates. The
-    server applies NNM and the trimmed mean, or with audits, ARC and the mean.
+    server applies NNM and the trimmed mean.
 
     If the server splits the data itself, the subsets are redrawn in every round, as for com-lad.
     In the paper, each device keeps its subset, as with coding.tasks = "fixed". That is much less
@@ -310,7 +310,7 @@ class StreamingDiLoCo:
 
 @dataclass(frozen=True, slots=True)
 class SparseLoCo:
-    """SparseLoCo: quantized top-k updates with error feedback, for trusted or audited devices.
+    """SparseLoCo: quantized top-k updates with error feedback, for trusted devices.
 
     Sarfi et al., arXiv 2508.15706. Requires [local] optimizer. Unlike in the paper, the server
     clips the updates and averages each coordinate over the devices that sent it.

@@ -1,11 +1,9 @@
 """The [audit] table and its defaults. `comlad_server.audit` performs the audits."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from comlad.config import NonNegativeFloat, NonNegativeInt, Validated, require
-from comlad.errors import ConfigError
-from comlad.rounds.stages import StateLayout
 
 # Relative to the largest gradient coordinate. A larger undetected shift would cost accuracy.
 MAX_TOLERANCE = 1e-2
@@ -15,12 +13,13 @@ MAX_TOLERANCE = 1e-2
 class Audit(Validated):
     """The [audit] table: the server recomputes random replies, and bans devices that cheat.
 
+    The devices must be stateless, which excludes worker momentum and error feedback.
+
     Args:
         per_round: The average number of audits per round, or "idle". "idle" audits one update, and
             more if they fit into half of the time for which the server waits for replies. After a
             failed audit, it also audits similar updates until one passes. Once f devices are
-            caught, confirming their bans replaces these audits for a while. The default is "idle",
-            or 0.1 if devices have private state, such as a momentum, to upload for each audit.
+            caught, confirming their bans replaces these audits for a while.
         heterogeneous: The ids of the devices whose floating-point results may differ from the
             server's. Audits grant them a tolerance, which an attacker can exploit. If unset, any
             device can request a tolerance, but only in float64 runs where it is negligible.
@@ -36,7 +35,7 @@ class Audit(Validated):
         revoke: Revoke the certificate of a banned device, so that later runs refuse it too.
     """
 
-    per_round: int | float | Literal["idle"] | None = None
+    per_round: int | float | Literal["idle"] = "idle"
     heterogeneous: tuple[int, ...] | None = None
     closing: NonNegativeInt = 10
     rollback: bool = True
@@ -67,51 +66,13 @@ class Audit(Validated):
         requirement = f"must be at most {participants}, the number of devices per round"
         require(self.min_per_round <= participants, "per_round", self.per_round, requirement)
 
-    def resolved(self, state: StateLayout, rounding: float) -> "Audit":
-        """Return the table with the defaults of `per_round` and `alert`.
-
-        Args:
-            state: The layout of the devices' state, which determines whether audits need uploads.
-            rounding: The problem's bound on rounding errors, relative to the largest gradient.
-
-        Raises:
-            ConfigError: Rounding errors are so large that they could hide an attack, or a key
-                does not work with the devices' state.
-        """
-        if rounding > MAX_TOLERANCE:
-            message = (
-                f"[audit] cannot tell attacks from rounding errors of {rounding:.1e} (the limit is "
-                f"{MAX_TOLERANCE}); use a smaller [sampling] batch_size"
-            )
-            raise ConfigError(message, key="audit", code="conflict")
-
-        self._check_state(state)
-
-        return replace(self, per_round=self.per_round or "idle")
-
-    def _check_state(self, state: StateLayout) -> None:
-        if state.on_devices:
-            message = (
-                "[audit] cannot recompute an update that depends on a device's state; remove "
-                "[estimator], and set local.optimizer.stateless = true"
-            )
-            raise ConfigError(message, key="audit", code="conflict")
-
 
 def with_audit_defaults(
     tables: dict[str, Any], problem: object
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the experiment's tables with the defaults of [audit], and the keys that it sets."""
-    # `Audit.resolved` chooses these two, because they depend on the estimator.
-    keys = [f"audit.{key}" for key in ("per_round",) if key not in tables["audit"]]
     if getattr(problem, "device", None) != "auto":
-        return tables, keys
+        return tables, []
 
     problem_on_cpu = {**tables["problem"], "device": "cpu"}
-    keys.append("problem.device")
-    return {**tables, "problem": problem_on_cpu}, keys
-
-
-def saves_before_reply(state: StateLayout) -> bool:
-    """Return True if devices write their state to disk before each reply, even by default."""
-    return state.has_training_state
+    return {**tables, "problem": problem_on_cpu}, ["problem.device"]

@@ -16,7 +16,6 @@ from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.errors import ConfigError, MessageError
 from comlad.problems import Arrays, Objective
 from comlad.rounds import LastAccepted
-from comlad.rounds.stages import COUNTER_NAMES
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES, small_chunks
@@ -243,9 +242,8 @@ def decode_estimator_state(data: Buffer, width: int, dtype: DTypeLike = np.float
     """Decode a state; raises MessageError unless its vectors are finite and fit the model."""
     arrays = _decode(data)
     for name, array in arrays.items():
-        size = 1 if name in COUNTER_NAMES else width
-        if array.dtype != dtype or array.shape != (size,):
-            message = f"the state vector {name!r} must have {size} {np.dtype(dtype)} values"
+        if array.dtype != dtype or array.shape != (width,):
+            message = f"the state vector {name!r} must have {width} {np.dtype(dtype)} values"
             raise MessageError(message, key="arrays", code="wrong-size")
         if not np.isfinite(array).all():
             message = f"the state vector {name!r} is not finite"

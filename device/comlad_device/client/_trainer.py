@@ -93,7 +93,7 @@ class Trainer:
 
         for found in group.copies.hidden_states_after_round():
             log_notice(logger, describe_hidden_state(found))
-        payloads = self._process.states.add(assignment, group, before, after, payloads)
+        self._process.states.add(assignment, group, before, after, payloads)
         diagnostics = self._diagnostics(group, assignment.round)
         if local.evaluator is None:
             return Computed(payloads, diagnostics=diagnostics)

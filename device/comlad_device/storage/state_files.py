@@ -39,7 +39,7 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.memory import load_mapped
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.rounds import DeviceStates, StateHistory, saves_before_reply
+from comlad.rounds import DeviceStates, StateHistory
 from comlad.system.files import open_synced, replacing, state_home
 from comlad.system.locks import lock, lock_if_supported
 from comlad.wire import Welcome
@@ -68,8 +68,7 @@ def open_state_files(
 
     Args:
         option: The value of --state. "auto" selects the XDG state directory if the run has a local
-            optimizer or overlap, its audits need the states, or a script's device has any state.
-            Otherwise it saves nothing.
+            optimizer or overlap, or if a script's device has any state. Otherwise it saves nothing.
         run: The run's id and the devices select the directory.
         signature: Identifies the structure of a script's state; empty if it has none. A changed
             script gets a different directory, because the saved state does not fit it.
@@ -115,7 +114,7 @@ def needs_files(option: Path | Literal["auto"] | None, run: Welcome, signature: 
 
 def saves_every_round(run: Welcome) -> bool:
     """Return True if the states of this run are saved before each reply, even by default."""
-    return saves_before_reply(run.device_state)
+    return run.device_state.has_training_state
 
 
 def has_saved_checkpoint(parent: Path, run_id: str, devices: tuple[int, ...], round: int) -> bool:

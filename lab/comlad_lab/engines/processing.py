@@ -25,7 +25,6 @@ from comlad.algorithms.compression import (
     expected_size,
     mask_scope,
 )
-from comlad.rounds import saves_before_reply
 from comlad.rounds.stages import StateLayout
 from comlad_server.stages import Method
 
@@ -107,7 +106,7 @@ def device_seconds(method: Method, state: StateLayout) -> DeviceSeconds:
     compression_ns = (_FORM_UPDATE_NS + estimator_ns) * method.width + upload.encode
 
     saving_ns = 0.0
-    if saves_before_reply(state):
+    if state.has_training_state:
         saving_ns = _SAVE_NS * state.vector_count * method.width
     return DeviceSeconds(messages_ns / 1e9, compression_ns / 1e9, saving_ns / 1e9)
 

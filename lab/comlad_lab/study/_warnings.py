@@ -38,7 +38,6 @@ REPORT_ONLY_CODES = frozenset(
         "weight-too-large",
         "weights-unbounded",
         # The method trains badly, or wastes bytes that are counted.
-        "audit-uploads-large",
         "downlink-keep-saves-nothing",
         "error-feedback-with-common-mask",
         "fixed-quantization-range",

@@ -1,15 +1,13 @@
 """Audits: the server recomputes random replies, and bans devices whose replies are wrong.
 
-The `Auditor` is a round hook (see `comlad_server.rounds.RoundHook`). After each round, it has the
-engine fetch the private states of the sampled devices, and recomputes their replies. A device whose
-state does not arrive is suspended until it delivers (`_debts.py`). `comlad.rounds.Audit` holds the
-settings, and `RoundAudit` the audits of one round. A ban is provisional until `_confirmation.py`
-has checked that the server has not made the mistake itself.
+The `Auditor` is a round hook (see `comlad_server.rounds.RoundHook`). After each round, it
+recomputes the replies of some devices. These are stateless, so a reply follows from the round's
+plan alone. `comlad.rounds.Audit` holds the settings, and `RoundAudit` the audits of one round. A
+ban is provisional until `_confirmation.py` has checked that the server has not made the mistake.
 
-Four more hooks limit the damage. `LossAlarm` has a whole round audited if its step has raised the
-loss. `Rollback` removes a banned device's wrong updates from the model, `Lookback` recomputes all
-replies of a suspicious device, and `Reassignment` gives the subsets of silent and banned devices to
-the others.
+Three more hooks limit the damage. `LossAlarm` has a whole round audited if its step has raised the
+loss. `Rollback` removes a banned device's wrong updates from the model, and `Reassignment` gives
+the subsets of silent and banned devices to the others.
 
 Read `_auditor.py` first, then `_verifier.py` and `_sanctions.py`. The idea of audits is due to
 Gupta and Vaidya, arXiv 1912.09528. See docs/guides/audits.md.

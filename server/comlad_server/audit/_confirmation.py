@@ -5,9 +5,7 @@ mismatch must survive these checks:
 
 1. The server recomputes a *reference gradient* of each of the reply's subsets, and compares it with
    its own result from the start of this process.
-2. If the device has a state, the server recomputes the reply from the rollback history. A match
-   acquits the device. This cannot wait, because the rollback discards that part of the history.
-3. The server recomputes the reply three more times, and repeats the first check after each failure.
+2. The server recomputes the reply three more times, and repeats the first check after each failure.
    One match acquits the device. Training usually continues meanwhile (see `_provisional_bans`).
    A run without rollback must wait for these repetitions, and makes only two.
 
@@ -37,7 +35,7 @@ _FIX = "check the server's hardware, libraries and data files, and then continue
 
 
 class ReplyHistory(Protocol):
-    """A second source of the inputs of earlier replies; see `History`."""
+    """The stored rounds of a run with rollback; see `History`."""
 
     @property
     def is_complete(self) -> bool:
@@ -48,7 +46,7 @@ class ReplyHistory(Protocol):
 
 
 class Confirmation:
-    """Verifies replies like a `Verifier`, but reports only the mismatches that it can confirm.
+    """Verifies replies like a `Verifier`, and checks the server after each mismatch.
 
     The constructor computes one gradient for each data subset, and repeats the first one.
 
@@ -85,18 +83,11 @@ class Confirmation:
         return b"".join(self._references.values())
 
     def verify(self, case: Case, scale: float) -> AuditVerdict:
-        """Audit a reply with all checks; raises RoundError if the server is faulty."""
-        verdict = self.screen(case, scale)
-        if not verdict.reason:
-            return verdict
-        for _ in range(self.repetitions):
-            if not self.fails_again(case, scale, has_tolerance=verdict.tolerance > 0):
-                return AuditVerdict(scale)
-        return verdict
-
-    def screen(self, case: Case, scale: float) -> AuditVerdict:
-        """Audit a reply with the first two checks; raises RoundError if the server is faulty."""
-        verdict = self._recompute(case, scale)
+        """Audit a reply with the first check; raises RoundError if the server is faulty."""
+        verdict = self._verifier.verify(case, scale)
+        if verdict.reason:
+            subsets = case.assignment.task_subsets(self._probe.local.coding)[0]
+            self.check_server(subsets.tolist())
         return verdict
 
     def fails_again(
@@ -108,20 +99,13 @@ class Confirmation:
         joining again with different hardware. `is_inherited` is True if an earlier process made
         that audit. Its mistakes must not stop this process, or they would stop every resume.
         """
-        verdict = self._recompute(case, scale)
+        verdict = self.verify(case, scale)
         passes = not verdict.reason if has_tolerance else verdict.is_exact
         if passes:
             if is_inherited:
                 self._stops_at += 1
             self.note_miscomputation()
         return not passes
-
-    def _recompute(self, case: Case, scale: float) -> AuditVerdict:
-        verdict = self._verifier.verify(case, scale)
-        if verdict.reason:
-            subsets = case.assignment.task_subsets(self._probe.local.coding)[0]
-            self.check_server(subsets.tolist())
-        return verdict
 
     def check_server(self, subsets: Iterable[int]) -> None:
         """Raise RoundError unless the server reproduces the reference gradients of the subsets."""

@@ -4,13 +4,13 @@ The history has one entry for each round that is part of the model, up to [audit
 keeps the first rounds, because a later model is clean only if all earlier updates are. A *position*
 is the index of an entry.
 
-An entry holds the state before its round, and a digest of each accepted reply. A search runs a
-device honestly through these rounds, and stops at the first reply whose bytes differ. It is then
-repeated, because the server may have miscomputed that reply (see `_confirmation`). Devices without
-state get a faster search (see `_stateless_search`).
+An entry holds the state before its round, and a digest of each accepted reply. A search recomputes
+a device's replies from the first round on, and stops at the first one whose bytes differ. It skips
+the replies that audits have settled. A mismatch is recomputed again, because the server may have
+made the mistake (see `_confirmation`).
 """
 
-from collections.abc import Callable, Collection, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -24,12 +24,6 @@ from comlad.rng import device_key
 from comlad.rounds import Assignment, DeviceGroup, ServerState, run_devices
 from comlad_server.audit._array_log import ArrayLog, Arrays
 from comlad_server.audit._auditor import Auditor
-from comlad_server.audit._stateless_search import (
-    RecomputedReply,
-    SearchResult,
-    SettledReplies,
-    StatelessSearch,
-)
 from comlad_server.audit._verifier import gradient_count
 from comlad_server.records import standing_bans
 from comlad_server.rounds import HookState, plan_round
@@ -44,6 +38,45 @@ class RestorePoint(NamedTuple):
     model: Vector  # shape (Q,)
     step_state: Arrays  # of the server optimizer
     scale: float  # see `Auditor.scale`
+
+
+class SearchResult(NamedTuple):
+    """The outcome of a search for the first wrong reply of some devices."""
+
+    position: int | None  # of that reply; None if there is none
+    recomputed: int  # the number of replies that the server has recomputed
+
+
+class _SettledReplies:
+    """The replies in the history that need no recomputation; `saved` is a result of `state`."""
+
+    def __init__(self, saved: Iterable[tuple[int, str]] = ()) -> None:
+        # Bit i of a device's mask stands for position i. Every round copies the masks into its
+        # snapshot, so they must stay small.
+        self._correct = {device: int(mask, 16) for device, mask in saved}
+        # These are not saved, because a restarted server may find that it was at fault itself.
+        self._wrong: set[tuple[int, int]] = set()
+
+    def add_correct(self, device: int, position: int) -> None:
+        self._correct[device] = self._correct.get(device, 0) | (1 << position)
+
+    def add_wrong(self, device: int, position: int) -> None:
+        self._wrong.add((device, position))
+
+    def is_correct(self, device: int, position: int) -> bool:
+        return bool(self._correct.get(device, 0) & (1 << position))
+
+    def is_wrong(self, device: int, position: int) -> bool:
+        return (device, position) in self._wrong
+
+    def truncate(self, count: int) -> None:
+        """Keep only the first `count` positions. New rounds will take the later ones."""
+        kept = (1 << count) - 1
+        self._correct = {device: mask & kept for device, mask in self._correct.items()}
+        self._wrong = {(device, position) for device, position in self._wrong if position < count}
+
+    def state(self) -> list[tuple[int, str]]:
+        return [(device, f"{mask:x}") for device, mask in sorted(self._correct.items())]
 
 
 class History:
@@ -62,7 +95,7 @@ class History:
         self._log = ArrayLog(max_bytes, saved.arrays.get("history"))
         # The devices with an accepted reply in a round that did not fit.
         self._unchecked: set[int] = set(saved.values.get("unchecked", ()))
-        self._settled = SettledReplies(saved.values.get("correct", ()))
+        self._settled = _SettledReplies(saved.values.get("correct", ()))
         self._closed_position: int | None = None  # of the last closed round, if it was stored
 
         # Honest replies from before a change of settings, software or hardware may look wrong.
@@ -141,18 +174,22 @@ class History:
     def find_wrong_reply(self, devices: list[int]) -> Generator[None, None, SearchResult]:
         """Find the first wrong reply of these devices, and yield after each recomputation.
 
-        After a ban, a reply counts as wrong even if a recovered state would explain it.
-
         Raises:
             RoundError: The server is faulty.
         """
-        search = StatelessSearch(
-            devices,
-            recompute=self._recompute_one,
-            settled=self._settled,
-            confirmation=self._auditor.confirmation,
-        )
-        return (yield from search.run(len(self)))
+        recomputed = 0
+        for position in range(len(self)):
+            if any(self._settled.is_wrong(device, position) for device in devices):
+                return SearchResult(position, recomputed)
+            for device in devices:
+                if self._settled.is_correct(device, position):
+                    continue
+                if self._has_reply(device, position):
+                    recomputed += 1
+                    if self._fails_twice(device, position):
+                        return SearchResult(position, recomputed)
+                yield
+        return SearchResult(None, recomputed)
 
     def position_of(self, round: int | None) -> int | None:
         """The position of a round in the history; None if it is not there."""
@@ -171,34 +208,39 @@ class History:
     def _has_reply(self, device: int, position: int) -> bool:
         return device in self._log[position]["replies"][:, 0]
 
-    def _recompute_one(self, device: int, position: int) -> RecomputedReply | None:
-        """Recompute the reply of a device without state; None if the round has none from it."""
+    def _fails_twice(self, device: int, position: int) -> bool:
+        """Return True if a stored reply is wrong, and a second recomputation confirms that."""
+        if self._reproduces(device, position):
+            return False
+        self._check_server(device, position)
+        if self._reproduces(device, position):
+            self._auditor.confirmation.note_miscomputation()
+            return False
+        return True
+
+    def _reproduces(self, device: int, position: int) -> bool:
+        """Recompute a stored reply, and return True if the bytes are the same."""
         method = self._method
         entry = self._log[position]
-        for (sender, round, steps), row in zip(
-            entry["replies"].tolist(), entry["digests"], strict=True
-        ):
-            if sender != device:
-                continue
-            assignment = self._assignment(entry, position, device, steps)
-            group = DeviceGroup.simulated(method, device, device_key(method.seed, device))
-            self._auditor.verifier.workload.gradients += gradient_count(method, assignment)
-            payload = run_devices(group, assignment, [{}]).payloads[0]
-            digest = row.tobytes()
-            is_wrong = (
-                payload is None or _digest(payload.value_bytes, payload.index_bytes) != digest
-            )
-            subsets = assignment.task_subsets(method.coding)[0].tolist()
-            return RecomputedReply(
-                position, round, is_wrong=is_wrong, subsets=subsets, digest=digest
-            )
-        return None
+        assignment = self._assignment(entry, position, device)
+        group = DeviceGroup.simulated(method, device, device_key(method.seed, device))
+        self._auditor.verifier.workload.gradients += gradient_count(method, assignment)
+        payload = run_devices(group, assignment, [{}]).payloads[0]
+
+        sent: bytes = entry["digests"][_row_of(device, entry)].tobytes()
+        return payload is not None and _digest(payload.value_bytes, payload.index_bytes) == sent
+
+    def _check_server(self, device: int, position: int) -> None:
+        """Raise RoundError if the server miscomputes the data subsets of a stored reply."""
+        assignment = self._assignment(self._log[position], position, device)
+        subsets = assignment.task_subsets(self._method.coding)[0]
+        self._auditor.confirmation.check_server(subsets.tolist())
 
     def recent_checks(self, rounds: int) -> Iterator[tuple[int, Callable[[], int | None]]]:
         """Yield the unaudited replies of the rounds before the closed one, the newest first.
 
         Each item is a device id, and a function that returns the reply's round if it is wrong.
-        Only exact bytes can be compared, which rules out devices with a state or a tolerance.
+        Only exact bytes can be compared, which rules out devices with a tolerance.
         """
         if self._closed_position is None:
             return
@@ -214,14 +256,12 @@ class History:
         """Check a stored reply. The ban is final at once, so a mismatch is confirmed here."""
         confirmation = self._auditor.confirmation
         for attempt in range(1 + confirmation.repetitions):
-            reply = self._recompute_one(device, position)
-            assert reply is not None
-            if not reply.is_wrong:
+            if self._reproduces(device, position):
                 if attempt > 0:
                     confirmation.note_miscomputation()
                 self._settled.add_correct(device, position)
                 return None
-            confirmation.check_server(reply.subsets)
+            self._check_server(device, position)
 
         self._settled.add_wrong(device, position)
         return int(self._log[position]["round"][0])
@@ -236,7 +276,7 @@ class History:
         rows = []
         digests = b""
         for device in sorted(cohort.accepted):
-            rows.append((device, plan.round, cohort.steps.get(device, 0)))
+            rows.append((device, cohort.steps.get(device, 0)))
             digests += _digest(sent[device].values, sent[device].indices)
 
         arrays = {
@@ -245,14 +285,14 @@ class History:
             "scale": np.array([self._auditor.scale]),
             "sent": None if plan.model is before.model else plan.model,
             "permutation": plan.permutation,
-            "replies": np.array(rows, np.uint32).reshape(-1, 3),
+            "replies": np.array(rows, np.uint32).reshape(-1, 2),
             "digests": np.frombuffer(digests, np.uint8).reshape(-1, sha256().digest_size),
         }
         for name, array in before.step_state.items():
             arrays[_STEP_PREFIX + name] = array
         return {name: array for name, array in arrays.items() if array is not None}
 
-    def _assignment(self, entry: Arrays, position: int, device: int, steps: int) -> Assignment:
+    def _assignment(self, entry: Arrays, position: int, device: int) -> Assignment:
         """A device's part of the plan in an entry. The rest of the plan follows from the seed."""
         method = self._method
         model = _sent_model(entry)
@@ -262,9 +302,17 @@ class History:
         state = ServerState(round, model, sent=sent, discarded=round - position)
         plan = plan_round(method, state)
 
+        # The steps are in the last column, also in the wider rows of version 0.5.0.
+        steps = int(entry["replies"][_row_of(device, entry), -1])
         assignment = plan.assignment_for([device])
         assignment = assignment.with_steps([steps], method.local.settings.steps)
         return replace(assignment, permutation=entry.get("permutation"), full_round=full_round)
+
+
+def _row_of(device: int, entry: Arrays) -> int:
+    """The index of a device in an entry's replies and digests."""
+    senders: list[int] = entry["replies"][:, 0].tolist()
+    return senders.index(device)
 
 
 def _sent_model(entry: Arrays) -> Vector:
@@ -273,5 +321,5 @@ def _sent_model(entry: Arrays) -> Vector:
 
 
 def _digest(values: Buffer, indices: bytes) -> bytes:
-    """Unlike `SentReply.digest`, this omits the commitments, and fixes where the values end."""
+    """The SHA-256 of a reply. The inner digest fixes where the values end."""
     return sha256(sha256(values).digest() + indices).digest()

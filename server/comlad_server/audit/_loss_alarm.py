@@ -154,7 +154,7 @@ class LossAlarm(RoundHook):
         history = audit.confirmation.history
         if self._is_severe and history is not None:
             for device, check in history.recent_checks(_EARLIER_ROUNDS):
-                yield audit.extra_lookback(device, check)
+                yield audit.earlier_audit(device, check)
 
     def dismiss(self) -> None:
         """Ignore the last closed round, because a rollback has discarded it or it is a replay."""

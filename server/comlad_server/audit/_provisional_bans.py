@@ -23,7 +23,7 @@ class Mismatch:
     """A reply that has failed an audit.
 
     Attributes:
-        case: The reply, with the states that its audit needs.
+        case: The reply, with the inputs of its audit.
         scale: The gradient magnitude that set the audit's rounding tolerance.
         has_tolerance: False if the audit required the exact bytes.
         repetitions_left: The number of further failures that confirm the mismatch.

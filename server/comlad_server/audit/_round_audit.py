@@ -1,12 +1,12 @@
-"""The audits of one closed round: fetch the states that they need, and verify the replies."""
+"""The audits of one closed round: the sampled replies, and any that a suspicion adds."""
 
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass
+from functools import partial
 
-from comlad.rounds import RoundPlan
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._draw import Draw, likely_accomplices
-from comlad_server.audit._evidence import Case, SentReply
+from comlad_server.audit._evidence import Case, RawReplies
 from comlad_server.audit._verifier import AuditVerdict, Verifier
 from comlad_server.records import AuditRecord
 from comlad_server.rounds import Compute, Work
@@ -18,39 +18,32 @@ class RoundAudit:
 
     Attributes:
         confirmation: Recomputes the replies.
-        tracked: The states that need no upload.
-        plan: The plan of the round.
-        sent: All replies of the round, by device id.
-        accepted: The devices whose replies are part of the step.
-        draw: Has sampled the pending replies, and can draw more.
-        pending: The replies that were sampled, and have no verdict yet.
+        replies: All replies of the round.
+        draw: Has sampled the replies, and can draw more.
+        sampled: The senders of the sampled replies.
         scale: The largest gradient coordinate that the server has computed. The tolerance for
             rounding errors is proportional to it.
         distances: The distance of each update from the aggregate, if these were measured.
-        witnesses: Maps the sender of each reply that was not sampled to a function that returns it.
+        witnesses: The senders of the other replies, until these are audited too.
         failed_witnesses: The senders of those replies, if no reply of the round is correct.
         verdicts: Each audited reply with its verdict, by device id.
-        undelivered: Each reply whose state did not arrive, with the reason.
-        lookbacks: Maps a device id to a search for the round of its first wrong earlier reply.
-        first_wrong_round: Maps a device id to that round, if its search has found a wrong reply.
-        state_bytes: The total size of the uploaded states.
+        first_wrong_round: Maps a device id to the round of an earlier reply that is wrong.
         record: Set once the auditor has concluded the audits.
     """
 
     confirmation: Confirmation
-    plan: RoundPlan
-    sent: Mapping[int, SentReply]
-    accepted: Set[int]
+    replies: RawReplies
     draw: Draw
-    pending: list[Case]
+    sampled: list[int]
     scale: float
     distances: Mapping[int, float]
-    witnesses: dict[int, Callable[[], Case]]
 
     def __post_init__(self) -> None:
+        self.plan = self.replies.plan
+        self.witnesses = [device for device in self.replies.sent if device not in self.sampled]
+        self._accepted = self.replies.cohort.accepted
         self.failed_witnesses: set[int] = set()
         self.verdicts: dict[int, tuple[Case, AuditVerdict]] = {}
-        self.lookbacks: dict[int, Callable[[], int | None]] = {}
         self.first_wrong_round: dict[int, int] = {}
         self.record: AuditRecord | None = None
 
@@ -62,7 +55,7 @@ class RoundAudit:
     @property
     def unaudited(self) -> Set[int]:
         """The devices whose replies are part of the step, and have not been sampled."""
-        return self.witnesses.keys() & self.accepted
+        return self._accepted & set(self.witnesses)
 
     @property
     def has_found_wrong_update(self) -> bool:
@@ -70,7 +63,7 @@ class RoundAudit:
 
         A rejected reply does not count. Attackers could otherwise sacrifice it as a decoy.
         """
-        return bool(self.first_wrong_round) or not self.accepted.isdisjoint(self.failed)
+        return bool(self.first_wrong_round) or not self._accepted.isdisjoint(self.failed)
 
     def acquit(self, device: int) -> None:
         """Withdraw the verdict on a reply that has passed a repetition of its audit."""
@@ -78,9 +71,9 @@ class RoundAudit:
         self.verdicts[device] = case, AuditVerdict(self.scale)
 
     def verification_work(self) -> Iterator[Work]:
-        """Fetch states and verify replies until no reply is pending."""
-        while self.pending or self.lookbacks:
-            yield Compute(self._compute, is_long=bool(self.lookbacks))
+        """Audit the sampled replies."""
+        if self.sampled:
+            yield Compute(partial(self._verify, self.sampled))
 
     def follow_up_work(self) -> Iterator[Work]:
         """After a failed audit, audit similar replies until one passes.
@@ -96,37 +89,27 @@ class RoundAudit:
                 return
 
     def extra_audit(self, device: int) -> Iterator[Work]:
-        """Audit a reply that was not sampled. It gets no verdict if its state does not arrive."""
-        witness = self.witnesses.pop(device)
-        self.pending.append(witness())
-        yield from self.verification_work()
+        """Audit a reply that was not sampled."""
+        self.witnesses.remove(device)
+        yield Compute(partial(self._verify, [device]))
 
-    def extra_lookback(self, device: int, search: Callable[[], int | None]) -> Iterator[Work]:
-        """Run a search that returns the round of a wrong earlier reply, if the device has one."""
-        self.lookbacks[device] = search
-        yield from self.verification_work()
+    def earlier_audit(self, device: int, check: Callable[[], int | None]) -> Iterator[Work]:
+        """Audit an earlier reply with a check that returns its round if it is wrong."""
 
-    def _compute(self) -> None:
-        """Run the lookbacks and verify the pending replies. This may run in a thread.
-
-        A reply stays pending if its audit also needs the device's state after the round.
-        """
-        cases = self.pending
-        self.pending = []
-
-        for device in sorted(self.lookbacks):
-            search = self.lookbacks.pop(device)
-            wrong_round = search()
+        def run_check() -> None:
+            wrong_round = check()
             if wrong_round is not None:
                 self.first_wrong_round[device] = wrong_round
 
-        for case in cases:
-            self._verify(case)
+        yield Compute(run_check, is_long=True)
 
-    def _verify(self, case: Case) -> None:
-        verdict = self.confirmation.screen(case, self.scale)
-        self.scale = verdict.scale
-        self.verdicts[case.device] = case, verdict
+    def _verify(self, devices: list[int]) -> None:
+        """Give the replies of these devices a verdict. This may run in a thread."""
+        for device in devices:
+            case = self.replies.case_of(device)
+            verdict = self.confirmation.verify(case, self.scale)
+            self.scale = verdict.scale
+            self.verdicts[device] = case, verdict
 
     @property
     def has_only_failures(self) -> bool:
@@ -138,10 +121,8 @@ class RoundAudit:
 
         The result is evidence about the server only, and bans nobody.
         """
-        failed = set()
-        for witness in self.witnesses.values():
-            case = witness()
-            if not verifier.verify(case, self.scale).reason:
+        for device in self.witnesses:
+            verdict = verifier.verify(self.replies.case_of(device), self.scale)
+            if not verdict.reason:
                 return
-            failed.add(case.device)
-        self.failed_witnesses = failed
+        self.failed_witnesses = set(self.witnesses)

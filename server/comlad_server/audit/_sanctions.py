@@ -1,7 +1,6 @@
-"""Sanctions: turn the results of audits into findings, bans and suspensions.
+"""Sanctions: turn the results of audits into findings and bans.
 
-Each failed or unfinished audit is recorded as a `Finding`. A wrong reply bans the device. A state
-that does not arrive only suspends the device (see `_debts`).
+Each failed audit is recorded as a `Finding`. A wrong reply bans the device.
 
 A ban is provisional until `Confirmation` confirms its mismatch (see `_provisional_bans`). If most
 devices fail nevertheless, the auditor suspects the server: it bans nobody, *clears* the banned
@@ -23,9 +22,8 @@ class Sanctions:
     """Keeps the findings of a run, and applies them to its devices and its length.
 
     Args:
-        coordinator: The run's coordinator, which is told about bans and suspensions.
-        confirmation: Completes the audits of suspended devices.
-        verifier: Derives the tracked states.
+        coordinator: The run's coordinator, which is told about bans.
+        confirmation: Has the rollback history, on which provisional bans depend.
         queue: The mismatches that are not yet confirmed.
         planned_rounds: T, the length of the run without any finding.
         added_rounds: The minimum number of rounds that follow a failed audit.
@@ -35,8 +33,6 @@ class Sanctions:
     Attributes:
         findings: All findings of the run, in the order in which they were applied.
         rounds: The length of the run, which failed audits and rollbacks extend.
-        debts: The audits that wait for the state of a suspended device.
-        tracked: The states of the devices that have been overdue.
         shared_certificates: Maps a device id to all devices that its TLS certificate names, which
             are banned together. Only a networked run has entries.
     """
@@ -108,7 +104,7 @@ class Sanctions:
         self._ban_certificates(round)
 
     def impose(self, audit: RoundAudit) -> RoundError | None:
-        """Ban and suspend devices after a completed audit.
+        """Ban devices after a completed audit.
 
         Returns:
             The error that stops the run after this round, if the server is suspected.
@@ -141,7 +137,7 @@ class Sanctions:
             self.rounds = max(self.rounds, next_round + self._added_rounds)
 
     def resume(self, findings: Iterable[Finding]) -> None:
-        """Continue with a server's findings and debts, which may be newer than its checkpoint."""
+        """Continue with a server's findings, which may be newer than its checkpoint."""
         new_findings = [finding for finding in findings if finding not in self.findings]
         for finding in new_findings:
             if finding.kind == "cleared":  # the server may have died before it had saved them all
@@ -161,7 +157,7 @@ class Sanctions:
         """Extend the run to make up for the total number of rounds that rollbacks discarded."""
         self.rounds = max(self.rounds, self._planned_rounds + discarded)
 
-    def is_last_round(self, round: int) -> bool:
+    def _is_last_round(self, round: int) -> bool:
         """Return True if the run ends with this round, unless a new finding extends it."""
         return round + 1 >= self.rounds
 
@@ -169,7 +165,7 @@ class Sanctions:
         """Return True if the run could continue after a mistaken ban, and undo it cheaply."""
         history = self._confirmation.history
         can_roll_back = history is not None and history.is_complete
-        if not can_roll_back or self.is_last_round(audit.plan.round):
+        if not can_roll_back or self._is_last_round(audit.plan.round):
             return False
         # A restarted server could not confirm a postdated ban, because it has no evidence file.
         if any(self._first_ban_round(device) > audit.plan.round for device in audit.failed):
@@ -275,7 +271,7 @@ class Sanctions:
         if device in self._coordinator.roster.banned:
             return
         round = max(round, self._first_ban_round(device))
-        reason = f"its reply in round {wrong_round} was wrong, or followed from a forged state"
+        reason = f"its reply in round {wrong_round} was wrong"
         self.apply_findings([Finding(device, round, kind="earlier", reason=reason + self._hint)])
 
     def _first_ban_round(self, device: int) -> int:

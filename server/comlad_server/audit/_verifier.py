@@ -15,7 +15,7 @@ host that may round differently (see `_comparison`) must pass any one of them:
 from collections.abc import Container, Iterator
 from dataclasses import replace
 from itertools import islice
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import numpy as np
 from numpy.random import Generator
@@ -28,7 +28,7 @@ from comlad.algorithms.compression import (
     mask_for,
     read_all,
 )
-from comlad.algorithms.estimators import LAST_MODEL, StateVectors, Vector
+from comlad.algorithms.estimators import Vector
 from comlad.config import ComponentCopies, plugins_in
 from comlad.errors import ConfigError, MessageError
 from comlad.rng import RandomStream, device_key, server_generator
@@ -36,7 +36,6 @@ from comlad.rounds import (
     MAX_TOLERANCE,
     Assignment,
     DeviceGroup,
-    DeviceRound,
     ServerState,
     run_devices,
 )
@@ -72,7 +71,6 @@ class AuditVerdict(NamedTuple):
 class _Recomputation(NamedTuple):
     """The server's own run of one device: its input to the compressor, and its payload."""
 
-    run: DeviceRound
     residual: Vector
     payload: Payload
     largest_gradient: float  # the largest magnitude of a gradient coordinate
@@ -112,9 +110,8 @@ class Verifier:
             return AuditVerdict(scale, is_exact=True)
 
         expected = _to_dense(honest.payload, like=honest.residual)
-        # An exact comparison applies even to huge vectors, which a forged state can cause.
         if self._is_exact or case.device not in self._heterogeneous:
-            reason = self._describe_mismatch(case, honest.payload, expected)
+            reason = self._describe_mismatch(case, expected)
             return AuditVerdict(scale, reason, expected=expected)
         if honest.has_diverged:
             return AuditVerdict(scale)
@@ -190,12 +187,11 @@ class Verifier:
         if not _has_bytes(expected, SentReply(payload.value_bytes, payload.index_bytes)):
             message = (
                 "[audit] would accuse honest devices, because the custom compressor or estimator "
-                "keeps a history that the server cannot see; keep it in the estimator's state, or "
-                "remove [audit]"
+                "keeps a history that the server cannot see; make it stateless, or remove [audit]"
             )
             raise ConfigError(message, key="audit", code="conflict")
 
-    def _describe_mismatch(self, case: Case, honest: Payload, expected: Vector) -> str:
+    def _describe_mismatch(self, case: Case, expected: Vector) -> str:
         """The reason why a reply fails the first test."""
         try:
             return _describe_difference(_to_dense(self.read(case), expected), expected)
@@ -217,9 +213,9 @@ class Verifier:
             return AuditVerdict(scale, reason, tolerance=rounding_tolerance, expected=expected)
 
         compressor = self._compressor(case)
-        honest_vectors = _gradient_dependent_vectors(honest)
-        summands = list(honest_vectors.values())
-        state_rounding = _state_rounding(summands, expected.dtype, scale)
+        # The estimator and the compressor round each coordinate again.
+        coordinate_rounding = 8 * np.finfo(expected.dtype).eps * np.abs(honest.residual)
+        coordinate_rounding = np.fmin(coordinate_rounding, MAX_TOLERANCE * scale)
 
         def draws() -> Draws:
             return self._groups[case.device].draws(case.assignment, [0])[0]
@@ -227,25 +223,24 @@ class Verifier:
         perturbations = self._perturbed(case, _SHIFT)
         tolerance = rounding_tolerance
         while True:
-            allowed = tolerance + state_rounding
-            if not could_produce(compressor, honest.residual, allowed, sent=payload, draws=draws):
-                reason = _describe_difference(_to_dense(payload, like=expected), expected)
-            else:
+            allowed = tolerance + coordinate_rounding
+            if could_produce(compressor, honest.residual, allowed, sent=payload, draws=draws):
                 return AuditVerdict(scale, tolerance=tolerance)
 
             perturbed = next(perturbations, None)
             if perturbed is None:
+                reason = _describe_difference(_to_dense(payload, like=expected), expected)
                 return AuditVerdict(scale, reason, tolerance=tolerance, expected=expected)
             if perturbed.has_diverged:
                 return AuditVerdict(scale)
-            change = _excess(_gradient_dependent_vectors(perturbed), honest_vectors, state_rounding)
+            excess = np.abs(perturbed.residual - honest.residual) - coordinate_rounding
+            change = float(excess.max())
             tolerance = max(tolerance, rounding_tolerance + _MARGIN * min(change, scale))
 
     def _compute(self, case: Case) -> _Recomputation:
         self.workload.gradients += gradient_count(self._method, case.assignment)
         run = run_devices(self._groups[case.device], case.assignment, [{}])
         return _Recomputation(
-            run=run,
             residual=cast("Vector", run.residuals[0]),
             payload=cast("Payload", run.payloads[0]),
             largest_gradient=float(np.abs(run.gradients[0].gradient).max()),
@@ -271,37 +266,12 @@ class Verifier:
 def gradient_count(method: Method, assignment: Assignment) -> int:
     """The number of subset gradients in the reply of an assignment's first device."""
     steps = len(assignment.steps[0]) if assignment.steps else method.local.settings.steps
-    models = 2 if method.estimator.uses_last_model else 1
-    return steps * models * int(assignment.task_subsets(method.coding).shape[1])
+    return steps * int(assignment.task_subsets(method.coding).shape[1])
 
 
 def _has_bytes(payload: Payload, sent: SentReply) -> bool:
     # Memoryviews are compared element by element, which is much slower than copying them.
     return payload.index_bytes == sent.indices and bytes(payload.value_bytes) == bytes(sent.values)
-
-
-def _gradient_dependent_vectors(computed: _Recomputation) -> StateVectors:
-    """The new state without the last model, and the compressor's input under the empty name."""
-    vectors = dict(computed.run.pending[0])
-    vectors.pop(LAST_MODEL, None)
-    vectors[""] = computed.residual
-    return vectors
-
-
-def _state_rounding(summands: list[Vector], dtype: np.dtype[Any], scale: float) -> Vector:
-    """A bound on the rounding error in each coordinate of sums that involve the state."""
-    bound = 8 * np.finfo(dtype).eps * sum(np.abs(vector) for vector in summands)
-    # The cap keeps a device from widening its tolerance with an inflated state.
-    return np.asarray(np.fmin(bound, MAX_TOLERANCE * scale))
-
-
-def _excess(state: StateVectors, reference: StateVectors, allowed: Vector) -> float:
-    """The largest amount by which the difference in a coordinate exceeds `allowed`."""
-    excesses = []
-    for name, vector in state.items():
-        excess = np.abs(vector - reference[name]) - allowed
-        excesses.append(float(excess.max()))
-    return max(excesses, default=0)
 
 
 def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]:

@@ -18,8 +18,8 @@ a round), but can change them only by sending an event. Throughout this package,
 Byzantine devices to tolerate, and a process is the tuple of the ids of the devices that it runs.
 
 Read `events.py` first, then `_coordinator.py`. `_tally.py` decides whether updates suffice.
-`_account.py` has the rule that limits the four waits in `_start.py`, `_round_closing.py`,
-`_state_wait.py` and `_final.py`. They keep the promises in docs/concepts/threat-model.md.
+`_account.py` has the rule that limits the three waits in `_start.py`, `_round_closing.py` and
+`_final.py`. They keep the promises in docs/concepts/threat-model.md.
 `_latecomers.py` lets devices into a round that is already open.
 """
 

@@ -1,7 +1,7 @@
 """The waiting account, which limits the time that the f slowest devices can add to a run.
 
-The server waits for updates, for the states that audits need, for devices to return after a
-restart, and for devices to confirm the final model. At any moment, such a wait is one of two kinds:
+The server waits for updates, for devices to return after a restart, and for devices to confirm the
+final model. At any moment, such a wait is one of two kinds:
 
 - It is *necessary* while more than f connected devices are awaited, because one of them must be
   honest, and while a round has too few updates. The account earns b times this time. Disconnected
@@ -25,7 +25,7 @@ from comlad_server.coordinator.events import Delayed
 
 INITIAL_BALANCE_S = 60.0
 # Rounds leave this share of the earnings for the end of the run. A device can catch up after it has
-# missed a round, but not after it has missed the last audit or the final model.
+# missed a round, but not after it has missed the final model.
 _RESERVED_SHARE = 0.1
 # A delay is reported only once it adds up to this time.
 _NOTABLE_DELAY_S = 10.0

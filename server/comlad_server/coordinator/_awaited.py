@@ -41,7 +41,7 @@ class AwaitedDevices:
         spare_count: int,
         opened_at: float,
     ) -> None:
-        self.devices = exchanges.connected.keys() & cohort.expected
+        self.devices = exchanges.connected.keys() & cohort.missing
         self._cohort = cohort
         self._exchanges = exchanges
         self._settings = settings
@@ -122,7 +122,7 @@ class AwaitedDevices:
             self._drop_at.pop(device, None)
         # A fixed deadline would count against a process that had only part of the time.
         if self._settings.deadline_s is None:
-            self.devices.update(self._cohort.expected & set(process))
+            self.devices.update(self._cohort.missing & set(process))
 
     def left(self, process: Process, now: float) -> None:
         """Give a disconnected process as long to return as it would need to repeat its work."""
@@ -139,7 +139,7 @@ class AwaitedDevices:
 
         if not was_outage:  # the outage begins, so await the devices that left earlier too
             absent = self._disconnected - self._exchanges.connected.keys()
-            devices = absent & self._cohort.expected
+            devices = absent & self._cohort.missing
             self.devices.update(devices)
         self._drop_at.update(dict.fromkeys(devices, now + SILENCE_S))
 

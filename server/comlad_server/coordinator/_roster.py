@@ -1,4 +1,4 @@
-"""The standing of each device across rounds: bans, revocations, suspensions and sample counts."""
+"""The standing of each device across rounds: bans, revocations and sample counts."""
 
 from collections.abc import Mapping, Set
 from typing import NamedTuple

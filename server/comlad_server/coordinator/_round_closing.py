@@ -141,12 +141,8 @@ class RoundWait:
         if not (self._account.is_earning and self._may_be_last_devices):
             return
         has_enough = self._policy.shortfall(self._cohort, samples) is None
-        if has_enough and not self.awaits_honest_device(now):
+        if has_enough and not self._includes_honest_device(self._awaited.live(now)):
             self._account.rest(now)
-
-    def awaits_honest_device(self, now: float) -> bool:
-        """Return True if a device that the round waits for must be honest, or is trusted."""
-        return self._includes_honest_device(self._awaited.live(now))
 
     def release(self, devices: Iterable[int]) -> None:
         """Stop awaiting devices that have a verdict, have declined or were dismissed."""
@@ -253,7 +249,7 @@ class RoundWait:
 
     def _review_shortfall(self, too_few: TooFew, live: set[int], now: float) -> list[Action]:
         optional_from = self._meter_shortfall(live, now)
-        if any(map(self._has_no_limit, self._cohort.expected)):
+        if any(map(self._has_no_limit, self._cohort.missing)):
             return self._keep_waiting(math.inf, now)
         give_up_at = self._give_up_time()
         if now >= give_up_at:

@@ -17,7 +17,6 @@ from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.events import Observer
 from comlad_server.events.defense import AuditFailed
 from comlad_server.records import Finding, standing_bans
-from comlad_server.records.notices import RunNotices
 from comlad_server.rounds import Work
 from comlad_server.security.admission import Call, Peers
 from comlad_server.storage.audit_files import (
@@ -31,12 +30,10 @@ from comlad_server.storage.audit_files import (
 
 
 class AuditEnforcement(ServerHook):
-    """Saves the findings and debts of an `Auditor`, and enforces its bans on the connections.
-
-    A *debt* is a state that an audit has requested, and that its device has not yet sent.
+    """Saves the findings of an `Auditor`, and enforces its bans on the connections.
 
     This hook must run after the auditor. The files in the run's `directory` are written
-    at once, so bans and debts survive a restart even if they are newer than the checkpoint.
+    at once, so bans survive a restart even if they are newer than the checkpoint.
     """
 
     def __init__(
@@ -47,7 +44,6 @@ class AuditEnforcement(ServerHook):
         first_round: int,
         lifecycle: StreamLifecycle,
         peers: Peers,
-        notices: RunNotices,
         observe: Observer,
     ) -> None:
         self._auditor = auditor
@@ -59,15 +55,15 @@ class AuditEnforcement(ServerHook):
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._build = describe_build()
         self._enforced: set[Finding] = set()  # the final bans
-        self._resume(first_round, notices)
+        self._resume(first_round)
 
-    def _resume(self, first_round: int, notices: RunNotices) -> None:
-        """Restore the bans and debts that an earlier server has saved, if any."""
+    def _resume(self, first_round: int) -> None:
+        """Restore the bans that an earlier server has saved, if any."""
         auditor = self._auditor
         findings = read_findings(self._directory)
         sanctions = auditor.sanctions
         in_checkpoint = set(sanctions.findings)
-        auditor.resume(findings)
+        sanctions.resume(findings)
 
         for ban in standing_bans(sanctions.findings):
             if ban.kind == "wrong" and ban not in in_checkpoint:  # it may be provisional

@@ -102,7 +102,6 @@ class TrainingRun:
             results.directory,
             lifecycle=connections.lifecycle,
             peers=peers,
-            notices=notices,
             observe=observe,
         )
         # An excluded device that no audit has banned must have had its certificate revoked.

@@ -153,10 +153,9 @@ class AuditFailed(Event, frozen=True, tag="caught"):
     """An audit has produced a finding about a device.
 
     Warns:
-        audit-failed: A device's update differs from the recomputed one, or the device did not send
-            the state that an audit needs.
+        audit-failed: A device's update differs from the recomputed one.
             Fix: No action is needed if the device is an attacker. Otherwise, compare its data, code
-            and hardware with the server's, and check its `--state` directory.
+            and hardware with the server's.
     """
 
     round: int

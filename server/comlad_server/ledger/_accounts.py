@@ -36,7 +36,6 @@ class Purpose(StrEnum):
     SETUP = "setup"  # handshakes, software, data, the first model and the final model
     ROUNDS = "rounds"  # one download and one reply per device and round
     RECOVERY = "recovery"  # rejoins, repeated transfers, lost states and unfinished rounds
-    AUDITS = "audits"  # the private states that audits request
     UNREQUESTED = "unrequested"  # needless calls, and rejected or late messages
 
 

@@ -170,7 +170,7 @@ class DeviceCosts:
     def whole_run(self) -> Bytes:
         """The bytes of all rounds so far, if every participant had the median device's traffic.
 
-        This covers all purposes within rounds, such as the first model and audits. The result is
+        This covers all purposes within rounds, such as the first model. The result is
         empty if no honest device has taken part.
         """
         devices = np.flatnonzero(self._sums.accepted_rounds)

@@ -15,7 +15,7 @@ class AttackReplies(Struct, kw_only=True):
     """The updates of attacking devices, summed over the rounds; the key `attack` of summary.json.
 
     A device counts only in the rounds in which it is asked for an update, and in which the attack's
-    schedule is active. It does not count while an audit has banned or suspended it.
+    schedule is active. It does not count while an audit has banned it.
     """
 
     expected: int = 0

@@ -15,7 +15,7 @@ def describe_audit_result(audit: AuditSummary) -> str:
         noun = "device" if len(banned) == 1 else "devices"
         parts.append(f"{noun} {format_ids(banned)} banned")
     elif audit.caught:
-        parts.append(f"{len(audit.caught):,} failed or unfinished, but no device is banned")
+        parts.append(f"{len(audit.caught):,} findings, but no device is banned")
     if discarded := sum(rollback.discarded for rollback in audit.rollbacks):
         parts.append(f"{discarded:,} rounds discarded")
 
@@ -46,8 +46,7 @@ def describe_audits(summary: Summary) -> list[str]:
         f"{gradients.total:,} subset gradients in total: {gradients.devices:,} on "
         f"devices, {gradients.audits:,} for audits, {gradients.rollbacks:,} for rollbacks"
     )
-    lines = [overview, cost, *_describe_events(findings, rollbacks)]
-    return lines
+    return [overview, cost, *_describe_events(findings, rollbacks)]
 
 
 def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -> list[str]:

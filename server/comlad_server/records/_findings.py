@@ -9,18 +9,16 @@ from comlad.config import format_ids
 
 
 class Finding(Struct, frozen=True):
-    """A failed audit of a device's reply in a round, or an audit that could not be completed."""
+    """A failed audit of a device's reply in a round, or a resulting change of a ban."""
 
     device: int
     round: int
     # "wrong": the reply differs from the recomputed one.
     # "earlier": a reply in an earlier round differs from the recomputed one.
-    # "unanswered": the device did not send its estimator state, and was suspended.
-    # "overdue": the device still owed that state after the last round.
     # "key": the device shares its TLS certificate with an excluded device.
     # "cleared": the device's earlier ban was lifted, because the server suspects itself.
     # "acquitted": the device's provisional ban was lifted, because its reply passed a later audit.
-    kind: Literal["wrong", "earlier", "unanswered", "overdue", "key", "cleared", "acquitted"]
+    kind: Literal["wrong", "earlier", "key", "cleared", "acquitted"]
     reason: str
     out: bool = True  # the key of `is_ban` in result files
 
@@ -38,8 +36,6 @@ class Finding(Struct, frozen=True):
         """The consequence, round and reason: "caught in round 7: its reply …"."""
         if self.is_ban:
             verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
-        elif self.kind in ("unanswered", "overdue"):
-            verb = "still suspended" if self.kind == "overdue" else "suspended"
         else:
             verb = self.kind if self.lifts_ban else "accused"
         return f"{verb} in round {self.round}: {self.reason}"

@@ -31,7 +31,7 @@ class Method(DeviceMethod):
     aggregator: RoundAggregator
     optimizer: ServerOptimizer
     seed: int  # the seed of the server's random streams
-    claim_bytes: int = 0  # the size of each reply's commitment or sample count, if it needs one
+    claim_bytes: int = 0  # the size of each reply's sample count, if it needs one
     robust_buffers: bool = True  # buffers get the median of the replies instead of their mean
 
     def with_live_components(self, copies: ComponentCopies) -> "Method":

@@ -69,7 +69,7 @@ class Optimizer(Validated, ABC):
         weight_decay: λ, the weight decay, which applies to all parameters.
         linear_decay: The number of rounds over which the rate falls linearly to 0; true means the
             whole run. Rounds that a rollback has discarded do not count.
-        stateless: Restart the moments in every round, so that audits need not upload them. The
+        stateless: Restart the moments in every round, which audits require. The
             warmup still happens only once. Use at least ten local steps.
     """
 

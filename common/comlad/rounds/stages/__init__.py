@@ -17,7 +17,7 @@ from comlad.rounds.stages._downlink import (
     model_checksum,
 )
 from comlad.rounds.stages._failure import Failure, FailureReason
-from comlad.rounds.stages._local_steps import COUNTER_NAMES, Local, optimizer_tensors
+from comlad.rounds.stages._local_steps import Local, optimizer_tensors
 from comlad.rounds.stages._local_update import (
     LocalResult,
     LocalUpdate,
@@ -42,7 +42,6 @@ from comlad.rounds.stages._tasks import Sampling, Steps, TaskBatch
 from comlad.rounds.stages._update_digests import compares_updates, is_distinctive
 
 __all__ = [
-    "COUNTER_NAMES",
     "MAX_UPDATES",
     "DeviceMethod",
     "Downlink",

@@ -33,7 +33,6 @@ _Subsets = NDArray[np.intp]
 # omitted while it is 0.
 TRAINED_ROUNDS = "trained_rounds"
 _SKIPPED_STEPS = "skipped_steps"
-COUNTER_NAMES = (TRAINED_ROUNDS, _SKIPPED_STEPS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,10 +336,7 @@ def optimizer_tensors(objective: Objective) -> NamedTensors:
 
 def _steps_done(rounds: Vector, skipped: Vector, steps_per_round: int) -> int:
     """The number of steps that an optimizer has taken, according to its two counters."""
-    # The counters are clipped because an audited device can forge them.
-    round_count = int(rounds[0].clip(0, 2**32))
-    skipped_count = int(skipped[0].clip(0, 2**62))
-    return max(round_count * steps_per_round - skipped_count, 0)
+    return max(int(rounds[0]) * steps_per_round - int(skipped[0]), 0)
 
 
 def map_rows(compute: Callable[[int], T], count: int, threads: int) -> list[T]:

@@ -42,7 +42,7 @@ from comlad.rounds.stages._tasks import Minibatches
 class StateLayout(NamedTuple):
     """A device's state between rounds: that of its estimator, and of its optimizer or script.
 
-    All are stored in one mapping, so that they are rolled back, saved and audited together. Only a
+    All are stored in one mapping, so that they are rolled back and saved together. Only a
     device knows whether its script keeps state, so the server assumes that every script does.
     """
 

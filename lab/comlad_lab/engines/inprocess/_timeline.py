@@ -77,7 +77,6 @@ class Timeline:
 
         self.exchanges: dict[Process, Delivery] = {}
         self.replied_at: dict[Process, float] = {}  # the start of each process's latest upload
-        self._state_sent_at: dict[Process, float] = {}  # the end of its latest upload for an audit
         self._shared = (_SharedChannel(server.down), _SharedChannel(server.up))
         self._events: list[_StageStart] = []  # a heap
 
@@ -187,7 +186,6 @@ class Timeline:
         return {
             "exchanges": list(self.exchanges.items()),
             "replied_at": list(self.replied_at.items()),
-            "state_sent_at": list(self._state_sent_at.items()),
             "events": list(self._events),
             "shared": [[shared.time, shared.served, list(shared.flows)] for shared in self._shared],
         }
@@ -196,7 +194,6 @@ class Timeline:
         """Continue from a result of `state`, in which JSON may have turned tuples into lists."""
         self.exchanges = {tuple(ids): Delivery(*values) for ids, values in state["exchanges"]}
         self.replied_at = {tuple(ids): time for ids, time in state["replied_at"]}
-        self._state_sent_at = {tuple(ids): time for ids, time in state["state_sent_at"]}
         self._events = [
             _StageStart(time, tuple(ids), stage) for time, ids, stage in state["events"]
         ]
@@ -212,8 +209,7 @@ class Timeline:
 
     def _transfer(self, process: Process, direction: int, now: float, message_bytes: int) -> None:
         size = packet_bytes(message_bytes + _FRAMING_BYTES)
-        start = max(now, self._state_sent_at.get(process, now)) if direction == _UP else now
-        device_link_end = self._channel(process, direction).departure(start, size)
+        device_link_end = self._channel(process, direction).departure(now, size)
         shared = self._shared[direction]
         if shared.channel.capacity.bytes_per_s == math.inf:
             self._end_transfer(process, direction, device_link_end)

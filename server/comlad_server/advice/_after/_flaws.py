@@ -86,7 +86,7 @@ def warn_of_backdoor(run: ModelFacts) -> Notice | None:
         backdoor-succeeded: The model predicts the backdoor's target for most samples with the
             trigger.
             Fix: Do not deploy the model. Try a stronger defense, such as `[audit]` if the server
-            has the training data.
+            has the training data and the devices are stateless, as with `preset = "com-lad"`.
     """
     rate = _backdoor_rate(run)
     if rate is None:

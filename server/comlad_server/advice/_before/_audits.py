@@ -1,4 +1,4 @@
-"""Warnings about settings with which [audit] protects less, or costs more, than expected."""
+"""Warnings about settings with which [audit] protects less than expected."""
 
 from collections.abc import Iterator
 
@@ -21,8 +21,7 @@ def audit_warnings(prepared: PreparedRun) -> Iterator[Notice]:
 
     yield from _clipping_warnings(experiment)
     yield from _lost_data_warnings(prepared)
-    if experiment.local.optimizer is None:
-        yield from _tolerance_warnings(audit, prepared.method)
+    yield from _tolerance_warnings(audit, prepared.method)
 
 
 def _clipping_warnings(experiment: Experiment) -> Iterator[Notice]:

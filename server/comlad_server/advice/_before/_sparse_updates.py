@@ -137,7 +137,7 @@ def _top_k_warning(experiment: Experiment) -> Notice | None:
             `[estimator]` and `[aggregator]` with `preset = "robust-fine-tuning"`.
         top-k-unprotected: With top-k, attackers control every coordinate that no honest device
             sends.
-            Fix: Add `[audit]`, or replace `[compressor]`, `[estimator]` and `[aggregator]` with
+            Fix: Replace `[compressor]`, `[estimator]` and `[aggregator]` with
             `preset = "robust-fine-tuning"`.
     """
     if not _sends_top_k_of_model_changes(experiment):
@@ -155,7 +155,7 @@ def _top_k_warning(experiment: Experiment) -> Notice | None:
         return Notice(
             "top-k-unprotected",
             "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
-            f"device sends; add [audit], or {USE_ROUND_ROBIN}",
+            f"device sends; {USE_ROUND_ROBIN}",
         )
     return None
 

@@ -55,7 +55,7 @@ def _non_iid_warnings(prepared: PreparedRun) -> Iterator[Notice]:
             set `problem.validation`, and replace `[aggregator]` with `preset = "validated-fedavg"`.
         vote-without-momentum: A majority vote on non-IID subsets needs momentum, which averages a
             device's gradients over its changing subsets.
-            Fix: Set `estimator = { kind = "momentum", biased = true }`.
+            Fix: Set `estimator = { kind = "momentum", biased = true }`, and remove any `[audit]`.
     """
     experiment = prepared.experiment
     computes_all_subsets = cyclic_load(experiment.coding) == experiment.devices.count
@@ -72,10 +72,13 @@ def _non_iid_warnings(prepared: PreparedRun) -> Iterator[Notice]:
             f"subsets, because the honest devices then disagree; {fix}",
         )
     elif not experiment.estimator.has_momentum:
+        fix = 'set estimator = { kind = "momentum", biased = true }'
+        if experiment.audit is not None:
+            fix += ", and remove [audit]"
         yield Notice(
             "vote-without-momentum",
             "[estimator] a majority vote on non-IID subsets needs momentum, which averages each "
-            'device\'s tasks; set estimator = { kind = "momentum", biased = true }',
+            f"device's tasks; {fix}",
         )
 
 

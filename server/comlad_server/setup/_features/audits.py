@@ -1,7 +1,7 @@
-"""Set up [audit]: resolve its defaults, and install its round hooks."""
+"""Set up [audit]: check its settings, and install its round hooks."""
 
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 from msgspec import structs
 
@@ -10,7 +10,7 @@ from comlad.config import error_context, require
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Objective, rounding_bound
 from comlad.rng import RandomStream, server_generator
-from comlad.rounds import ArithmeticProbe, Audit, describe_build
+from comlad.rounds import MAX_TOLERANCE, ArithmeticProbe, Audit, describe_build
 from comlad.version import __version__
 from comlad_server.audit import (
     Auditor,
@@ -40,7 +40,7 @@ class Audits(Feature):
     def settings(self) -> Audit:
         return cast("Audit", self.experiment.audit)
 
-    def resolved(self) -> dict[str, Any]:
+    def check(self) -> None:
         experiment = self.experiment
         devices = experiment.devices
         with error_context("[audit]"):
@@ -51,8 +51,12 @@ class Audits(Feature):
             require(are_valid, "heterogeneous", ids, requirement)
 
         rounding = rounding_bound(self.run.objective, experiment.sampling.batch_size)
-        audit = self.settings.resolved(experiment.device_state, rounding)
-        return {"audit": audit}
+        if rounding > MAX_TOLERANCE:
+            message = (
+                f"[audit] cannot tell attacks from rounding errors of {rounding:.1e} (the limit is "
+                f"{MAX_TOLERANCE}); use a smaller [sampling] batch_size"
+            )
+            raise ConfigError(message, key="audit", code="conflict")
 
     def adapt(self, method: Method) -> Method:
         risk = why_tolerance_is_unsafe(method) if self.settings.heterogeneous else None
@@ -94,8 +98,7 @@ class Audits(Feature):
 
         if self.settings.rollback:
             conditions = repr((__version__, describe_build(), self.experiment))
-            rollback = Rollback(auditor, conditions, context.saved.get(Rollback.name))
-            yield rollback
+            yield Rollback(auditor, conditions, context.saved.get(Rollback.name))
 
     def _sample_loss(self, seed: int) -> SampleLoss:
         """Draw the training samples of the loss alarm, which cost at most as much as one audit."""
