@@ -37,7 +37,6 @@ from comlad.rounds import (
     data_digests,
     decode_buffers,
     encode_buffers,
-    state_digest,
 )
 from comlad.rounds._arithmetic import array_digest
 from comlad.rounds.stages import SentModel, model_checksum
@@ -167,13 +166,6 @@ def test_computes_the_checksums_of_a_vector(case: Case) -> None:
     assert fingerprint({"estimate": vector}, ["estimate"]) == case["crc32"]
     assert array_digest(vector).hex() == case["sha256"]
     assert SentModel.initial(vector).id == int(case["model_id"])
-
-
-@for_each("commitments")
-def test_computes_the_digest_of_a_private_state(case: Case) -> None:
-    state = {name: np.array(values, case["dtype"]) for name, values in case["state"].items()}
-
-    assert state_digest(state).hex() == case["digest"]
 
 
 @for_each("data_digests")

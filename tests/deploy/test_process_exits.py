@@ -70,8 +70,8 @@ def test_a_process_may_fail_only_if_all_its_devices_are_banned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ban = Finding(0, round=1, kind="wrong", reason="")
-    suspension = Finding(1, round=1, kind="unanswered", reason="", out=False)
-    monkeypatch.setattr(processes, "read_findings", lambda _: [ban, suspension])
+    acquittal = Finding(1, round=1, kind="acquitted", reason="", out=False)
+    monkeypatch.setattr(processes, "read_findings", lambda _: [ban, acquittal])
 
     assert not ends_run(tmp_path, status=1, ids=(0,))
     assert ends_run(tmp_path, status=1, ids=(1,))

@@ -22,5 +22,6 @@ def test_the_run_catches_three_devices(
         main(shlex.split(line)[1:])
 
     printed = capsys.readouterr().out
-    assert code_blocks(PAGE, "text")[0] in printed
-    assert printed.count("confirmed: ") == 3
+    findings = code_blocks(PAGE, "text")[0].splitlines()
+    assert len(findings) == 3
+    assert all(finding in " ".join(printed.split()) for finding in findings)

@@ -61,5 +61,4 @@ def test_both_engines_catch_an_attacker_without_uploads(
     assert np.array_equal(networked.model, simulated.model)
     audit = networked.summary["audit"]
     assert [finding["device"] for finding in audit["caught"]] == [2]
-    assert audit["state_bytes"] == 0
     assert networked.summary["verdict"]["kind"] == "trained"

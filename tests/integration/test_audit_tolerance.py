@@ -1,6 +1,5 @@
 """The rounding tolerance of audits, which an attacker cannot obtain by claiming other hardware."""
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ from comlad.experiment import read_experiment
 from comlad.rounds import Arithmetic
 from comlad.wire import Welcome
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.commands.verify import verify
 from comlad_server.advice import before_run
 from comlad_server.audit import Verifier
 from comlad_server.setup import PreparedRun, prepare
@@ -23,7 +21,7 @@ from comlad_server.setup import PreparedRun, prepare
 pytestmark = pytest.mark.integration
 
 ADAM = {"step": {"kind": "adam", "learning_rate": 0.01}}
-SIGN = {"compressor": {"kind": "scaled-sign"}, "estimator": {"kind": "ef14"}}
+SIGN = {"compressor": {"kind": "scaled-sign"}, "estimator": {"kind": "plain", "biased": True}}
 MLP = {"problem": {"kind": "torch", "model": "mlp", "data": "digits", "split": "iid"}}
 LISTED = {"audit": {"per_round": 3, "closing": 0, "heterogeneous": [2]}}
 
@@ -78,7 +76,6 @@ def test_a_host_with_the_servers_arithmetic_must_send_exact_bytes(
         summary = server.finish()
 
     assert caught(summary) == caught(run_simulated(prepared, tmp_path / "simulated")) == [2]
-    assert list(verify(server.out))[1].startswith("confirmed: device 2")
 
 
 @pytest.mark.parametrize(
@@ -149,12 +146,3 @@ def test_exact_audits_stop_a_backdoor_within_the_tolerance(
 def test_refuses_to_list_a_device_that_does_not_exist() -> None:
     with raises("invalid-value", "audit.heterogeneous"):
         experiment(audit={"heterogeneous": [3]})
-
-
-def test_a_different_host_does_not_confirm_a_tiny_difference(tmp_path: Path) -> None:
-    summary = run_simulated(experiment(**ADAM), tmp_path)
-    file = tmp_path / "summary.json"
-    summary["versions"]["build"] = "numpy 1.26.0"
-    file.write_text(json.dumps(summary))
-
-    assert list(verify(tmp_path))[1].startswith("cannot be checked without the server's CPU")

@@ -19,17 +19,14 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.loopback import loopback_server, run_on_loopback
-from support.parity import replay, run_simulated
+from support.parity import is_replayed, replay, run_simulated
 from tools.audit_trials import WITHOUT_AVX
 
-from comlad.algorithms.compression import Attachments
 from comlad.experiment import read_experiment
 from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.keys._authority import make_keys
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.commands.verify import verify
 from comlad_lab.commands.watch import status_line
-from comlad_server.audit import Auditor
 from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.events.defense import AuditFailed
 from comlad_server.records import RunReader
@@ -46,7 +43,6 @@ ATTACKED = HONEST | {
     "devices": HONEST["devices"] | {"byzantine": [3]},
     "attack": {"kind": "sign-flip"},
 }
-DM21 = {"estimator": {"kind": "byz-dm21"}}
 FIXED = {
     "coding": {"tasks": "fixed"},
     "problem": {"kind": "softmax-regression", "split_among": "all"},
@@ -62,8 +58,7 @@ def caught(summary: dict[str, Any]) -> list[tuple[int, str]]:
 @pytest.mark.parametrize(
     "changes",
     [
-        pytest.param({}, marks=pytest.mark.long),
-        DM21,
+        {},
         pytest.param({"rounds": 1}, marks=pytest.mark.long),
         pytest.param(FIXED, marks=pytest.mark.long),
     ],
@@ -105,20 +100,6 @@ def test_keeps_the_other_devices_of_a_process_without_a_key(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-def test_counts_states_in_several_chunks_as_in_one_process(tmp_path: Path) -> None:
-    problem = {"kind": "linear-regression", "dimension": 5000}
-    prepared = prepare(read_experiment(HONEST | DM21 | {"problem": problem, "rounds": 3}))
-
-    networked = run_on_loopback(prepared, tmp_path / "networked", 3)
-
-    simulated = run_simulated(prepared, tmp_path / "simulated", 3)
-    assert networked["audit"] == simulated["audit"]
-    assert (networked["audit"]["replies"], networked["audit"]["state_bytes"]) == (15, 20 * 8 * 5000)
-    for way in ("up", "down"):
-        assert networked["bytes"][way]["message"] == simulated["bytes"][way]["message"]
-
-
-@pytest.mark.long
 def test_the_seed_does_not_predict_the_draws(tmp_path: Path) -> None:
     prepared = prepare(read_experiment(HONEST | {"rounds": 25, "audit": {}}))
 
@@ -130,33 +111,6 @@ def test_the_seed_does_not_predict_the_draws(tmp_path: Path) -> None:
 
 
 # With f = 2, the round needs the device's second attempt.
-@pytest.mark.long
-@pytest.mark.parametrize(("tolerate", "per_process"), [(1, 5), (2, 1)])
-def test_a_device_with_an_unknown_state_recovers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tolerate: int, per_process: int
-) -> None:
-    received = Auditor.received
-
-    def forget(
-        auditor: Auditor, device: int, values: bytes, indices: bytes, attached: Attachments
-    ) -> None:
-        has_recovered = device in auditor.replies.cohort.recovered
-        is_forgotten = device == auditor.replies.plan.round == 2 and not has_recovered
-        if is_forgotten:
-            attached = Attachments(commitment=bytes(64))
-        received(auditor, device, values, indices, attached)
-
-    monkeypatch.setattr(Auditor, "received", forget)
-    tables = HONEST | DM21 | {"audit": HONEST["audit"] | {"keep_replies": True}}
-    tables["devices"] = HONEST["devices"] | {"tolerate": tolerate}
-
-    summary = run_on_loopback(prepare(read_experiment(tables)), tmp_path, per_process)
-
-    (record,) = tmp_path.rglob("rounds.jsonl")
-    assert list(verify(record.parent, rounds=6))[-1].endswith("all correct")
-    assert summary["faults"]["rejected"] == 0  # a rejection would lower f
-    assert (summary["faults"]["stray"], summary["lost_states"]["2"]) == (1, 1)
-    assert not caught(summary)
 
 
 def test_refuses_a_device_without_audit_support(
@@ -186,7 +140,7 @@ def test_a_catch_outlives_a_server_that_fails_before_it_excludes(tmp_path: Path)
         with server.devices([0, 1, 2, 4]):
             assert caught(server.finish()) == [(3, "wrong")]
 
-    assert any("confirmed" in line and CAUGHT.search(line) for line in verify(server.out, rounds=1))
+    assert is_replayed(server.out)
 
 
 @pytest.mark.long
@@ -237,7 +191,7 @@ def test_a_key_stays_banned_with_all_its_ids_after_restarts(
     address = free_address()
     make_keys(keys, 5, groups=["0-2", "3-4"])
     honest, byzantine = sorted(keys.glob("device*"))
-    tables = HONEST | DM21 | {"rounds": 10**6, "problem": {"kind": "softmax-regression"}}
+    tables = HONEST | {"rounds": 10**6, "problem": {"kind": "softmax-regression"}}
     tables |= {"step": {"learning_rate": 0.1}, "audit": {"per_round": 1}}
     attack: dict[str, Any] = {"options": ["--attack", "zero"], "program": "comlad_device.byzantine"}
 
@@ -265,9 +219,7 @@ def test_a_key_stays_banned_with_all_its_ids_after_restarts(
 
     summary = json.loads((second.out / "summary.json").read_text())
     assert caught(summary) == [(3, "wrong"), (4, "key")]
-    assert (
-        sum(" was " in line for line in verify(second.out)) == 2
-    )  # and no warning of an honest device
+    assert len(summary["audit"]["caught"]) == 2  # no honest device was accused
     assert sorted(read_rounds(second.out)[-1]["rejected"]) == ["3", "4"]
 
 

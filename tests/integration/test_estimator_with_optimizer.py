@@ -1,4 +1,4 @@
-"""Byz-DM21 on top of the devices' optimizers, over gRPC: parity, audits and restarts."""
+"""Byz-DM21 on top of the devices' optimizers, over gRPC: parity and restarts."""
 
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,6 @@ from support.overrides import with_assignments
 from support.parity import compare_engines, replay, run_simulated
 
 from comlad.experiment import read_experiment
-from comlad_server.audit._draw import Draw
 from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
@@ -41,11 +40,11 @@ def tables(optimizer: dict[str, Any], *assignments: str) -> dict[str, Any]:
     return with_assignments(experiment, assignments)
 
 
-def without_attack(optimizer: dict[str, Any], audits: bool) -> dict[str, Any]:
+def without_attack(optimizer: dict[str, Any]) -> dict[str, Any]:
     """An experiment with only honest devices that runs until the test stops it."""
     endless = tables(optimizer, "rounds=1000000", "devices.byzantine=0", "devices.tolerate=1")
     del endless["attack"]
-    return endless | ({"audit": {"per_round": 5}} if audits else {})
+    return endless
 
 
 def prepared(experiment: dict[str, Any]) -> PreparedRun:
@@ -66,29 +65,12 @@ def test_learns_the_model_of_the_simulation(optimizer: dict[str, Any], tmp_path:
     assert not summary["faults"]["by_device"]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("optimizer", QUICK)
-def test_audits_ban_only_the_attacker(optimizer: dict[str, Any], tmp_path: Path) -> None:
-    experiment = prepared(tables(optimizer, "audit.per_round=5"))
-
-    with loopback_server(experiment, tmp_path) as server, server.devices(range(4)):
-        refusal = server.connect([4]).exception(PATIENCE_S)
-        summary = server.finish()
-
-    simulated = run_simulated(experiment, tmp_path / "simulated")
-    assert str(refusal).startswith("PERMISSION_DENIED")
-    assert [(each["device"], each["kind"]) for each in summary["audit"]["caught"]] == [(4, "wrong")]
-    assert all(summary[key] == simulated[key] for key in ("model_sha256", "audit", "faults"))
-    assert has_learned(summary)
-
-
-@pytest.mark.parametrize("audits", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("optimizer", SLOW)
 @pytest.mark.long
 def test_a_killed_device_continues_from_its_state_directory(
-    optimizer: dict[str, Any], audits: bool, tmp_path: Path
+    optimizer: dict[str, Any], tmp_path: Path
 ) -> None:
-    endless = without_attack(optimizer, audits)
+    endless = without_attack(optimizer)
 
     with loopback_server(endless, tmp_path) as server, server.devices([0, 1, 2, 4]):
         for restarts in (1, 2):  # the process is killed at the end of its block
@@ -104,27 +86,16 @@ def test_a_killed_device_continues_from_its_state_directory(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("audits", [False, True])
 @pytest.mark.parametrize("optimizer", QUICK)
 def test_a_device_that_lost_its_state_keeps_training(
-    optimizer: dict[str, Any], audits: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    optimizer: dict[str, Any], tmp_path: Path
 ) -> None:
-    endless = without_attack(optimizer, audits)
-    # A device that loses a state that an audit is waiting for would stay suspended.
-    not_audited: set[int] = set()
-    draw = Draw.devices
-    monkeypatch.setattr(
-        Draw, "devices", lambda *arguments: [i for i in draw(*arguments) if i not in not_audited]
-    )
+    endless = without_attack(optimizer)
 
     with loopback_server(endless, tmp_path) as server, server.devices([0, 1, 2, 4]):
         for restarts in (1, 2):  # a client in this process keeps its state only in memory
             with server.devices([3]):
-                server.wait_for_rounds(2)  # the first may contain the previous client's reply
-                not_audited.clear()
-                server.wait_for_rounds(10)
-                not_audited.add(3)
-                server.wait_for_rounds(3)
+                server.wait_for_rounds(15)
             wait_until(lambda: server.count("gone") == restarts, "its exit")  # noqa: B023
         summary = server.stop()
 
@@ -132,5 +103,4 @@ def test_a_device_that_lost_its_state_keeps_training(
     assert [line["recovered"] for line in read_rounds(server.out) if "recovered" in line] == [[3]]
     assert not summary["faults"]["by_device"]
     assert has_learned(summary)
-    if not audits:  # a replay that ends right after the state was lost would add audited rounds
-        assert summary["model_sha256"] == replay(endless, server.out, summary["rounds"])
+    assert summary["model_sha256"] == replay(endless, server.out, summary["rounds"])

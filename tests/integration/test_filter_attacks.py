@@ -227,31 +227,6 @@ def test_a_device_that_keeps_running_starts_a_new_program_for_each_run(tmp_path:
     assert models == [model_of(given)] * 2
 
 
-def test_verify_does_not_start_the_recorded_program(tmp_path: Path) -> None:
-    given = tables(attack=filter_table("flip", tmp_path / "pids"), audit={}, aggregator=None)
-    model_of(given, out=tmp_path / "run")
-    (tmp_path / "pids").unlink()
-
-    done = run_comlad("verify", tmp_path / "run", "--rounds=1")
-
-    assert done.returncode == 2
-    assert "--replay" in done.stderr
-    assert pids_in(tmp_path / "pids") == []
-    main(["verify", str(tmp_path / "run")])
-    main(["report", str(tmp_path / "run"), "--replay"])
-
-
-def test_verify_checks_the_stored_replies_of_a_filter(tmp_path: Path) -> None:
-    attack = filter_table("flip", tmp_path / "pids")
-    given = tables(attack=attack, audit={"keep_replies": True}, aggregator=None)
-    model_of(given, out=tmp_path / "a")
-    (tmp_path / "pids").unlink()
-
-    main(["verify", str(tmp_path / "a"), "--rounds=1"])
-
-    assert pids_in(tmp_path / "pids") == []
-
-
 def test_a_filter_without_its_kind_gets_a_hint(tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, tables(attack={"command": filter_command("flip")}))
 

@@ -249,11 +249,14 @@ def test_both_engines_agree(changes: dict[str, Any], tmp_path: Path) -> None:
 
 
 def test_audits_recompute_a_layerwise_compressor(tmp_path: Path) -> None:
-    run = prepared(compressor=TOP_K, devices={"count": 5}, attack=None, audit={"per_round": 5})
+    plain = {"kind": "plain", "biased": True}
+    run = prepared(
+        compressor=TOP_K, estimator=plain, devices={"count": 5}, attack=None, audit={"per_round": 5}
+    )
 
     networked = run_on_loopback(run, tmp_path / "networked")
 
-    unaudited = prepared(compressor=TOP_K, devices={"count": 5}, attack=None)
+    unaudited = prepared(compressor=TOP_K, estimator=plain, devices={"count": 5}, attack=None)
     assert networked["accepted"] == run_simulated(unaudited, tmp_path / "simulated")["accepted"]
 
 

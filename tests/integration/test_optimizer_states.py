@@ -55,7 +55,7 @@ def test_has_the_bits_of_one_process(preset: str, attack: str, tmp_path: Path) -
     ("kind", "setting"),
     [
         ("sgd", "preset=robust-fine-tuning"),
-        ("sgd", "audit.per_round=1"),
+        ("sgd", "preset=sparseloco"),
         pytest.param("adamw", "preset=robust-fine-tuning", marks=pytest.mark.torch),
     ],
 )

@@ -12,10 +12,9 @@ from support.loopback import loopback_server
 from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
-from comlad_lab.commands.verify import verify
 from comlad_lab.commands.watch import status_line
 from comlad_lab.engines.replay import replay_run
-from comlad_server.audit._stateless_search import StatelessSearch
+from comlad_server.audit._history import History
 from comlad_server.events.defense import RollbackDecided
 from comlad_server.records import RunReader, Summary, describe_audits
 from comlad_server.setup import prepare
@@ -23,8 +22,11 @@ from comlad_server.setup import prepare
 pytestmark = pytest.mark.integration
 
 DEVICES = {"count": 5, "byzantine": [1], "deadline_s": PATIENCE_S}
-DM21 = {"estimator": {"kind": "byz-dm21"}, "compressor": {"kind": "top-k", "keep": 0.5}}
-ADAMW = {"steps": 2, "optimizer": {"kind": "adamw", "learning_rate": 0.01}}
+TOP_K = {
+    "estimator": {"kind": "plain", "biased": True},
+    "compressor": {"kind": "top-k", "keep": 0.5},
+}
+ADAMW = {"steps": 2, "optimizer": {"kind": "adamw", "learning_rate": 0.01, "stateless": True}}
 SENTENCE = "rolled back 9 rounds in round 12, to before round 4"
 
 KILLED_STEP = '''
@@ -49,7 +51,6 @@ class Killed:
 
 def assert_is_clean_and_repeatable(out: Path) -> None:
     assert not np.load(out / "model.npy")[MARKED].any()
-    assert any(SENTENCE in line for line in verify(out, rounds=1))
     list((run := RunReader(out)).read())
     assert replay_run(run, None).is_exact
     assert SENTENCE in status_line(run.status())
@@ -58,7 +59,7 @@ def assert_is_clean_and_repeatable(out: Path) -> None:
 @pytest.mark.parametrize(
     "changes",
     [
-        DM21 | {"downlink": {"bits": 8}},
+        TOP_K | {"downlink": {"bits": 8}},
         pytest.param(
             {"step": {"kind": "adam", "learning_rate": 0.01}, "downlink": {"delta": True}},
             marks=pytest.mark.long,
@@ -88,7 +89,7 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
     tables = marked(4, 11, devices=DEVICES)
 
     with pytest.MonkeyPatch.context() as patch, loopback_server(tables, tmp_path) as server:
-        patch.setattr(StatelessSearch, "run", lambda *_: repeat(None))  # it never ends
+        patch.setattr(History, "find_wrong_reply", lambda *_: repeat(None))  # it never ends
         with server.devices([0, 2, 3, 4]):
             server.connect([1])
             wait_until(lambda: server.count("searching") > 0, "the search")
@@ -106,8 +107,7 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
 def test_survives_a_killed_server(tmp_path: Path, step: int, every: int) -> None:
     """Step 12 lies between the search and the restoration of the model."""
     (file := tmp_path / "killed.py").write_text(KILLED_STEP)
-    tables = marked(4, 11, devices=DEVICES, step={"kind": f"{file}:Killed", "at": step}, **DM21)
-    tables["audit"]["keep_replies"] = True
+    tables = marked(4, 11, devices=DEVICES, step={"kind": f"{file}:Killed", "at": step}, **TOP_K)
     address = free_address()
     attack = "--attack", f"{tables['attack']['kind']}", "--set", "schedule.rounds=[4, 11]"
     options = "--checkpoint-every", every

@@ -24,7 +24,6 @@ from comlad.experiment import (
 )
 from comlad.problems.datasets import SampleData
 from comlad_lab.cli import main
-from comlad_lab.commands.verify import VerificationError, verify
 from comlad_lab.study._file import merge_tables
 from comlad_server.setup import prepare
 from comlad_server.storage.result_files import write_experiment_file
@@ -297,17 +296,6 @@ def test_names_a_missing_record() -> None:
 
     with pytest.raises(ConfigError, match=r"resolved\.toml is missing"):
         comlad.load_results("out")
-
-
-@pytest.mark.parametrize("name", ["experiment.toml", "resolved.toml"])
-def test_verify_detects_an_edit(name: str) -> None:
-    comlad.run(BASE | {"audit": {}}, out="out")
-    assert list(verify(Path("out")))
-    file = Path("out", name)
-    file.write_text(file.read_text().replace("learning_rate = 0.1", "learning_rate = 0.2"))
-
-    with pytest.raises(VerificationError, match=f"{name} does not agree"):
-        list(verify(Path("out")))
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,6 @@ from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
 from comlad_device.client import _stream, _trainer
 from comlad_device.connection.rpc import fetch_estimator_state
-from comlad_lab.commands.verify import verify
 from comlad_lab.engines.replay import replay_run
 from comlad_server.records import RoundRecord, RunReader
 from comlad_server.setup import PreparedRun, prepare
@@ -138,7 +137,7 @@ def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
 
 @pytest.mark.long
 def test_audits_ban_an_attacker_despite_a_straggler(tmp_path: Path, delays: Delays) -> None:
-    prepared = experiment(*ENDLESS, *FEATURES["ef21"], "audit={per_round=0.5, keep_replies=true}")
+    prepared = experiment(*ENDLESS, "audit.per_round=0.5")
     with loopback_server(prepared, tmp_path) as server:
         delays.slow_down(server, {0: 3})
         with server.devices((0,), (1, 2, 3), (5, 6, 7, 8)):
@@ -149,7 +148,6 @@ def test_audits_ban_an_attacker_despite_a_straggler(tmp_path: Path, delays: Dela
 
     (finding,) = summary["audit"]["caught"]
     assert finding["device"] == 4
-    assert any(line.startswith("confirmed") for line in verify(server.out, rounds=3))
     assert is_replayed(server)
 
 

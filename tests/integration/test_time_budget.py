@@ -49,7 +49,7 @@ def test_a_budget_that_never_binds_changes_neither_model_nor_bytes(tmp_path: Pat
 @pytest.mark.parametrize(
     "settings",
     [
-        ["audit={per_round=5, closing=0}"],
+        ["audit={per_round=5, closing=0}", "preset=diloco", "local.optimizer.stateless=true"],
         ["devices.byzantine=[1]", 'attack.kind="ipm"'],
         ["devices.byzantine=1", "devices.redraw=true", 'attack.kind="ipm"'],
     ],

@@ -97,7 +97,12 @@ def test_only_a_chosen_decay_adds_a_field_that_older_devices_refuse(
 
 
 def test_audits_replay_the_skipped_decay(caplog: pytest.LogCaptureFixture) -> None:
-    changes = {"rounds": 4, "local.optimizer": DECAY, "audit.per_round": 10}
+    changes = {
+        "rounds": 4,
+        "local.optimizer": DECAY | {"stateless": True},
+        "estimator": {"kind": "plain", "biased": True},
+        "audit.per_round": 10,
+    }
 
     comlad.run(EXAMPLES / "digits/low-bandwidth.toml", changes, progress=False)
 

@@ -6,13 +6,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import tomli_w
 from support.cluster import summary_in
 from support.summaries import total_bytes
 
-from comlad.config import read_toml
 from comlad_lab.cli import main
-from comlad_lab.commands.verify import verify
 from comlad_lab.engines.replay import replay_run
 from comlad_server.ledger import Purpose
 from comlad_server.records import RunReader
@@ -74,18 +71,3 @@ def test_a_run_is_replayed() -> None:
     # The recorded digest may come from a different CPU.
     assert replayed.model_sha256 == summary_in(Path("again"))["model_sha256"]
     assert not replayed.divergence
-
-
-def test_a_run_with_removed_keys_is_verified() -> None:
-    """Only audited runs can be verified, so this test adds the keys to a new run."""
-    main(["run", "plain.toml", "--engine=inprocess", "--out=audited", "--set=audit={}"])
-    checks = list(verify(Path("audited")))
-    removed = {"repeats": 10, "min_bytes_per_s": 1000.0, "final_wait_s": 5.0}
-    summary = summary_in(Path("audited"))
-    summary["experiment"]["devices"] |= removed
-    Path("audited/summary.json").write_text(json.dumps(summary))
-    record = read_toml(Path("audited/resolved.toml"))
-    record["resolved"]["devices"] |= removed
-    Path("audited/resolved.toml").write_text(tomli_w.dumps(record))
-
-    assert len(list(verify(Path("audited")))) == len(checks)

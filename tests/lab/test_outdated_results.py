@@ -52,7 +52,6 @@ def old_files() -> dict[Path, bytes]:
         "comlad report old",
         "comlad study old --out new",
         "comlad report old --replay",
-        "comlad verify old",
         "comlad predict old iris",
         "comlad dashboard old",
     ],

@@ -5,7 +5,6 @@
 - Without an attack the loss falls, or a warning says why it does not.
 - A run that is stopped and resumed, or finished and extended, equals an uninterrupted one.
 - The saved experiment.toml, and a replay of the recorded rounds, give the same model.
-- `comlad verify --rounds` accepts an audited run, or names a Byzantine device.
 - [evaluation] does not change the model.
 - Device processes give the same model and bytes as the simulation.
 """
@@ -20,11 +19,10 @@ from typing import Any
 import pytest
 import tomli_w
 from support.cluster import PATIENCE_S
-from support.random_experiments import LABELS, MAX_DEVICES, Table, attempts, write_data
+from support.random_experiments import LABELS, Table, attempts, write_data
 
 import comlad
 from comlad.errors import ConfigError, RoundError
-from comlad_lab.commands.verify import VerificationError, verify
 from comlad_lab.engines.replay import replay_run
 from comlad_server.records import RunReader
 
@@ -156,15 +154,6 @@ def assert_can_be_repeated(case: Table, home: Path, out: str) -> None:
     reader = RunReader(home / out)
     list(reader.read())
     assert replay_run(reader, data_of(case, home)).is_exact
-    if "audit" in case:
-        try:
-            list(verify(home / out, 3))
-        except VerificationError as error:  # it may rightly name an attacker that audits missed
-            attackers = (
-                reader.final_summary().to_json().get("configured_byzantine", range(MAX_DEVICES))
-            )
-            if error.key not in {f"device {device}" for device in attackers}:
-                raise
 
 
 class InterruptedRunError(Exception):

@@ -29,5 +29,5 @@ def marked(*rounds: int, **changes: Any) -> dict[str, Any]:
         "attack": {"kind": f"{__file__}:Marker", "schedule": {"rounds": list(rounds)}},
         "step": {"learning_rate": 0.1},
         "evaluation": {"every": 100},
-        "audit": {"lookback": 1e9, "per_round": 1e-9, "closing": 1},
+        "audit": {"per_round": 1e-9, "closing": 1},
     } | changes

@@ -5,9 +5,10 @@ from pathlib import Path
 from typing import Any
 
 from comlad.experiment import read_experiment
+from comlad_lab.engines.replay import replay_run
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.advice import before_run
-from comlad_server.records import read_participation
+from comlad_server.records import RunReader, read_participation
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.result_files import Results
 from support.loopback import run_on_loopback
@@ -97,3 +98,10 @@ def _without_network_keys(value: Any) -> Any:
         kept = value.keys() - _NETWORK_KEYS
         return {key: _without_network_keys(each) for key, each in value.items() if key in kept}
     return value
+
+
+def is_replayed(out: Path) -> bool:
+    """Return True if `comlad report --replay` reproduces the model of a run."""
+    run = RunReader(out)
+    list(run.read())
+    return replay_run(run, None).is_exact

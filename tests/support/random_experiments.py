@@ -286,6 +286,16 @@ def draw_method(dice: Dice, case: Table, rate: float, has_torch: bool) -> None:
         ]
 
 
+def make_stateless(case: Table) -> None:
+    """Remove the device state, with which audits would be refused."""
+    case.pop("preset", None)
+    case["step"].setdefault("learning_rate", 0.7)
+    if "optimizer" in case.get("local", {}):
+        case["local"]["optimizer"]["stateless"] = True
+    if case.get("estimator", {}).get("kind") != "rosdhb":
+        case["estimator"] = {"kind": "plain", "biased": True}
+
+
 def draw_options(dice: Dice, case: Table) -> None:
     """Add the downlink, audits, the evaluation, and a warm start."""
     if dice.chance(0.25):
@@ -295,11 +305,10 @@ def draw_options(dice: Dice, case: Table) -> None:
     if dice.chance(0.1):
         case.setdefault("downlink", {})["permutation"] = "own"
     if dice.chance(0.4) and case["problem"].get("data") != "devices":
-        case["audit"] = dice.some(0.7, per_round=[0.5, 2, 3]) | dice.some(0.4, keep_replies=[True])
-        case["audit"] |= dice.some(
-            0.25, revoke=[False], closing=[0, 3], reassign=[False], alert=[3]
-        )
+        case["audit"] = dice.some(0.7, per_round=[0.5, 2, 3])
+        case["audit"] |= dice.some(0.25, revoke=[False], closing=[0, 3], reassign=[False])
         case["audit"] |= dice.some(0.2, rollback=[False], history_mb=[0, 0.005])
+        make_stateless(case)
     if dice.chance(0.3):
         case["evaluation"] = dice.some(0.5, every=[4], gradients=[True], distances=[1, 50])
     if dice.chance(0.15):

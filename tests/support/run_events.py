@@ -88,7 +88,7 @@ def tracker_after(*events: Event, devices: int = 3, clock: Any = lambda: 0.0) ->
 
 def metric_labels() -> dict[str, set[str]]:
     """The labels of each metric that a server can have."""
-    audit = AuditRecord((1,), (Finding(1, 1, "wrong", "zeros"),), "", ())
+    audit = AuditRecord((1,), (Finding(1, 1, "wrong", "zeros"),))
     tracker = tracker_after(
         round_event(0, 3, accuracy=0.5, claimed=CLAIMED, sites={"loss": 0.25}),
         RoundRecorded(

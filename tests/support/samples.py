@@ -108,6 +108,10 @@ def small(*assignments: str, **changes: Any) -> PreparedRun:
     return prepare(read_experiment(tables(*assignments, **changes)))
 
 
+# The built-in estimators that audits accept. The server keeps the momentum of rosdhb.
+STATELESS_ESTIMATORS = ("plain", "rosdhb")
+
+
 def with_estimator(kind: str) -> dict[str, Any]:
     """The tables that `small` needs for any built-in estimator."""
     common = {"kind": "random-sparsification", "keep": 4, "index": "common"}

@@ -22,7 +22,6 @@ from typing import Any
 
 from threadpoolctl import threadpool_info, threadpool_limits
 
-from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.problems import rounding_bound
@@ -53,6 +52,7 @@ _CPUS = {
     },
     "own": {},
 }
+_PLAIN = {"kind": "plain", "biased": True}
 _TOP = {"kind": "top-k", "keep": 0.1}
 _QSGD = {"kind": "qsgd", "levels": 255}
 _RANDOM = {"kind": "random-sparsification", "keep": 0.6}
@@ -129,17 +129,15 @@ def audit_different_host(
 
 def _experiments(rounds: int, suite: str, every: int) -> Iterator[PreparedRun]:
     variants: list[dict[str, Any]] = [
-        {"estimator": {"kind": kind}, "compressor": table}
-        for kind in ESTIMATORS.builtin
+        {"estimator": estimator, "compressor": table}
+        for estimator in (_PLAIN, {"kind": "rosdhb"})
         for table in COMPRESSOR_TABLES
     ]
     variants.append({"local": {"steps": 5}})
     if suite == "problems":
-        # After 200 rounds its devices compress nothing but rounding errors.
         converging = {
             "problem": {"kind": "ridge-regression", "data": "diabetes", "regularization": 2.0},
             "coding": {"tasks": "fixed"},
-            "estimator": {"kind": "ef21"},
             "compressor": _QSGD,
         }
         variants = [
@@ -155,7 +153,7 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[PreparedRun]:
         data = f"{_ROOT}/tests/scripts/noise_images.py:load"
         variants = [{"problem": {"kind": "torch", "model": "cnn", "data": data}}]
     if suite == "networks":
-        dm21: dict[str, Any] = {"estimator": {"kind": "byz-vr-dm21"}, "compressor": _TOP}
+        top_k: dict[str, Any] = {"estimator": _PLAIN, "compressor": _TOP}
         variants = [
             {
                 "problem": {"kind": "torch", "model": model, "data": "digits", "split": "label"},
@@ -166,7 +164,7 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[PreparedRun]:
                 {"sampling": {"batch_size": 128}},
                 {"local": {"steps": 5}},
                 {"compressor": _QSGD},
-                dm21,
+                top_k,
             )
         ]
     for variant in variants[::every]:
@@ -180,7 +178,7 @@ def _arithmetic(prepared: PreparedRun) -> Arithmetic:
 
 
 def _emit(prepared: PreparedRun) -> None:
-    """Run an experiment, and write the replies of each round to stdout, with both states."""
+    """Run an experiment, and write the replies of each round to stdout."""
     pickle.dump(_arithmetic(prepared), sys.stdout.buffer)
     simulation = Simulation(prepared)
     auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
@@ -194,8 +192,8 @@ def _emit(prepared: PreparedRun) -> None:
         pickle.dump(cases, sys.stdout.buffer)
 
 
-def _ask_for_states(self: Verifier, case: Case, scale: float) -> AuditVerdict:
-    return AuditVerdict(scale, needs_after=bool(case.sent.after) and case.after is None)
+def _accept_unchecked(self: Verifier, case: Case, scale: float) -> AuditVerdict:
+    return AuditVerdict(scale)
 
 
 if __name__ == "__main__":
@@ -210,7 +208,7 @@ if __name__ == "__main__":
     parser.add_argument("--emit", type=int, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.emit:
-        Verifier.verify = _ask_for_states  # type: ignore[method-assign]
+        Verifier.verify = _accept_unchecked  # type: ignore[method-assign]
         threadpool_limits(1)
         for each in _experiments(options.rounds, options.suite, options.emit):
             _emit(each)

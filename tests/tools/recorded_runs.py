@@ -175,6 +175,9 @@ def run_all(runs: dict[str, Tables]) -> Iterator[tuple[str, Result | NoResult]]:
 def main() -> None:
     entries: dict[str, Any] = {}
     for name, result in run_all(single_runs()):
+        if result == "refused":
+            entries[name] = result
+            continue
         if not isinstance(result, Result):
             raise SystemExit(f"cannot record {name}: {result}")
         model = [float(f"{value:.8g}") for value in result.model_summary()]

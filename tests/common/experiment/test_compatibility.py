@@ -70,7 +70,8 @@ SETTINGS = {
     "a mask that all devices share": (
         'compressor={kind="random-sparsification",keep=0.5,index="common"}'
     ),
-    "[audit] with private device state, such as a momentum": "audit={} estimator.kind=momentum",
+    "an estimator with device state": "preset=byz-dm21",
+    "a local optimizer on stateful devices": _OPTIMIZER,
     "[devices] samples": "devices.samples=[9,9,9,9,9,9]",
     "[devices] cap": "devices.cap=0.5",
     "[devices] tolerate as a fraction of the samples": (

@@ -104,9 +104,11 @@ def test_the_papers_presets_keep_their_aggregator_with_local_steps(preset: str) 
     assert read(f"{OPTIMIZER} preset={preset}").aggregator == DEFAULT
 
 
-@pytest.mark.parametrize("preset", ["com-lad", "byz-dm21", "diloco", "robust-fine-tuning"])
+@pytest.mark.parametrize("preset", ["com-lad", "diloco"])
 def test_an_audited_preset_only_clips(preset: str) -> None:
-    experiment = read(f"{OPTIMIZER} preset={preset} audit.per_round=1")
+    experiment = read(
+        f"{OPTIMIZER} local.optimizer.stateless=true preset={preset} audit.per_round=1"
+    )
 
     assert experiment.aggregator == Aggregation(Mean(), ARC)
 

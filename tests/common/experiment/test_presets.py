@@ -65,11 +65,10 @@ class TestOneKeyChangesOneThing:
 
         assert tables["local"]["optimizer"]["clip"] == 0
 
-    def test_audit_reports_its_defaults(self) -> None:
-        experiment = small(audit={"alert": 3}).experiment
+    def test_coding_reports_its_defaults(self) -> None:
+        experiment = small().experiment
 
         assert filled_in_lines(experiment) == [
-            '[audit] sets audit.per_round = "idle"',
             'coding.load = 2 sets coding.tasks = "redrawn"',
         ]
 
@@ -262,7 +261,7 @@ def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
         ("step.learning_rate=2", "server-step-far-from-average", "2 times"),
         ("step.learning_rate=2e-4", "server-step-far-from-average", "0.0002 times"),
         ("step.momentum=0.9", "momentum-with-error-feedback", "by 10"),
-        ("devices.tolerate=1", "top-k-unprotected", "[audit]"),
+        ("devices.tolerate=1", "top-k-unprotected", "robust-fine-tuning"),
         (ROBUST, "tolerate-not-set", "devices.tolerate"),
         ("aggregator.kind=median devices.tolerate=1", "sparse-updates-discarded", "median"),
         ('aggregator.before=[{kind="nnm"}] devices.tolerate=1', "undefended", "[aggregator]"),
@@ -276,7 +275,6 @@ def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
             "error-feedback-with-common-mask",
             "ef14",
         ),
-        ("audit.per_round=1", "audit-uploads-large", "3,200 bytes"),
     ],
 )
 def test_warns(settings: str, code: str, fact: str) -> None:

@@ -43,7 +43,6 @@ def test_writes_and_counts_random_replies_as_protobuf_does() -> None:
             attached: dict[str, Any] = {
                 "steps": int(rng.choice([0, 200])),
                 "buffers": rng.bytes(rng.choice([0, 200])),
-                "commitment": rng.bytes(rng.choice([0, 64])),
                 "samples": int(rng.choice([0, 1, 2**53])),
             }
             payloads[slot] = replace(GOOD, value_bytes=values, index_bytes=indices, **attached)

@@ -16,7 +16,7 @@ from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.long
 
-# fedavg runs with the plain mean, and sparseloco is meant for trusted or audited devices.
+# fedavg runs with the plain mean, and sparseloco is meant for trusted devices.
 UNDEFENDED = ("fedavg", "sparseloco")
 METHODS_AND_ATTACKS = [
     *((preset, False) for preset in METHODS),

@@ -23,21 +23,20 @@ def test_every_built_in_compressor_has_a_measured_cost() -> None:
 
 
 @pytest.mark.parametrize(
-    ("preset", "has_script", "is_audited", "saves"),
+    ("preset", "has_script", "saves"),
     [
-        ("fedavg", True, False, False),  # there is no state
-        ("sparseloco", True, False, True),  # the error vector
-        ("low-bandwidth", False, False, False),  # the momentum stays in memory
-        ("low-bandwidth", False, True, True),  # an audit may ask for it after a restart
+        ("fedavg", True, False),  # there is no state
+        ("sparseloco", True, True),  # the error vector
+        ("low-bandwidth", False, False),  # the momentum stays in memory
     ],
 )
 def test_charges_for_saving_only_if_a_device_saves_before_each_reply(
-    preset: str, has_script: bool, is_audited: bool, saves: bool
+    preset: str, has_script: bool, saves: bool
 ) -> None:
     method = method_of(preset)
     state = method.state._replace(has_script=has_script)
 
-    seconds = device_seconds(method, state, is_audited=is_audited)
+    seconds = device_seconds(method, state)
 
     assert (seconds.saving > 0) == saves
 

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 from scripts.marker_attack import MARKED, marked
-from support.expected_errors import raises
 from support.overrides import with_assignments
 from support.samples import small
 
@@ -172,8 +171,3 @@ def test_finds_a_wrong_update_from_before_an_absence() -> None:
 
     assert all(1 in record.participation.missing for record in records[4:9])
     assert not simulation.session.state.model[MARKED].any()
-
-
-def test_refuses_to_fill_the_idle_time_with_uploads() -> None:
-    with raises("conflict", "audit.per_round"):
-        audited("estimator.kind=momentum", "audit.per_round=idle")

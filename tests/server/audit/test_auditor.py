@@ -8,12 +8,10 @@ import numpy as np
 import pytest
 from support.expected_errors import raises
 from support.notices import codes
-from support.samples import fresh_rng, small, with_estimator
+from support.samples import STATELESS_ESTIMATORS, fresh_rng, small, with_estimator
 from support.summaries import session_summary
 
-from comlad.algorithms.compression import Attachments
-from comlad.algorithms.estimators import ESTIMATORS
-from comlad.errors import ErrorCode, MessageError
+from comlad.errors import ErrorCode
 from comlad.experiment import read_experiment, write_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run
@@ -44,7 +42,7 @@ def findings(simulation: Simulation) -> list[Finding]:
     return simulation.session.totals.findings
 
 
-@pytest.mark.parametrize("kind", ESTIMATORS.builtin)
+@pytest.mark.parametrize("kind", STATELESS_ESTIMATORS)
 class TestEveryEstimator:
     @pytest.mark.long
     def test_catches_the_same_devices_if_it_is_resumed_or_repeated(self, kind: str) -> None:
@@ -65,13 +63,12 @@ class TestEveryEstimator:
             ours, theirs = (session_summary(each.session) for each in (whole, other))
             assert all(ours[key] == theirs[key] for key in ("model_sha256", "audit", "faults"))
 
-    def test_accuses_no_device_that_is_late_or_loses_its_state(self, kind: str) -> None:
+    def test_accuses_no_device_that_is_late(self, kind: str) -> None:
         assignments = "audit.per_round=5", "devices.byzantine=0"
         prepared = audited(*assignments, **with_estimator(kind))
         one = frozenset([1])
-        two = frozenset([1, 2])
-        participation = [Participation(), Participation(one, recovered=two), Participation()] * 2
-        participation[4] = Participation(frozenset(range(5)), recovered=one)  # the round is skipped
+        participation = [Participation(), Participation(one), Participation()] * 2
+        participation[4] = Participation(frozenset(range(5)))  # the round is skipped
         simulation = Simulation(prepared, participation=participation)
 
         assert not findings(simulation)
@@ -104,7 +101,7 @@ def test_says_what_was_wrong(attack: str, reason: str) -> None:
         },
         {"aggregator": {"kind": "mean"}, "problem": {"kind": "linear-regression", "dimension": 60}},
         {"downlink": {"dtype": "float32", "delta": True, "permutation": "own"}},
-        {"estimator": {"kind": "byz-dm21"}, "attack": {"kind": "alie", "z": 1.5}},
+        {"attack": {"kind": "alie", "z": 1.5}},
     ],
 )
 def test_works_with_other_components(changes: dict[str, Any]) -> None:
@@ -129,33 +126,6 @@ def test_audits_all_at_the_end_and_then_goes_on(closing: int, rounds: int, caugh
     assert simulation.session.totals.evaluated == rounds
 
 
-def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
-    table = {"per_round": 1e-9, "alert": 8, "closing": 0}
-    records = finish(simulation := Simulation(audited(audit=table, rounds=30)))
-
-    rounds = [
-        one.round for one in records if one.participation.audit and one.participation.audit.audited
-    ]
-    assert rounds == list(range(findings(simulation)[-1].round + 9))
-
-
-@pytest.mark.long
-def test_trains_byz_dm21_with_the_defaults() -> None:
-    prepared = audited(
-        rounds=100,
-        devices={"count": 10, "byzantine": 3},
-        problem={"kind": "softmax-regression"},
-        coding=None,
-        estimator={"kind": "byz-dm21"},
-        compressor={"kind": "top-k", "keep": 0.1},
-        step={"learning_rate": 0.5},
-        evaluation={"every": 100},
-        audit={},
-    )
-
-    assert (finish(Simulation(prepared))[-1].metrics["accuracy"] or 0) > 0.88
-
-
 @pytest.mark.parametrize(("reassign", "counts"), [("true", [3] * 5), ("false", [5, 0, 5, 0, 5])])
 def test_gives_fixed_subsets_to_the_others_in_turns(reassign: str, counts: list[int]) -> None:
     prepared = audited("audit.per_round=5", f"audit.reassign={reassign}", coding=FIXED, rounds=7)
@@ -175,15 +145,6 @@ def test_draws_participants_among_the_others() -> None:
     last = finish(simulation)[-1]
 
     assert (last.participation.participants, last.skipped) == ((0, 2, 4), None)
-
-
-def test_rejects_a_reply_from_a_state_without_a_commitment() -> None:
-    simulation = Simulation(audited(estimator={"kind": "momentum"}, compressor=None))
-    simulation.run_round()
-    replies = simulation.session.open_round().replies
-
-    with raises("mismatch", "commitment", MessageError):
-        replies.accept(0, np.ones(6).tobytes(), b"", Attachments(commitment=bytes(64)))
 
 
 class TestAnExcludedDevice:
@@ -250,9 +211,16 @@ class TestTheTable:
 
 
 @pytest.mark.parametrize(
-    "table", [{"per_round": 0.1, "alert": 20}, {"per_round": 2, "closing": 3}, {"closing": 50}]
+    ("table", "expected"),
+    [
+        # The last round audits all five replies. Each other closing round adds 1 / closing of
+        # the replies that were not drawn.
+        ({"per_round": 0.1}, 27 * 0.1 + 5 + 9 * 4.9 / 10),
+        ({"per_round": 2, "closing": 3}, 27 * 2 + 5 + 2 * 3 / 3),
+        ({"closing": 50}, 27 + 5 + 27 * 4 / 50),
+    ],
 )
-def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> None:
+def test_makes_as_many_audits_as_the_table_asks(table: dict[str, Any], expected: float) -> None:
     prepared = audited("rounds=28", audit=table)
     session = Simulation(prepared).session
     rng = fresh_rng()
@@ -268,4 +236,4 @@ def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> Non
             assert auditor._draw is not None
             drawn += len(auditor._draw.devices(range(5), {}))
 
-    assert drawn / 200 == pytest.approx(auditor.settings.expected_count(28, 5), abs=0.5)
+    assert drawn / 200 == pytest.approx(expected, abs=0.5)

@@ -10,15 +10,14 @@ from support.cluster import summary_in
 from support.expected_errors import raises
 from support.miscomputing import at_first, miscompute
 from support.notices import codes
-from support.parity import run_simulated
+from support.parity import is_replayed, run_simulated
 from support.samples import small, with_estimator
 
 from comlad.errors import RoundError
 from comlad.rounds import ArithmeticProbe, Devices
-from comlad_lab.commands.verify import VerificationError, verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.audit import Auditor, AuditVerdict, Verifier
+from comlad_server.audit import AuditVerdict, Verifier
 from comlad_server.audit._confirmation import Confirmation, blames_server
 from comlad_server.records import Finding, standing_bans
 from comlad_server.rounds import Workload
@@ -49,7 +48,7 @@ def run_rounds(simulation: Simulation, count: int) -> None:
 
 
 @pytest.mark.parametrize("wrong_count", [1, 2, 3])
-@pytest.mark.parametrize("kind", ["plain", "ef21", "byz-dm21"])
+@pytest.mark.parametrize("kind", ["plain", "rosdhb"])
 def test_a_short_fault_in_the_last_round_only_causes_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, wrong_count: int
 ) -> None:
@@ -65,17 +64,6 @@ def test_a_short_fault_in_the_last_round_only_causes_a_warning(
         healthy["model_sha256"],
     )
     assert set(codes(summary)) - set(codes(healthy)) == {"audit-miscomputed"}
-
-
-def test_a_miscomputed_lookback_bans_nobody(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    miscompute(monkeypatch, at_first(2, device=3, round=1), "_history")
-
-    summary = run_simulated(audited("audit.lookback=0", **with_estimator("momentum")), tmp_path)
-
-    assert not summary["audit"]["caught"]
-    assert "audit-miscomputed" in codes(summary)
 
 
 def test_a_miscomputed_search_discards_no_correct_round(
@@ -145,16 +133,10 @@ def test_resumes_to_the_same_model_after_every_audit_has_failed(tmp_path: Path) 
     assert resumed.model_sha256 == run_simulated(prepared, tmp_path / "healthy")["model_sha256"]
 
 
-@pytest.mark.parametrize(
-    ("kind", "keeps"),
-    [pytest.param("plain", "false", marks=pytest.mark.long), ("byz-dm21", "true")],
-)
-def test_lifts_all_bans_once_most_devices_have_failed(
-    tmp_path: Path, kind: str, keeps: str
-) -> None:
+def test_lifts_all_bans_once_most_devices_have_failed(tmp_path: Path) -> None:
     """The server has always been wrong about one subset, so it cannot notice a change."""
-    changes: dict[str, Any] = {**with_estimator(kind), "coding": {"tasks": "redrawn"}, "rounds": 8}
-    prepared = audited(f"audit.keep_replies={keeps}", "audit.reassign=false", **changes)
+    changes: dict[str, Any] = {"coding": {"tasks": "redrawn"}, "rounds": 8}
+    prepared = audited("audit.reassign=false", **changes)
     with pytest.MonkeyPatch.context() as patch, raises("server-fault", error=RoundError):
         miscompute(patch, lambda _, __, subset: subset == 2)
         run_prepared(prepared, tmp_path, RESUMING)
@@ -165,7 +147,7 @@ def test_lifts_all_bans_once_most_devices_have_failed(
     assert [each["kind"] for each in stopped["audit"]["caught"]].count("cleared") == 2
     assert banned(stopped) == banned(resumed) == []
     assert resumed["accepted"] - stopped["accepted"] == 5 * (resumed["rounds"] - stopped["rounds"])
-    assert sum(line.startswith("lifted later") for line in verify(tmp_path, rounds=1)) == 2
+    assert is_replayed(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -184,31 +166,15 @@ def test_attackers_do_not_stop_the_run(
     assert ("audit-caught-more-than-f" in codes(summary)) == (len(attackers) > tolerate)
 
 
-def test_verify_exposes_the_false_bans_of_a_minority(tmp_path: Path) -> None:
+def test_warns_of_the_false_bans_of_a_minority(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         miscompute(patch, lambda device, _, __: device < 2)
         summary = run_simulated(audited(), tmp_path)
 
     assert "audit-caught-more-than-f" in codes(summary)
-    with pytest.raises(VerificationError, match="not confirmed"):
-        list(verify(tmp_path))
 
 
-def test_the_history_does_not_acquit_a_correct_reply_with_a_false_commitment() -> None:
-    simulation = Simulation(audited(**with_estimator("momentum")))
-    run_rounds(simulation, 2)
-    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
-    case, _ = auditor.audit.verdicts[3]
-    forged = auditor.known_states.case_of(auditor.replies, 3, case.sent._replace(after=bytes(32)))
-    forged = forged.with_next_state(case.before or {})
-
-    history = auditor.confirmation.history
-    assert history is not None
-    assert history.reproduces(case)
-    assert not history.reproduces(forged)
-
-
-def test_the_history_does_not_acquit_a_rejected_reply(tmp_path: Path) -> None:
+def test_bans_the_sender_of_a_rejected_reply(tmp_path: Path) -> None:
     summary = run_simulated(audited(attackers=(3,), attack={"kind": "non-finite"}), tmp_path)
 
     assert not summary["audit"]["rollbacks"][0]["found"]

@@ -35,7 +35,7 @@ TABLES = {
     "aggregator": {"kind": "mean"},
     "step": {"learning_rate": 0.5},
     "evaluation": {"every": 100},
-    "audit": {"per_round": 1e-9, "closing": 0, "lookback": 1e9},
+    "audit": {"per_round": 1e-9, "closing": 0},
 }
 # The loss has risen once, so its changes count as noise. The tolerance ends at 6 × 0.01.
 FALLING = [1.98, *(1.99 - 0.01 * round for round in range(10))]
@@ -100,10 +100,9 @@ def test_derives_the_threshold_from_the_run(
     assert alarming_rounds([unit * loss for loss in losses]) == rounds
 
 
-@pytest.mark.parametrize("estimator", ["plain", "momentum"])
 @pytest.mark.parametrize("round", [0, 12, 19])
-def test_removes_a_single_harmful_round(round: int, estimator: str) -> None:
-    simulation = Simulation(experiment(*burst(round), f"estimator.kind={estimator}"))
+def test_removes_a_single_harmful_round(round: int) -> None:
+    simulation = Simulation(experiment(*burst(round)))
 
     records = finish(simulation)
 

@@ -6,10 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 from support.miscomputing import at_first, miscompute
-from support.parity import run_simulated
+from support.parity import is_replayed, run_simulated
 from support.samples import small, with_estimator
 
-from comlad_lab.commands.verify import verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
 from comlad_server.records import Finding
@@ -39,9 +38,7 @@ def auditor_of(simulation: Simulation) -> Auditor:
     return next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
 
 
-@pytest.mark.parametrize(
-    ("kind", "wrong_count"), [("plain", 1), ("plain", 3), ("ef21", 2), ("byz-dm21", 3)]
-)
+@pytest.mark.parametrize(("kind", "wrong_count"), [("plain", 1), ("plain", 3), ("rosdhb", 2)])
 def test_an_acquittal_discards_the_rounds_since_the_ban(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, wrong_count: int
 ) -> None:
@@ -55,7 +52,7 @@ def test_an_acquittal_discards_the_rounds_since_the_ban(
         if rollback["discarded"]:
             discarded.update(range(rollback["restored"], rollback["round"] + 1))
     assert discarded.issuperset(range(3, audit["caught"][-1]["round"] + 1))
-    assert sum(line.startswith("lifted later") for line in verify(tmp_path, rounds=1)) == 1
+    assert is_replayed(tmp_path)
 
 
 @pytest.mark.parametrize("stop", [3, 4, 5, 6])
@@ -65,11 +62,10 @@ def test_an_acquittal_discards_the_rounds_since_the_ban(
 def test_resumes_to_the_same_model_around_an_acquittal(
     monkeypatch: pytest.MonkeyPatch, assignments: tuple[str, ...], stop: int
 ) -> None:
-    prepared = audited(*assignments, **with_estimator("byz-dm21"))
+    prepared = audited(*assignments, **with_estimator("rosdhb"))
 
     def start_with_fault() -> Simulation:
         miscompute(monkeypatch, at_first(2, device=3, round=2), "_verifier")
-        miscompute(monkeypatch, at_first(1, device=3, round=2), "_history")
         return Simulation(prepared)
 
     whole = start_with_fault()

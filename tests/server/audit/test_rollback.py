@@ -11,10 +11,10 @@ from scripts.marker_attack import MARKED, Marker, marked
 from support.arrival_samples import Timetable
 from support.long_cases import long_except
 from support.overrides import with_assignments
+from support.samples import STATELESS_ESTIMATORS
 from support.summaries import session_summary
 
 from comlad.algorithms.attacks import View
-from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
@@ -30,18 +30,23 @@ from comlad_server.records import (
 from comlad_server.setup import PreparedRun, prepare
 
 COMMON_MASK = 'compressor={kind="random-sparsification", keep=0.8, index="common"}'
+STATELESS = "local.optimizer.stateless=true"
 METHODS = {
-    **{kind: [f"estimator.kind={kind}", COMMON_MASK] for kind in ESTIMATORS.builtin},
+    **{kind: [f"estimator.kind={kind}", COMMON_MASK] for kind in STATELESS_ESTIMATORS},
     "adam": ["step.kind=adam", "step.learning_rate=0.01"],
-    "minibatches": ["sampling.batch_size=8", "estimator.kind=byz-vr-marina", COMMON_MASK],
+    "minibatches": ["sampling.batch_size=8", COMMON_MASK],
     "local steps": ["local.steps=3", "local.learning_rate=0.1"],
     "quantized downlink": ["downlink.bits=4"],
     "rounded downlink": ["downlink.dtype=float16", "downlink.delta=true"],
     "own subsets": ["coding.load=2", "downlink.permutation=own"],
     "centered clipping": ["aggregator.kind=centered-clipping"],
-    "local optimizer": ['local={steps=2, optimizer={kind="sgd", learning_rate=0.1, momentum=0.9}}'],
+    "local optimizer": [
+        'local={steps=2, optimizer={kind="sgd", learning_rate=0.1, momentum=0.9}}',
+        STATELESS,
+    ],
     "local decay": [
-        'local={steps=2, optimizer={kind="sgd", learning_rate=0.1, linear_decay=true}}'
+        'local={steps=2, optimizer={kind="sgd", learning_rate=0.1, linear_decay=true}}',
+        STATELESS,
     ],
 }
 
@@ -74,7 +79,7 @@ def outcome(simulation: Simulation) -> list[Any]:
 
 
 @pytest.mark.parametrize(
-    "method", long_except(METHODS, "byz-dm21", "adam", "quantized downlink", "centered clipping")
+    "method", long_except(METHODS, "rosdhb", "adam", "quantized downlink", "centered clipping")
 )
 def test_removes_a_wrong_update_that_no_audit_saw(method: str) -> None:
     simulation = Simulation(experiment([4, 11], *METHODS[method]))
@@ -95,7 +100,7 @@ def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("method", ["adam", "byz-dm21", "quantized downlink"])
+@pytest.mark.parametrize("method", ["adam", "rosdhb", "quantized downlink"])
 @pytest.mark.parametrize("stop", [6, 12, 13])
 def test_resumes_and_replays_to_the_same_model(method: str, stop: int) -> None:
     whole = Simulation(prepared := experiment([4, 11], *METHODS[method]))
@@ -106,6 +111,21 @@ def test_resumes_and_replays_to_the_same_model(method: str, stop: int) -> None:
 
     assert outcome(Simulation(prepared, snapshot=snapshot)) == outcome(whole)
     assert outcome(Simulation(prepared, participation=participation)) == outcome(whole)
+
+
+def test_searches_a_history_of_version_0_5_0() -> None:
+    """Its rows had a round and a state's round between the device and the local steps."""
+    whole = Simulation(prepared := experiment([4, 11], *METHODS["local steps"]))
+    finish(whole, 8)
+    snapshot = whole.snapshot()
+    history = ArrayLog(10**6, snapshot.arrays["hooks/rollback/history"])
+    old = ArrayLog(10**6)
+    for round in range(8):
+        rows = np.insert(history[round]["replies"], [1, 1], [round, 0], axis=1)
+        old.append({**history[round], "replies": rows})
+    snapshot = replace(snapshot, arrays={**snapshot.arrays, "hooks/rollback/history": old.data})
+
+    assert outcome(Simulation(prepared, snapshot=snapshot)) == outcome(whole)
 
 
 def test_restores_the_server_optimizer_and_its_schedule() -> None:
@@ -173,11 +193,11 @@ def test_each_attacker_forces_at_most_one_rollback() -> None:
     assert not is_marked(simulation)
 
 
-def test_follows_a_state_through_missing_replies_and_skipped_rounds() -> None:
+def test_searches_through_missing_replies_and_skipped_rounds() -> None:
     participation = [Participation()] * 30
     participation[2] = Participation(frozenset([1]))
     participation[5] = Participation(frozenset([0, 2, 3, 4]))
-    settings = *METHODS["byz-dm21"], "devices.quorum=3", "devices.too_few=skip"
+    settings = *METHODS["rosdhb"], "devices.quorum=3", "devices.too_few=skip"
 
     simulation = Simulation(experiment([8, 11], *settings), participation=participation)
 
@@ -185,22 +205,19 @@ def test_follows_a_state_through_missing_replies_and_skipped_rounds() -> None:
     assert simulation.session.totals.skipped == 1
 
 
-def test_resets_the_states_of_devices_that_are_not_drawn() -> None:
-    settings = "devices.count=7", "devices.per_round=4", "audit.per_round=4", *METHODS["byz-dm21"]
+def test_rolls_back_a_run_that_draws_its_participants() -> None:
+    settings = "devices.count=7", "devices.per_round=4", "audit.per_round=4", *METHODS["rosdhb"]
 
     simulation = Simulation(experiment(range(6, 12), *settings))
 
     assert [(each.devices, each.found) for each in rollbacks(simulation)] == [([1], True)]
-    assert [each.reason for each in simulation.session.totals.by_device][2:] == [
-        ""
-    ] * 5  # no state was rejected
+    assert [each.reason for each in simulation.session.totals.by_device][2:] == [""] * 5
     assert not is_marked(simulation)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("estimator", ["plain", "ef21"])
-def test_removes_wrong_updates_while_stragglers_miss_rounds(estimator: str) -> None:
-    settings = "devices.grace=1.5", "devices.count=7", f"estimator.kind={estimator}"
+def test_removes_wrong_updates_while_stragglers_miss_rounds() -> None:
+    settings = "devices.grace=1.5", "devices.count=7"
     prepared = experiment([6, 7, 8, 9, 10, 11], *settings)
     simulation = Simulation(prepared, arrivals=Timetable([1.0, 1.0, 2.5, 4.5, 1.0, 1.0, 1.0]))
 

@@ -200,17 +200,6 @@ class TestVerdicts:
 
         assert (driver.cohort.accepted, driver.cohort.rejected) == ({0}, {1: "fault of 1"})
 
-    def test_a_discarded_update_is_missing_and_no_longer_awaited(self) -> None:
-        driver = Driver(tolerate=1).open()
-        driver.reply(1, 2, 3, 4)
-        driver.handle(events.Shortened(0, steps=3))
-
-        driver.handle(events.Discarded(0))
-
-        assert driver.proceeds_at() == 0
-        assert driver.close() == Tally((1, 2, 3, 4), f=1)
-        assert (driver.cohort.missing, driver.cohort.steps) == ({0}, {})
-
     def test_are_recorded_with_shortened_steps_and_recovered_states(self) -> None:
         driver = Driver().open()
 

@@ -103,7 +103,7 @@ def test_names_devices_whose_rounding_differs(run: RunFiles, browser: Browser) -
 def test_names_devices_that_audits_have_caught(run: RunFiles, browser: Browser) -> None:
     finding = {"device": 1, "round": 3, "kind": "wrong", "reason": "its reply is all zeros"}
     run.configure(audit={})
-    run.add({"audited": [1], "caught": [finding], "sha256": {"model": "", "replies": []}})
+    run.add({"audited": [1], "caught": [finding]})
 
     browser.open(write_dashboard(run.directory).as_uri())
 

@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from support.connection_parts import parts_of
@@ -37,7 +36,6 @@ class Server:
         prepared = small(
             *assignments,
             devices={"count": 5, "byzantine": [0], "tolerate": 2},
-            estimator={"kind": "momentum"},
             aggregator={"before": [{"kind": "arc"}]},
             audit={"per_round": 5},
         )
@@ -54,7 +52,6 @@ class Server:
             first_round=session.state.round,
             lifecycle=parts_of(session).lifecycle,
             peers=Peers(self._keys),
-            notices=Mock(),
             observe=lambda _: None,
         )
 
@@ -98,9 +95,7 @@ def test_the_seed_does_not_predict_the_audits(
     def draw_of_server(directory: Path) -> bytes:
         with Results(directory, prepared.experiment) as results:
             checkpoints = Checkpoints(directory, prepared, 0)
-            run = TrainingRun(
-                prepared, results, checkpoints, Mock(), Peers(), after_run=Mock(), notices=Mock()
-            )
+            run = TrainingRun()
             return first_draw(run._session)
 
     assert draw_of_server(tmp_path / "first") != draw_of_server(tmp_path / "second")
@@ -190,7 +185,7 @@ def test_a_finding_survives_a_power_failure(
 def test_a_restart_repeats_an_audit_with_its_tolerance(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server = Server(tmp_path, HONEST, "estimator.kind=plain")
+    server = Server(tmp_path, HONEST)
     server.auditor.heterogeneous_ids.add(0)  # as when it joins with different hardware
     with monkeypatch.context() as patch:
         miscompute(patch, lambda device, *_: device == 0)
@@ -201,7 +196,7 @@ def test_a_restart_repeats_an_audit_with_its_tolerance(
     monkeypatch.setattr("comlad_server.audit._verifier._has_bytes", lambda *_: False)
     monkeypatch.setattr(Verifier, "first_scale", lambda *_: server.auditor.scale)
 
-    assert not Server(tmp_path, HONEST, "estimator.kind=plain").banned()
+    assert not Server(tmp_path, HONEST).banned()
 
 
 @pytest.mark.parametrize("mistaken_round", [0, 1])
@@ -209,15 +204,15 @@ def test_an_acquittal_does_not_excuse_a_lie_in_a_repeated_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistaken_round: int
 ) -> None:
     """Device 0 is honest until a restart makes it repeat round 0."""
-    server = Server(tmp_path, HONEST, "estimator.kind=plain")
+    server = Server(tmp_path, HONEST)
     with monkeypatch.context() as patch:
         miscompute(patch, at_first(1, device=0, round=mistaken_round))
         for _ in range(3):
             server.run_round()
     assert [finding.kind for finding in read_findings(tmp_path)] == ["wrong", "acquitted"]
-    restarted = Server(tmp_path, "estimator.kind=plain")
+    restarted = Server(tmp_path)
 
     restarted.run_round()
 
     assert restarted.banned() == {0}
-    assert Server(tmp_path, "estimator.kind=plain").banned() == {0}
+    assert Server(tmp_path).banned() == {0}

@@ -155,7 +155,7 @@ def test_only_the_rejected_part_of_a_shared_reply_is_unrequested() -> None:
     ("purpose", "received", "expected"),
     [
         # The reply takes one TLS record, and the state three. They share 400 bytes of overhead.
-        (Purpose.AUDITS, 40_500, {"rounds": [200], "audits": [40_300]}),
+        (Purpose.RECOVERY, 40_500, {"rounds": [200], "recovery": [40_300]}),
         # Header compression has made the calls smaller than their noted size.
         (Purpose.UNREQUESTED, 5000, {"rounds": [100], "unrequested": [4900]}),
     ],

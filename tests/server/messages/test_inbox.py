@@ -27,6 +27,7 @@ from comlad.errors import Status
 from comlad.problems import PROBLEMS
 from comlad.rounds import LastAccepted, RoundPlan
 from comlad.v1 import training_pb2 as pb
+from comlad.wire import as_field
 from comlad_server.coordinator import events
 from comlad_server.ledger import ByteCount, Direction
 from comlad_server.messages import Inbox, reply_bound
@@ -40,6 +41,26 @@ Stream = tuple[int, ...]
 def reply_of(prepared: PreparedRun, plan: RoundPlan, stream: Stream) -> bytes:
     payloads = payloads_for(prepared, plan)
     return reply_to(plan, [payloads[device] for device in stream])
+
+
+@pytest.mark.parametrize("dimension", [6, 60_000])  # a large reply has its own parser
+def test_ignores_the_retired_commitment_of_a_reply(dimension: int) -> None:
+    prepared = small(f"problem.dimension={dimension}", compressor=None)
+    inbox = open_inbox(prepared)
+    request = pb.TrainRequest.FromString(reply_of(prepared, inbox.replies.plan, (3,)))
+    request.reply.parts[0].MergeFromString(b"".join(as_field(90, [bytes(64)])))
+
+    assert not inbox.receive((3,), request.SerializeToString())
+    assert inbox.replies.cohort.accepted == {3}
+
+
+def test_rejects_a_retired_state_chunk_like_any_unknown_message() -> None:
+    inbox = open_inbox(small())
+    state_chunk = b"".join(as_field(6, [pb.Reply(round=3).SerializeToString()]))
+
+    reject(inbox, (3,), state_chunk)
+
+    assert inbox.replies.cohort.rejected == {3: "expected a Reply after Ready"}
 
 
 def test_refuses_a_reply_to_a_round_that_a_busy_process_was_not_sent() -> None:

@@ -24,7 +24,7 @@ from comlad_server.records._device_record import IdenticalUpdates
 
 Line = dict[str, Any]
 SAMPLES = {"0": 600, "1": 300, "2": 100}
-AUDITED = {"audited": [], "sha256": {"model": "", "replies": []}}
+AUDITED: dict[str, list[int]] = {"audited": []}
 
 
 def totals_of(*lines: Line, count: int = 3, restart_after: int | None = None) -> Totals:

@@ -132,7 +132,7 @@ def test_rejects_invalid_files(tmp_path: Path, line: str) -> None:
         {"claimed": {"samples": {"0": 1.5}}},
         {"failures": {"0": {"reason": "bored"}}},
         {"rollback": {"round": 0}},
-        {"audited": []},
+        {"audited": [-1]},
     ],
     ids=str,
 )

@@ -63,8 +63,6 @@ class TestRoundRecord:
         audit = AuditRecord(
             audited=(0,),
             findings=(Finding(device=0, round=2, kind="wrong", reason="it differs"),),
-            model_sha256="ab",
-            replies_sha256=("cd",),
         )
         participation = Participation(
             missing=frozenset({1}),

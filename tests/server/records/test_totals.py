@@ -96,11 +96,15 @@ def test_keeps_the_range_of_each_metric_until_a_rollback_discards_its_models() -
     assert totals_of(*events).metric_ranges == {"accuracy": (0.7, 0.7)}
 
 
+def test_reads_the_totals_of_version_0_5_0() -> None:
+    saved = json.loads(Totals(3).to_json()) | {"state_bytes": 0, "suspended": []}
+
+    assert Totals.from_json(json.dumps(saved)) == Totals(3)
+
+
 def test_sums_the_costs_of_audits_over_all_rounds() -> None:
     totals = Totals(3)
-    audit = AuditRecord(
-        audited=(0, 1), findings=(), state_bytes=48, model_sha256="", replies_sha256=()
-    )
+    audit = AuditRecord(audited=(0, 1), findings=())
     for round in range(2):
         record = round_event(round, 3).record
         search = RollbackRecord(round, devices=[2], recomputed=5, found=False)
@@ -109,7 +113,7 @@ def test_sums_the_costs_of_audits_over_all_rounds() -> None:
 
     summary = totals.audit_summary(load=10)
 
-    assert (summary.replies, summary.state_bytes) == (2 * 2, 2 * 48)
+    assert summary.replies == 2 * 2
     # Each round has 3 updates, 2 audits and 5 recomputations, which take 10 gradients each.
     gradients = summary.subset_gradients
     assert (gradients.devices, gradients.audits, gradients.rollbacks) == (60, 40, 100)

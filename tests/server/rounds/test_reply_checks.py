@@ -232,11 +232,11 @@ class TestBatches:
             def received(
                 self, device: int, values: Buffer, indices: bytes, attached: Attachments
             ) -> None:
-                if attached.commitment != b"!":
+                if attached.samples != 7:
                     raise MessageError("the reply is not signed")
 
         prepared = small()
-        signed = Attachments(commitment=b"!")
+        signed = Attachments(samples=7)
         coordinator = first_replies(prepared).coordinator
         replies = Replies(prepared.method, first_plan(prepared), coordinator, [Signed()])
 

@@ -181,7 +181,6 @@ def test_an_audited_run_restores_everything_that_it_has_saved() -> None:
         "rounds=4",
         "attack.schedule.first=1",
         "audit.heterogeneous=[4]",
-        estimator={"kind": "momentum"},
         aggregator={"before": [{"kind": "arc"}]},
         audit={"per_round": 3},
     )

@@ -80,6 +80,7 @@ def test_audits_catch_only_the_attackers(
     # Some pixels of the digits are always blank, so their weights have no gradient.
     stages = [{"kind": "round-robin", "keep": 0.4}, quantizer]
     changes = {"rounds": 8, "compressor": stages, "audit.per_round": 10}
+    changes["estimator"] = {"kind": "plain", "biased": True}
 
     comlad.run(EXAMPLES / "digits/low-bandwidth.toml", changes, progress=False)
 

@@ -1,13 +1,11 @@
 """Devices with a local optimizer: presets and estimators against plain loops; attacks; audits."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 import pytest
-from comlad.rounds._commitments import state_digest
 from support.attack_samples import BACKDOORS, DEFAULT_ATTACKS
 from support.expected_errors import raises
 from support.long_cases import long_except
@@ -17,9 +15,8 @@ from support.summaries import session_summary
 
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment
-from comlad.rounds.stages._local_steps import TRAINED_ROUNDS, LocalTraining
+from comlad.rounds.stages._local_steps import LocalTraining
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor
 from comlad_server.records import Participation
 from comlad_server.setup import PreparedRun, prepare
 
@@ -114,31 +111,18 @@ class TestEveryPreset:
 
     def test_audits_catch_the_byzantine_device_only(self, coordinates: str) -> None:
         prepared = attacked(
-            coordinates, "sign-flip", "attack.factor=1.1", "audit.per_round=5", "audit.closing=0"
+            coordinates,
+            "sign-flip",
+            "attack.factor=1.1",
+            "audit.per_round=5",
+            "audit.closing=0",
+            "local.optimizer.stateless=true",
+            'estimator={kind="plain", biased=true}',
         )
 
         audit = finish(Simulation(prepared))["audit"]
 
         assert [each["device"] for each in audit["caught"]] == [4]
-        vectors = 1 if coordinates == "all" else 2
-        assert audit["state_bytes"] == 3 * 4 * 8 * (vectors * Q + 1)  # rounds, devices, float64
-
-
-@pytest.mark.parametrize(
-    ("name", "value"), [("error", 1e35), ("first_moment", 1e-9), (TRAINED_ROUNDS, -1e308)]
-)
-def test_a_forged_state_fails_the_audit(name: str, value: float) -> None:
-    simulation = Simulation(with_preset("round-robin", "audit.per_round=5"))
-    simulation.run_round()
-    simulation.run_round()
-    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
-    audit: Any = auditor.audit
-    case, verdict = audit.verdicts[0]
-    forged = {**case.before, name: case.before[name] + value}
-    case = replace(case, before=forged, sent=case.sent._replace(before=state_digest(forged)))
-
-    assert not verdict.reason
-    assert auditor.verifier.verify(case, 0.0).reason
 
 
 def test_a_rate_of_one_averages_the_models() -> None:

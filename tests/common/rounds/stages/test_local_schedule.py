@@ -66,12 +66,11 @@ def test_a_stateless_optimizer_forgets_its_momentum() -> None:
     assert np.array_equal(stateless, updates(experiment("local.steps=1")))
 
 
-def test_audits_of_stateless_4_bit_diloco_need_no_upload() -> None:
+def test_audits_of_stateless_4_bit_diloco_catch_the_attacker() -> None:
     tables = experiment('preset={kind="diloco", bits=4}', *ROLLBACK, momentum=0.9, stateless=True)
 
     audit = comlad.run(tables, engine="inprocess", progress=False).summary["audit"]
 
-    assert audit["state_bytes"] == 0
     assert [finding["device"] for finding in audit["caught"]] == [4]
 
 
@@ -104,4 +103,4 @@ def test_device_processes_follow_a_rollback_with_a_plugin(tmp_path: Path) -> Non
 
     assert networked.summary["rounds"] == 6
     assert np.array_equal(networked.model, simulated.model)
-    main(["verify", str(tmp_path), "--rounds", "6"])  # exits if the replay differs
+    main(["report", str(tmp_path), "--replay"])  # exits if the replay differs

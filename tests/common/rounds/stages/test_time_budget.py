@@ -13,13 +13,12 @@ from support.expected_errors import raises
 from support.feature_pairs import BASE, FEATURES
 from support.long_cases import long_except
 from support.overrides import with_assignments
-from support.parity import run_simulated
+from support.parity import is_replayed, run_simulated
 from support.reply_samples import reply_to
 from support.samples import exchanging, open_inbox, payloads_for, reject
 
 from comlad.experiment import read_experiment
 from comlad.rounds.stages import Local
-from comlad_lab.commands.verify import verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.output.text import describe_summary
 from comlad_server.advice import simulation_warnings
@@ -162,18 +161,18 @@ def test_rounds_last_as_long_as_the_budget_or_the_slowest_step(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("name", "keeps"),
-    [pytest.param("plain", "false", marks=pytest.mark.long), ("sparseloco", "true")],
+    "settings",
+    [pytest.param(PLAIN, marks=pytest.mark.long), [*OPTIMIZER, "local.optimizer.stateless=true"]],
 )
-def test_audits_catch_only_the_attacker(name: str, keeps: str, tmp_path: Path) -> None:
-    audit = f"audit={{per_round=9, closing=0, keep_replies={keeps}}}"
-    prepared = experiment(*CASES[name], *BUDGET, SPEEDS, audit, "rounds=3")
+def test_audits_catch_only_the_attacker(settings: list[str], tmp_path: Path) -> None:
+    audit = "audit={per_round=9, closing=0}"
+    prepared = experiment(*settings, *BUDGET, SPEEDS, audit, "rounds=3")
 
     summary = run_simulated(prepared, tmp_path)
 
     assert [each["device"] for each in summary["audit"]["caught"]] == [4]
     assert json.loads((tmp_path / "audits/0-4/finding.json").read_text())["steps"] == 2
-    assert any(line.startswith("confirmed: device 4") for line in verify(tmp_path, 3))
+    assert is_replayed(tmp_path)
 
 
 def test_a_false_claim_fails_the_audit_and_never_changes_the_model() -> None:

@@ -73,7 +73,7 @@ def test_charges_a_large_model_for_its_processing_once(compute_s: int) -> None:
         'local={steps=1, optimizer={kind="sgd", learning_rate=0.1, momentum=0.5}}',
         f"network.compute_s={compute_s}",
     )
-    processing = device_seconds(prepared.method, prepared.method.state, is_audited=False)
+    processing = device_seconds(prepared.method, prepared.method.state)
 
     [first] = records(Simulation(prepared), rounds=1)
 
@@ -425,17 +425,6 @@ def test_warns_about_a_straggler_whose_replies_arrive_after_the_grace_period() -
 )
 def test_charges_for_the_work_of_the_server(settings: list[str], expected: list[float]) -> None:
     assert times(run("network.compute_s=1", *settings)) == pytest.approx(expected)
-
-
-def test_charges_for_the_state_uploads_of_audits() -> None:
-    """A momentum has 8,000 bytes, which take a second. Devices have none before round 0."""
-    settings = 'network.uplink="64kbit"', "estimator.kind=momentum", SPARSE
-
-    without_audits = run(*settings)[-1].simulated_seconds
-    with_audits = run(*settings, "audit={per_round=1, closing=0}")[-1].simulated_seconds
-
-    assert without_audits is not None
-    assert with_audits == pytest.approx(without_audits + 3, rel=0.08)  # packet headers
 
 
 def test_a_late_reply_waits_while_the_server_aggregates() -> None:

@@ -1,0 +1,69 @@
+"""Audits refuse device state with one error, and its advice gives a method that trains."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.expected_errors import raises
+from support.overrides import with_assignments
+from support.samples import STATELESS_ESTIMATORS, small, with_estimator
+
+import comlad
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.experiment import CONFLICTS
+
+ATTACKED = {
+    "rounds": 60,
+    "devices": {"count": 7, "byzantine": 2},
+    "problem": {"kind": "softmax-regression", "data": "digits"},
+    "attack": {"kind": "sign-flip"},
+    "evaluation": {"every": 60},
+    "audit": {},
+}
+LOCAL = 'local={steps=5,optimizer={kind="sgd",learning_rate=0.1,momentum=0.5}}'
+TOP_K = 'estimator.kind=ef21 compressor={kind="top-k",keep=0.1} step.learning_rate=0.5'
+
+
+def follow(advice: str, tables: dict[str, Any]) -> dict[str, Any]:
+    """Make the assignments that the advice contains, and remove the tables that it names."""
+    removed = re.findall(r"\[(\w+)\]", advice)
+    assignments = re.findall(r'[\w.]+ = (?:{.*?}|".*?"|true)', advice)
+    kept = {name: table for name, table in tables.items() if name not in removed}
+    return with_assignments(kept, assignments)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "preset=byz-dm21",
+        "preset=low-bandwidth",
+        "preset=com-lad estimator.kind=momentum sampling.batch_size=8",
+        TOP_K,
+        f"{LOCAL} {TOP_K}",
+        f"{LOCAL} preset=low-bandwidth",
+        f"{LOCAL} preset=fedavg",
+        f"{LOCAL} preset=diloco",
+        f"{LOCAL} preset=diloco preset.bits=2 local.optimizer.stateless=true",
+        f"{LOCAL} preset=streaming-diloco",
+        f"{LOCAL} preset=sparseloco",
+        f"{LOCAL} preset=robust-fine-tuning",
+    ],
+)
+def test_the_advice_of_the_error_trains(settings: str, tmp_path: Path) -> None:
+    tables = with_assignments(ATTACKED, settings.split())
+    with raises("conflict", "audit") as caught:
+        comlad.run(tables, out=tmp_path / "out", progress=False)
+    (rule,) = [rule for rule in CONFLICTS if str(rule) in str(caught.value)]
+
+    summary = comlad.run(follow(rule.fix, tables), progress=False).summary
+
+    assert not (tmp_path / "out").exists()
+    assert len(summary["audit"]["caught"]) == 2
+    assert summary["accuracy"] > 0.88  # chance is 0.1
+
+
+@pytest.mark.parametrize("kind", sorted(ESTIMATORS.builtin.keys() - STATELESS_ESTIMATORS))
+def test_refuses_every_estimator_with_device_state(kind: str) -> None:
+    with raises("conflict", "audit"):
+        small(audit={}, **with_estimator(kind))
