@@ -24,6 +24,7 @@ from comlad_server.setup import prepare
 _DIGITS = {"kind": "softmax-regression", "data": "digits"}
 _LOCAL = {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}}
 _FRAGMENTS = {"compressor": {"kind": "round-robin", "keep": 2}}
+_COMMON_MASK = {"compressor": {"kind": "random-sparsification", "keep": 4, "index": "common"}}
 _WEIGHTED = {
     "problem": {"kind": "softmax-regression", "data": "iris", "weights": "samples"},
     "coding": None,
@@ -38,12 +39,7 @@ _CONTEXTS: dict[str, list[dict[str, Any]]] = {
     ],
     "aggregators": [{}, {"audit": {"per_round": 2}}, _WEIGHTED],
     "preaggregators": [{"audit": {"per_round": 2}}, _WEIGHTED],
-    "estimators": [
-        {
-            "compressor": {"kind": "random-sparsification", "keep": 4, "index": "common"},
-            "audit": {"per_round": 2},
-        },
-    ],
+    "estimators": [_COMMON_MASK, _COMMON_MASK | {"audit": {"per_round": 2}}],
     "codings": [{"compressor": None, "audit": {"per_round": 2}}],
     "steps": [_FRAGMENTS | {"audit": {"per_round": 2}}, _FRAGMENTS | {"local": {"steps": 2}}],
     "attacks": [{"problem": _DIGITS}],

@@ -14,6 +14,7 @@ from support.feature_pairs import BASE, FEATURES
 from support.long_cases import long_except
 from support.loopback import LoopbackServer, loopback_server
 from support.overrides import with_assignments
+from support.parity import is_replayed
 
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
@@ -42,12 +43,6 @@ QUADRATIC = f'problem={{kind="quadratic", dimension={Q}}}', "step.learning_rate=
 
 def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(BASE, assignments)))
-
-
-def is_replayed(server: LoopbackServer) -> bool:
-    run = RunReader(server.out)
-    list(run.read())
-    return replay_run(run, None).is_exact
 
 
 def late_replies(server: LoopbackServer, device: int) -> list[RoundRecord]:
@@ -102,7 +97,7 @@ def test_late_replies_do_not_count_and_are_replayed(
     assert any(
         "increase [devices] wait_budget, deadline_s or grace" in reason for reason in reasons
     )
-    assert is_replayed(server)
+    assert is_replayed(server.out)
 
 
 @pytest.mark.long
@@ -148,7 +143,7 @@ def test_audits_ban_an_attacker_despite_a_straggler(tmp_path: Path, delays: Dela
 
     (finding,) = summary["audit"]["caught"]
     assert finding["device"] == 4
-    assert is_replayed(server)
+    assert is_replayed(server.out)
 
 
 def reply(asked: Any, value: float) -> Any:

@@ -7,12 +7,10 @@ import pytest
 from support.cluster import PATIENCE_S, read_rounds
 from support.loopback import run_on_loopback
 from support.overrides import with_assignments
-from support.parity import compare_engines, run_simulated
+from support.parity import compare_engines, is_replayed, run_simulated
 
 from comlad.experiment import read_experiment
-from comlad_lab.engines.replay import replay_run
 from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.records import RunReader
 from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
@@ -28,12 +26,6 @@ TABLES: dict[str, Any] = {
 
 def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(TABLES, assignments)))
-
-
-def is_replayed(directory: Path) -> bool:
-    run = RunReader(directory)
-    list(run.read())
-    return replay_run(run, None).is_exact
 
 
 def test_a_budget_that_never_binds_changes_neither_model_nor_bytes(tmp_path: Path) -> None:

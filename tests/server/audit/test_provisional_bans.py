@@ -66,6 +66,8 @@ def test_resumes_to_the_same_model_around_an_acquittal(
 
     def start_with_fault() -> Simulation:
         miscompute(monkeypatch, at_first(2, device=3, round=2), "_verifier")
+        # A resumed search recomputes the accused reply twice, and must repeat the mistake.
+        miscompute(monkeypatch, at_first(2, device=3, round=2), "_history")
         return Simulation(prepared)
 
     whole = start_with_fault()

@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.connection_parts import parts_of
@@ -95,7 +96,9 @@ def test_the_seed_does_not_predict_the_audits(
     def draw_of_server(directory: Path) -> bytes:
         with Results(directory, prepared.experiment) as results:
             checkpoints = Checkpoints(directory, prepared, 0)
-            run = TrainingRun()
+            run = TrainingRun(
+                prepared, results, checkpoints, Mock(), Peers(), after_run=Mock(), notices=Mock()
+            )
             return first_draw(run._session)
 
     assert draw_of_server(tmp_path / "first") != draw_of_server(tmp_path / "second")

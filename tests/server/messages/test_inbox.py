@@ -46,8 +46,8 @@ def reply_of(prepared: PreparedRun, plan: RoundPlan, stream: Stream) -> bytes:
 @pytest.mark.parametrize("dimension", [6, 60_000])  # a large reply has its own parser
 def test_ignores_the_retired_commitment_of_a_reply(dimension: int) -> None:
     prepared = small(f"problem.dimension={dimension}", compressor=None)
-    inbox = open_inbox(prepared)
-    request = pb.TrainRequest.FromString(reply_of(prepared, inbox.replies.plan, (3,)))
+    inbox, plan, _ = open_inbox(prepared)
+    request = pb.TrainRequest.FromString(reply_of(prepared, plan, (3,)))
     request.reply.parts[0].MergeFromString(b"".join(as_field(90, [bytes(64)])))
 
     assert not inbox.receive((3,), request.SerializeToString())
@@ -55,7 +55,7 @@ def test_ignores_the_retired_commitment_of_a_reply(dimension: int) -> None:
 
 
 def test_rejects_a_retired_state_chunk_like_any_unknown_message() -> None:
-    inbox = open_inbox(small())
+    inbox, _, _ = open_inbox(small())
     state_chunk = b"".join(as_field(6, [pb.Reply(round=3).SerializeToString()]))
 
     reject(inbox, (3,), state_chunk)

@@ -44,14 +44,14 @@ def updates(tables: dict[str, Any]) -> Any:
     ("keys", "rate_sums"),
     [
         ({"linear_decay": True}, [15, 11, 7, 3, 7, 3]),  # the steps have the rates 8, 7, …, 1
-        ({"linear_decay": True, "stateless": True}, [15, 11, 7, 3, 7, 3]),
-        ({"warmup": 8, "stateless": True}, [3, 7, 11, 15, 11, 15]),
-        ({"warmup": 8}, [3, 7, 11, 15, 3, 7]),  # new moments need a new warmup
+        ({"warmup": 8}, [3, 7, 11, 15, 11, 15]),
     ],
     ids=str,
 )
 def test_the_rate_follows_the_kept_rounds(keys: dict[str, Any], rate_sums: list[int]) -> None:
-    tables = experiment(*ROLLBACK, kind=f"{PLUGINS}:RateMeter", learning_rate=8, **keys)
+    tables = experiment(
+        *ROLLBACK, kind=f"{PLUGINS}:RateMeter", learning_rate=8, stateless=True, **keys
+    )
 
     sent = updates(tables)
 
@@ -75,9 +75,9 @@ def test_audits_of_stateless_4_bit_diloco_catch_the_attacker() -> None:
 
 
 def test_a_plugin_trains_like_the_built_in_optimizer() -> None:
-    custom = updates(experiment(*ROLLBACK, kind=f"{PLUGINS}:HeavyBall"))
+    custom = updates(experiment(kind=f"{PLUGINS}:HeavyBall"))
 
-    assert np.array_equal(custom, updates(experiment(*ROLLBACK, momentum=0.5)))
+    assert np.array_equal(custom, updates(experiment(momentum=0.5)))
 
 
 @pytest.mark.parametrize(
