@@ -127,7 +127,7 @@ def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
                 summary = second.stop()
 
     assert summary["lost_states"] == {"0": 1, "1": 1}
-    assert is_replayed(second)
+    assert is_replayed(second.out)
 
 
 @pytest.mark.long
