@@ -128,11 +128,11 @@ def limit_clock(monkeypatch: pytest.MonkeyPatch) -> "FakeClock":
     """The clock of the limits on joins and calls, for each server that starts in this process."""
     from support.simulated_clock import FakeClock
 
-    from comlad_server.connections.assembly import create_parts
+    from comlad_server.connections.assembly import Connections
 
     clock = FakeClock()
-    with_clock = partial(create_parts, limit_clock=clock)
-    monkeypatch.setattr("comlad_server.event_loop.training_run.create_parts", with_clock)
+    with_clock = partial(Connections, limit_clock=clock)
+    monkeypatch.setattr("comlad_server.event_loop.training_run.Connections", with_clock)
     return clock
 
 

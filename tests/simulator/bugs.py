@@ -99,7 +99,7 @@ def _count_in_ready() -> Iterator[None]:
         options["is_script"] = False
         return parse_ready(*arguments, **options)
 
-    with patch("comlad_server.connections._handshake.parse_ready", parse), _uncapped_counts():
+    with patch("comlad_server.connections.handshake.parse_ready", parse), _uncapped_counts():
         yield
 
 

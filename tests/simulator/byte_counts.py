@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from comlad_server.connections._stream import Stream
+from comlad_server.connections.streams import Stream
 from comlad_server.events import Event
 from comlad_server.events.startup import ServerListening
 from comlad_server.records import RunReader, Summary, to_json_values

@@ -71,7 +71,7 @@ def pausing_before_calm_rounds(
     async def wait_to_open(loop: RoundLoop) -> bool:
         if loop._session.state.round >= rounds - CALM_ROUNDS and not calm.has_begun:
             with own_work():
-                await calm.wait(is_cancelled=lambda: loop._control.is_stopped)
+                await calm.wait(is_cancelled=lambda: loop._dispatcher.is_stopped)
         return await original(loop)
 
     return patch.object(RoundLoop, "_wait_to_open", wait_to_open)

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from fractions import Fraction
 
-from comlad_server.connections._stream import Stream
+from comlad_server.connections.streams import Stream
 from comlad_server.ledger import Purpose
 from comlad_server.records import RoundRecord
 from comlad_server.session import OpenRound

@@ -20,8 +20,8 @@ from uuid import uuid4
 from threadpoolctl import threadpool_info, threadpool_limits
 
 from comlad.rounds import describe_build
-from comlad_server.connections._stream import Stream
 from comlad_server.connections.dispatch import Dispatcher
+from comlad_server.connections.streams import Stream
 from comlad_server.storage.result_files import versions
 
 _Arguments = TypeVarTuple("_Arguments")

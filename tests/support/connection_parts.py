@@ -1,6 +1,6 @@
 """The server's side of the connections, without sockets or a log."""
 
-from comlad_server.connections.assembly import ConnectionParts, create_parts
+from comlad_server.connections.assembly import Connections
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.session import Session
@@ -9,9 +9,9 @@ from support.simulated_clock import FakeClock
 
 def parts_of(
     session: Session, join_log: JoinLog | None = None, clock: FakeClock | None = None
-) -> ConnectionParts:
+) -> Connections:
     """Create the parts. The limits on joins and calls use `clock`, or one that stands still."""
-    return create_parts(
+    return Connections(
         session,
         traffic=TrafficCounter(session.coordinator.devices.count),
         join_log=join_log,

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
 from comlad.errors import MessageError, Notice, Status
-from comlad_server.connections._stream import Stream
-from comlad_server.connections._timers import ExponentialBackoff, ProgressTimer
+from comlad_server.connections.streams import Stream
 from comlad_server.events import Observer, format_devices
 from comlad_server.events.startup import DatasetDownloading
 from comlad_server.events.training import WarningIssued
+from comlad_server.security.limits import ExponentialBackoff, ProgressTimer
 
 # The time that a device may take without progress, for example to load its model. It doubles after
 # each timeout, so that a slow host succeeds eventually.

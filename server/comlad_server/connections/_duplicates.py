@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from comlad.config import format_ids
 from comlad.errors import MessageError, Status
-from comlad_server.connections._stream import Stream
+from comlad_server.connections.streams import Stream
 
 # The number of process keys that are kept for each device. A forgotten process counts as new.
 _MAX_KEYS = 8

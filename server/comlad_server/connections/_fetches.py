@@ -11,77 +11,54 @@ from comlad.wire import encode_estimator_state
 from comlad_server.connections._datasets import DatasetCache
 from comlad_server.connections._downloads import Downloads
 from comlad_server.connections._refusals import (
-    IGNORE_LOST_PEER,
     Context,
-    Refusals,
     call_bytes,
     protocol_error,
 )
-from comlad_server.connections._stream import Stream
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
-from comlad_server.connections.stream_table import StreamTable
+from comlad_server.connections.streams import Stream, StreamTable
 from comlad_server.coordinator import events
 from comlad_server.events import Observer
 from comlad_server.events.devices import StateLost, StateRestored
 from comlad_server.ledger import Direction, MessagePart, OutgoingMessage, Purpose
 from comlad_server.ledger.traffic_counter import TrafficCounter
-from comlad_server.security.admission import Peers
+from comlad_server.security.admission import Call
 
 
-class FetchCalls:
-    """Implements FetchDataset and FetchEstimatorState, which need the token of an open stream."""
+class Fetches:
+    """Serves FetchDataset and FetchEstimatorState, which need the token of an open stream."""
 
     def __init__(
         self,
         *,
-        peers: Peers,
         streams: StreamTable,
         datasets: DatasetCache,
         final: FinalModelSender,
-        recovery: "StateRecovery",
+        dispatcher: Dispatcher,
         downloads: Downloads,
         traffic: TrafficCounter,
-        refusals: Refusals,
+        observe: Observer,
     ) -> None:
-        self._peers = peers
         self._streams = streams
         self._datasets = datasets
         self._final = final
-        self._recovery = recovery
+        self._dispatcher = dispatcher
         self._downloads = downloads
         self._traffic = traffic
-        self._refusals = refusals
+        self._observe = observe
         # The furthest position that each stream was sent of each download, by its digest.
         self._fetched = WeakKeyDictionary[Stream, Counter[bytes]]()
+        # The devices that have fetched their state on each stream.
+        self._recovered = WeakKeyDictionary[Stream, set[int]]()
 
-    async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: Context) -> None:
-        """Send a stream's dataset, its index or the final model, depending on the digest."""
-        try:
-            with self._peers.admitted(context, "device") as call, IGNORE_LOST_PEER:
-                stream = self._streams.stream_for_token(request.token, call.identity)
-                self._traffic.add_call(context.peer(), stream)
-                await self._send_dataset(stream, request, context)
-        except MessageError as error:
-            if error.code != "stopped":  # a download that timed out came from a known device
-                self._refusals.count_stranger(f"{context.peer()}: FetchDataset: {error}")
-            await self._refusals.refuse(request, context, error)
-
-    async def fetch_estimator_state(
-        self, request: pb.FetchEstimatorStateRequest, context: Context
+    async def send_dataset(
+        self, request: pb.FetchDatasetRequest, context: Context, call: Call
     ) -> None:
-        """Send the server's copy of an estimator state to a device that has lost its own."""
-        try:
-            with self._peers.admitted(context, "device") as call, IGNORE_LOST_PEER:
-                stream = self._streams.stream_for_token(request.token, call.identity)
-                state = self._recovery.recover_state(stream, request.device_id, request.plan_id)
-                await self._send_state(stream, request, state, context)
-        except MessageError as error:
-            await self._refusals.refuse(request, context, error)
+        """Send the download with the requested digest, or raise MessageError."""
+        stream = self._streams.stream_for_token(request.token, call.identity)
+        self._traffic.add_call(context.peer(), stream)
 
-    async def _send_dataset(
-        self, stream: Stream, request: pb.FetchDatasetRequest, context: Context
-    ) -> None:
         final_model = self._final.begin_download(stream, request.sha256)
         if final_model is None:
             offer = await self._datasets.offer(stream.devices)
@@ -122,13 +99,13 @@ class FetchCalls:
 
         await self._downloads.send(stream, chunks, write, dataset=range(offset, digest.size))
 
-    async def _send_state(
-        self,
-        stream: Stream,
-        request: pb.FetchEstimatorStateRequest,
-        state: StateVectors,
-        context: Context,
+    async def send_state(
+        self, request: pb.FetchEstimatorStateRequest, context: Context, call: Call
     ) -> None:
+        """Send the estimator state of the requested device, or raise MessageError."""
+        stream = self._streams.stream_for_token(request.token, call.identity)
+        state = self.recover_state(stream, request.device_id, request.plan_id)
+
         traffic = self._traffic
         peer = context.peer()
         slot = stream.devices.index(request.device_id)
@@ -146,27 +123,8 @@ class FetchCalls:
 
         await self._downloads.send(stream, chunks, write)
 
-
-class StateRecovery:
-    """Decides whether a device may fetch its estimator state, and records that it has lost it."""
-
-    def __init__(
-        self,
-        *,
-        streams: StreamTable,
-        dispatcher: Dispatcher,
-        final: FinalModelSender,
-        observe: Observer,
-    ) -> None:
-        self._streams = streams
-        self._dispatcher = dispatcher
-        self._final = final
-        self._observe = observe
-        # The devices that have fetched their state on each stream.
-        self._recovered = WeakKeyDictionary[Stream, set[int]]()
-
     def recover_state(self, stream: Stream, device: int, plan_id: int) -> StateVectors:
-        """Return the server's copy of a device's estimator state, or raise MessageError."""
+        """Record a lost state and return the server's copy of it, or raise MessageError."""
         if self._streams.by_device.get(device) is not stream:
             reason = f"device {device} is not on the stream with this token"
             raise protocol_error(reason, Status.PERMISSION_DENIED, "device_id")

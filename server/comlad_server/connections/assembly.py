@@ -2,29 +2,25 @@
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 from comlad.system.tcp import CongestionControl
 from comlad_server.connections._datasets import DatasetCache
 from comlad_server.connections._downloads import Downloads
-from comlad_server.connections._fetches import FetchCalls, StateRecovery
-from comlad_server.connections._handshake import Handshake
-from comlad_server.connections._join_gate import JoinGate
+from comlad_server.connections._fetches import Fetches
+from comlad_server.connections._receiver import Receiver
 from comlad_server.connections._refusals import Refusals
-from comlad_server.connections._reports import ReportCalls, ReportReceiver
-from comlad_server.connections._train_call import TrainCall
-from comlad_server.connections.control import RunControl
+from comlad_server.connections._train_call import TcpTuner, TrainCall
 from comlad_server.connections.device_claims import Claims
-from comlad_server.connections.device_feedback import CheckpointList, ScriptReports, UnusedUpdates
+from comlad_server.connections.device_feedback import (
+    DeviceFeedback,
+)
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender, UnnotifiedDevices
-from comlad_server.connections.hooks import ServerHook
+from comlad_server.connections.handshake import Handshake, ServerHook
 from comlad_server.connections.join_log import JoinLog
-from comlad_server.connections.lifecycle import StreamLifecycle
-from comlad_server.connections.round_channel import RoundChannel
+from comlad_server.connections.lifecycle import JoinGate, StreamLifecycle
 from comlad_server.connections.service import TrainingService
-from comlad_server.connections.stream_table import StreamTable
-from comlad_server.coordinator import Coordinator
+from comlad_server.connections.streams import StreamTable
 from comlad_server.events import Observer
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.records.notices import RunNotices
@@ -35,36 +31,8 @@ from comlad_server.setup import PreparedRun
 from comlad_server.storage.checkpoints import ServerTotals
 
 
-@dataclass(frozen=True, slots=True)
-class ConnectionParts:
-    """The result of `create_parts`. The run keeps it, and passes on only individual parts."""
-
-    coordinator: Coordinator
-    control: RunControl
-    streams: StreamTable
-    lifecycle: StreamLifecycle
-    dispatcher: Dispatcher
-    channel: RoundChannel
-    traffic: TrafficCounter
-    call_limit: CallLimit
-    claims: Claims
-    scripts: ScriptReports
-    checkpoints: CheckpointList
-    unused: UnusedUpdates
-    final: FinalModelSender
-    unnotified: UnnotifiedDevices
-
-
-def create_parts(
-    session: Session,
-    *,
-    traffic: TrafficCounter,
-    join_log: JoinLog | None,
-    observe: Observer,
-    attackers: frozenset[int] = frozenset(),
-    limit_clock: Callable[[], float] | None = None,
-) -> ConnectionParts:
-    """Create the objects that the round loop and the gRPC service share.
+class Connections:
+    """The objects that the round loop and the gRPC service share.
 
     Args:
         session: The session of the run. No part keeps it or its model alive.
@@ -74,143 +42,104 @@ def create_parts(
         attackers: The devices that the experiment makes Byzantine. They only affect warnings.
         limit_clock: The clock of the limits on joins and calls (default: `time.monotonic`).
     """
-    limit_clock = limit_clock or time.monotonic
-    coordinator = session.coordinator
-    devices = coordinator.devices
-    control = RunControl()
-    streams = StreamTable(coordinator)
-    dispatcher = Dispatcher(
-        coordinator, streams.by_device, traffic, session.downloads, wake=control.wake
-    )
 
-    call_limit = CallLimit(limit_clock)
-    scripts = ScriptReports(session.device_notes, devices, observe, attackers)
-    final = FinalModelSender(coordinator)
-    channel = RoundChannel(
-        streams=streams,
-        dispatcher=dispatcher,
-        traffic=traffic,
-        call_limit=call_limit,
-        control=control,
-        scripts=scripts,
-        final=final,
-        observe=observe,
-    )
+    def __init__(
+        self,
+        session: Session,
+        *,
+        traffic: TrafficCounter,
+        join_log: JoinLog | None,
+        observe: Observer,
+        attackers: frozenset[int] = frozenset(),
+        limit_clock: Callable[[], float] | None = None,
+    ) -> None:
+        limit_clock = limit_clock or time.monotonic
+        coordinator = session.coordinator
+        self._observe = observe
+        self._call_limit = CallLimit(limit_clock)
 
-    gate = JoinGate(
-        coordinator=coordinator,
-        download_limit=dispatcher.download_limit,
-        join_log=join_log,
-        clock=limit_clock,
-    )
-    checkpoints = CheckpointList(streams, dispatcher)
-    unused = UnusedUpdates(streams.stream_of)
-    lifecycle = StreamLifecycle(
-        streams=streams,
-        gate=gate,
-        dispatcher=dispatcher,
-        channel=channel,
-        traffic=traffic,
-        control=control,
-        checkpoints=checkpoints,
-        unused=unused,
-        final=final,
-        observe=observe,
-    )
+        self.coordinator = coordinator
+        self.traffic = traffic
+        self.streams = StreamTable(coordinator)
+        self.dispatcher = Dispatcher(
+            coordinator, self.streams, traffic, session.downloads, call_limit=self._call_limit
+        )
+        self.claims = Claims(coordinator, session.device_notes, observe, attackers)
+        self.feedback = DeviceFeedback(self.streams, self.dispatcher)
+        self.unnotified = UnnotifiedDevices(observe)
+        self.final = FinalModelSender(coordinator, self.dispatcher, self.unnotified)
+        self.receiver = Receiver(
+            dispatcher=self.dispatcher,
+            traffic=traffic,
+            call_limit=self._call_limit,
+            claims=self.claims,
+            final=self.final,
+            observe=observe,
+        )
 
-    return ConnectionParts(
-        coordinator=coordinator,
-        control=control,
-        streams=streams,
-        lifecycle=lifecycle,
-        dispatcher=dispatcher,
-        channel=channel,
-        traffic=traffic,
-        call_limit=call_limit,
-        claims=Claims(),
-        scripts=scripts,
-        checkpoints=checkpoints,
-        unused=unused,
-        final=final,
-        unnotified=UnnotifiedDevices(observe),
-    )
+        gate = JoinGate(
+            coordinator=coordinator,
+            download_limit=self.dispatcher.download_limit,
+            join_log=join_log,
+            clock=limit_clock,
+        )
+        self.lifecycle = StreamLifecycle(
+            streams=self.streams,
+            gate=gate,
+            dispatcher=self.dispatcher,
+            traffic=traffic,
+            feedback=self.feedback,
+            final=self.final,
+            observe=observe,
+        )
 
-
-def create_service(
-    prepared: PreparedRun,
-    parts: ConnectionParts,
-    *,
-    run_id: str,
-    peers: Peers,
-    hooks: Sequence[ServerHook],
-    congestion: CongestionControl,
-    totals: ServerTotals,
-    notices: RunNotices,
-    observe: Observer,
-) -> TrainingService:
-    """Create the gRPC service; raises ConfigError if the training data cannot be sent."""
-    datasets = DatasetCache(prepared)
-    downloads = Downloads(observe)
-    refusals = Refusals(parts.traffic, totals, observe)
-
-    handshake = Handshake(
-        prepared,
-        run_id,
-        hooks=hooks,
-        streams=parts.streams,
-        dispatcher=parts.dispatcher,
-        claims=parts.claims,
-        scripts=parts.scripts,
-        observe=observe,
-    )
-    reports = ReportReceiver(
-        claims=parts.claims,
-        final=parts.final,
-        unnotified=parts.unnotified,
-        dispatcher=parts.dispatcher,
-        traffic=parts.traffic,
-        call_limit=parts.call_limit,
-        control=parts.control,
-    )
-    train_call = TrainCall(
-        peers=peers,
-        handshake=handshake,
-        lifecycle=parts.lifecycle,
-        channel=parts.channel,
-        reports=reports,
-        datasets=datasets,
-        downloads=downloads,
-        final=parts.final,
-        unnotified=parts.unnotified,
-        traffic=parts.traffic,
-        refusals=refusals,
-        congestion=congestion,
-        notices=notices,
-    )
-
-    recovery = StateRecovery(
-        streams=parts.streams, dispatcher=parts.dispatcher, final=parts.final, observe=observe
-    )
-    fetch_calls = FetchCalls(
-        peers=peers,
-        streams=parts.streams,
-        datasets=datasets,
-        final=parts.final,
-        recovery=recovery,
-        downloads=downloads,
-        traffic=parts.traffic,
-        refusals=refusals,
-    )
-
-    report_calls = ReportCalls(
-        prepared.experiment,
-        peers=peers,
-        coordinator=parts.coordinator,
-        streams=parts.streams,
-        scripts=parts.scripts,
-        traffic=parts.traffic,
-        call_limit=parts.call_limit,
-        control=parts.control,
-        refusals=refusals,
-    )
-    return TrainingService(train_call, handshake, fetch_calls, report_calls)
+    def create_service(
+        self,
+        prepared: PreparedRun,
+        *,
+        run_id: str,
+        peers: Peers,
+        hooks: Sequence[ServerHook],
+        congestion: CongestionControl,
+        totals: ServerTotals,
+        notices: RunNotices,
+    ) -> TrainingService:
+        """Create the gRPC service; raises ConfigError if the training data cannot be sent."""
+        datasets = DatasetCache(prepared)
+        downloads = Downloads(self._observe)
+        handshake = Handshake(
+            prepared,
+            run_id,
+            hooks=hooks,
+            streams=self.streams,
+            dispatcher=self.dispatcher,
+            claims=self.claims,
+            datasets=datasets,
+            final=self.final,
+        )
+        train_call = TrainCall(
+            peers=peers,
+            handshake=handshake,
+            lifecycle=self.lifecycle,
+            receiver=self.receiver,
+            downloads=downloads,
+            tuner=TcpTuner(congestion, notices),
+        )
+        fetches = Fetches(
+            streams=self.streams,
+            datasets=datasets,
+            final=self.final,
+            dispatcher=self.dispatcher,
+            downloads=downloads,
+            traffic=self.traffic,
+            observe=self._observe,
+        )
+        return TrainingService(
+            peers=peers,
+            refusals=Refusals(self.traffic, totals, self._observe),
+            call_limit=self._call_limit,
+            traffic=self.traffic,
+            handshake=handshake,
+            train_call=train_call,
+            fetches=fetches,
+        )

@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
 
 from comlad.algorithms.coding import DecodableCoding
@@ -11,9 +11,22 @@ from comlad.algorithms.compression import CompressorCapabilities, chain_stages
 from comlad.errors import MessageError, Status, join_names
 from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
+from comlad.rounds.stages import Failure
 from comlad.system.printable import printable
 from comlad.wire import ReadyClaims
-from comlad_server.events.devices import ArithmeticDiffered, ArithmeticMatched
+from comlad_server.coordinator import Coordinator
+from comlad_server.events import Observer
+from comlad_server.events.devices import (
+    ArithmeticDiffered,
+    ArithmeticMatched,
+    ScriptFailed,
+    ScriptVersionChanged,
+    ScriptVersionReported,
+    ScriptVersionsDiffer,
+)
+from comlad_server.events.script_versions import describe_versions
+from comlad_server.records import name_devices
+from comlad_server.session import DeviceNotes
 from comlad_server.setup import PreparedRun
 
 # From this number of parameters on, a fingerprint costs so much (one gradient) that computing one
@@ -35,9 +48,23 @@ class Claims:
     Sample counts and feature scales are kept until the device replaces them. Metric reports and
     mismatched builds are kept until they are taken for a round record. A build is a device's
     description of the software that it computes with.
+
+    Args:
+        coordinator: Knows the devices of the run.
+        notes: The session's notes for the next round record, which receive the scripts' reports.
+        observe: Receives new builds, script versions and failures at once.
+        attackers: The devices that may run a different script on purpose.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self, coordinator: Coordinator, notes: DeviceNotes, observe: Observer, attackers: Set[int]
+    ) -> None:
+        self.notes = notes
+        self._coordinator = coordinator
+        self._devices = coordinator.devices
+        self._observe = observe
+        self._attackers = attackers
+
         self.samples: dict[int, int] = {}  # by device id
         self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
         self.scales: dict[int, Scales] = {}  # feature statistics
@@ -46,6 +73,9 @@ class Claims:
         self._last_reported_round: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, _ClaimedBuild] = {}
         self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
+        # Only the versions that were reported to this server. After a restart, the recorded
+        # version of a device that has yet to join may be out of date.
+        self._current_versions: dict[int, str] = {}
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
         """Record the counts and scales of a Ready message, which follow the order of `devices`."""
@@ -62,18 +92,18 @@ class Claims:
             if scales:
                 self.scales[device] = scales
 
-    def set_build(self, devices: Sequence[int], build: str, differs: bool) -> bool:
-        """Record the devices' build, and whether its floating-point results differ from ours.
+    def set_build(self, comparison: ArithmeticMatched | ArithmeticDiffered) -> None:
+        """Record whether a build's floating-point results match ours, and announce any change."""
+        devices = comparison.devices
+        differs = isinstance(comparison, ArithmeticDiffered)
+        claimed = _ClaimedBuild(comparison.build, differs)
+        if all(self._builds.get(device) == claimed for device in devices):
+            return
 
-        Returns:
-            True if this changes the record of any of the devices.
-        """
-        claimed = _ClaimedBuild(build, differs)
-        is_new = any(self._builds.get(device) != claimed for device in devices)
         self._builds |= dict.fromkeys(devices, claimed)
-        if is_new and differs:
-            self._mismatched |= dict.fromkeys(devices, build)
-        return is_new
+        if differs:
+            self._mismatched |= dict.fromkeys(devices, comparison.build)
+        self._observe(comparison)
 
     def add_reports(self, reports: Mapping[int, MetricReport], open_round: int) -> None:
         """Add reports by device id. If a device reports a round twice, its first report counts.
@@ -100,6 +130,51 @@ class Claims:
         builds = self._mismatched
         self._mismatched = {}
         return builds
+
+    def set_script_version(self, devices: Sequence[int], version: str) -> None:
+        """Note the script version with which some devices have joined, unless it is empty."""
+        new = [device for device in devices if self._current_versions.get(device) != version]
+        if not version or not new:
+            return
+        previous = self.notes.versions.get(new[0], version)
+        self.notes.add_version(new, version)
+        self._current_versions.update(dict.fromkeys(new, version))
+
+        sites = name_devices(new, self._devices)
+        if previous == version:
+            self._observe(ScriptVersionReported(devices=new, sites=sites, version=version))
+        else:
+            self._observe(
+                ScriptVersionChanged(previous=previous, devices=new, sites=sites, version=version)
+            )
+
+        # Warn about the first device with a further version, and again once all have joined.
+        versions = self._current_versions
+        honest_versions = {device: versions[device] for device in versions.keys() - self._attackers}
+        is_honest = self._attackers.isdisjoint(new)
+        is_further_version = is_honest and [*honest_versions.values()].count(version) == len(new)
+        if is_further_version or len(versions) == self._devices.member_count:
+            warning = describe_versions(honest_versions, self._devices)
+            if warning:
+                self._observe(ScriptVersionsDiffer(devices=new, notice=warning))
+
+    def add_failure(self, devices: Sequence[int], failure: Failure, *, is_final: bool) -> None:
+        """Note the failure of a script; `is_final` if the last round has closed."""
+        self.notes.add_failures(dict.fromkeys(devices, failure))
+        self._observe(
+            ScriptFailed(
+                devices=list(devices),
+                sites=name_devices(devices, self._devices),
+                is_final=is_final,
+                reason=failure.reason,
+                text=failure.text,
+            )
+        )
+
+    def add_script_end(self, devices: Sequence[int], failure: Failure, *, is_final: bool) -> None:
+        """Note the failure with which a script has ended, unless its device is excluded."""
+        if self._coordinator.roster.excluded.isdisjoint(devices):
+            self.add_failure(devices, failure, is_final=is_final)
 
 
 def check_data_digests(expected: Mapping[int, int], claimed: Sequence[int]) -> None:

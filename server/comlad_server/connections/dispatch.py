@@ -1,22 +1,26 @@
-"""Connect the coordinator to the streams: pass events to it, and perform its actions."""
+"""Connect the coordinator to the streams: pass events to it, and send rounds when it says so.
 
+The round loop opens a round, and then sleeps in `wait_for_change`. Meanwhile, the tasks of the
+streams report joins and replies, which wake the loop once the coordinator has something to decide.
+"""
+
+import asyncio
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
-from secrets import compare_digest
 from statistics import median_low
 from typing import Literal
 
-from comlad.errors import MessageError, Status
+from comlad.errors import MessageError, RoundError, Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Uploads
-from comlad_server.connections._stream import Stream
+from comlad_server.connections.streams import Stream, StreamTable
 from comlad_server.coordinator import Action, Coordinator, Exchange, Process, events
 from comlad_server.ledger import DownloadPurposes, OutgoingMessage, Purpose
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.messages import Broadcast
-from comlad_server.security.limits import DownloadLimit
+from comlad_server.security.limits import CallLimit, DownloadLimit
 from comlad_server.session import OpenRound
 
 # The interval between measurements of the devices' traffic.
@@ -49,31 +53,40 @@ class Dispatcher:
 
     Args:
         coordinator: Makes all decisions about when to send a round, and how long to wait.
-        streams: The stream of each device that has joined, by id. The caller keeps it up to date.
+        streams: The streams that have joined.
         traffic: Counts the bytes of the rounds that are sent.
-        purposes: Decides the purpose of those bytes (default: as in a new run).
-        wake: Called when the coordinator wants a `Tick` at once.
+        purposes: Decides the purpose of those bytes.
+        call_limit: Is renewed with each round.
         clock: Returns monotonic seconds.
+
+    Attributes:
+        opened: The round that accepts replies; None between rounds.
+        are_rounds_over: True once `end_rounds` has been called.
+        download_limit: Counts the copies of the model that each device gets in a round.
     """
 
     def __init__(
         self,
         coordinator: Coordinator,
-        streams: Mapping[int, Stream],
+        streams: StreamTable,
         traffic: TrafficCounter,
-        purposes: DownloadPurposes | None = None,
+        purposes: DownloadPurposes,
         *,
-        wake: Callable[[], None],
+        call_limit: CallLimit,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.opened: OpenRound | None = None  # None between rounds
+        self.opened: OpenRound | None = None
+        self.are_rounds_over = False
         self.download_limit = DownloadLimit()
         self._coordinator = coordinator
         self._streams = streams
         self._traffic_counter = traffic
-        self._purposes = purposes or DownloadPurposes()
-        self._wake = wake
+        self._purposes = purposes
+        self._call_limit = call_limit
         self._clock = clock
+
+        self._changed = asyncio.Event()
+        self._stop_reason: str | None = None
         self._opened_at = 0.0
         self._measured_at = clock()
         self._uploads = Uploads()  # of the last round that was opened
@@ -94,29 +107,40 @@ class Dispatcher:
             self.wake_if_due()
         return actions
 
-    def tick(self) -> list[Action]:
-        """Let the coordinator decide, based on the latest signs of life."""
-        self._measure_activity()
-        return self.handle(events.Tick())
+    # Opening and closing rounds.
 
-    def wake_if_due(self) -> None:
-        """Wake the round loop if an event, or a verdict on a reply, may end its wait."""
-        if self._coordinator.next_wakeup() <= self._clock():
-            self._wake()
+    def open_round(self, opened: OpenRound) -> None:
+        """Send a round that the session has just planned, and accept its replies."""
+        self._traffic_counter.begin_round(opened.plan.round, opened.byte_count)
+        self._call_limit.begin_round()
+        self.download_limit.begin_round()
 
-    def open(self, opened: OpenRound) -> None:
-        """Send a round that the session has just planned."""
         self.opened = opened
         self._opened_at = self._clock()
         self._uploads = opened.inbox.uploads
-        self.download_limit.begin_round()
-        self.handle(events.Planned())
+        self.handle(events.Planned())  # the coordinator answers with `Send`
 
-    def close(self) -> None:
-        """Stop accepting replies, and free the model, because no download may continue."""
+    def count_traffic(self) -> None:
+        """Count the participants' TCP and link bytes since the last call."""
+        self._traffic_counter.count(self._streams.participating(self.opened))
+
+    def close_round(self) -> None:
+        """Stop accepting replies, and charge traffic to no round until the next one opens."""
+        self._traffic_counter.end_round()
+        self.drop_round()
+
+    def drop_round(self) -> None:
+        """Stop accepting replies, and free the model, because no download may continue.
+
+        Unless the round has closed, it is still charged for the bytes in flight.
+        """
         self.opened = None
         for traffic in self._owed.values():
             traffic.broadcast = None
+
+    def end_rounds(self) -> None:
+        """Declare that no further round will close. Replies are ignored from now on."""
+        self.are_rounds_over = True
 
     @property
     def elapsed(self) -> float:
@@ -127,6 +151,49 @@ class Dispatcher:
     def round_bytes(self) -> int | None:
         """The median size of the processes' last Round messages; None before the first round."""
         return median_low(self._down_bytes.values()) if self._down_bytes else None
+
+    # Waiting for the coordinator.
+
+    def tick(self) -> list[Action]:
+        """Let the coordinator decide, based on the latest signs of life."""
+        self._measure_activity()
+        return self.handle(events.Tick())
+
+    def wake_if_due(self) -> None:
+        """Wake the round loop if an event, or a verdict on a reply, may end its wait."""
+        if self._coordinator.next_wakeup() <= self._clock():
+            self.wake()
+
+    async def wait_for_change(self, timeout_s: float | None = None) -> bool:
+        """Return True after a change, or False after the timeout; raises RoundError if stopped."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._changed.wait()
+        except TimeoutError:
+            return False
+        self._changed.clear()
+        self.raise_if_stopped()
+        return True
+
+    def wake(self) -> None:
+        """Announce a change: for example, a stream has joined or left, or the round may close."""
+        self._changed.set()
+
+    def stop(self, reason: str) -> None:
+        """Make the current or next wait raise RoundError."""
+        self._stop_reason = reason
+        self._changed.set()
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._stop_reason is not None
+
+    def raise_if_stopped(self) -> None:
+        """Raise RoundError if `stop` has been called."""
+        if self._stop_reason is not None:
+            raise RoundError(self._stop_reason, code="stopped")
+
+    # The exchange with each process.
 
     def owed_by(self, process: Process) -> ExchangeTraffic | None:
         """The exchange for which a process still owes a reply, if any."""
@@ -149,7 +216,7 @@ class Dispatcher:
             self.handle(events.Joined(process, wants_model=stream.wants_model))
             return None
 
-        is_returning = is_same_key(stream.process_key, traffic.process_key)
+        is_returning = stream.has_process_key(traffic.process_key)
         actions = self.handle(events.Joined(process, is_returning, stream.wants_model))
         if events.OfferResume(process) not in actions:
             return None
@@ -197,7 +264,7 @@ class Dispatcher:
         self._measured_at = now
 
         active: list[int] = []
-        for stream in dict.fromkeys(self._streams.values()):
+        for stream in self._streams.joined:
             if stream.transfer.was_active(elapsed_s):
                 active += stream.devices
         self._coordinator.handle(events.Active(active), now)
@@ -207,7 +274,7 @@ class Dispatcher:
         if opened is None:  # the run has ended in the middle of a round
             return
 
-        stream = self._streams[process[0]]
+        stream = self._streams.by_device[process[0]]
         broadcast = opened.broadcast.given_buffers(stream.outbox.buffers_id)
         base = stream.outbox.base_id_for(broadcast)
         self._owed[process] = ExchangeTraffic(
@@ -257,8 +324,3 @@ def _resumed_transfer(
         return "reply"
     can_continue = traffic.broadcast is not None and resume.offset < traffic.down_bytes
     return "download" if can_continue else None
-
-
-def is_same_key(process_key: bytes, other: bytes) -> bool:
-    """Return True if two streams belong to one process. Streams without a key never do."""
-    return bool(process_key) and compare_digest(process_key, other)

@@ -17,8 +17,10 @@ from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ModelDownload, encode_final_model, encode_final_offer, with_last_accepted
-from comlad_server.connections._stream import Stream
-from comlad_server.coordinator import Coordinator
+from comlad_server.connections._refusals import IGNORE_LOST_PEER, Context
+from comlad_server.connections.dispatch import Dispatcher
+from comlad_server.connections.streams import Stream
+from comlad_server.coordinator import Coordinator, events
 from comlad_server.events import Observer
 from comlad_server.events.measurements import FinalModelOffered
 from comlad_server.events.shutdown import DevicesNotified, ServerStaying
@@ -41,12 +43,19 @@ def _encode_downloads(prepared: PreparedRun, models: list[TrainedModel]) -> list
 
 
 class FinalModelSender:
-    """The final model and the best earlier one, for the device processes that ask for it."""
+    """The final model and the best earlier one, for the device processes that ask for it.
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    Such a process gets `Finished` only after it has confirmed the model.
+    """
+
+    def __init__(
+        self, coordinator: Coordinator, dispatcher: Dispatcher, unnotified: "UnnotifiedDevices"
+    ) -> None:
         self.reports: dict[int, MetricReport] = {}  # the devices' metrics of the model, by id
         self.lost_states: set[int] = set()  # the scripts that evaluate it without their state
         self._coordinator = coordinator
+        self._dispatcher = dispatcher
+        self._unnotified = unnotified
         self._last_accepted: Mapping[int, LastAccepted] | None = None
         self._rounds: int | None = None  # the number of rounds that produced the model
         self._round_bytes: int | None = None  # the typical download of a device in the last round
@@ -126,6 +135,28 @@ class FinalModelSender:
 
         self._confirmed.add(stream)
         self.reports = {**reports, **self.reports}  # a device's first report counts
+        self._dispatcher.handle(events.Confirmed(stream.devices))
+        if self._unnotified.finished is not None:
+            self._unnotified.notify_in_background(stream)
+        return True
+
+    async def answer_late_join(
+        self, stream: Stream, context: Context, seen_rounds: int | None
+    ) -> bool:
+        """Send Finished and return True, unless the run continues or the process needs the model.
+
+        `seen_rounds` is from the last `Finished` that the process has received in this run, if any.
+        """
+        finished = self._unnotified.finished
+        if finished is None:
+            return False
+        has_seen_end = seen_rounds == pb.TrainResponse.FromString(finished).finished.rounds
+        if self.is_due(stream) and not has_seen_end:
+            return False
+
+        with IGNORE_LOST_PEER:
+            await context.write(finished)
+            self._unnotified.mark_notified(stream.devices)
         return True
 
     def summary(self) -> FinalModelDelivery | None:

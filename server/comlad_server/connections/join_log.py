@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from comlad.version import __version__
 from comlad_server.connections._duplicates import Duplicate
-from comlad_server.connections._stream import Stream
 from comlad_server.connections.attack_claims import ExpectedAttack
+from comlad_server.connections.streams import Stream
 from comlad_server.events import Observer
 from comlad_server.events.devices import DevicesJoined
 from comlad_server.events.measurements import JoinsChanged, JoinsNotSaved, JoinsSettled

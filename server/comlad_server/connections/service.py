@@ -1,43 +1,126 @@
-"""The gRPC service for devices."""
+"""The gRPC service for devices. Each call starts here, and is either admitted or refused."""
 
-from dataclasses import dataclass
+from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
 import grpc.aio
 
+from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad_server.connections._fetches import FetchCalls
-from comlad_server.connections._handshake import Handshake
-from comlad_server.connections._reports import ReportCalls
+from comlad_server.connections._fetches import Fetches
+from comlad_server.connections._refusals import (
+    IGNORE_LOST_PEER,
+    Context,
+    Refusals,
+    call_bytes,
+)
 from comlad_server.connections._train_call import TrainCall
+from comlad_server.connections.handshake import Handshake
+from comlad_server.ledger.traffic_counter import TrafficCounter
+from comlad_server.security.admission import Peers, abort
+from comlad_server.security.limits import CallLimit
+
+# With its metadata, an honest report of retransmissions has about 100 bytes.
+_MAX_REPORT_BYTES = 512
 
 
-@dataclass(frozen=True, slots=True)
 class TrainingService:
-    """The implementations of the calls in proto/comlad/v1/training.proto."""
+    """Implements the calls in proto/comlad/v1/training.proto."""
 
-    train_call: TrainCall
-    handshake: Handshake  # the start of each Train call
-    fetch_calls: FetchCalls
-    report_calls: ReportCalls
+    def __init__(
+        self,
+        *,
+        peers: Peers,
+        refusals: Refusals,
+        call_limit: CallLimit,
+        traffic: TrafficCounter,
+        handshake: Handshake,
+        train_call: TrainCall,
+        fetches: Fetches,
+    ) -> None:
+        self.handshake = handshake
+        self._peers = peers
+        self._refusals = refusals
+        self._call_limit = call_limit
+        self._traffic = traffic
+        self._train_call = train_call
+        self._fetches = fetches
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the service. Train requests stay encoded until their size is checked."""
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-            "Train": grpc.stream_stream_rpc_method_handler(self.train_call.train),
+            "Train": grpc.stream_stream_rpc_method_handler(self.train),
             "FetchDataset": grpc.unary_stream_rpc_method_handler(
-                self.fetch_calls.fetch_dataset, pb.FetchDatasetRequest.FromString
+                self.fetch_dataset, pb.FetchDatasetRequest.FromString
             ),
             "FetchEstimatorState": grpc.unary_stream_rpc_method_handler(
-                self.fetch_calls.fetch_estimator_state, pb.FetchEstimatorStateRequest.FromString
+                self.fetch_estimator_state, pb.FetchEstimatorStateRequest.FromString
             ),
             "ReportRetransmissions": grpc.unary_unary_rpc_method_handler(
-                self.report_calls.report_retransmissions, pb.ReportRetransmissionsRequest.FromString
+                self.report_retransmissions, pb.ReportRetransmissionsRequest.FromString
             ),
             "ReportFailure": grpc.unary_unary_rpc_method_handler(
-                self.report_calls.report_failure, pb.ReportFailureRequest.FromString
+                self.report_failure, pb.ReportFailureRequest.FromString
             ),
         }
         name = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, methods),))
+
+    async def train(self, _: AsyncIterator[bytes], context: Context) -> None:
+        """Serve the stream of one device process, from its Join until either side ends it."""
+        peer = context.peer()
+        self._traffic.add_call(peer)
+        try:
+            with self._peers.admitted(context, "device") as call:
+                await self._train_call.serve(context, call)
+        except MessageError as error:
+            self._refusals.count_stranger(f"{peer}: {error}")
+            await abort(context, error)
+
+    async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: Context) -> None:
+        """Send a stream's dataset, its index or the final model, depending on the digest."""
+        try:
+            with self._peers.admitted(context, "device") as call, IGNORE_LOST_PEER:
+                await self._fetches.send_dataset(request, context, call)
+        except MessageError as error:
+            if error.code != "stopped":  # a download that timed out came from a known device
+                self._refusals.count_stranger(f"{context.peer()}: FetchDataset: {error}")
+            await self._refusals.refuse(request, context, error)
+
+    async def fetch_estimator_state(
+        self, request: pb.FetchEstimatorStateRequest, context: Context
+    ) -> None:
+        """Send the server's copy of an estimator state to a device that has lost its own."""
+        try:
+            with self._peers.admitted(context, "device") as call, IGNORE_LOST_PEER:
+                await self._fetches.send_state(request, context, call)
+        except MessageError as error:
+            await self._refusals.refuse(request, context, error)
+
+    async def report_retransmissions(
+        self, request: pb.ReportRetransmissionsRequest, context: Context
+    ) -> bytes:
+        """Count lost uplink bytes. Reports from connections that have not joined are ignored."""
+        peer = context.peer()
+        try:
+            self._call_limit.count(peer, "ReportRetransmissions")
+        except MessageError as error:
+            await self._refusals.refuse(request, context, error)
+
+        lost = self._traffic.count_retransmissions(peer, request)
+        if not lost or call_bytes(request, context) > _MAX_REPORT_BYTES:
+            self._refusals.count_unrequested(request, context)
+        return b""
+
+    async def report_failure(self, request: pb.ReportFailureRequest, context: Context) -> bytes:
+        """Record that the training script of a process has ended."""
+        try:
+            self._call_limit.count(context.peer(), "ReportFailure")
+            with self._peers.admitted(context, "device") as call:
+                self.handshake.accept_failure(request, call)
+        except MessageError as error:
+            self._refusals.count_stranger(f"{context.peer()}: ReportFailure: {error}")
+            await self._refusals.refuse(request, context, error)
+        self._refusals.count_unrequested(request, context)
+        return b""

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from comlad_server.connections.assembly import ConnectionParts
+from comlad_server.connections.assembly import Connections
 from comlad_server.event_loop._ending import RunEnding
 from comlad_server.event_loop._record_queue import RecordQueue
 from comlad_server.event_loop._sample_counts import SampleCounts
@@ -31,7 +31,7 @@ class LoopParts:
 
 def create_loop(
     session: Session,
-    connections: ConnectionParts,
+    connections: Connections,
     *,
     hooks: Sequence[RoundHook],
     recorder: RunRecorder,
@@ -44,9 +44,7 @@ def create_loop(
     worker = HookWorker(
         session,
         hooks,
-        channel=connections.channel,
         dispatcher=connections.dispatcher,
-        control=connections.control,
         speed=speed,
         observe=observe,
     )
@@ -54,29 +52,26 @@ def create_loop(
         session,
         recorder,
         worker=worker,
-        checkpoints=connections.checkpoints,
+        feedback=connections.feedback,
         claims=connections.claims,
         traffic=connections.traffic,
         totals=totals,
-        wake=connections.control.wake,
+        wake=connections.dispatcher.wake,
         observe=observe,
     )
     waiter = Waiter(
         coordinator=connections.coordinator,
         dispatcher=connections.dispatcher,
         streams=connections.streams,
-        control=connections.control,
         record_queue=record_queue,
         worker=worker,
         observe=observe,
     )
     rounds = RoundLoop(
         session,
-        channel=connections.channel,
         dispatcher=connections.dispatcher,
         claims=connections.claims,
-        unused=connections.unused,
-        control=connections.control,
+        feedback=connections.feedback,
         waiter=waiter,
         worker=worker,
         record_queue=record_queue,
@@ -90,7 +85,6 @@ def create_loop(
         streams=connections.streams,
         dispatcher=connections.dispatcher,
         claims=connections.claims,
-        control=connections.control,
         waiter=waiter,
         observe=observe,
     )

@@ -12,7 +12,7 @@ from comlad_server.audit import (
     has_same_arithmetic,
     why_tolerance_is_unsafe,
 )
-from comlad_server.connections.hooks import ServerHook
+from comlad_server.connections.handshake import ServerHook
 from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.events import Observer
 from comlad_server.events.defense import AuditFailed

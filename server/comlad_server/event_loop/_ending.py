@@ -3,11 +3,10 @@
 from comlad.errors import MessageError, Status
 from comlad.rounds.stages import TrainedModel
 from comlad.wire import encode_finished
-from comlad_server.connections.control import RunControl
 from comlad_server.connections.device_claims import Claims
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender, UnnotifiedDevices
-from comlad_server.connections.stream_table import StreamTable
+from comlad_server.connections.streams import StreamTable
 from comlad_server.coordinator import events
 from comlad_server.event_loop._waiting import Waiter
 from comlad_server.events import Observer
@@ -28,7 +27,6 @@ class RunEnding:
         streams: StreamTable,
         dispatcher: Dispatcher,
         claims: Claims,
-        control: RunControl,
         waiter: Waiter,
         observe: Observer,
     ) -> None:
@@ -38,7 +36,6 @@ class RunEnding:
         self._streams = streams
         self._dispatcher = dispatcher
         self._claims = claims
-        self._control = control
         self._waiter = waiter
         self._observe = observe
 
@@ -72,7 +69,7 @@ class RunEnding:
         self._dispatcher.handle(events.Published(needs_reports))
         await self._waiter.wait_for_final_model()
         if needs_reports:
-            self._control.raise_if_stopped()
+            self._dispatcher.raise_if_stopped()
 
         if missing := sorted(coordinator.final_missing):
             self._observe(FinalModelUndelivered(devices=missing))

@@ -5,9 +5,7 @@ import math
 import time
 from collections.abc import Iterable, Sequence
 
-from comlad_server.connections.control import RunControl
 from comlad_server.connections.dispatch import Dispatcher
-from comlad_server.connections.round_channel import RoundChannel
 from comlad_server.event_loop.emulated_speed import EmulatedSpeed
 from comlad_server.events import Observer
 from comlad_server.rounds import Announce, Compute, RoundHook, Work
@@ -25,14 +23,12 @@ class HookWorker:
         session: Session,
         hooks: Sequence[RoundHook],
         *,
-        channel: RoundChannel,
         dispatcher: Dispatcher,
-        control: RunControl,
         speed: EmulatedSpeed,
         observe: Observer,
     ) -> None:
         self._hooks = hooks
-        self._control = control
+        self._dispatcher = dispatcher
         self._speed = speed
         self._observe = observe
         self._unfinished: ClosedRound | None = None  # from `round_closed` until `after_close`
@@ -54,7 +50,7 @@ class HookWorker:
         for hook in self._hooks:
             for item in hook.work_before_close():
                 await self._perform(hook, [item])
-                self._control.raise_if_stopped()
+                self._dispatcher.raise_if_stopped()
 
     def round_closed(self, closed: ClosedRound) -> None:
         """Request the states that hooks need, before the devices start the next round."""

@@ -10,7 +10,7 @@ from comlad.problems.model_files import BEST
 from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import CongestionControl
 from comlad.wire import encode_finished
-from comlad_server.connections.assembly import create_parts, create_service
+from comlad_server.connections.assembly import Connections
 from comlad_server.coordinator import events
 from comlad_server.events import Observer
 from comlad_server.events.shutdown import RunFinished, StopRequested, VerdictReached
@@ -42,13 +42,13 @@ class FinishedRunResponder:
         self._observe = observe
         devices = prepared.experiment.devices
         notices = RunNotices(lambda notice: observe(WarningIssued(notice)))
-        parts = create_parts(
+        parts = Connections(
             Session(prepared),
             traffic=TrafficCounter(devices.count),
             join_log=None,
             observe=observe,
         )
-        self._control = parts.control
+        self._dispatcher = parts.dispatcher
         self.lifecycle = parts.lifecycle
         self.unnotified = parts.unnotified
 
@@ -57,7 +57,7 @@ class FinishedRunResponder:
         rounds = summary.rounds
         best_rounds = None if summary.best is None else summary.best.rounds
         parts.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))
-        parts.control.end_rounds()
+        parts.dispatcher.end_rounds()
         parts.traffic.close()  # the summary is final
 
         final = _saved_model(out, rounds) if summary.stopped is None else None
@@ -65,16 +65,14 @@ class FinishedRunResponder:
         if final is not None:  # otherwise, devices are only told that the run is over
             parts.final.publish(prepared, final, best, last_accepted_in(out, rounds))
 
-        self.service = create_service(
+        self.service = parts.create_service(
             prepared,
-            parts,
             run_id=RunInfo.of_summary(summary).id,
             peers=peers,
             hooks=(),
             congestion=CongestionControl(),
             totals=ServerTotals(),
             notices=notices,
-            observe=observe,
         )
 
     def announce(self) -> None:
@@ -85,7 +83,7 @@ class FinishedRunResponder:
 
     def stop(self, reason: str) -> None:
         """Stop waiting for devices."""
-        self._control.stop(reason)
+        self._dispatcher.stop(reason)
         self.unnotified.stop()
         self._observe(StopRequested(reason=reason))
 

@@ -10,7 +10,7 @@ from comlad.errors import Notice, RoundError
 from comlad.problems.datasets import columns_without_scales
 from comlad.rounds import fixed_attackers
 from comlad.system.tcp import CongestionControl
-from comlad_server.connections.assembly import create_parts, create_service
+from comlad_server.connections.assembly import Connections
 from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.event_loop._assembly import create_loop
@@ -86,7 +86,7 @@ class TrainingRun:
             attack=ExpectedAttack(experiment, prepared.objective),
             has_trained=results.rounds > 0,
         )
-        connections = create_parts(
+        connections = Connections(
             session,
             traffic=traffic,
             join_log=self._join_log,
@@ -109,16 +109,14 @@ class TrainingRun:
         ever_banned = {each.device for each in findings if each.is_ban or each.lifts_ban}
         for device in sorted(set(session.totals.excluded) - ever_banned):
             connections.lifecycle.exclude_revoked(device, "its certificate was revoked")
-        self.service = create_service(
+        self.service = connections.create_service(
             prepared,
-            connections,
             run_id=results.run.id,
             peers=peers,
             hooks=hooks,
             congestion=self._congestion,
             totals=results.totals,
             notices=notices,
-            observe=observe,
         )
 
         self._loop_parts = create_loop(
@@ -178,7 +176,7 @@ class TrainingRun:
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""
-        self._connections.control.stop(reason)
+        self._connections.dispatcher.stop(reason)
         self.unnotified.stop()
         self._observe(StopRequested(reason=reason))
         self._loop_parts.worker.stop()
@@ -212,7 +210,7 @@ class TrainingRun:
 
         self._join_log.start()
         self._observe(RunStarted(round=self._session.state.round))
-        self._connections.channel.count_traffic()
+        self._connections.dispatcher.count_traffic()
         self._connections.traffic.save()
         self._results.totals.start_clock()
         self._loop_parts.record_queue.save_after_resume()
@@ -232,7 +230,7 @@ class TrainingRun:
         meantime therefore repeats the evaluation when it resumes.
         """
         await self._loop_parts.record_queue.record_all()
-        self._connections.control.end_rounds()
+        self._connections.dispatcher.end_rounds()
         self._loop_parts.ending.publish_final_model(self._prepared)
         await self._loop_parts.ending.deliver_final_model(needs_reports=True)
 
@@ -266,8 +264,8 @@ class TrainingRun:
 
     def _stop_rounds(self) -> None:
         self._loop_parts.worker.stop()
-        self._connections.control.end_rounds()
-        self._connections.dispatcher.close()
+        self._connections.dispatcher.end_rounds()
+        self._connections.dispatcher.drop_round()
 
     def _close_files(self) -> None:
         self._connections.traffic.close()

@@ -3,6 +3,7 @@
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -14,10 +15,9 @@ from support.samples import small, sparse_payload
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
 from comlad.wire import DECLINED, encode_report
-from comlad_server.connections._fetches import StateRecovery
-from comlad_server.connections._reports import ReportReceiver
-from comlad_server.connections._stream import Stream
-from comlad_server.connections.assembly import ConnectionParts
+from comlad_server.connections._fetches import Fetches
+from comlad_server.connections.assembly import Connections
+from comlad_server.connections.streams import Stream
 from comlad_server.coordinator import events
 from comlad_server.ledger import MessagePart, OutgoingMessage
 from comlad_server.session import OpenRound, Session
@@ -29,16 +29,19 @@ PEER = "ipv4:127.0.0.1:1234"
 async def write(_: bytes) -> None: ...
 
 
-def recovery_of(parts: ConnectionParts) -> StateRecovery:
-    return StateRecovery(
+def fetches_of(parts: Connections) -> Fetches:
+    return Fetches(
         streams=parts.streams,
         dispatcher=parts.dispatcher,
         final=parts.final,
+        datasets=Mock(),
+        downloads=Mock(),
+        traffic=parts.traffic,
         observe=lambda _: None,
     )
 
 
-def connect(*groups: tuple[int, ...]) -> tuple[ConnectionParts, OpenRound, list[Stream]]:
+def connect(*groups: tuple[int, ...]) -> tuple[Connections, OpenRound, list[Stream]]:
     """A round that is open to a stream for each of these groups, all on one connection."""
     session = Session(small(estimator={"kind": "ef21"}, compressor={"kind": "top-k", "keep": 2}))
     connections = parts_of(session)
@@ -47,13 +50,13 @@ def connect(*groups: tuple[int, ...]) -> tuple[ConnectionParts, OpenRound, list[
         connections.lifecycle.join(stream)
     opened = session.open_round()
     opened.estimator_states = {3: STATE}
-    connections.channel.open(opened)
+    connections.dispatcher.open_round(opened)
     return connections, opened, streams
 
 
-def rejection(recovery: StateRecovery, stream: Stream, device: int, plan_id: int) -> MessageError:
+def rejection(fetches: Fetches, stream: Stream, device: int, plan_id: int) -> MessageError:
     with pytest.raises(MessageError) as caught:
-        recovery.recover_state(stream, device, plan_id)
+        fetches.recover_state(stream, device, plan_id)
     return caught.value
 
 
@@ -61,10 +64,8 @@ def test_gives_the_state_of_a_device_of_the_stream() -> None:
     connections, opened, (_, stream) = connect((0,), (1, 3))
     plan_id = opened.plan.plan_id
 
-    assert recovery_of(connections).recover_state(stream, 3, plan_id) == STATE
-    assert (
-        recovery_of(connections).recover_state(stream, 1, plan_id) == {}
-    )  # without accepted reply
+    assert fetches_of(connections).recover_state(stream, 3, plan_id) == STATE
+    assert fetches_of(connections).recover_state(stream, 1, plan_id) == {}  # without accepted reply
     assert opened.cohort.recovered == {1, 3}
 
 
@@ -72,7 +73,7 @@ def test_gives_the_state_of_a_device_of_the_stream() -> None:
 def test_denies_the_state_of_a_device_elsewhere(device: int) -> None:
     connections, opened, (stream, _) = connect((1, 3), (0,))
 
-    error = rejection(recovery_of(connections), stream, device, opened.plan.plan_id)
+    error = rejection(fetches_of(connections), stream, device, opened.plan.plan_id)
 
     assert (error.key, error.status) == ("device_id", Status.PERMISSION_DENIED)
     assert not opened.cohort.recovered
@@ -105,29 +106,29 @@ def test_gives_the_state_for_the_open_plan_only() -> None:
     connections, opened, (stream, _) = connect((1, 3), (0,))
     other = opened.plan.plan_id ^ 1
 
-    assert rejection(recovery_of(connections), stream, 3, other).key == "plan_id"
+    assert rejection(fetches_of(connections), stream, 3, other).key == "plan_id"
 
-    connections.channel.close()
+    connections.dispatcher.close_round()
 
     assert (
-        rejection(recovery_of(connections), stream, 3, other ^ 1).status
+        rejection(fetches_of(connections), stream, 3, other ^ 1).status
         is Status.FAILED_PRECONDITION
     )
 
 
 def test_gives_the_state_once_to_each_stream() -> None:
     connections, opened, (stream,) = connect((1, 3))
-    recovery = recovery_of(connections)
-    recovery.recover_state(stream, 3, opened.plan.plan_id)
+    fetches = fetches_of(connections)
+    fetches.recover_state(stream, 3, opened.plan.plan_id)
     opened.replies.plan = replace(opened.plan, plan_id=7)  # the next round changes nothing
 
-    assert rejection(recovery, stream, 3, 7).status is Status.ALREADY_EXISTS
+    assert rejection(fetches, stream, 3, 7).status is Status.ALREADY_EXISTS
 
     connections.lifecycle.leave(stream)
-    assert rejection(recovery, stream, 3, 7).status is Status.PERMISSION_DENIED
+    assert rejection(fetches, stream, 3, 7).status is Status.PERMISSION_DENIED
     connections.lifecycle.join(restarted := Stream((1, 3), write, PEER))
 
-    assert recovery.recover_state(restarted, 3, 7) == STATE
+    assert fetches.recover_state(restarted, 3, 7) == STATE
 
 
 def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:
@@ -135,11 +136,11 @@ def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:
     connections.lifecycle.join(new := Stream((3,), write, PEER), replace=True)
 
     connections.lifecycle.revoke(old, MessageError("revoked"))
-    connections.lifecycle.cut_off(old, "too many stray messages")
+    connections.lifecycle.cut_off(old)
     connections.lifecycle.leave(old)
 
     assert [*connections.streams.joined] == [new]
-    assert recovery_of(connections).recover_state(new, 3, opened.plan.plan_id) == STATE
+    assert fetches_of(connections).recover_state(new, 3, opened.plan.plan_id) == STATE
 
 
 def test_charges_a_call_outside_the_stream_to_its_device() -> None:
@@ -164,10 +165,10 @@ def test_cuts_off_replies_between_rounds_unless_they_are_late(is_late: bool) -> 
     connections.streams.mark_ready(stream)
     if is_late:
         stream.rejections.round_sent()
-    connections.channel.close()
+    connections.dispatcher.close_round()
 
     with nullcontext() if is_late else raises("unexpected", error=MessageError):
-        connections.channel.receive(stream, b"")
+        connections.receiver.receive(stream, b"")
 
 
 def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,12 +177,12 @@ def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.Mo
     now = 0.0
     monkeypatch.setattr(connections.dispatcher, "_clock", lambda: now)
     monkeypatch.setattr(opened.inbox, "receive", lambda *_: [])
-    connections.channel.open(opened)
+    connections.dispatcher.open_round(opened)
     for stream in (one, both, one):  # a reply in two chunks, and one between them
         now += 1
-        connections.channel.receive(stream, b"")
+        connections.receiver.receive(stream, b"")
     connections.coordinator.handle(events.Rejected(1, "too long"))
-    connections.channel.receive(one, b"")
+    connections.receiver.receive(one, b"")
 
     assert opened.reply_seconds == {(1,): 3, (0, 2): 2}
 
@@ -190,7 +191,7 @@ def test_measures_no_time_in_other_rounds() -> None:
     connections, opened, (stream,) = connect((0,))
     opened.is_measured = False
 
-    connections.channel.receive(
+    connections.receiver.receive(
         stream, reply_to(opened.plan, [sparse_payload(6, np.arange(2), np.ones(2, np.float32))])
     )
 
@@ -217,11 +218,11 @@ def test_awaits_devices_that_have_left_only_in_an_outage(
     for stream in streams:
         connections.lifecycle.join(stream)
         connections.lifecycle.set_ready(stream)
-    connections.channel.open(session.open_round())
+    connections.dispatcher.open_round(session.open_round())
 
     for stream in streams[:2]:
         if is_cut_off:
-            connections.lifecycle.cut_off(stream, "for a test")
+            connections.lifecycle.cut_off(stream)
         connections.lifecycle.leave(stream)
         connections.dispatcher.handle(events.Tick())
 
@@ -229,7 +230,7 @@ def test_awaits_devices_that_have_left_only_in_an_outage(
 
 
 def join_status(
-    connections: ConnectionParts, stream: Stream, *, replace: bool = False
+    connections: Connections, stream: Stream, *, replace: bool = False
 ) -> Status | None:
     try:
         connections.lifecycle.join(stream, replace=replace)
@@ -268,7 +269,7 @@ def test_without_a_certificate_a_process_replaces_only_its_own_streams() -> None
 def test_a_stream_that_was_cut_off_locks_out_only_its_own_devices() -> None:
     connections, _, (stream,) = connect((1, 3))
 
-    connections.lifecycle.cut_off(stream, "too many stray messages")
+    connections.lifecycle.cut_off(stream)
 
     assert join_status(connections, Stream((3,), write)) is Status.UNAVAILABLE
     assert join_status(connections, Stream((2,), write)) is None
@@ -280,27 +281,18 @@ def test_a_device_without_a_script_cannot_decline(monkeypatch: pytest.MonkeyPatc
     connections.lifecycle.set_ready(stream)
 
     with pytest.raises(MessageError, match="only a training script"):
-        connections.channel.receive(stream, DECLINED)
+        connections.receiver.receive(stream, DECLINED)
 
 
 def test_a_device_reports_once_and_only_on_rounds_that_have_started() -> None:
     connections, _, (stream,) = connect((1,))
-    reports = ReportReceiver(
-        claims=connections.claims,
-        final=connections.final,
-        unnotified=connections.unnotified,
-        dispatcher=connections.dispatcher,
-        traffic=connections.traffic,
-        call_limit=connections.call_limit,
-        control=connections.control,
-    )
-    reports.receive(stream, encode_report(0, [{"loss": 1.0}]))
+    connections.receiver.receive(stream, encode_report(0, [{"loss": 1.0}]))
 
     for round in (0, 1):
         with raises("unexpected", "round", error=MessageError):
-            reports.receive(stream, encode_report(round, [{"loss": 2.0}]))
+            connections.receiver.receive(stream, encode_report(round, [{"loss": 2.0}]))
     newer = Stream((1,), write)
     connections.lifecycle.join(newer, replace=True)
-    reports.receive(newer, encode_report(0, [{"loss": 3.0}]))
+    connections.receiver.receive(newer, encode_report(0, [{"loss": 3.0}]))
 
     assert connections.claims.take_reports()[1].metrics == {"loss": 1.0}

@@ -13,9 +13,8 @@ from support.samples import small
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad_server.connections._stream import Stream
-from comlad_server.connections._transfer import TransferCounter
 from comlad_server.connections.dispatch import Dispatcher, ExchangeTraffic
+from comlad_server.connections.streams import Stream, StreamTable, TransferCounter
 from comlad_server.coordinator import events
 from comlad_server.messages import Broadcast
 from comlad_server.rounds import RoundOutcome
@@ -51,10 +50,15 @@ class Server:
         self._session = Session(prepared)
         self.coordinator = self._session.coordinator
         self.now = 0.0
-        self.wake = Mock()
+        self._table = StreamTable(self.coordinator)
         self.streams: dict[int, RecordingStream] = {}
         self.dispatcher = Dispatcher(
-            self.coordinator, self.streams, Mock(), wake=self.wake, clock=lambda: self.now
+            self.coordinator,
+            self._table,
+            Mock(),
+            self._session.downloads,
+            call_limit=Mock(),
+            clock=lambda: self.now,
         )
         for device in range(5):
             self.join(device)
@@ -63,7 +67,7 @@ class Server:
 
     def _open(self) -> OpenRound:
         opened = self._session.open_round()
-        self.dispatcher.open(opened)
+        self.dispatcher.open_round(opened)
         self.dispatcher.handle(events.Tick())
         return opened
 
@@ -73,7 +77,7 @@ class Server:
         session.begin_closing(self.opened)
         state = replace(session.state, round=session.state.round + 1)
         session.finish_closing(self.opened, state, RoundOutcome(skipped="no vectors"))
-        self.dispatcher.close()
+        self.dispatcher.close_round()
         self.opened = self._open()
 
     def owed_by(self, device: int) -> ExchangeTraffic:
@@ -88,10 +92,12 @@ class Server:
             self.dispatcher.replied((device,))
 
     def leave(self, device: int) -> None:
-        self.dispatcher.handle(events.Left(self.streams.pop(device).devices))
+        self.dispatcher.handle(events.Left((device,)))
+        self._table.remove(self.streams.pop(device))
 
     def join(self, device: int, key: bytes = KEY) -> pb.Resume | None:
         self.streams[device] = RecordingStream(device, key)
+        self._table.add(self.streams[device])
         return self.dispatcher.joined(self.streams[device])
 
     def waits_for(self, seconds: int, each_second: Callable[[], None]) -> float:
@@ -119,15 +125,16 @@ def test_sends_a_busy_process_no_round_until_it_replies() -> None:
     assert len(server.streams[0].rounds) == 4
 
 
-def test_wakes_the_round_loop_only_if_the_round_may_close() -> None:
+def test_wakes_the_round_loop_only_if_the_round_may_close(monkeypatch: pytest.MonkeyPatch) -> None:
     server = Server()
-    server.wake.reset_mock()
+    wake = Mock()
+    monkeypatch.setattr(server.dispatcher, "wake", wake)
 
     server.reply(0, 1)
-    server.wake.assert_not_called()
+    wake.assert_not_called()
 
     server.reply(2, 3, 4)
-    server.wake.assert_called()
+    wake.assert_called()
 
 
 class TestSignsOfLife:

@@ -10,9 +10,9 @@ from support.simulated_clock import FakeClock
 
 from comlad.errors import MessageError, Status
 from comlad.experiment import read_experiment
-from comlad_server.connections._stream import Stream
 from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
+from comlad_server.connections.streams import Stream
 from comlad_server.session import Session
 from comlad_server.setup import prepare
 from comlad_server.storage.join_file import JoinFile

@@ -11,7 +11,7 @@ from support.cluster import PATIENCE_S
 from support.simulated_clock import simulate
 
 from comlad_server.connections import ending
-from comlad_server.connections._stream import Stream
+from comlad_server.connections.streams import Stream
 from comlad_server.events import Event
 
 

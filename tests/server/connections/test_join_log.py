@@ -16,9 +16,9 @@ from comlad.wire import ProgramClaim, Role
 from comlad_server.advice import RunAdvisor
 from comlad_server.advice._during._joins import JoinReview
 from comlad_server.connections._duplicates import Duplicate
-from comlad_server.connections._stream import Stream
 from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
+from comlad_server.connections.streams import Stream
 from comlad_server.event_log import EventLog
 from comlad_server.events import fan_out
 from comlad_server.records import JoinedDevices, VersionMismatch, joins_by_device

@@ -9,6 +9,7 @@ import pytest
 from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
 from comlad.experiment import read_experiment
 from comlad_server.connections.dispatch import Dispatcher
+from comlad_server.connections.streams import StreamTable
 from comlad_server.coordinator import events
 from comlad_server.records import RoundRecord
 from comlad_server.session import Session
@@ -25,11 +26,18 @@ class VirtualServer:
         self._session = Session(prepare(read_experiment(schedule.tables())))
         self._coordinator = self._session.coordinator
 
-        streams = {device: self._stream(device) for device in range(len(schedule.compute_s))}
+        streams = StreamTable(self._coordinator)
         self._dispatcher = Dispatcher(
-            self._coordinator, streams, Mock(), wake=lambda: None, clock=lambda: self._now
+            self._coordinator,
+            streams,
+            Mock(),
+            self._session.downloads,
+            call_limit=Mock(),
+            clock=lambda: self._now,
         )
-        for stream in streams.values():
+        for device in range(len(schedule.compute_s)):
+            stream = self._stream(device)
+            streams.add(stream)
             self._dispatcher.joined(stream)
             self._dispatcher.ready(stream, resume=None)
 
@@ -39,12 +47,12 @@ class VirtualServer:
         while not session.progress.is_over:
             assert events.MayOpen() in self._dispatcher.handle(events.Tick())
             opened = session.open_round()
-            self._dispatcher.open(opened)
+            self._dispatcher.open_round(opened)
             while events.MayClose() not in self._dispatcher.handle(events.Tick()):
                 self._advance()
 
             closed = session.close_round(opened)
-            self._dispatcher.close()
+            self._dispatcher.close_round()
             records.append(session.recording.record(closed, simulated_seconds=self._now))
         return records
 

@@ -1,7 +1,6 @@
 """The strangers and bytes that each RPC adds to a run's totals, tested without sockets."""
 
 import asyncio
-from operator import attrgetter
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -14,9 +13,8 @@ from comlad.errors import MessageError
 from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter, TcpInfo
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_join
-from comlad_server.connections._fetches import FetchCalls, StateRecovery
-from comlad_server.connections._stream import Stream
-from comlad_server.connections.assembly import create_service
+from comlad_server.connections._fetches import Fetches
+from comlad_server.connections.streams import Stream
 from comlad_server.ledger import Purpose, total_of
 from comlad_server.security.admission import Peers
 from comlad_server.session import Session
@@ -33,16 +31,14 @@ class Server:
     def __init__(self) -> None:
         self.totals = ServerTotals()
         self.connections = parts_of(Session(PREPARED))
-        self.service = create_service(
+        self.service = self.connections.create_service(
             PREPARED,
-            self.connections,
             run_id="",
             peers=Peers(),
             hooks=(),
             congestion=CongestionControl(),
             totals=self.totals,
             notices=Mock(),
-            observe=lambda _: None,
         )
         self.stream = Stream((1, 3), AsyncMock(), PEER)
         self.connections.streams.add(self.stream)
@@ -60,9 +56,9 @@ def call_from(peer: str = PEER) -> Mock:
 @pytest.mark.parametrize(
     ("method", "message"),
     [
-        ("train_call.train", None),
-        ("fetch_calls.fetch_dataset", pb.FetchDatasetRequest(token=b"unknown")),
-        ("report_calls.report_failure", pb.ReportFailureRequest()),
+        ("train", None),
+        ("fetch_dataset", pb.FetchDatasetRequest(token=b"unknown")),
+        ("report_failure", pb.ReportFailureRequest()),
     ],
 )
 def test_counts_a_refused_caller_as_one_stranger(method: str, message: Any) -> None:
@@ -71,7 +67,7 @@ def test_counts_a_refused_caller_as_one_stranger(method: str, message: Any) -> N
         context = call_from()
         context.read.return_value = encode_join([99])
 
-        await attrgetter(method)(server.service)(message, context)
+        await getattr(server.service, method)(message, context)
 
         context.abort.assert_awaited_once()
         assert server.totals.strangers == 1
@@ -83,14 +79,14 @@ def test_a_device_whose_download_times_out_is_not_a_stranger(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     timeout = MessageError("the download is too slow", code="stopped")
-    monkeypatch.setattr(FetchCalls, "_send_dataset", AsyncMock(side_effect=timeout))
+    monkeypatch.setattr(Fetches, "send_dataset", AsyncMock(side_effect=timeout))
 
     async def run() -> None:
         server = Server()
         context = call_from()
         request = pb.FetchDatasetRequest(token=server.stream.token)
 
-        await server.service.fetch_calls.fetch_dataset(request, context)
+        await server.service.fetch_dataset(request, context)
 
         context.abort.assert_awaited_once()
         assert server.totals.strangers == 0
@@ -100,14 +96,14 @@ def test_a_device_whose_download_times_out_is_not_a_stranger(
 
 def test_charges_a_state_download_to_its_device(monkeypatch: pytest.MonkeyPatch) -> None:
     vector = np.ones(10_000)
-    monkeypatch.setattr(StateRecovery, "recover_state", lambda *_: {"momentum": vector})
+    monkeypatch.setattr(Fetches, "recover_state", lambda *_: {"momentum": vector})
 
     async def run() -> None:
         server = Server()
         context = call_from()
         request = pb.FetchEstimatorStateRequest(token=server.stream.token, device_id=3)
 
-        await server.service.fetch_calls.fetch_estimator_state(request, context)
+        await server.service.fetch_estimator_state(request, context)
 
         sizes = [len(call.args[0]) for call in context.write.await_args_list]
         counts = server.connections.traffic.unrecorded()[Purpose.RECOVERY].devices
@@ -133,7 +129,7 @@ def test_counts_the_retransmissions_only_of_a_joined_connection(
         traffic = server.connections.traffic
         traffic.add(server.stream)
 
-        await server.service.report_calls.report_retransmissions(report, call_from(peer))
+        await server.service.report_retransmissions(report, call_from(peer))
         traffic.close()
 
         total = total_of(traffic.unrecorded(), devices=5)

@@ -10,7 +10,7 @@ from comlad.rounds.stages import Downlink, SentModel
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_checkpoints
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
-from comlad_server.connections._stream import Stream
+from comlad_server.connections.streams import Stream
 from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast
 

@@ -29,7 +29,7 @@ def queue_of(
         session,
         files,
         worker=Mock(),
-        checkpoints=Mock(announce=announced.append),
+        feedback=Mock(announce_checkpoints=announced.append),
         claims=Mock(),
         traffic=Mock(),
         totals=totals,

@@ -8,7 +8,7 @@ from support.simulated_clock import simulate
 
 from comlad.system.tcp import ConnectionIndex, TcpCounter, TcpInfo
 from comlad.v1 import training_pb2 as pb
-from comlad_server.connections._stream import Stream
+from comlad_server.connections.streams import Stream
 from comlad_server.ledger import (
     Account,
     ByteCount,
