@@ -23,7 +23,7 @@ from comlad.rounds.stages import Downlink
 from comlad_device.connection.round_decoder import BufferCopy, ModelMismatchError, RoundDecoder
 from comlad_server.ledger import DownloadPurposes
 from comlad_server.messages import Broadcast
-from comlad_server.messages._buffer_fields import BufferEncoder
+from comlad_server.messages._broadcast import BufferEncoder
 from comlad_server.rounds._buffers import next_buffers
 
 B = 1000
