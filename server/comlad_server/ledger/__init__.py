@@ -7,10 +7,10 @@ Bytes pass through these modules in order:
     traffic_counter  follows the connections of a server; `_meter` reads the kernel's counters
     _losses          checks the devices' reports of lost uplink bytes
     interfaces       adds the packet headers, for --count-link
-    _byte_count      collects the bytes of one round
+    _byte_count      collects the bytes of one round, and itemizes their protocol overhead
     _accounts        the same bytes as values, in the form of the result files
     _ledger          adds up the rounds; every report reads its summary
-    _figures         the medians over devices, which f devices cannot distort
+    _figures         the medians over devices, which f devices cannot distort, and savings
 
 Only a networked server imports `traffic_counter` and `interfaces`, which use sockets.
 """
@@ -33,16 +33,25 @@ from comlad_server.ledger._accounts import (
 )
 from comlad_server.ledger._byte_count import (
     ByteCount,
+    Framing,
     MessageCounter,
     MessagePart,
     OutgoingMessage,
+    Overhead,
     group_by_message_size,
+    overhead,
 )
 from comlad_server.ledger._downloads import DownloadPurposes
-from comlad_server.ledger._figures import ConfiguredAttackers, Figure, Figures, RoundRoles, medians
+from comlad_server.ledger._figures import (
+    ConfiguredAttackers,
+    Figure,
+    Figures,
+    RoundRoles,
+    float32_round_bytes,
+    medians,
+    two_way_saving,
+)
 from comlad_server.ledger._ledger import Ledger, TrafficSummary
-from comlad_server.ledger._overhead import Framing, Overhead, overhead
-from comlad_server.ledger._saving import float32_round_bytes, two_way_saving
 
 __all__ = [
     "DIRECTIONS",

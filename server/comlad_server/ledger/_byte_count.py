@@ -3,15 +3,20 @@
 A stream is the gRPC stream of one device process, identified by the ids of its devices. If it has
 one device, all its bytes count for that device. Otherwise, each device's own section of a message
 counts for the device, and the shared remainder counts for the stream.
+
+Messages, frames and packets are counted too, so that `overhead` can itemize the transport's bytes.
 """
 
+import math
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import NamedTuple, Protocol, TypeVar
 
 import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from comlad_server.ledger._accounts import (
@@ -19,19 +24,30 @@ from comlad_server.ledger._accounts import (
     LAYERS,
     Account,
     Accounts,
+    Bytes,
     Direction,
     Layer,
     Purpose,
     StreamBytes,
     total_of,
 )
-from comlad_server.ledger._overhead import Framing, frame_count
 
 T = TypeVar("T")
 _Stream = tuple[int, ...]
 
 _SHAPE = (len(DIRECTIONS), len(LAYERS))
 _MESSAGE_LAYERS = 2  # payload and message, which are always counted
+
+# By direction: the numbers of "messages", "frames" and "packets", and the "retransmitted" bytes.
+Framing = Mapping[str, Mapping[str, int]]
+
+# In bytes: the flag and length before each gRPC message (gRPC over HTTP/2, "Requests"), and the
+# header of an HTTP/2 frame (RFC 9113, section 4.1).
+_GRPC_PREFIX_BYTES = 5
+_FRAME_HEADER_BYTES = 9
+# The largest frames that the server and a device accept, by direction. Flow control may divide a
+# message into more frames than its size requires.
+_MAX_FRAME_BYTES = (2**14, 2**22)
 
 
 class MessagePart(NamedTuple):
@@ -98,7 +114,7 @@ class ByteCount:
         """
         framing = self._up if direction is Direction.UP else self._down
         framing["messages"] += len(streams)
-        framing["frames"] += len(streams) * frame_count(direction, size)
+        framing["frames"] += len(streams) * _frame_count(direction, size)
         self._counts[purpose].add_message(direction, streams, size, payload, parts)
 
     def move_upload(
@@ -271,3 +287,57 @@ def _by_name(values: list[list[T]]) -> dict[str, dict[str, T]]:
         "up": dict(zip(LAYERS, up, strict=False)),
         "down": dict(zip(LAYERS, down, strict=False)),
     }
+
+
+class Overhead(Struct, frozen=True, omit_defaults=True):
+    """The bytes that transport adds to the messages of one direction, by cause."""
+
+    messages: int  # the number of messages
+    grpc_prefix: int
+    http2_frames: int
+    rest: int
+    estimated: list[str] = []  # the names of the fields that are estimates
+    retransmitted: int | None = None  # as devices report it; None for the downlink
+    packets: int | None = None  # the number of packets; None unless link bytes were counted
+    packet_headers: int | None = None
+
+
+def overhead(counts: Bytes, framing: Framing) -> dict[str, Overhead]:
+    """The overhead of each direction; empty if TCP bytes were not counted.
+
+    `rest` covers call and chunk headers, HTTP/2 acknowledgments, settings, pings, TLS, incomplete
+    messages and downlink retransmissions.
+    """
+    result = {}
+    for direction, layers in counts.items():
+        if "tcp" not in layers:
+            continue
+        framing_counts = framing.get(direction, {})
+        messages = framing_counts.get("messages", 0)
+        retransmitted = framing_counts.get("retransmitted", 0)
+        prefix_bytes = _GRPC_PREFIX_BYTES * messages
+        header_bytes = _FRAME_HEADER_BYTES * framing_counts.get("frames", 0)
+        kernel_tcp_bytes = layers["tcp"] - retransmitted  # without the devices' claimed losses
+
+        causes = Overhead(
+            messages=messages,
+            grpc_prefix=prefix_bytes,
+            http2_frames=header_bytes,
+            rest=kernel_tcp_bytes - layers["message"] - prefix_bytes - header_bytes,
+            estimated=["http2_frames", "rest"],
+            retransmitted=retransmitted if direction == "up" else None,
+        )
+        if "link" in layers:
+            causes = replace(
+                causes,
+                packets=framing_counts.get("packets", 0),
+                packet_headers=layers["link"] - layers["tcp"],
+                estimated=[*causes.estimated, "packets", "packet_headers"],
+            )
+        result[direction] = causes
+    return result
+
+
+def _frame_count(direction: Direction, size: int) -> int:
+    """The smallest number of HTTP/2 frames that can carry a message of `size` bytes."""
+    return math.ceil((size + _GRPC_PREFIX_BYTES) / _MAX_FRAME_BYTES[direction])

@@ -34,6 +34,7 @@ _Mask = NDArray[np.bool_]
 _PAYLOAD = int(Layer.PAYLOAD)
 _MESSAGE = int(Layer.MESSAGE)
 _TCP = int(Layer.TCP)
+_FLOAT32_BYTES = 4
 # The purposes that can take the place of a round's regular messages.
 _IRREGULAR = (Purpose.SETUP, Purpose.RECOVERY)
 
@@ -58,6 +59,19 @@ def medians(figures: Figures) -> dict[str, dict[str, float]]:
         direction: {layer: figure.median for layer, figure in layers.items()}
         for direction, layers in figures.items()
     }
+
+
+def float32_round_bytes(parameters: float) -> float:
+    """The payload of one device in an uncompressed round: the model down, and an update up."""
+    return 2 * _FLOAT32_BYTES * parameters
+
+
+def two_way_saving(float32_bytes: float, real_bytes: float) -> float:
+    """Return how many times more bytes float32 takes than a run; NaN if the run has no bytes.
+
+    Both counts must cover both directions, and the same devices and rounds.
+    """
+    return float32_bytes / real_bytes if real_bytes else math.nan
 
 
 class RoundRoles(NamedTuple):

@@ -17,8 +17,8 @@ from comlad_server.ledger._accounts import (
     add_bytes,
     total_of,
 )
+from comlad_server.ledger._byte_count import Framing, Overhead, overhead
 from comlad_server.ledger._figures import DeviceCosts, Figures, RoundRoles
-from comlad_server.ledger._overhead import Framing, Overhead, overhead
 
 
 class TrafficSummary(Struct, frozen=True):

@@ -79,7 +79,7 @@ class TrafficCounter:
         self._saved: Accounts | None = None
         self._links = links
         self._outside = ByteCount(devices)  # the bytes outside of rounds
-        self._current = self._outside  # the byte count of the open round, if there is one
+        self._open_round: ByteCount | None = None
         self._rounds_without_record: dict[int, ByteCount] = {}
         self._has_had_round = False
 
@@ -98,12 +98,12 @@ class TrafficCounter:
 
     def begin_round(self, round: int, byte_count: ByteCount) -> None:
         """Charge traffic to this round from now on."""
-        self._current = byte_count
+        self._open_round = byte_count
         self._has_had_round = True
         self._rounds_without_record[round] = byte_count
 
-    def count(self, streams: Iterable[CountedStream], byte_count: ByteCount | None = None) -> None:
-        """Read the connections of these streams, by default for the open round.
+    def count(self, streams: Iterable[CountedStream]) -> None:
+        """Read the connections of these streams.
 
         Any other connection is read too if it has carried a message, so that no record has message
         bytes without their TCP bytes.
@@ -112,11 +112,11 @@ class TrafficCounter:
         self._unread_peers.clear()
         for peer in peers:
             if connection := self._connections.get(peer):
-                self._read(connection, byte_count)
+                self._read(connection)
 
     def end_round(self) -> None:
         """Charge traffic to no round until the next one opens."""
-        self._current = self._outside
+        self._open_round = None
 
     def forget_round(self, round: int) -> None:
         """Forget a round whose record now contains its bytes."""
@@ -162,7 +162,7 @@ class TrafficCounter:
         connection.streams.discard(stream)
         if connection.streams:
             self._set_owners(connection, self._owners_of(connection.streams))
-        if stream in connection.ready and self._current is not self._outside:
+        if stream in connection.ready and self._open_round is not None:
             connection.purpose = Purpose.RECOVERY
         connection.ready.discard(stream)
         if not connection.ready:
@@ -171,9 +171,9 @@ class TrafficCounter:
 
     # Messages and calls.
 
-    def counter(self, stream: CountedStream, byte_count: ByteCount | None = None) -> MessageCounter:
-        """Return the counter for a stream's messages, by default those of the open round."""
-        byte_count = byte_count or self._current
+    def counter(self, stream: CountedStream) -> MessageCounter:
+        """Return the counter for a stream's messages, which charges the open round, if any."""
+        byte_count = self._open_round or self._outside
         connection = self._connections.get(stream.peer)
         if connection is None:
             return byte_count
@@ -185,7 +185,7 @@ class TrafficCounter:
         if connection := self._connections.get(peer):
             connection.meter.hold(message)
         else:
-            message.add_to(self._current)
+            message.add_to(self._open_round or self._outside)
 
     def note(self, peer: str, direction: Direction, purpose: Purpose, size: int) -> None:
         """Give a purpose to `size` bytes that are counted only at the TCP and link layers."""
@@ -213,7 +213,7 @@ class TrafficCounter:
         meter = connection.meter
         lost = self._losses.accept(meter.devices[0], meter.tcp, report)
         meter.add_lost_bytes(lost)
-        if connection.ready and self._has_had_round and self._current is self._outside:
+        if connection.ready and self._has_had_round and self._open_round is None:
             meter.note(Direction.UP, Purpose.ROUNDS, lost)  # the report has outlasted its round
         return lost
 
@@ -302,14 +302,13 @@ class TrafficCounter:
         if self._links is not None:
             self._links.add(connection.meter.tcp)
 
-    def _read(self, connection: _Connection, byte_count: ByteCount | None = None) -> None:
+    def _read(self, connection: _Connection) -> None:
         if not connection.ready:
             connection.meter.read_into(self._outside, connection.purpose)
-            return
-
-        byte_count = byte_count or self._current
-        purpose = Purpose.SETUP if byte_count is self._outside else Purpose.ROUNDS
-        connection.meter.read_into(byte_count, purpose)
+        elif self._open_round is None:
+            connection.meter.read_into(self._outside, Purpose.SETUP)
+        else:
+            connection.meter.read_into(self._open_round, Purpose.ROUNDS)
 
     def _release_if_closed(self, peer: str) -> None:
         connection = self._connections[peer]
