@@ -39,12 +39,11 @@ from comlad_server.security.slots import ConnectionSlots
 from comlad_server.setup import PreparedRun, with_earlier_scales
 from comlad_server.storage.checkpoints import (
     Checkpoint,
-    Checkpoints,
     find_checkpoint,
     with_checkpoint_scales,
 )
 from comlad_server.storage.output_directory import finished_summary
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
@@ -139,18 +138,19 @@ async def serve(
             await endpoint.stay_for(responder.unnotified)
             return earlier_summary
 
-        results = Results(
-            options.out, experiment, checkpoint, resume=options.resume, overwrite=options.overwrite
+        results = ResultFiles(
+            options.out,
+            prepared,
+            checkpoint,
+            resume=options.resume,
+            overwrite=options.overwrite,
+            checkpoint_every=options.checkpoint_every,
         )
         del checkpoint  # the session frees its models
         with results:  # unlocks the directory before --stay
-            checkpoints = Checkpoints(
-                options.out, prepared, every=options.checkpoint_every, start=results.rounds
-            )
             run = TrainingRun(
                 prepared,
                 results,
-                checkpoints,
                 observe,
                 peers,
                 start_notices=start_notices,

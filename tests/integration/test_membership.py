@@ -25,7 +25,7 @@ from comlad_lab.engines.replay import replay_run
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.records import RunReader
 from comlad_server.setup import PreparedRun, prepare, with_device_data
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 
 pytestmark = pytest.mark.integration
 
@@ -121,7 +121,7 @@ def test_a_replay_and_a_report_follow_the_changes(changes: dict[str, Any]) -> No
 
 
 def test_a_change_before_the_first_checkpoint_keeps_the_id_of_the_run(tmp_path: Path) -> None:
-    with Results(tmp_path / "out", prepared(1, FIVE).experiment, resume=True) as crashed:
+    with ResultFiles(tmp_path / "out", prepared(1, FIVE), resume=True) as crashed:
         run_id = crashed.run.id
 
     assert resume(prepared(1, CHANGED), out="out")["run_id"] == run_id

@@ -29,7 +29,7 @@ from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.events import Event
 from comlad_server.events.startup import ServerListening
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 
 try:
     check_requirements()
@@ -148,7 +148,7 @@ class TestBytesByLayer:
 
 @pytest.mark.long
 def test_gives_the_results_of_the_simulation(run: Run, tmp_path: Path) -> None:
-    with Results(tmp_path, run.prepared.experiment) as results:
+    with ResultFiles(tmp_path, run.prepared) as results:
         alone = run_inprocess(run.prepared, results, RunSettings()).to_json()
 
     assert run.summary["model_sha256"] == alone["model_sha256"]

@@ -219,7 +219,7 @@ def test_a_report_cannot_fail_a_run_whose_devices_have_nothing_to_evaluate(round
         while not session.progress.is_over:
             simulation.record(simulation.run_round())
     if round == session.progress.rounds:
-        session.recording.add_final_reports(lie)
+        session.progress.add_final_reports(lie)
 
     assert session_summary(session)["verdict"]["kind"] == "trained"
 

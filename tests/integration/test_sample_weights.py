@@ -17,7 +17,7 @@ from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import read_participation
 from comlad_server.setup import PreparedRun, describe_run, prepare, with_device_data
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 
 pytestmark = pytest.mark.integration
 
@@ -56,7 +56,7 @@ def replayed(experiment: PreparedRun, out: Path, rounds: int) -> str:
     """The digest of the model of an in-process run with the participation of the run in `out`."""
     with (out / "rounds.jsonl").open() as lines:
         participation = read_participation(lines, 4, rounds)
-    with Results(out.parent / "replayed", experiment.experiment) as results:
+    with ResultFiles(out.parent / "replayed", experiment) as results:
         settings = RunSettings(participation=participation)
         model: str = run_inprocess(experiment, results, settings).to_json()["model_sha256"]
     return model

@@ -6,6 +6,9 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
+from comlad_server.audit._tracked_states import TrackedStates
+from comlad_server.coordinator._state_wait import StateWait
+
 from comlad.rounds import Devices
 from comlad.rounds.stages import OverlappedStart
 from comlad.wire import parse_ready
@@ -30,7 +33,7 @@ from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.records import Finding, read_traffic_file
 from comlad_server.security.limits import DownloadLimit
 from comlad_server.storage.join_file import JoinFile
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 
 _Patch = AbstractContextManager[object]
 
@@ -271,10 +274,10 @@ def _listed_attackers_count() -> _Patch:
 def _bytes_lost_at_resume() -> _Patch:
     """A resumed server forgets the bytes of the rounds that it repeats."""
 
-    def only_saved(results: Results, _: int) -> Any:
+    def only_saved(results: ResultFiles, _: int) -> Any:
         return read_traffic_file(results.directory) or {}
 
-    return patch.object(Results, "_unrecorded_after_restart", only_saved)
+    return patch.object(ResultFiles, "_unrecorded_after_restart", only_saved)
 
 
 def _rejoins_saved_only_at_end() -> _Patch:

@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from comlad_server.event_loop._record_queue import RecordQueue
 from comlad_server.records import Metrics
-from comlad_server.session._recording import Recording
+from comlad_server.session._progress import Progress
 
 
 @contextmanager
@@ -25,11 +25,11 @@ def sometimes_large(
         return
 
     evaluation_s = rng.uniform(0.5, 8)
-    initial_evaluation = Recording.initial_evaluation
+    initial_evaluation = Progress.initial_evaluation
     finish_evaluation = RecordQueue._finish_evaluation
 
-    def slow_evaluation(recording: Recording) -> Callable[[], Metrics]:
-        evaluate = initial_evaluation(recording)
+    def slow_evaluation(progress: Progress) -> Callable[[], Metrics]:
+        evaluate = initial_evaluation(progress)
 
         def sleep_and_evaluate() -> Metrics:
             time.sleep(evaluation_s)
@@ -39,7 +39,7 @@ def sometimes_large(
 
     async def finish_as_own_work(queue: RecordQueue) -> None:
         task = queue._evaluation_task
-        waits = queue._recording.lacks_initial_metrics and task is not None and not task.done()
+        waits = queue._progress.lacks_initial_metrics and task is not None and not task.done()
         with own_work() if waits else nullcontext():
             await finish_evaluation(queue)
 
@@ -47,6 +47,6 @@ def sometimes_large(
         patch.object(RecordQueue, "_finish_evaluation", finish_as_own_work),
         patch("comlad.arrays.memory.MAX_KEPT_BYTES", 16),
         patch("comlad.rounds.stages._running_sums._MAX_VALUES_AT_ONCE", 1),
-        patch.object(Recording, "initial_evaluation", slow_evaluation),
+        patch.object(Progress, "initial_evaluation", slow_evaluation),
     ):
         yield

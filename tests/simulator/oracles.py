@@ -43,7 +43,7 @@ from comlad_server.rounds import Replies
 from comlad_server.security.limits import DownloadLimit
 from comlad_server.session import ClosedRound, OpenRound, Session
 from comlad_server.storage.audit_files import read_findings
-from comlad_server.storage.recorder import RunRecorder
+from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.run_file import RUN_FILE
 from simulator.alarms import AlarmOracle
 from simulator.bans import BanOracle
@@ -282,7 +282,7 @@ class Oracles:
             (Session, "finish_closing", self._closed),
             (StreamLifecycle, "join", self.traffic.admitted),
             (Session, "begin_closing", self.traffic.closing),
-            (RunRecorder, "finish", self.traffic.summarized),
+            (ResultFiles, "finish", self.traffic.summarized),
             (Session, "open_round", self._downloads.opened),
             (StreamLifecycle, "join", self._downloads.admitted),
             (DownloadLimit, "take_excess", self._downloads.limited),

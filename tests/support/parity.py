@@ -10,7 +10,7 @@ from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.advice import before_run
 from comlad_server.records import RunReader, read_participation
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 from support.loopback import run_on_loopback
 
 __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
@@ -34,7 +34,7 @@ def compare_engines(prepared: PreparedRun, directory: Path, per_process: int) ->
 
 def run_simulated(prepared: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
     """Run an experiment in this process, and return its summary."""
-    with Results(out, prepared.experiment, overwrite=True) as results:
+    with ResultFiles(out, prepared, overwrite=True) as results:
         settings = RunSettings(per_process=per_process)
         summary = run_inprocess(prepared, results, settings, start_notices=before_run(prepared))
     return summary.to_json()
@@ -55,7 +55,7 @@ def replay(tables: dict[str, Any], out: Path, rounds: int) -> str:
     prepared = prepare(read_experiment(tables | {"rounds": rounds}))
     with (out / "rounds.jsonl").open() as lines:
         participation = read_participation(lines, prepared.experiment.devices.count, rounds)
-    with Results(out.parent / "replayed", prepared.experiment, overwrite=True) as results:
+    with ResultFiles(out.parent / "replayed", prepared, overwrite=True) as results:
         settings = RunSettings(participation=participation)
         model: str = run_inprocess(prepared, results, settings).to_json()["model_sha256"]
     return model

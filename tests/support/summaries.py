@@ -5,7 +5,7 @@ from typing import Any
 
 from comlad_server.advice import after_run
 from comlad_server.ledger import Bytes
-from comlad_server.records import EngineFacts, RecorderFacts, Summary, Versions, to_json_values
+from comlad_server.records import EngineFacts, StorageFacts, Summary, Versions, to_json_values
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun
 
@@ -34,7 +34,7 @@ def session_summary(session: Session) -> dict[str, Any]:
     """The contents of summary.json for a `Session` that has run in process."""
     prepared = session._job
     assert isinstance(prepared, PreparedRun)
-    result = session.result(EngineFacts("inprocess", 0.0), RecorderFacts(VERSIONS))
+    result = session.result(EngineFacts("inprocess", 0.0), StorageFacts(VERSIONS))
     return result.summary.with_advice(after_run(prepared, result)).to_json()
 
 

@@ -54,6 +54,7 @@ from comlad_server.setup import (
     with_device_data,
     with_remote_data,
 )
+from comlad_server.storage.audit_files import write_audits
 from comlad_server.storage.checkpoint_files import (
     drop_sent_model,
     list_checkpoints,
@@ -61,13 +62,11 @@ from comlad_server.storage.checkpoint_files import (
 )
 from comlad_server.storage.checkpoints import (
     Checkpoint,
-    Checkpoints,
     find_checkpoint,
     with_checkpoint_scales,
 )
 from comlad_server.storage.output_directory import check_no_results, finished_summary
-from comlad_server.storage.recorder import RunRecorder
-from comlad_server.storage.result_files import Results, identify_run
+from comlad_server.storage.result_files import ResultFiles, identify_run
 from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
@@ -340,7 +339,15 @@ def _run_simulated(
         defer_interrupts() as check,  # raises if a signal has arrived
         running_scripts(prepared, check, strict=settings.strict, run=run, state=state),
         closing_attack(experiment.attack),
-        Results(out, experiment, resumed, resume, overwrite=overwrite, run=run) as results,
+        ResultFiles(
+            out,
+            prepared,
+            resumed,
+            resume,
+            overwrite=overwrite,
+            run=run,
+            checkpoint_every=settings.checkpoint_every,
+        ) as results,
     ):
         if settings.dashboard:
             _serve_dashboard(dashboard_stack, out, watch)
@@ -358,7 +365,7 @@ def _run_simulated(
 
 def run_inprocess(
     prepared: PreparedRun,
-    results: Results,
+    results: ResultFiles,
     settings: RunSettings,
     watch: Observer = lambda _: None,
     *,
@@ -372,7 +379,7 @@ def run_inprocess(
     Args:
         prepared: The run that `ready_to_run` has completed.
         results: The open output files, and the checkpoint to resume from, if any.
-        settings: The checkpoint interval, the devices per process, and any recorded participation.
+        settings: The devices per process, and any recorded participation.
         watch: Called with each event.
         before_round: Called before each round. It may raise an exception to stop the run.
         start_notices: The warnings about the settings, for run.json.
@@ -382,11 +389,8 @@ def run_inprocess(
     """
     notices = RunNotices(partial(log_notice, logger))
     advisor = RunAdvisor(prepared.experiment, notices)
-    every = settings.checkpoint_every
-    checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
-    recorder = RunRecorder(prepared, results, checkpoints, after_run)
     earlier_seconds = 0.0 if results.resumed is None else results.resumed.totals["seconds"]
-    snapshot = recorder.start(start_notices)
+    snapshot = results.start(start_notices)
     if results.restart is not None:
         resumption = RunResumed(results.restart)
         resumption.log()
@@ -402,18 +406,18 @@ def run_inprocess(
         )
         del snapshot  # it would keep its models in memory
         session = simulation.session
-        if change := session.recording.membership_change():
+        if change := session.progress.membership_change():
             advisor.observe(change)
         setup_s = setup_seconds(prepared, simulation)
         started = time.perf_counter() - earlier_seconds
 
         def save_checkpoint(at_the_end: bool = False) -> None:
             # The run may have ended in the middle of a round.
-            is_between_rounds = simulation.recorded_round_count == recorder.rounds
-            if is_between_rounds and recorder.is_checkpoint_due(session, at_the_end=at_the_end):
+            is_between_rounds = simulation.recorded_round_count == results.rounds
+            if is_between_rounds and results.is_checkpoint_due(session, at_the_end=at_the_end):
                 seconds = time.perf_counter() - started
-                _save_checkpoint(prepared, simulation, recorder, seconds=seconds)
-            notices.report(recorder.take_warnings())
+                _save_checkpoint(prepared, simulation, results, seconds=seconds)
+            notices.report(results.checkpoints.take_warnings())
 
         try:
             while not session.progress.is_over:
@@ -422,7 +426,7 @@ def run_inprocess(
                 closed = simulation.run_round()
                 record = simulation.record(closed, time.perf_counter() - round_started)
                 _publish_round(
-                    record, simulation, recorder, advisor=advisor, notices=notices, watch=watch
+                    record, simulation, results, advisor=advisor, notices=notices, watch=watch
                 )
                 save_checkpoint()
             # Save before `finish` collects the devices' final reports, because a resumed run
@@ -444,7 +448,7 @@ def run_inprocess(
                 simulated_setup_seconds=setup_s,
                 warnings=aggregation_warnings(prepared, simulation),
             )
-            summary = recorder.finish(session, facts)
+            summary = results.finish(session, facts, after_run)
 
     if session.progress.failure is not None and not summary.has_judged_model:
         raise session.progress.failure
@@ -452,23 +456,23 @@ def run_inprocess(
 
 
 def _save_checkpoint(
-    prepared: PreparedRun, simulation: Simulation, recorder: RunRecorder, *, seconds: float
+    prepared: PreparedRun, simulation: Simulation, results: ResultFiles, *, seconds: float
 ) -> None:
     """Write a checkpoint of a run that has lasted `seconds` so far, or log why that failed."""
     session = simulation.session
-    omits_devices = recorder.rounds == session.progress.rounds and _has_large_states(prepared)
-    snapshot = session.recording.snapshot() if omits_devices else simulation.snapshot()
-    checkpoint = recorder.checkpoint(snapshot, totals={"seconds": seconds})
+    omits_devices = results.rounds == session.progress.rounds and _has_large_states(prepared)
+    snapshot = session.progress.snapshot() if omits_devices else simulation.snapshot()
+    checkpoint = results.checkpoint(snapshot, totals={"seconds": seconds})
     try:
-        recorder.save(checkpoint)
+        results.save(checkpoint)
     except OSError as error:
-        logger.error("cannot write a checkpoint at round %d: %s", recorder.rounds, error)
+        logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
 
 
 def _publish_round(
     record: RoundRecord,
     simulation: Simulation,
-    recorder: RunRecorder,
+    results: ResultFiles,
     *,
     advisor: RunAdvisor,
     notices: RunNotices,
@@ -481,10 +485,10 @@ def _publish_round(
             script continues from a fresh state.
             Fix: Resume with the same --engine, `state=` and `keep_local`.
     """
-    for finding in recorder.add_findings(simulation.session):
+    for finding in write_audits(results.directory, simulation.session.hooks):
         notices.report([AuditFailed.of(finding).message()])
-    recorder.add_round(record)
-    for problem in simulation.session.recording.problems_after(record):
+    results.add_round(record)
+    for problem in simulation.session.progress.problems_after(record):
         advisor.observe(problem)
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):

@@ -48,7 +48,7 @@ from comlad_lab.study._file import Study
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
 from comlad_server.advice import after_run, before_run, experiment_warnings, simulation_warnings
-from comlad_server.records import EngineFacts, RecorderFacts
+from comlad_server.records import EngineFacts, StorageFacts
 from comlad_server.setup import (
     PreparedRun,
     check_device_data,
@@ -245,7 +245,7 @@ def _simulate(prepared: PreparedRun) -> RunResult:
     engine = EngineFacts(
         engine="inprocess", wall_seconds=0.0, idle_attack_updates=simulation.idle_attack_updates
     )
-    result = session.result(engine, RecorderFacts(versions()))
+    result = session.result(engine, StorageFacts(versions()))
     summary = result.summary.with_advice(after_run(prepared, result))
     return evaluations.result(summary)
 

@@ -14,8 +14,7 @@ from comlad_server.event_loop.round_loop import RoundLoop
 from comlad_server.events import Observer
 from comlad_server.rounds import RoundHook
 from comlad_server.session import Session
-from comlad_server.storage.checkpoints import ServerTotals
-from comlad_server.storage.recorder import RunRecorder
+from comlad_server.storage.result_files import ResultFiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +33,7 @@ def create_loop(
     connections: Connections,
     *,
     hooks: Sequence[RoundHook],
-    recorder: RunRecorder,
-    totals: ServerTotals,
+    results: ResultFiles,
     sample_counts: SampleCounts,
     speed: EmulatedSpeed,
     observe: Observer,
@@ -50,12 +48,11 @@ def create_loop(
     )
     record_queue = RecordQueue(
         session,
-        recorder,
+        results,
         worker=worker,
         feedback=connections.feedback,
         claims=connections.claims,
         traffic=connections.traffic,
-        totals=totals,
         wake=connections.dispatcher.wake,
         observe=observe,
     )

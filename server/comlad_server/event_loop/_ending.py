@@ -44,12 +44,12 @@ class RunEnding:
         session = self._session
         if session.progress.failure is not None:
             return False
-        recorded = session.recording.last.state
+        recorded = session.progress.last.state
         final = TrainedModel(session.state.round, recorded.model, recorded.buffers)
         self._final.publish(
             prepared,
             final,
-            session.recording.best,
+            session.progress.best,
             recorded.last_accepted,
             round_bytes=self._dispatcher.round_bytes,
         )
@@ -74,7 +74,7 @@ class RunEnding:
         if missing := sorted(coordinator.final_missing):
             self._observe(FinalModelUndelivered(devices=missing))
         self._session.add_final_lost_states(self._final.lost_states)
-        self._session.recording.add_final_reports(
+        self._session.progress.add_final_reports(
             self._final.reports,
             missing=missing + coordinator.absent(),
             with_local_tensors=self._claims.with_local_tensors,

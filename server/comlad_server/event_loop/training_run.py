@@ -29,10 +29,8 @@ from comlad_server.records.notices import RunNotices
 from comlad_server.security.admission import Peers
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, with_reported_scales
-from comlad_server.storage.checkpoints import Checkpoints
 from comlad_server.storage.join_file import JoinFile
-from comlad_server.storage.recorder import AfterRun, RunRecorder
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import AfterRun, ResultFiles
 
 # How long a server that resumes after the last round waits for the devices and their final metrics.
 _FINAL_REPORT_WAIT_S = 60.0
@@ -53,8 +51,7 @@ class TrainingRun:
     def __init__(
         self,
         prepared: PreparedRun,
-        results: Results,
-        checkpoints: Checkpoints,
+        results: ResultFiles,
         observe: Observer,
         peers: Peers,
         *,
@@ -67,9 +64,9 @@ class TrainingRun:
         self._congestion = congestion or CongestionControl()
         self._prepared = prepared
         self._results = results
-        self._recorder = RunRecorder(prepared, results, checkpoints, after_run)
+        self._after_run = after_run
         experiment = prepared.experiment
-        snapshot = self._recorder.start(start_notices)
+        snapshot = self._results.start(start_notices)
         # Attackers may know the seed, so secret draws come from the operating system.
         session = Session(prepared, snapshot, entropy=secrets.randbits, defers_evaluation=True)
         self._session = session
@@ -123,8 +120,7 @@ class TrainingRun:
             session,
             connections,
             hooks=[*session.hooks, *hooks],
-            recorder=self._recorder,
-            totals=results.totals,
+            results=results,
             sample_counts=sample_counts,
             speed=EmulatedSpeed.of(prepared.fleet),
             observe=observe,
@@ -186,7 +182,7 @@ class TrainingRun:
         restart = self._results.restart
         if restart is not None:
             self._observe(RunResumed(restart))
-        if change := self._session.recording.membership_change():
+        if change := self._session.progress.membership_change():
             self._observe(change)
         self._connections.traffic.save()
 
@@ -198,7 +194,7 @@ class TrainingRun:
         elif not session.progress.is_over or session.progress.rounds == 0:
             await self._start(max_connections)
             await self._loop_parts.rounds.run()
-        elif session.recording.has_reported_metrics:  # the run has resumed after its last round
+        elif session.progress.has_reported_metrics:  # the run has resumed after its last round
             await self._wait_for_reporters(max_connections)
 
     async def _start(self, max_connections: int) -> None:
@@ -220,7 +216,7 @@ class TrainingRun:
         self._prepared = with_reported_scales(self._prepared, self._connections.claims.scales)
         self._notices.report(self._prepared.data.warnings)
         self._session.replace_job(self._prepared)
-        self._recorder.set_scales(self._prepared)
+        self._results.set_scales(self._prepared)
         self.service.handshake.announce_scales(self._prepared)
 
     async def _evaluate_on_devices(self) -> None:
@@ -241,7 +237,6 @@ class TrainingRun:
                 await self._loop_parts.waiter.wait_for_start(max_connections)
 
     async def _write_results(self, transport: str) -> Summary:
-        session = self._session
         totals = self._results.totals
         ended_at = time.monotonic()
         self._stop_rounds()
@@ -253,14 +248,14 @@ class TrainingRun:
             if not is_delivered and self._loop_parts.ending.publish_final_model(self._prepared):
                 self._connections.traffic.save()
                 # Devices can prolong the delivery, so the results must not depend on its end.
-                self._recorder.finish(session, self._facts(transport, seconds, is_provisional=True))
+                self._summarize(transport, seconds, is_provisional=True)
                 await self._loop_parts.ending.deliver_final_model(needs_reports=False)
                 ended_at = time.monotonic()
             await self._settle_traffic(ended_at)
         finally:
             self._close_files()
 
-        return self._recorder.finish(session, self._facts(transport, seconds, is_provisional=False))
+        return self._summarize(transport, seconds, is_provisional=False)
 
     def _stop_rounds(self) -> None:
         self._loop_parts.worker.stop()
@@ -293,9 +288,9 @@ class TrainingRun:
         if self._is_interrupted:
             self._loop_parts.ending.interrupt()
             return
-        recording = self._session.recording
-        best_rounds = None if recording.best is None else recording.best.rounds
-        await self._loop_parts.ending.finish(self._session.state.round, best_rounds)
+        progress = self._session.progress
+        best_rounds = None if progress.best is None else progress.best.rounds
+        await self._loop_parts.ending.finish(progress.last.state.round, best_rounds)
 
     @property
     def _is_interrupted(self) -> bool:
@@ -311,10 +306,10 @@ class TrainingRun:
         with_hosts = with_host_traffic(unrecorded, read_hosts(results.directory))
         self._observe(TrafficCounted(unrecorded=with_hosts))
 
-    def _facts(self, transport: str, seconds: float, *, is_provisional: bool) -> EngineFacts:
-        """The server's inputs to the summary."""
+    def _summarize(self, transport: str, seconds: float, *, is_provisional: bool) -> Summary:
+        """Write the models and summary.json."""
         totals = self._results.totals
-        return EngineFacts(
+        facts = EngineFacts(
             engine="processes",
             wall_seconds=seconds,
             transport=transport,
@@ -326,3 +321,4 @@ class TrainingRun:
             collected_at=time.monotonic(),
             warnings=self._congestion.warnings,
         )
+        return self._results.finish(self._session, facts, self._after_run)

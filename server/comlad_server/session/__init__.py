@@ -1,13 +1,11 @@
 """The server's side of a whole run: its sequence of rounds, model selection and snapshots.
 
-A session has no clock, file or connection. Read `_round.py` first: it opens and closes a round.
-Three observers see each closed round, and `_session.py`, which both engines drive, connects them:
+A session has no clock, file or connection, and both engines drive it. Read `_session.py` first: it
+opens and closes a round. `_progress.py` then adds up the closed rounds, with three helpers:
 
-- `_record_observer.py` builds the lines of rounds.jsonl.
-- `_selection_observer.py` keeps the best model, and stops the run early.
-- `_verdict_observer.py` collects the evidence on whether the run has trained its model.
-
-`_recording.py` evaluates the closed rounds and adds them up. `_progress.py` ends the run.
+- `_new_record.py` fills the lines of rounds.jsonl.
+- `_best_model.py` keeps the best model, and stops the run early.
+- `_training_evidence.py` collects the evidence on whether the run has trained its model.
 
 `_judgment.py` turns the evidence into the exit status. A session ends with the facts in
 `_result.py`, and neither warns nor grades the model.

@@ -1,21 +1,29 @@
-"""Collect the devices' reports on one model, for the records and for model selection."""
+"""Collect the devices' reports on one model, and check that they suffice."""
 
 from collections.abc import Mapping
 
+from comlad.errors import RoundError
 from comlad.rounds import Devices, MetricReport
-from comlad_server.records import DeviceEvaluation
-from comlad_server.session._round_phases import ClosedRound, DeviceIds
+from comlad_server.records import DeviceEvaluation, name_devices
+from comlad_server.session._round_phases import DeviceIds, OpenRound
+
+_HOW_TO_REPORT = (
+    "a script needs comlad.join(model, evaluate=function), and a device with --data needs "
+    "--report; "
+    "if the devices need more time, list them in [devices] always_await"
+)
 
 
-def round_evaluation(closed: ClosedRound, devices: Devices) -> DeviceEvaluation | None:
+def round_evaluation(
+    opened: OpenRound, reports: Mapping[int, MetricReport], devices: Devices
+) -> DeviceEvaluation | None:
     """The devices' evaluation of the model that a round started from; None if none reported."""
-    if not closed.claims.reports:
+    if not reports:
         return None
-    opened = closed.opened
     cohort = opened.cohort
     asked = set(cohort.devices)
     return DeviceEvaluation(
-        reports=_metrics_of(opened.plan.round, closed.claims.reports, asked - cohort.excluded),
+        reports=_metrics_of(opened.plan.round, reports, asked - cohort.excluded),
         expected=_expected_reporters(asked, cohort.missing, devices),
         f=devices.tolerated_in_draw(cohort.absent_at_draw),
     )
@@ -47,6 +55,35 @@ def final_evaluation(
 def departed_devices(devices: Devices, excluded: DeviceIds) -> set[int]:
     """The banned and the retired devices, whose earlier reports no longer count."""
     return {*excluded, *devices.retired}
+
+
+def evaluation_failure(evaluation: DeviceEvaluation, devices: Devices) -> RoundError | None:
+    """The error of a run with `rounds = 0` if the reports, its only result, do not suffice.
+
+    [devices] quorum and always_await apply.
+    """
+    silent = set(devices.members).difference(evaluation.reports)
+    shortfall = _shortfall(evaluation, devices, silent)
+    if shortfall is None:
+        return None
+    reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
+    return RoundError(reason, code="too-few-replies")
+
+
+def _shortfall(evaluation: DeviceEvaluation, devices: Devices, silent: set[int]) -> str | None:
+    """The reason why the reports do not suffice; None if they do."""
+    if not evaluation.reports:
+        return "no device reported metrics"
+
+    coverage = f"only {len(evaluation.reports)} of {devices.member_count} devices reported metrics"
+    if devices.quorum is not None and len(evaluation.reports) < devices.quorum:
+        return f"{coverage}, but the quorum is {devices.quorum}"
+    required = silent.intersection(devices.always_await)
+    if required:
+        return f"{name_devices(required, devices)} of [devices] always_await reported no metrics"
+    if not evaluation.combined():
+        return f"no metric has the {2 * evaluation.f + 1} reports that f = {evaluation.f} requires"
+    return None
 
 
 def _metrics_of(

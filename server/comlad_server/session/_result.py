@@ -1,15 +1,27 @@
-"""The facts with which a session ends."""
+"""The facts with which a session ends, including the contents of summary.json."""
 
 from collections.abc import Mapping
+from copy import deepcopy
 from dataclasses import dataclass
+
+from msgspec import structs
 
 from comlad.algorithms.aggregation import Weighting
 from comlad.algorithms.estimators import Vector
 from comlad_server.coordinator.events import Delayed
-from comlad_server.records import DeviceReview, EngineFacts, Summary, Totals
+from comlad_server.records import (
+    DeviceReview,
+    EngineFacts,
+    JobSummary,
+    StorageFacts,
+    Summary,
+    Totals,
+    Verdict,
+)
 from comlad_server.rounds import HookFacts
 from comlad_server.session._best_model import Selection
 from comlad_server.session._judgment import Judgment
+from comlad_server.session._progress import Progress
 from comlad_server.session._run_facts import RunFacts
 
 
@@ -48,3 +60,53 @@ class SessionResult:
     with_local_tensors: frozenset[int]
     hook_facts: HookFacts
     engine: EngineFacts
+
+
+def build_summary(
+    *,
+    job: JobSummary,
+    verdict: Verdict,
+    totals: Totals,
+    review: DeviceReview,
+    progress: Progress,
+    engine: EngineFacts,
+    storage: StorageFacts,
+) -> Summary:
+    """The summary without any advice. It shares values with `totals`, which must be a copy."""
+    in_records = totals.ledger.recorded()
+    return Summary(
+        **structs.asdict(job),
+        verdict=verdict,
+        best=progress.last.selection.summary(),
+        sites=review.reported_metrics(),
+        site_table=review.rows,
+        claimed=totals.claim_summary(),
+        joined=list(engine.joined),
+        mismatched_builds=totals.mismatched_builds(),
+        skipped=totals.skip_summary(),
+        accepted=totals.accepted,
+        faults=totals.fault_summary(engine.strangers),
+        attack=deepcopy(progress.attack) if progress.attack.expected else None,
+        utilization=totals.utilization,
+        traffic=review.traffic,
+        bytes=in_records.bytes,
+        devices=in_records.devices,
+        streams=in_records.streams,
+        overhead=totals.ledger.overhead(),
+        final_model=engine.final_model,
+        engine=engine.engine,
+        transport=engine.transport,
+        hosts=list(storage.hosts),
+        versions=storage.versions,
+        wall_seconds=engine.wall_seconds,
+        simulated_seconds=totals.simulated_seconds,
+        simulated_setup_seconds=engine.simulated_setup_seconds,
+        run_id=storage.run_id,
+        script_history=list(storage.script_history),
+        resumed=list(storage.resumed),
+        checkpoint_interval_s=storage.checkpoint_interval_s,
+        provisional=engine.provisional,
+        absent_at_end=list(engine.absent_at_end),
+        stopped=None if progress.failure is None else str(progress.failure),
+        stopped_early=progress.failure is None and progress.stops_early,
+    )

@@ -3,10 +3,12 @@
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, Self
 
+import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
 from comlad.rounds import LOCAL_PREFIX, MetricReport
+from comlad_server.session._round_phases import ClosedRound
 
 # An attacker can invent new names in every report, so only this many are kept for each device.
 _MAX_NAMES = 64
@@ -56,6 +58,28 @@ class TrainingEvidence(Struct, frozen=True):
     def has_honest_update(self, f: int) -> bool:
         """Return True if more devices than the f attackers have sent a nonzero update."""
         return len(self.active) > f
+
+    def after_round(self, closed: ClosedRound, reports: Mapping[int, MetricReport], f: int) -> Self:
+        """Add a closed round, and those of its reports that count for the verdict."""
+        opened = closed.opened
+        state = closed.state
+        kept_rounds = state.round - state.discarded
+        if closed.rolled_back:
+            return self.after_rollback(kept_rounds)
+
+        evidence = self
+        accepted = opened.cohort.accepted
+        if not evidence.has_honest_update(f):
+            evidence = evidence.after_updates(accepted, opened.replies.nonzero)
+        if evidence.first_change is None:
+            evidence = evidence.after_step(
+                kept_rounds,
+                changed_parameters=closed.outcome.update_norm > 0,
+                changed_buffers=not np.array_equal(state.buffers, opened.plan.buffers),
+            )
+        if reports:
+            evidence = evidence.after_reports(reports, trained=accepted)
+        return evidence
 
     def after_updates(self, accepted: Collection[int], nonzero: Collection[int]) -> Self:
         """Add the devices whose updates a round has accepted, of which some were not zero."""

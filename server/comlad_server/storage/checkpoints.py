@@ -79,7 +79,7 @@ class ServerTotals:
         return self._seconds_before + since_start
 
     def to_table(self) -> dict[str, Any]:
-        """The totals as they are stored in a checkpoint; `RunRecorder` adds the restarts."""
+        """The totals as they are stored in a checkpoint; `ResultFiles` adds the restarts."""
         return {
             "seconds": self.seconds,
             "strangers": self.strangers,

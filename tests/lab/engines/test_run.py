@@ -17,7 +17,7 @@ from comlad.experiment import read_experiment
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import model_sha256
 from comlad_server.setup import prepare
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 
 
 def test_summary_and_model_agree_if_an_evaluation_fails(tmp_path: Path) -> None:
@@ -27,7 +27,7 @@ def test_summary_and_model_agree_if_an_evaluation_fails(tmp_path: Path) -> None:
         return {"loss": next(evaluations)}  # fails after the third round
 
     prepared = replace(small("rounds=5"), evaluation_objective=SimpleNamespace(evaluate=evaluate))
-    with Results(tmp_path, prepared.experiment) as results, pytest.raises(StopIteration):
+    with ResultFiles(tmp_path, prepared) as results, pytest.raises(StopIteration):
         run_inprocess(prepared, results, RunSettings())
 
     summary = json.loads((tmp_path / "summary.json").read_text("utf-8"))
@@ -40,7 +40,7 @@ def test_the_warning_about_a_rollback_names_its_device(
 ) -> None:
     prepared = prepare(read_experiment(marked(3, 11)))
 
-    with Results(tmp_path, prepared.experiment) as results:
+    with ResultFiles(tmp_path, prepared) as results:
         run_inprocess(prepared, results, RunSettings())
 
     assert only_notice(caplog, "rollback").devices == (1,)

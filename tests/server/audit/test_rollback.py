@@ -255,8 +255,8 @@ def test_forgets_a_best_model_from_a_discarded_round() -> None:
 
     finish(simulation, 13)
 
-    assert simulation.session.recording.best is not None
-    assert not simulation.session.recording.best.model[MARKED].any()
+    assert simulation.session.progress.best is not None
+    assert not simulation.session.progress.best.model[MARKED].any()
 
 
 def test_forgets_a_best_model_that_the_devices_chose_in_a_discarded_round() -> None:
@@ -269,8 +269,8 @@ def test_forgets_a_best_model_that_the_devices_chose_in_a_discarded_round() -> N
 
     finish(simulation)
 
-    assert simulation.session.recording.best is not None
-    assert not simulation.session.recording.best.model[MARKED].any()
+    assert simulation.session.progress.best is not None
+    assert not simulation.session.progress.best.model[MARKED].any()
 
 
 def test_restores_the_scale_of_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:

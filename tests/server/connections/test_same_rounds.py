@@ -53,7 +53,7 @@ class VirtualServer:
 
             closed = session.close_round(opened)
             self._dispatcher.close_round()
-            records.append(session.recording.record(closed, simulated_seconds=self._now))
+            records.append(session.progress.record(closed, simulated_seconds=self._now))
         return records
 
     def _stream(self, device: int) -> Any:

@@ -22,9 +22,7 @@ from comlad_server.security.admission import Call, Peers
 from comlad_server.security.key_files import read_audit_revocations
 from comlad_server.session import Session
 from comlad_server.storage.audit_files import DeviceKey, read_findings, read_key
-from comlad_server.storage.checkpoints import Checkpoints
-from comlad_server.storage.recorder import RunRecorder
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 
 SERIAL = 0xA10
 HONEST = "devices.byzantine=0"
@@ -89,16 +87,11 @@ def test_the_seed_does_not_predict_the_audits(
     if is_resumed:
         simulation = Simulation(prepared)
         simulation.record(simulation.run_round())
-        monkeypatch.setattr(
-            RunRecorder, "start", lambda *_: simulation.session.recording.snapshot()
-        )
+        monkeypatch.setattr(ResultFiles, "start", lambda *_: simulation.session.progress.snapshot())
 
     def draw_of_server(directory: Path) -> bytes:
-        with Results(directory, prepared.experiment) as results:
-            checkpoints = Checkpoints(directory, prepared, 0)
-            run = TrainingRun(
-                prepared, results, checkpoints, Mock(), Peers(), after_run=Mock(), notices=Mock()
-            )
+        with ResultFiles(directory, prepared) as results:
+            run = TrainingRun(prepared, results, Mock(), Peers(), after_run=Mock(), notices=Mock())
             return first_draw(run._session)
 
     assert draw_of_server(tmp_path / "first") != draw_of_server(tmp_path / "second")

@@ -5,23 +5,20 @@ from unittest.mock import Mock
 import pytest
 from support.samples import small
 
-from comlad_server.advice import after_run
 from comlad_server.event_loop._record_queue import RecordQueue
 from comlad_server.events import Event
 from comlad_server.events.training import CheckpointWritten
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Session
-from comlad_server.storage.checkpoints import Checkpoints, ServerTotals, find_checkpoint
-from comlad_server.storage.recorder import RunRecorder
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.checkpoints import ServerTotals, find_checkpoint
+from comlad_server.storage.result_files import ResultFiles
 
 PREPARED = small("rounds=100")
 
 
 def queue_of(
     session: Session,
-    files: RunRecorder,
-    totals: ServerTotals,
+    files: ResultFiles,
     events: list[Event],
     announced: list[set[int]],
 ) -> RecordQueue:
@@ -32,7 +29,6 @@ def queue_of(
         feedback=Mock(announce_checkpoints=announced.append),
         claims=Mock(),
         traffic=Mock(),
-        totals=totals,
         wake=Mock(),
         observe=events.append,
     )
@@ -44,20 +40,17 @@ async def run_rounds(
     """Run some rounds with checkpoints, as the server does; returns what devices are told."""
     announced: list[set[int]] = []
     session = Session(PREPARED)
-    totals = ServerTotals()
-    with Results(out, PREPARED.experiment) as results:
-        checkpoints = Checkpoints(out, PREPARED, every)
-        files = RunRecorder(PREPARED, results, checkpoints, after_run)
-        recorder = queue_of(session, files, totals, events, announced)
+    with ResultFiles(out, PREPARED, checkpoint_every=every) as results:
+        recorder = queue_of(session, results, events, announced)
         for round in range(rounds):
-            record = session.recording.record(session.close_round(session.open_round()))
+            record = session.progress.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:
                 break
             results.add_round(record)
             recorder._save_if_due()
             while (task := recorder._save_task) and not task.done():
                 await asyncio.sleep(0)
-        totals.strangers = 7
+        results.totals.strangers = 7
         await recorder.save_last()
     return announced
 
@@ -108,11 +101,9 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
     session = Session(prepared)
     events: list[Event] = []
 
-    async def stop_during_an_evaluation(results: Results) -> None:
-        checkpoints = Checkpoints(tmp_path, prepared, 50)
-        files = RunRecorder(prepared, results, checkpoints, after_run)
-        recorder = queue_of(session, files, ServerTotals(), events, announced=[])
-        results.add_round(session.recording.record(session.close_round(session.open_round())))
+    async def stop_during_an_evaluation(results: ResultFiles) -> None:
+        recorder = queue_of(session, results, events, announced=[])
+        results.add_round(session.progress.record(session.close_round(session.open_round())))
         for _ in range(unrecorded):
             session.close_round(session.open_round())
         recorder._evaluation_task = Mock()
@@ -120,7 +111,7 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
         if recorder._save_task is not None:
             await recorder._save_task
 
-    with Results(tmp_path, prepared.experiment) as results:
+    with ResultFiles(tmp_path, prepared, checkpoint_every=50) as results:
         asyncio.run(stop_during_an_evaluation(results))
 
     assert saved_rounds(events) == saved

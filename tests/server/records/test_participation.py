@@ -67,7 +67,7 @@ def test_is_read_from_the_record_of_a_round() -> None:
     opened.replies.reject(3, MessageError("malformed"))
     session.coordinator.handle(events.Recovered(2))
     claims = RoundClaims(samples={0: 40, 2: 50}, held_out={2: 10})
-    record = session.recording.record(session.close_round(opened, claims))
+    record = session.progress.record(session.close_round(opened, claims))
 
     (participation,) = read_participation([json.dumps(record.to_json())], devices=5, rounds=1)
 

@@ -25,10 +25,10 @@ from comlad_server.records import (
     Participation,
     RollbackRecord,
     RoundRecord,
-    measure_replies,
 )
 from comlad_server.rounds import RoundOutcome
 from comlad_server.session import ClosedRound, Session
+from comlad_server.session._new_record import measure_replies
 from comlad_server.setup import PreparedRun
 
 
@@ -37,7 +37,7 @@ def record(model: float = 0.5) -> RoundRecord:
     session = Session(small())
     state = ServerState(1, np.full(6, model))
     outcome = RoundOutcome(update_norm=math.hypot(*state.model))  # from x_0 = 0
-    return session.recording.record(
+    return session.progress.record(
         ClosedRound(session.open_round(), state, outcome, samples={}, absent=[])
     )
 
@@ -160,7 +160,7 @@ def test_measures_accepted_replies_only() -> None:
 def summary_of(prepared: PreparedRun, *records: RoundRecord) -> dict[str, Any]:
     session = Session(prepared)
     for each in records:
-        session.recording.add(each)
+        session.progress.add(each)
     return session_summary(session)
 
 

@@ -148,8 +148,8 @@ def test_the_latest_claim_counts_after_a_resume() -> None:
         session.coordinator.handle(events.Claimed(dict(enumerate(samples))))
         for device, value in enumerate(values):
             opened.replies.accept(device, np.full(SIZE, -1.0 * value).tobytes(), b"")
-        session.recording.record(session.close_round(opened))
-        snapshot = session.recording.snapshot()
+        session.progress.record(session.close_round(opened))
+        snapshot = session.progress.snapshot()
 
     assert session.state.model[0] == pytest.approx(1 + 96)
 

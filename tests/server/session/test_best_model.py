@@ -173,8 +173,8 @@ def test_warns_once_during_a_run_of_a_metric_that_never_arrives(
     for round in range(10):
         opened = session.open_round()
         claims = RoundClaims(reports=dict.fromkeys(range(3), MetricReport(round, {"dice": 0.5})))
-        record = session.recording.record(session.close_round(opened, claims))
-        for event in session.recording.problems_after(record):
+        record = session.progress.record(session.close_round(opened, claims))
+        for event in session.progress.problems_after(record):
             advisor.observe(event)
 
     (message,) = caplog.messages

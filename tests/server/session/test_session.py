@@ -11,7 +11,8 @@ from support.summaries import VERSIONS, session_summary
 from comlad.errors import RoundError
 from comlad.experiment import read_experiment
 from comlad.rounds import DeviceStates, device_messages, process_groups
-from comlad_server.records import EngineFacts, RecorderFacts, RoundRecord
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import EngineFacts, RoundRecord, StorageFacts
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, prepare
 
@@ -46,7 +47,7 @@ def run(
             if not set(devices) & set(missing):
                 reply = reply_to(assignment, [payloads[device] for device in devices])
                 assert opened.inbox.receive(devices, reply) == []
-        records.append(session.recording.record(session.close_round(opened)))
+        records.append(session.progress.record(session.close_round(opened)))
     return session_summary(session), records
 
 
@@ -148,7 +149,7 @@ def test_reports_the_round_of_the_last_evaluation() -> None:
     session = Session(small("rounds=8", "evaluation.every=3"))
 
     for _ in range(5):
-        record = session.recording.record(session.close_round(session.open_round()))
+        record = session.progress.record(session.close_round(session.open_round()))
         if record.metrics:
             loss = record.metrics["loss"]
 
@@ -176,8 +177,21 @@ def test_summarizes_a_run_that_was_stopped_early() -> None:
     session.progress.fail(RoundError("stopped by hand", code="stopped"))
 
     engine = EngineFacts("processes", 2.5, strangers=1)
-    summary = session.result(engine, RecorderFacts(VERSIONS)).summary.to_json()
+    summary = session.result(engine, StorageFacts(VERSIONS)).summary.to_json()
 
     assert session.progress.is_over
     assert summary["stopped"] == "stopped by hand"
     assert summary["rounds"] == 0
+
+
+def test_takes_costly_measurements_only_while_it_needs_them() -> None:
+    simulation = Simulation(small("rounds=1000", "evaluation.every=1000"))
+
+    first = simulation.run_round()
+    simulation.record(first)
+    second = simulation.run_round()
+
+    # The first round has already shown that more than f devices train.
+    assert first.opened.replies.nonzero
+    assert not second.opened.replies.nonzero
+    assert not second.outcome.norms

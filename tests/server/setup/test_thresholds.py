@@ -145,7 +145,7 @@ def reports_of(*losses: float, round: int = 0) -> Mapping[int, MetricReport]:
 def close_round(session: Session, reports: Mapping[int, MetricReport]) -> None:
     opened = session.open_round()
     claims = RoundClaims(reports=reports)
-    session.recording.record(session.close_round(opened, claims))
+    session.progress.record(session.close_round(opened, claims))
 
 
 @pytest.mark.parametrize(("reporters", "is_trusted"), [(2, False), (3, True)])
@@ -154,7 +154,7 @@ def test_only_more_than_f_devices_show_that_metrics_exist(reporters: int, is_tru
 
     close_round(session, reports_of(*[1.0] * reporters))
 
-    assert session.recording.has_reported_metrics == is_trusted
+    assert session.progress.has_reported_metrics == is_trusted
 
 
 @pytest.mark.parametrize("is_final", [False, True], ids=["in a round", "after the last round"])
@@ -163,7 +163,7 @@ def test_site_metrics_lose_exactly_f_reports_at_each_end(is_final: bool) -> None
     reports = reports_of(0, 1, 2, 3, 7, 100, 1000)
 
     if is_final:
-        session.recording.add_final_reports(reports)
+        session.progress.add_final_reports(reports)
     else:
         close_round(session, reports)
 
@@ -176,10 +176,10 @@ def test_a_round_trims_its_own_f_but_the_final_reports_trim_that_of_the_run() ->
     opened = session.open_round(candidates=range(4))
     claims = RoundClaims(reports=reports_of(0, 1, 3, 100))
 
-    session.recording.record(session.close_round(opened, claims))
+    session.progress.record(session.close_round(opened, claims))
     assert session.totals.all_metrics["site_loss"] == pytest.approx(2)  # the mean of 1 and 3
 
-    session.recording.add_final_reports(reports_of(0, 1, 2, 3, 7, 100, 1000, round=1))
+    session.progress.add_final_reports(reports_of(0, 1, 2, 3, 7, 100, 1000, round=1))
     assert session.totals.all_metrics["site_loss"] == pytest.approx(4)  # the mean of 2, 3 and 7
 
 
@@ -194,7 +194,7 @@ def test_training_needs_more_than_f_nonzero_senders_in_the_whole_run(
         for device in range(7):
             update = np.full_like(session.state.model, device == sender)
             opened.replies.accept(device, update.tobytes(), b"")
-        session.recording.record(session.close_round(opened))
+        session.progress.record(session.close_round(opened))
 
     assert (session_summary(session)["verdict"]["kind"] == "untrained") == is_untrained
 

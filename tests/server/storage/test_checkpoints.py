@@ -19,7 +19,7 @@ from comlad_server.session import Session, Snapshot
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.checkpoint_files import read_checkpoint, write_checkpoint
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, ServerTotals, find_checkpoint
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.run_file import RunInfo
 
 PREPARED = small("rounds=100")
@@ -28,7 +28,7 @@ PREPARED = small("rounds=100")
 def session_after(rounds: int, prepared: PreparedRun = PREPARED) -> Session:
     session = Session(prepared)
     for _ in range(rounds):
-        session.recording.record(session.close_round(session.open_round()))
+        session.progress.record(session.close_round(session.open_round()))
     return session
 
 
@@ -38,7 +38,7 @@ def save(out: Path, *rounds: int, prepared: PreparedRun = PREPARED) -> list[Path
     checkpoints = Checkpoints(out, prepared, 1)
     return [
         checkpoints.save(
-            Checkpoint(session_after(count, prepared).recording.snapshot(), 0, {"seconds": 2})
+            Checkpoint(session_after(count, prepared).progress.snapshot(), 0, {"seconds": 2})
         )
         for count in rounds
     ]
@@ -68,7 +68,7 @@ class TestCheckpoints:
 
         found = find(tmp_path)
 
-        saved = session_after(3).recording.snapshot()
+        saved = session_after(3).progress.snapshot()
         assert found.path == path
         assert found.totals == {"seconds": 2}
         assert found.snapshot.round == 3
@@ -114,7 +114,7 @@ class TestCheckpoints:
 
         assert [checkpoints.due(rounds) for rounds in range(5)] == [False] * 3 + [True] * 2
         assert not checkpoints.due(0, at_the_end=True)
-        checkpoints.save(Checkpoint(session_after(4).recording.snapshot(), 0))
+        checkpoints.save(Checkpoint(session_after(4).progress.snapshot(), 0))
         assert [checkpoints.due(rounds) for rounds in (4, 5, 6)] == [False, False, True]
         assert not checkpoints.due(4, at_the_end=True)
         assert checkpoints.due(5, at_the_end=True)
@@ -130,7 +130,7 @@ class TestCheckpoints:
 def test_restores_every_field_of_a_checkpoint(tmp_path: Path) -> None:
     period = ScriptPeriod(from_round=1, rounds=100, device_count=5, config={"rate": 0.5})
     values: dict[str, Any] = {
-        "snapshot": session_after(2).recording.snapshot(),
+        "snapshot": session_after(2).progress.snapshot(),
         "rounds_bytes": 1234,
         "totals": {"seconds": 2.5},
         "path": tmp_path / "checkpoints/round-0000000002.npz",
@@ -157,8 +157,8 @@ def test_a_file_reaches_the_disk_after_the_files_that_it_needs(
     prepared = small("rounds=1")
     disk = Disk(tmp_path, monkeypatch)
 
-    with Results(tmp_path, prepared.experiment) as results:
-        run_inprocess(prepared, results, RunSettings(checkpoint_every=1))
+    with ResultFiles(tmp_path, prepared, checkpoint_every=1) as results:
+        run_inprocess(prepared, results, RunSettings())
 
     assert disk.renamed_early == []
     assert disk.durable_before[checkpoint] == needed
@@ -360,8 +360,8 @@ class TestALargeModel:
     def run(self, out: Path, rounds: int) -> bytes:
         prepared = small(f"rounds={rounds}", "step.momentum=0.5")
         resumed = find_checkpoint(out, prepared)
-        with Results(out, prepared.experiment, resumed) as results:
-            run_inprocess(prepared, results, RunSettings(checkpoint_every=1))
+        with ResultFiles(out, prepared, resumed, checkpoint_every=1) as results:
+            run_inprocess(prepared, results, RunSettings())
         return (out / "model.npy").read_bytes()
 
     def test_is_on_the_disk_once_after_a_run_which_can_be_continued(self, tmp_path: Path) -> None:

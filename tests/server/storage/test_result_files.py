@@ -8,10 +8,11 @@ import pytest
 from support.expected_errors import raises
 from support.run_events import round_event
 from support.samples import small
-from support.summaries import summary_with
 
+from comlad_server.advice import after_run
 from comlad_server.ledger import Accounts, ByteCount, Layer, Purpose
 from comlad_server.records import (
+    EngineFacts,
     Participation,
     RoundRecord,
     SshHost,
@@ -20,8 +21,8 @@ from comlad_server.records import (
     with_host_traffic,
 )
 from comlad_server.session import Session, Snapshot
-from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
-from comlad_server.storage.result_files import Results, record_host
+from comlad_server.storage.checkpoints import find_checkpoint
+from comlad_server.storage.result_files import ResultFiles, record_host
 
 PREPARED = small("rounds=100")
 EXPERIMENT = PREPARED.experiment
@@ -30,16 +31,20 @@ EXPERIMENT = PREPARED.experiment
 def interrupted_run(out: Path, *saved: int, rounds: int) -> None:
     """Write the files of a run that was killed, with checkpoints after `saved` rounds."""
     session = Session(PREPARED)
-    checkpoints = Checkpoints(out, PREPARED, 1)
-    with Results(out, EXPERIMENT) as results:
+    with ResultFiles(out, PREPARED, checkpoint_every=1) as results:
         for _ in range(rounds):
-            results.add_round(session.recording.record(session.close_round(session.open_round())))
+            results.add_round(session.progress.record(session.close_round(session.open_round())))
             if results.rounds in saved:
-                checkpoints.save(Checkpoint(session.recording.snapshot(), results.rounds_bytes()))
+                results.save(results.checkpoint(session.progress.snapshot(), totals={}))
 
 
-def resume(out: Path, path: Path | None = None) -> Results:
-    return Results(out, EXPERIMENT, find_checkpoint(out, PREPARED, path))
+def resume(out: Path, path: Path | None = None) -> ResultFiles:
+    return ResultFiles(out, PREPARED, find_checkpoint(out, PREPARED, path))
+
+
+def finish(results: ResultFiles) -> None:
+    facts = EngineFacts("inprocess", 0.0)
+    results.finish(Session(PREPARED), facts, lambda _, result: after_run(PREPARED, result))
 
 
 def lines(out: Path) -> list[dict[str, Any]]:
@@ -115,7 +120,7 @@ class TestResumedRun:
     def test_removes_the_summary_and_the_model(self, tmp_path: Path) -> None:
         interrupted_run(tmp_path, 2, rounds=2)
         with resume(tmp_path) as results:
-            results.finish_run(PREPARED, Session(PREPARED), summary_with(rounds=2))
+            finish(results)
 
         resume(tmp_path).close()
 
@@ -126,7 +131,7 @@ class TestResumedRun:
 def test_overwriting_starts_with_empty_results(tmp_path: Path) -> None:
     interrupted_run(tmp_path, 2, rounds=3)
 
-    Results(tmp_path, EXPERIMENT, overwrite=True).close()
+    ResultFiles(tmp_path, PREPARED, overwrite=True).close()
 
     assert lines(tmp_path) == []
     assert find_checkpoint(tmp_path, PREPARED) is None
@@ -138,7 +143,7 @@ class TestDirectory:
         before = (tmp_path / "rounds.jsonl").read_bytes()
 
         with resume(tmp_path):
-            for start in (resume, lambda out: Results(out, EXPERIMENT)):
+            for start in (resume, lambda out: ResultFiles(out, PREPARED)):
                 with raises("unavailable", "--out"):
                     start(tmp_path)
             assert (tmp_path / "rounds.jsonl").read_bytes() == before
@@ -150,7 +155,7 @@ class TestDirectory:
         (tmp_path / "file").write_text("")
 
         with raises("unwritable", "--out"):
-            Results(tmp_path / "file", EXPERIMENT)
+            ResultFiles(tmp_path / "file", PREPARED)
 
 
 def write(path: Path, text: str = "unrelated") -> Path:
@@ -166,7 +171,7 @@ def test_ignores_and_keeps_unrelated_checkpoints(tmp_path: Path, name: str) -> N
     state = write(tmp_path / "checkpoints/devices/0123456789abcdef/history.json")
 
     resume(tmp_path).close()
-    Results(tmp_path, EXPERIMENT, overwrite=True).close()
+    ResultFiles(tmp_path, PREPARED, overwrite=True).close()
 
     assert unrelated.read_text() == "unrelated"
     assert not state.parent.exists()
@@ -179,7 +184,7 @@ def test_suggests_resuming_only_from_a_checkpoint(tmp_path: Path, saved: tuple[i
     write(tmp_path / "checkpoints/best.npz")
 
     with raises("exists", "--out") as caught:
-        Results(tmp_path, EXPERIMENT)
+        ResultFiles(tmp_path, PREPARED)
 
     assert ("--resume" in str(caught.value)) == bool(saved)
 
@@ -187,13 +192,13 @@ def test_suggests_resuming_only_from_a_checkpoint(tmp_path: Path, saved: tuple[i
 def test_overwriting_deletes_only_the_exported_files(tmp_path: Path) -> None:
     network = Mock(export=lambda _, draft: write(draft / "nested/weights.bin", "weights"))
     prepared = Mock(experiment=EXPERIMENT, data=PREPARED.data, objective=network)
-    with Results(tmp_path, EXPERIMENT) as results:
-        results.finish_run(prepared, Session(PREPARED), summary_with(rounds=2))
+    with ResultFiles(tmp_path, prepared) as results:
+        finish(results)
     notes = write(tmp_path / "fine-tuned/notes.md")
 
-    with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
+    with ResultFiles(tmp_path, prepared, overwrite=True) as results:
         assert list(notes.parent.iterdir()) == [notes]
-        results.finish_run(prepared, Session(PREPARED), summary_with(rounds=2))
+        finish(results)
 
     assert (tmp_path / "fine-tuned/nested/weights.bin").exists()
     assert (tmp_path / "fine-tuned.orig-1/notes.md").read_text() == "unrelated"
@@ -212,21 +217,23 @@ def test_a_ban_survives_a_crash_before_the_first_checkpoint(
     finding.parent.mkdir(parents=True)
     finding.touch()
 
-    Results(tmp_path, replace(EXPERIMENT, seed=seed), resume=resumes, overwrite=not is_kept).close()
+    ResultFiles(
+        tmp_path, small("rounds=100", f"seed={seed}"), resume=resumes, overwrite=not is_kept
+    ).close()
 
     assert finding.exists() == is_kept
 
 
 def test_a_resumed_run_keeps_its_totals_and_the_bytes_of_its_lost_rounds(tmp_path: Path) -> None:
-    with Results(tmp_path, EXPERIMENT) as results:
+    with ResultFiles(tmp_path, PREPARED) as results:
         results.add_round(round_event(0, 5, {"payload": 1, "message": 1}).record)
-        saved = Checkpoint(Snapshot(1, {}), results.rounds_bytes(), {"strangers": 3})
+        saved = results.checkpoint(Snapshot(1, {}), {"strangers": 3})
         results.add_round(round_event(1, 5, {"payload": 10, "message": 20}).record)
 
     with raises("mismatch"):  # the same number of rounds, but different ones
-        Results(tmp_path, EXPERIMENT, replace(saved, rounds_bytes=saved.rounds_bytes - 1))
-    with Results(tmp_path, EXPERIMENT, saved) as results:
-        assert results.rounds_bytes() == saved.rounds_bytes
+        ResultFiles(tmp_path, PREPARED, replace(saved, rounds_bytes=saved.rounds_bytes - 1))
+    with ResultFiles(tmp_path, PREPARED, saved) as results:
+        assert (tmp_path / "rounds.jsonl").stat().st_size == saved.rounds_bytes
         assert results.totals.strangers == 3
         recovery = results.unrecorded[Purpose.RECOVERY]
         assert recovery.bytes["up"] == {"payload": 5 * 10, "message": 5 * 20}
@@ -245,13 +252,13 @@ class TestTrafficFile:
     ) -> None:
         interrupted_run(tmp_path, *saved, rounds=sum(saved))
         resumed = find_checkpoint(tmp_path, PREPARED)
-        with Results(tmp_path, EXPERIMENT, resumed, resume=True) as results:
+        with ResultFiles(tmp_path, PREPARED, resumed, resume=True) as results:
             lost = round_event(results.rounds, 5).record
             results.save_unrecorded(handshake())
             results.add_round(lost)
 
         for _ in range(2):
-            Results(tmp_path, EXPERIMENT, resumed, resume=True).close()
+            ResultFiles(tmp_path, PREPARED, resumed, resume=True).close()
 
         expected = {**handshake(), Purpose.RECOVERY: lost.accounts[Purpose.ROUNDS]}
         assert read_traffic_file(tmp_path) == expected
@@ -264,10 +271,10 @@ class TestTrafficFile:
         assert not (tmp_path / "traffic.json").exists()
 
     def test_is_removed_by_a_new_run(self, tmp_path: Path) -> None:
-        with Results(tmp_path, EXPERIMENT) as results:
+        with ResultFiles(tmp_path, PREPARED) as results:
             results.save_unrecorded(handshake())
 
-        with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
+        with ResultFiles(tmp_path, PREPARED, overwrite=True) as results:
             assert results.unrecorded == {}
 
         assert not (tmp_path / "traffic.json").exists()
@@ -275,7 +282,7 @@ class TestTrafficFile:
     def test_does_not_destroy_a_users_file(self, tmp_path: Path) -> None:
         (tmp_path / "traffic.json").write_text('{"cars": 3}')
 
-        with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
+        with ResultFiles(tmp_path, PREPARED, overwrite=True) as results:
             results.save_unrecorded(handshake())
 
         assert read_traffic_file(tmp_path) == handshake()
@@ -291,7 +298,7 @@ class TestTrafficFile:
             "unfinished": {"bytes": lost.bytes, "devices": lost.device_bytes},
         }
 
-        Results(tmp_path, EXPERIMENT, replace(resumed, totals={"traffic": traffic})).close()
+        ResultFiles(tmp_path, PREPARED, replace(resumed, totals={"traffic": traffic})).close()
 
         unrecorded = read_traffic_file(tmp_path)
         assert unrecorded is not None
@@ -338,7 +345,7 @@ class TestHosts:
         for name in ("server.log", "a.example.org.log", "mine.log"):
             (logs / name).touch()
 
-        Results(tmp_path, EXPERIMENT, overwrite=True).close()
+        ResultFiles(tmp_path, PREPARED, overwrite=True).close()
 
         assert not (tmp_path / "hosts.json").exists()
         assert [log.name for log in logs.iterdir()] == ["mine.log"]
@@ -346,7 +353,7 @@ class TestHosts:
     def test_do_not_destroy_a_file_of_the_user(self, tmp_path: Path) -> None:
         (tmp_path / "hosts.json").write_text('["mine"]')
 
-        Results(tmp_path, EXPERIMENT).close()
+        ResultFiles(tmp_path, PREPARED).close()
         record_host(tmp_path, SshHost("a", [0], has_tunnel=False))
 
         assert (tmp_path / "hosts.json.orig-1").read_text() == '["mine"]'

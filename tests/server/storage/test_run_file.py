@@ -3,6 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 from support.notices import only_notice
 
@@ -11,7 +12,7 @@ from comlad.experiment import Experiment, read_experiment
 from comlad.rounds.stages import ScriptSettings
 from comlad_server.cli import _without_unused_command
 from comlad_server.ledger import ByteCount, Layer, Purpose
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.run_file import RUN_FILE, RunInfo
 
 SCRIPTS = read_experiment(
@@ -28,8 +29,13 @@ def with_settings(**settings: Any) -> Experiment:
     return replace(SCRIPTS, script=ScriptSettings.from_table(settings))
 
 
+def open_files(out: Path, experiment: Experiment, **options: Any) -> ResultFiles:
+    """Open the files of a run whose model is never needed."""
+    return ResultFiles(out, Mock(experiment=experiment), **options)
+
+
 def id_after_start(out: Path, experiment: Experiment, **options: Any) -> str:
-    with Results(out, experiment, **options) as results:
+    with open_files(out, experiment, **options) as results:
         return results.run.id
 
 
@@ -50,13 +56,13 @@ def test_a_run_without_a_checkpoint_keeps_its_id_only_if_it_is_resumed(tmp_path:
 def test_a_run_without_a_checkpoint_keeps_its_bytes_as_long_as_its_id(tmp_path: Path) -> None:
     handshake = ByteCount(2)
     handshake.add_measured(Layer.TCP, (0,), up=100, down=200, purpose=Purpose.SETUP)
-    with Results(tmp_path, SCRIPTS, resume=True) as results:
+    with open_files(tmp_path, SCRIPTS, resume=True) as results:
         results.save_unrecorded(handshake.accounts())
 
     # A resumed run may change [script], but a different seed starts a new run.
-    with Results(tmp_path, with_settings(lr=1), resume=True) as results:
+    with open_files(tmp_path, with_settings(lr=1), resume=True) as results:
         assert results.unrecorded == handshake.accounts()
-    with Results(tmp_path, replace(SCRIPTS, seed=1), resume=True) as results:
+    with open_files(tmp_path, replace(SCRIPTS, seed=1), resume=True) as results:
         assert results.unrecorded == {}
 
 
@@ -83,11 +89,11 @@ def test_lists_every_crash_before_the_first_checkpoint(tmp_path: Path) -> None:
 
     for finished_rounds in (3, 1):
         (tmp_path / "rounds.jsonl").write_text("{}\n" * finished_rounds)
-        with Results(tmp_path, SCRIPTS, resume=True) as results:
+        with open_files(tmp_path, SCRIPTS, resume=True) as results:
             restarts = results.totals.restarts
 
     assert restarts == [{"round": 0, "again": 3}, {"round": 0, "again": 1}]
-    with Results(tmp_path, SCRIPTS, overwrite=True) as results:
+    with open_files(tmp_path, SCRIPTS, overwrite=True) as results:
         assert not results.totals.restarts
 
 

@@ -127,7 +127,7 @@ def run_round(
         else:
             assert not opened.inbox.receive(stream, data)
     closed = session.close_round(opened)
-    session.recording.record(closed)
+    session.progress.record(closed)
     return closed
 
 

@@ -10,7 +10,7 @@ from support.summaries import VERSIONS, summary_with
 from comlad.errors import Notice, RoundError
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import after_run
-from comlad_server.records import EngineFacts, Grade, RecorderFacts, RunAdvice, Verdict
+from comlad_server.records import EngineFacts, Grade, RunAdvice, StorageFacts, Verdict
 from comlad_server.records._verdict import GradeKind, VerdictKind
 
 
@@ -40,7 +40,7 @@ def test_adds_the_fix_to_a_divergence_that_the_session_has_found(dtype: str) -> 
             simulation.record(simulation.run_round())
     except RoundError as error:
         session.progress.fail(error)
-    result = session.result(EngineFacts("inprocess", 0.0), RecorderFacts(VERSIONS))
+    result = session.result(EngineFacts("inprocess", 0.0), StorageFacts(VERSIONS))
 
     advice = after_run(prepared, result)
     advised = result.summary.with_advice(advice)
