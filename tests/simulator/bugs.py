@@ -6,9 +6,6 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from comlad_server.audit._tracked_states import TrackedStates
-from comlad_server.coordinator._state_wait import StateWait
-
 from comlad.rounds import Devices
 from comlad.rounds.stages import OverlappedStart
 from comlad.wire import parse_ready

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 from unittest.mock import patch
 
-from comlad_server.event_loop._record_queue import RecordQueue
+from comlad_server.event_loop._backlog import Backlog
 from comlad_server.records import Metrics
 from comlad_server.session._progress import Progress
 
@@ -26,7 +26,7 @@ def sometimes_large(
 
     evaluation_s = rng.uniform(0.5, 8)
     initial_evaluation = Progress.initial_evaluation
-    finish_evaluation = RecordQueue._finish_evaluation
+    finish_evaluation = Backlog._finish_evaluation
 
     def slow_evaluation(progress: Progress) -> Callable[[], Metrics]:
         evaluate = initial_evaluation(progress)
@@ -37,14 +37,14 @@ def sometimes_large(
 
         return sleep_and_evaluate
 
-    async def finish_as_own_work(queue: RecordQueue) -> None:
+    async def finish_as_own_work(queue: Backlog) -> None:
         task = queue._evaluation_task
         waits = queue._progress.lacks_initial_metrics and task is not None and not task.done()
         with own_work() if waits else nullcontext():
             await finish_evaluation(queue)
 
     with (
-        patch.object(RecordQueue, "_finish_evaluation", finish_as_own_work),
+        patch.object(Backlog, "_finish_evaluation", finish_as_own_work),
         patch("comlad.arrays.memory.MAX_KEPT_BYTES", 16),
         patch("comlad.rounds.stages._running_sums._MAX_VALUES_AT_ONCE", 1),
         patch.object(Progress, "initial_evaluation", slow_evaluation),

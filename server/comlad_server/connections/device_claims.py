@@ -3,6 +3,7 @@
 import asyncio
 import math
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
 
@@ -14,19 +15,21 @@ from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.rounds.stages import Failure
 from comlad.system.printable import printable
 from comlad.wire import ReadyClaims
-from comlad_server.coordinator import Coordinator
+from comlad_server.coordinator import Coordinator, events
 from comlad_server.events import Observer
 from comlad_server.events.devices import (
     ArithmeticDiffered,
     ArithmeticMatched,
+    SampleCountChanged,
     ScriptFailed,
     ScriptVersionChanged,
     ScriptVersionReported,
     ScriptVersionsDiffer,
 )
+from comlad_server.events.measurements import WeightsChanged
 from comlad_server.events.script_versions import describe_versions
 from comlad_server.records import name_devices
-from comlad_server.session import DeviceNotes
+from comlad_server.session import DeviceNotes, RoundClaims
 from comlad_server.setup import PreparedRun
 
 # From this number of parameters on, a fingerprint costs so much (one gradient) that computing one
@@ -35,6 +38,9 @@ _LARGE_MODEL_DIMENSION = 2**22
 # If the last fingerprint took less CPU time than this, the next one is computed on the event loop,
 # which is cheaper than switching to a thread.
 _MAX_INLINE_S = 0.001
+# A Byzantine device can claim a new sample count in every round, so only this many changes of each
+# device are logged. rounds.jsonl has all counts.
+_MAX_CHANGES = 5
 
 
 class _ClaimedBuild(NamedTuple):
@@ -71,6 +77,9 @@ class Claims:
         self.with_local_tensors: set[int] = set()  # devices whose scripts keep tensors local
         self._reports: dict[int, MetricReport] = {}  # the latest ones since the last round closed
         self._last_reported_round: dict[int, int] = {}  # the last round that each device reported
+        self._logged_samples: Mapping[int, int] = coordinator.roster.samples
+        self._has_logged_weights = False
+        self._change_counts: Counter[int] = Counter()  # the logged changes, by device id
         self._builds: dict[int, _ClaimedBuild] = {}
         self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
         # Only the versions that were reported to this server. After a restart, the recorded
@@ -91,6 +100,33 @@ class Claims:
         for device, scales in zip(devices, counts.scales, strict=False):
             if scales:
                 self.scales[device] = scales
+
+    def apply_samples(self) -> None:
+        """Let the latest sample counts set the weights of the next round, and log any change."""
+        self._coordinator.handle(events.Claimed(self.samples))
+        samples = self._coordinator.roster.samples
+        if samples == self._logged_samples and self._has_logged_weights:
+            return
+        self._log_changed_counts(samples)
+        self._logged_samples = samples
+        self._has_logged_weights = True
+
+        weighting = self._coordinator.weighting()
+        if weighting is not None:
+            self._observe(WeightsChanged(samples=samples, weighting=weighting))
+
+    def _log_changed_counts(self, samples: Mapping[int, int]) -> None:
+        for device, before in self._logged_samples.items():
+            count = samples.get(device, before)
+            if count == before or self._change_counts[device] == _MAX_CHANGES:
+                continue
+            self._change_counts[device] += 1
+            advice = ""
+            if self._change_counts[device] == _MAX_CHANGES:
+                advice = "further changes appear only in rounds.jsonl"
+            self._observe(
+                SampleCountChanged(device=device, samples=count, before=before, advice=advice)
+            )
 
     def set_build(self, comparison: ArithmeticMatched | ArithmeticDiffered) -> None:
         """Record whether a build's floating-point results match ours, and announce any change."""
@@ -119,11 +155,16 @@ class Claims:
                 self._last_reported_round[device] = report.round
                 self._reports[device] = report
 
-    def take_reports(self) -> dict[int, MetricReport]:
-        """Return each device's latest report since the previous call."""
+    def take_for_round(self) -> RoundClaims:
+        """Return the sample counts, and each device's latest report since the previous call."""
         reports = self._reports
         self._reports = {}
-        return reports
+        return RoundClaims(
+            # A replay needs the counts that set the weights. A newer claim may not apply yet.
+            samples={**self.samples, **self._coordinator.roster.samples},
+            held_out=dict(self.held_out),
+            reports=reports,
+        )
 
     def take_mismatched(self) -> dict[int, str]:
         """Return the builds that were found to round differently since the previous call."""

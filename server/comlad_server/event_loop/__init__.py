@@ -1,9 +1,11 @@
 """Drive a session with real devices and real time, on the server's event loop.
 
-`training_run.py` waits for the devices, runs the rounds, and writes the results. `round_loop.py`
-has the rounds: it broadcasts, waits for replies, and steps. `_features.py` creates the hooks that
-only a networked run needs.
+Read `round_loop.py` first: it broadcasts, waits for replies, and steps. It has three helpers:
 
-The loop waits for the coordinator in `_waiting.py`, runs the work of hooks in `_work.py`, and
-records closed rounds in `_record_queue.py`. `_assembly.py` connects these parts.
+    _waiting  waits until the coordinator lets a round open or close
+    worker    runs the step and the work of hooks, in a thread if they are slow
+    _backlog  evaluates, writes and checkpoints closed rounds during the next round
+
+`training_run.py` creates these objects, starts the loop, and ends the run. `_audits.py` enforces
+bans on the connections. `finished_run.py` answers devices if a resumed run has already finished.
 """

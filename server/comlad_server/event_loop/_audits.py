@@ -19,6 +19,7 @@ from comlad_server.events.defense import AuditFailed
 from comlad_server.records import Finding, standing_bans
 from comlad_server.rounds import Work
 from comlad_server.security.admission import Call, Peers
+from comlad_server.session import Session
 from comlad_server.storage.audit_files import (
     DeviceKey,
     read_case,
@@ -27,6 +28,30 @@ from comlad_server.storage.audit_files import (
     read_tolerance,
     write_audit,
 )
+
+
+def server_hooks(
+    session: Session,
+    directory: Path,
+    *,
+    lifecycle: StreamLifecycle,
+    peers: Peers,
+    observe: Observer,
+) -> list[ServerHook]:
+    """Return the hooks that only a networked run needs. They follow the session's own hooks."""
+    auditors = [hook for hook in session.hooks if isinstance(hook, Auditor)]
+    assert not any(auditor.is_predictable for auditor in auditors), "the session needs entropy"
+    return [
+        AuditEnforcement(
+            auditor,
+            directory,
+            first_round=session.state.round,
+            lifecycle=lifecycle,
+            peers=peers,
+            observe=observe,
+        )
+        for auditor in auditors
+    ]
 
 
 class AuditEnforcement(ServerHook):

@@ -6,19 +6,29 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from comlad.errors import Notice, RoundError
+from comlad.errors import MessageError, Notice, RoundError, Status
 from comlad.problems.datasets import columns_without_scales
 from comlad.rounds import fixed_attackers
+from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import CongestionControl
+from comlad.wire import encode_finished
 from comlad_server.connections.assembly import Connections
 from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
-from comlad_server.event_loop._assembly import create_loop
-from comlad_server.event_loop._features import server_hooks
-from comlad_server.event_loop._sample_counts import SampleCounts
-from comlad_server.event_loop.emulated_speed import EmulatedSpeed
+from comlad_server.coordinator import events
+from comlad_server.event_loop._audits import server_hooks
+from comlad_server.event_loop._backlog import Backlog
+from comlad_server.event_loop._waiting import Waiter
+from comlad_server.event_loop.round_loop import RoundLoop
+from comlad_server.event_loop.worker import Worker
 from comlad_server.events import Observer
-from comlad_server.events.shutdown import RunStopped, StopRequested, SummaryWritten, VerdictReached
+from comlad_server.events.shutdown import (
+    FinalModelUndelivered,
+    RunStopped,
+    StopRequested,
+    SummaryWritten,
+    VerdictReached,
+)
 from comlad_server.events.startup import RunResumed, RunStarted
 from comlad_server.events.training import TrafficCounted
 from comlad_server.ledger import Accounts
@@ -76,7 +86,6 @@ class TrainingRun:
         traffic = TrafficCounter(
             experiment.devices.count, results.unrecorded, self._save_traffic, links
         )
-        sample_counts = SampleCounts(session.coordinator, observe)
         self._join_log = JoinLog(
             JoinFile(results.directory),
             observe,
@@ -116,14 +125,32 @@ class TrainingRun:
             notices=notices,
         )
 
-        self._loop_parts = create_loop(
-            session,
-            connections,
-            hooks=[*session.hooks, *hooks],
-            results=results,
-            sample_counts=sample_counts,
-            speed=EmulatedSpeed.of(prepared.fleet),
+        dispatcher = connections.dispatcher
+        worker = Worker(
+            [*session.hooks, *hooks],
+            prepared.fleet,
+            raise_if_stopped=dispatcher.raise_if_stopped,
             observe=observe,
+        )
+        self._backlog = Backlog(
+            session,
+            results,
+            worker=worker,
+            feedback=connections.feedback,
+            claims=connections.claims,
+            traffic=traffic,
+            wake=dispatcher.wake,
+            observe=observe,
+        )
+        self._waiter = Waiter(session, dispatcher, self._backlog, observe)
+        self._loop = RoundLoop(
+            session,
+            dispatcher=dispatcher,
+            claims=connections.claims,
+            feedback=connections.feedback,
+            waiter=self._waiter,
+            worker=worker,
+            backlog=self._backlog,
         )
 
     async def run(self, transport: str, max_connections: int) -> Summary:
@@ -138,19 +165,19 @@ class TrainingRun:
         """
         session = self._session
         self._announce_resumption()
-        self._loop_parts.record_queue.start_initial_evaluation()
+        self._backlog.start_initial_evaluation()
         try:
             await self._train_or_evaluate(max_connections)
         except RoundError as error:
             session.progress.fail(error)
-            if self._loop_parts.record_queue.has_initial_evaluation_failed:
+            if self._backlog.has_initial_evaluation_failed:
                 raise
         except BaseException as error:
             session.progress.fail(RoundError(f"failed: {error}"))
-            self._loop_parts.ending.interrupt()
+            self._interrupt()
             raise
         finally:
-            if self._loop_parts.record_queue.has_initial_evaluation_failed:
+            if self._backlog.has_initial_evaluation_failed:
                 self._stop_rounds()  # without results, the corrected run needs no --overwrite
                 self._close_files()
             else:
@@ -175,8 +202,7 @@ class TrainingRun:
         self._connections.dispatcher.stop(reason)
         self.unnotified.stop()
         self._observe(StopRequested(reason=reason))
-        self._loop_parts.worker.stop()
-        self._loop_parts.record_queue.save_during_evaluation()
+        self._backlog.save_during_evaluation()
 
     def _announce_resumption(self) -> None:
         restart = self._results.restart
@@ -193,15 +219,15 @@ class TrainingRun:
             await self._evaluate_on_devices()
         elif not session.progress.is_over or session.progress.rounds == 0:
             await self._start(max_connections)
-            await self._loop_parts.rounds.run()
+            await self._loop.run()
         elif session.progress.has_reported_metrics:  # the run has resumed after its last round
             await self._wait_for_reporters(max_connections)
 
     async def _start(self, max_connections: int) -> None:
         """Wait for the devices, and prepare the first round."""
-        await self._loop_parts.waiter.wait_for_start(max_connections)
+        await self._waiter.wait_for_start(self._connections.streams, max_connections)
         if columns_without_scales(self._prepared.experiment.problem):
-            await self._loop_parts.record_queue.record_all()  # waits for the first evaluation
+            await self._backlog.record_all()  # waits for the first evaluation
             self._set_scales()
 
         self._join_log.start()
@@ -209,7 +235,7 @@ class TrainingRun:
         self._connections.dispatcher.count_traffic()
         self._connections.traffic.save()
         self._results.totals.start_clock()
-        self._loop_parts.record_queue.save_after_resume()
+        self._backlog.save_after_resume()
 
     def _set_scales(self) -> None:
         """Fix the run's feature scales from the statistics that devices have reported so far."""
@@ -225,16 +251,16 @@ class TrainingRun:
         No result is written before the reports have arrived. A server that is killed in the
         meantime therefore repeats the evaluation when it resumes.
         """
-        await self._loop_parts.record_queue.record_all()
+        await self._backlog.record_all()
         self._connections.dispatcher.end_rounds()
-        self._loop_parts.ending.publish_final_model(self._prepared)
-        await self._loop_parts.ending.deliver_final_model(needs_reports=True)
+        self._publish_final_model()
+        await self._deliver_final_model(needs_reports=True)
 
     async def _wait_for_reporters(self, max_connections: int) -> None:
         """Let the devices reconnect, because the verdict needs their metrics of the final model."""
         with suppress(TimeoutError, RoundError):  # all rounds are done, so nothing can fail the run
             async with asyncio.timeout(_FINAL_REPORT_WAIT_S):
-                await self._loop_parts.waiter.wait_for_start(max_connections)
+                await self._waiter.wait_for_start(self._connections.streams, max_connections)
 
     async def _write_results(self, transport: str) -> Summary:
         totals = self._results.totals
@@ -243,13 +269,13 @@ class TrainingRun:
         try:
             await self._record_last_rounds()
             seconds = totals.seconds
-            await self._loop_parts.record_queue.save_last()
+            await self._backlog.save_last()
             is_delivered = self._prepared.needs_metric_reports  # by `_evaluate_on_devices`
-            if not is_delivered and self._loop_parts.ending.publish_final_model(self._prepared):
+            if not is_delivered and self._publish_final_model():
                 self._connections.traffic.save()
                 # Devices can prolong the delivery, so the results must not depend on its end.
                 self._summarize(transport, seconds, is_provisional=True)
-                await self._loop_parts.ending.deliver_final_model(needs_reports=False)
+                await self._deliver_final_model(needs_reports=False)
                 ended_at = time.monotonic()
             await self._settle_traffic(ended_at)
         finally:
@@ -258,7 +284,6 @@ class TrainingRun:
         return self._summarize(transport, seconds, is_provisional=False)
 
     def _stop_rounds(self) -> None:
-        self._loop_parts.worker.stop()
         self._connections.dispatcher.end_rounds()
         self._connections.dispatcher.drop_round()
 
@@ -269,10 +294,51 @@ class TrainingRun:
     async def _record_last_rounds(self) -> None:
         """Record the closed rounds. If a hook stops the run now, the results are still written."""
         try:
-            await self._loop_parts.record_queue.finish_hook_work()
+            await self._backlog.finish_hook_work()
         except RoundError as error:
             self._session.progress.fail(error)
-        await self._loop_parts.record_queue.record_all()
+        await self._backlog.record_all()
+
+    def _publish_final_model(self) -> bool:
+        """Publish the model of a successful run; return True if any device has asked for it."""
+        session = self._session
+        if session.progress.failure is not None:
+            return False
+        recorded = session.progress.last.state
+        final = TrainedModel(session.state.round, recorded.model, recorded.buffers)
+        self._connections.final.publish(
+            self._prepared,
+            final,
+            session.progress.best,
+            recorded.last_accepted,
+            round_bytes=self._connections.dispatcher.round_bytes,
+        )
+        return bool(session.coordinator.final_missing)
+
+    async def _deliver_final_model(self, *, needs_reports: bool) -> None:
+        """Send the final model, and collect the devices' metrics of it.
+
+        With `needs_reports`, the metrics are the result of the run, so a stop raises RoundError.
+        """
+        coordinator = self._session.coordinator
+        if coordinator.final_missing and (sizes := self._connections.final.download_sizes()):
+            self._observe(sizes)
+
+        for stream in self._connections.streams.ready:
+            self._connections.final.offer(stream)
+        self._connections.dispatcher.handle(events.Published(needs_reports))
+        await self._waiter.wait_for_final_model()
+        if needs_reports:
+            self._connections.dispatcher.raise_if_stopped()
+
+        if missing := sorted(coordinator.final_missing):
+            self._observe(FinalModelUndelivered(devices=missing))
+        self._session.add_final_lost_states(self._connections.final.lost_states)
+        self._session.progress.add_final_reports(
+            self._connections.final.reports,
+            missing=missing + coordinator.absent(),
+            with_local_tensors=self._connections.claims.with_local_tensors,
+        )
 
     async def _settle_traffic(self, ended_at: float) -> None:
         """Stop the transfers of the last round, so that the summary has all of their bytes."""
@@ -280,17 +346,34 @@ class TrainingRun:
             stream.outbox.drop_round()
         is_interrupted = self._is_interrupted
         if is_interrupted:
-            self._loop_parts.ending.interrupt()
+            self._interrupt()
         await self._connections.traffic.settle(ended_at, is_interrupted=is_interrupted)
 
     async def _notify_devices(self) -> None:
         """Tell the devices that the run is interrupted, or that it has finished."""
         if self._is_interrupted:
-            self._loop_parts.ending.interrupt()
+            self._interrupt()
             return
         progress = self._session.progress
         best_rounds = None if progress.best is None else progress.best.rounds
-        await self._loop_parts.ending.finish(progress.last.state.round, best_rounds)
+        finished = encode_finished(progress.last.state.round, best_rounds)
+
+        # A stream that still needs the final model stays open.
+        later_devices = self._session.coordinator.absent()
+        streams_to_notify = []
+        for stream in self._connections.streams.joined:
+            if self._connections.final.is_due(stream):
+                later_devices.extend(stream.devices)
+            else:
+                streams_to_notify.append(stream)
+        self.unnotified.expect(later_devices, finished)
+        await self.unnotified.notify_and_wait(streams_to_notify)
+
+    def _interrupt(self) -> None:
+        """End all streams of a resumable run, so that the devices try to reconnect."""
+        reason = "the run was stopped and may be resumed"
+        for stream in self._connections.streams.joined:
+            stream.abort(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
     @property
     def _is_interrupted(self) -> bool:

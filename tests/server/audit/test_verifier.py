@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from comlad.rounds._commitments import state_digest
 from support.expected_errors import raises
 from support.samples import fresh_rng, small
 from tools.audit_trials import audit_different_host

@@ -295,4 +295,4 @@ def test_a_device_reports_once_and_only_on_rounds_that_have_started() -> None:
     connections.lifecycle.join(newer, replace=True)
     connections.receiver.receive(newer, encode_report(0, [{"loss": 3.0}]))
 
-    assert connections.claims.take_reports()[1].metrics == {"loss": 1.0}
+    assert connections.claims.take_for_round().reports[1].metrics == {"loss": 1.0}

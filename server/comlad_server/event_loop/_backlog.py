@@ -1,4 +1,4 @@
-"""Evaluate the model, and write round records and checkpoints in order."""
+"""The work on closed rounds that the server does while the devices compute the next round."""
 
 import asyncio
 import math
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from comlad_server.connections.device_claims import Claims
 from comlad_server.connections.device_feedback import DeviceFeedback
-from comlad_server.event_loop._work import HookWorker
+from comlad_server.event_loop.worker import Worker
 from comlad_server.events import Observer
 from comlad_server.events.training import (
     CheckpointFailed,
@@ -36,8 +36,8 @@ class TimedRound(NamedTuple):
     close_seconds: float  # for aggregating the replies and updating the model
 
 
-class RecordQueue:
-    """Passes closed rounds to a `ResultFiles`, and saves one checkpoint at a time in a thread.
+class Backlog:
+    """Audits, evaluates and writes closed rounds in order, and saves checkpoints in a thread.
 
     While a large model is evaluated in a thread, later rounds can close. Their records are held
     back, so that the results do not depend on how long the evaluation takes.
@@ -48,7 +48,7 @@ class RecordQueue:
         session: Session,
         results: ResultFiles,
         *,
-        worker: HookWorker,
+        worker: Worker,
         feedback: DeviceFeedback,
         claims: Claims,
         traffic: TrafficCounter,
@@ -65,6 +65,7 @@ class RecordQueue:
         self._wake = wake
         self._observe = observe
         self._unrecorded: TimedRound | None = None  # the last closed round, until it is recorded
+        self._has_hook_work = False  # True until the hooks begin their work on that round
         self._evaluation_task: asyncio.Task[list[RoundRecord]] | None = None
         self._held_back_records: list[RoundRecord] = []  # until the evaluation has finished
         self._evaluation_seconds = math.inf  # duration of the last evaluation
@@ -79,11 +80,13 @@ class RecordQueue:
     def add(self, timed_round: TimedRound) -> None:
         """Queue a round that has just closed. The previous round must have been recorded."""
         self._unrecorded = timed_round
+        self._has_hook_work = True
 
     async def finish_hook_work(self) -> None:
         """Let the hooks finish their work on the last closed round, such as its audit."""
-        if self._unrecorded is None:
+        if not self._has_hook_work:
             return
+        self._has_hook_work = False
         timed_round = self._unrecorded
         self._unrecorded = None  # if a hook fails, the round is not recorded
         await self._worker.after_close()
@@ -136,10 +139,6 @@ class RecordQueue:
     @property
     def has_initial_evaluation_failed(self) -> bool:
         return self._progress.lacks_initial_metrics and self._evaluation_task is None
-
-    @property
-    def is_run_over(self) -> bool:
-        return self._progress.is_over
 
     @property
     def _is_lagging(self) -> bool:

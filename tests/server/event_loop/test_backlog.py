@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 from support.samples import small
 
-from comlad_server.event_loop._record_queue import RecordQueue
+from comlad_server.event_loop._backlog import Backlog
 from comlad_server.events import Event
 from comlad_server.events.training import CheckpointWritten
 from comlad_server.records.restarts import Restart
@@ -16,13 +16,13 @@ from comlad_server.storage.result_files import ResultFiles
 PREPARED = small("rounds=100")
 
 
-def queue_of(
+def backlog_of(
     session: Session,
     files: ResultFiles,
     events: list[Event],
     announced: list[set[int]],
-) -> RecordQueue:
-    return RecordQueue(
+) -> Backlog:
+    return Backlog(
         session,
         files,
         worker=Mock(),
@@ -41,17 +41,17 @@ async def run_rounds(
     announced: list[set[int]] = []
     session = Session(PREPARED)
     with ResultFiles(out, PREPARED, checkpoint_every=every) as results:
-        recorder = queue_of(session, results, events, announced)
+        backlog = backlog_of(session, results, events, announced)
         for round in range(rounds):
             record = session.progress.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:
                 break
             results.add_round(record)
-            recorder._save_if_due()
-            while (task := recorder._save_task) and not task.done():
+            backlog._save_if_due()
+            while (task := backlog._save_task) and not task.done():
                 await asyncio.sleep(0)
         results.totals.strangers = 7
-        await recorder.save_last()
+        await backlog.save_last()
     return announced
 
 
@@ -102,14 +102,14 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
     events: list[Event] = []
 
     async def stop_during_an_evaluation(results: ResultFiles) -> None:
-        recorder = queue_of(session, results, events, announced=[])
+        backlog = backlog_of(session, results, events, announced=[])
         results.add_round(session.progress.record(session.close_round(session.open_round())))
         for _ in range(unrecorded):
             session.close_round(session.open_round())
-        recorder._evaluation_task = Mock()
-        recorder.save_during_evaluation()
-        if recorder._save_task is not None:
-            await recorder._save_task
+        backlog._evaluation_task = Mock()
+        backlog.save_during_evaluation()
+        if backlog._save_task is not None:
+            await backlog._save_task
 
     with ResultFiles(tmp_path, prepared, checkpoint_every=50) as results:
         asyncio.run(stop_during_an_evaluation(results))

@@ -2,14 +2,14 @@
 
 from collections.abc import Iterable
 from dataclasses import replace
+from unittest.mock import Mock
 
 from support.coordinator_driver import Driver
 from support.run_events import experiment_of
 
 from comlad.algorithms.aggregation import Aggregation
 from comlad_server.advice import RunAdvisor
-from comlad_server.coordinator import events
-from comlad_server.event_loop._sample_counts import SampleCounts
+from comlad_server.connections.device_claims import Claims
 from comlad_server.events import Event, fan_out
 from comlad_server.events.devices import SampleCountChanged
 from comlad_server.events.training import WarningIssued
@@ -23,10 +23,11 @@ def logged(counts_of_device_4: Iterable[int]) -> list[Event]:
     notices = RunNotices(lambda notice: log.append(WarningIssued(notice)))
     experiment = replace(experiment_of(5), aggregator=Aggregation.from_table({"kind": "median"}))
     advisor = RunAdvisor(experiment, notices)
-    sample_counts = SampleCounts(driver.coordinator, fan_out([log.append, advisor.observe]))
+    observe = fan_out([log.append, advisor.observe])
+    claims = Claims(driver.coordinator, Mock(), observe, attackers=frozenset())
     for count in counts_of_device_4:
-        driver.handle(events.Claimed({0: 100, 1: 100, 2: 100, 3: 100, 4: count}))
-        sample_counts.review()
+        claims.samples = {0: 100, 1: 100, 2: 100, 3: 100, 4: count}
+        claims.apply_samples()
     return [event for event in log if event.message()]
 
 
