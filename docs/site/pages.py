@@ -19,7 +19,7 @@ SITE = ROOT / "docs/site"
 # The files that the page of a directory lists: no keys and no compiled code.
 SHOWN = (".env", ".json", ".proto", ".py", ".service", ".sh", ".toml", ".yaml", ".yml")
 # It also lists the report and the committed results of a study, but no cached runs or other output.
-RESULTS = ("README.md", "results.csv", "search.csv", "tuning.csv", "table.md", "tables.md")
+RESULTS = ("README.md", "results.csv", "tuning.csv", "table.md", "tables.md")
 OUTPUT = {"out", "runs", "results.json"}
 # The files that are copied instead of shown in a page, because they are large or binary.
 COPIED = (".csv", ".png", ".svg")

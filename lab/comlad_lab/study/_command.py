@@ -17,10 +17,9 @@ from comlad.experiment import override_warnings
 from comlad_lab.engines.run import Engine
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._file import Study, Tables, find_study, read_study
-from comlad_lab.study._grid import StudyResults, Trial
+from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, read_run
 from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
-from comlad_lab.study._search import with_strongest_attacks
 from comlad_lab.study._tuning import Choices
 from comlad_lab.study._warnings import log_warnings
 from comlad_server.storage.run_file import read_start_facts
@@ -200,8 +199,6 @@ def _list_runs(study: Study, out: Path, options: RunOptions) -> None:
     """Print the runs of a dry run. Runs that depend on the results of others cannot be listed."""
     first_phase = study if study.tune is None else study.tuning()
     Runner(first_phase, out, options).describe()
-    if study.search is not None:
-        print("the runs of [search] are not listed because each depends on earlier results")
 
 
 def finish_study(
@@ -244,7 +241,7 @@ def report_results(
 def complete_study(
     study: Study, out: Path, options: RunOptions, *, warn: bool = True
 ) -> StudyResults:
-    """Compute the missing runs of a study, including those of [tune] and [search].
+    """Compute the missing runs of a study, including those of [tune].
 
     Finished runs are cached in `out`/runs. A run that fails is recorded in the results. `warn`
     selects whether the warnings about the study's settings are logged.
@@ -262,10 +259,6 @@ def complete_study(
         tuning = Runner(study.tuning(), out, options).run(warn=warn)
         study = study.with_choice(Choices(tuning).labels())
 
-    trials: list[Trial] = []
-    if study.search is not None:
-        study, trials = with_strongest_attacks(study, out, options)
-
     has_warned = tuning is not None
     results = Runner(study, out, options).run(warn=warn and not has_warned)
     warnings = [*seed_warnings, *results.setting_warnings]
@@ -276,7 +269,6 @@ def complete_study(
     return replace(
         results,
         tuning=tuning,
-        trials=trials,
         setting_warnings=warnings,
         uploaded_bytes=uploaded_bytes,
     )

@@ -31,7 +31,7 @@ from comlad.experiment import (
 from comlad_lab.engines.run import Engine
 from comlad_lab.output.listing import REGISTRIES
 from comlad_lab.study._federation import WaitingDevices
-from comlad_lab.study._options import Search, TableOptions, Tuning
+from comlad_lab.study._options import TableOptions, Tuning
 from comlad_lab.study._run_result import RunResult
 
 # The nested dicts of a parsed TOML file, or of a part of one.
@@ -46,21 +46,15 @@ _RESERVED_COLUMNS = {
     # The built-in metrics
     "loss", "held_out_loss", "accuracy", "balanced_accuracy", "f1", "auc", "r2", "rmse",
     "perplexity", "attack_success_rate", "gradient_norm", "estimate_error",
-    # table.csv and search.csv
+    # table.csv
     "value", "mean", "standard_error", "standard_deviation", "seeds", "worst",
-    "is_best", "is_within_noise", "chosen_as", "failed_runs", "remark",
+    "is_best", "is_within_noise", "failed_runs", "remark",
 }  # fmt: skip
 
 _STANDARD_SUITE = "standard-attacks"  # a value of the key `every`
 
 # Tuning uses separate seeds, so that no method is tuned on the seeds that evaluate it.
 _FIRST_TUNING_SEED = 1_000_000
-
-# [search] adds these two labels to the "attack" axis. Each has a placeholder attack until the
-# search has found the actual one.
-BEST_DEFAULT = "best default"
-SEARCHED = "searched"
-_PLACEHOLDER_ATTACKS = {BEST_DEFAULT: "sign-flip", SEARCHED: "shift"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,9 +100,8 @@ class Study(_Settings):
         seeds: Every variant runs once with each of these seeds.
         tables: The result tables of the report.
         tune: The `[tune]` table, if any.
-        search: The `[search]` table, if any.
-        chosen: The outcome of tuning and searching. Maps the labels of a variant to the name of the
-            choice and the overrides that apply it.
+        chosen: The outcome of tuning. Maps the labels of a variant to the name of the choice and
+            the overrides that apply it.
         federation: The real federation that computes the runs; None if the study starts its own
             devices.
         hosts: The entries of --hosts, on which the study starts its devices over SSH. If there are
@@ -125,7 +118,6 @@ class Study(_Settings):
     seeds: tuple[int, ...] = (0, 1, 2)
     tables: tuple[TableOptions, ...] = (TableOptions(),)
     tune: Tuning | None = None
-    search: Search | None = None
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
     federation: WaitingDevices | None = None
     hosts: tuple[str, ...] = ()
@@ -155,17 +147,12 @@ class Study(_Settings):
         if self.histogram and self.data is not None:
             problem = "histogram cannot be combined with --hosts, because the data is on the hosts"
             raise ConfigError(f"{problem}; remove the key", key="histogram", code="conflict")
-        if self.search is not None:
-            problem = "[search] cannot be combined with --hosts, because it simulates its trials"
-            fix = "search without --hosts, and put the attacks that it finds on an axis"
-            raise ConfigError(f"{problem}; {fix}", key="search", code="conflict")
 
     def _check_keys_for_federation(self) -> None:
-        for key, value in (("data", self.data), ("search", self.search)):
-            if value is not None:
-                problem = f"the key {key} cannot be combined with --listen"
-                reason = "each site chooses its own data and program"
-                raise ConfigError(f"{problem}, because {reason}", key=key, code="conflict")
+        if self.data is not None:
+            problem = "the key data cannot be combined with --listen"
+            reason = "each site chooses its own data and program"
+            raise ConfigError(f"{problem}, because {reason}", key="data", code="conflict")
 
     def _check_relative_targets(self) -> None:
         all_labels = [label for labels in self.axes.values() for label in labels]
@@ -177,13 +164,10 @@ class Study(_Settings):
                     occurs_once, "[table] relative_to", label, "must be a label of exactly one axis"
                 )
 
-        if self.tables and self.tables[0].relative_to:
-            for name, options in (("tune", self.tune), ("search", self.search)):
-                if options is not None and options.by is None:
-                    message = (
-                        f"[{name}] requires the key by, because the first table has relative_to"
-                    )
-                    raise ConfigError(message, key=f"{name}.by", code="missing")
+        tunes_by_first_table = self.tune is not None and self.tune.by is None
+        if tunes_by_first_table and self.tables and self.tables[0].relative_to:
+            message = "[tune] requires the key by, because the first table has relative_to"
+            raise ConfigError(message, key="tune.by", code="missing")
 
     def _check_axis_roles(self) -> None:
         """Check that [tune] and each [table] name only known axes, and each at most once."""
@@ -223,7 +207,7 @@ class Study(_Settings):
             yield variant
 
     def _variant(self, labels: tuple[str, ...]) -> Variant:
-        """Apply the overrides of each label in turn, then those of `tune` and `search`."""
+        """Apply the overrides of each label in turn, then those of `tune`."""
         labels_by_axis = dict(zip(self.axes, labels, strict=True))
         tables = {"name": self.name, **self.experiment}
         last_tables_with_attackers = tables
@@ -287,7 +271,7 @@ class _StudyKeys(_Settings):
 
 
 # The keys of a study file that `read_study` handles itself, rather than through `_StudyKeys`.
-_NESTED_KEYS = ("from", "experiment", "network", "axis", "table", "tune", "search")
+_NESTED_KEYS = ("from", "experiment", "network", "axis", "table", "tune")
 _FILE_HINT = 'to use an experiment file, write experiment = {{ from = "{}" }}'
 _EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name"}
 
@@ -348,7 +332,8 @@ def read_study(
         result_tables = tables.get("table")
         if not isinstance(result_tables, list):  # a single [table] instead of several [[table]]
             result_tables = [_subtable(tables, "table")]
-        axes = _read_axes(tables)
+        axis_tables = _subtable(tables, "axis")
+        axes = {axis: _read_labels(axis, labels) for axis, labels in axis_tables.items()}
 
         # Start from the top-level keys, and convert those that `Study` stores in a different form.
         settings = dict(vars(keys))
@@ -362,11 +347,10 @@ def read_study(
             settings["data"] = str(directory / keys.data)
         settings["tables"] = tuple(_table_options(table, directory) for table in result_tables)
 
-        for name, options in (("tune", Tuning), ("search", Search)):
-            if name in tables:
-                with error_context(f"[{name}]"):
-                    table = load_references(_subtable(tables, name), directory)
-                    settings[name] = read_fields(options, table)
+        if "tune" in tables:
+            with error_context("[tune]"):
+                tune = load_references(_subtable(tables, "tune"), directory)
+                settings["tune"] = read_fields(Tuning, tune)
         if keys.claims is not None:
             # If only a file is given, its function is named `claims`.
             claims = keys.claims if ":" in keys.claims else f"{keys.claims}:claims"
@@ -404,20 +388,6 @@ def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables, path: Path) -
         raise invalid_value_error(
             "experiment", experiment, "must be a table", hint, code="wrong-type"
         )
-
-
-def _read_axes(tables: Tables) -> dict[str, Mapping[str, Tables]]:
-    """The axes of a study, including the labels that `[search]` adds to the "attack" axis."""
-    axes = {axis: _read_labels(axis, labels) for axis, labels in _subtable(tables, "axis").items()}
-    if "search" in tables:
-        attacks = dict(axes.get("attack", {}))
-        for label, kind in _PLACEHOLDER_ATTACKS.items():
-            if label in attacks:
-                message = f"rename the label {label!r} of [axis.attack]: [search] reserves it"
-                raise ConfigError(message, key="axis.attack", code="conflict")
-            attacks[label] = {"attack": {"kind": kind}}
-        axes["attack"] = attacks
-    return axes
 
 
 def _merge_into_base_file(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any], Path]:

@@ -3,8 +3,6 @@
 A *variant* is one combination of labels on the axes, and has one run per seed.
 """
 
-import json
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,7 +14,7 @@ from numpy.typing import NDArray
 from comlad.config import is_reference, unknown_name_error
 from comlad.errors import ConfigError, Notice
 from comlad.rounds import is_local_metric
-from comlad_lab.study._file import Study, Tables, require_known
+from comlad_lab.study._file import Study, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
 from comlad_lab.study._warnings import Occurrence, log_doubts, log_report_only_count, once_per_code
 
@@ -32,39 +30,6 @@ class Values(dict[Any, NDArray[np.float64]]):
         raise unknown_name_error("labels", str(labels), map(str, self))
 
 
-@dataclass(frozen=True, slots=True)
-class Trial:
-    """An attack that `[search]` tried against a method.
-
-    Attributes:
-        method: The variant under attack, as its label on each axis except "attack".
-        attack: The [attack] table.
-        is_default: Whether the attack has its default parameters. This is never set for `shift`.
-        values: The value that the attack tries to make worse, for each search seed.
-        harm: The strength of the attack; higher is stronger. It is infinite if the attack made a
-            run fail, and NaN if a run could not start.
-        failure: The error message of the first failed run, if any.
-        marks: The marks of its runs, such as the one for an attack that did not arrive.
-        chosen_as: The labels of the "attack" axis under which the study reports this attack.
-    """
-
-    method: Mapping[str, str]
-    attack: Tables
-    is_default: bool = False
-    values: tuple[float, ...] = ()
-    harm: float = math.nan
-    failure: str | None = None
-    marks: str = ""
-    chosen_as: tuple[str, ...] = ()
-
-    def __str__(self) -> str:
-        """The attack and its parameters, such as "alie, z = 1.5"."""
-        parameters = [
-            f"{key} = {json.dumps(value)}" for key, value in self.attack.items() if key != "kind"
-        ]
-        return ", ".join([self.attack["kind"], *sorted(parameters)])
-
-
 @dataclass(eq=False, repr=False)
 class StudyResults:
     """The results of a study.
@@ -73,7 +38,6 @@ class StudyResults:
         study: The study that was run.
         runs: Maps the labels of each variant, in the order of the axes, to one run per seed.
         tuning: The results of the grid that `[tune]` chose from, if any.
-        trials: The attacks that `[search]` tried.
         setting_warnings: The warnings about the study's settings, which precede its runs.
         uploaded_bytes: The bytes that all SSH hosts together were sent before the runs.
         finished: All runs that did not fail.
@@ -83,7 +47,6 @@ class StudyResults:
     study: Study
     runs: Mapping[tuple[str, ...], Sequence[RunResult]]
     tuning: "StudyResults | None" = None
-    trials: Sequence[Trial] = ()
     setting_warnings: Sequence[Notice] = ()
     uploaded_bytes: int = 0
 

@@ -1,9 +1,9 @@
-"""The `[table]`, `[tune]` and `[search]` tables of a study file."""
+"""The `[table]` and `[tune]` tables of a study file."""
 
 from dataclasses import dataclass
 from typing import Literal
 
-from comlad.config import NonNegativeInt, PositiveInt, Validated, is_reference, require
+from comlad.config import is_reference, require
 from comlad.errors import ConfigError
 
 # The units in which the progress of a run can be measured. "bytes" counts only the uplink, and
@@ -113,21 +113,3 @@ class Tuning:
     @property
     def worst_axes(self) -> list[str]:
         return [self.worst] if isinstance(self.worst, str) else list(self.worst or ())
-
-
-@dataclass(frozen=True, slots=True)
-class Search(Validated):
-    """The `[search]` table, which reports each method under the strongest attack that it finds.
-
-    Args:
-        budget: The number of attacks to try per method, besides those with default parameters.
-        seeds: The number of separate seeds on which the strongest attacks are compared.
-        by: The metric or function that attacks try to make worse (default: the first table's
-            value).
-        best: Whether the largest or the smallest value is best for the defender.
-    """
-
-    budget: NonNegativeInt = 24
-    seeds: PositiveInt = 3
-    by: str | None = None
-    best: Best | None = None

@@ -104,8 +104,6 @@ class StudyReport:
         write_file(out / "results.json", json.dumps(self.to_json()) + "\n")
         if self.results.tuning is not None:
             write_file(out / "tuning.csv", to_csv(tables.results_rows(self.results.tuning)))
-        if self.results.trials:
-            write_file(out / "search.csv", to_csv(tables.search_rows(self.results)))
 
         for name in self.figures:
             self.figure(name).save_reproducibly(out / f"{name}.png")
@@ -350,11 +348,9 @@ class StudyReport:
         return f"{origin}{count} runs{place}; {libraries or 'versions unknown'}.\n"
 
     def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
-        """The tables, with captions, about tuning, the search and round times."""
+        """The tables, with captions, about tuning and round times."""
         if self._choices is not None:
             yield tables.tuning_table(self._choices, emphasize)
-        if self.results.trials:
-            yield tables.search_table(self.results)
         if any(run.round_seconds for run in self.results.finished):
             yield tables.parts_table(self.results)
 

@@ -23,7 +23,7 @@ from comlad_lab.output.traffic import (
 )
 from comlad_lab.study._cells import ROUND_BYTES, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
-from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
+from comlad_lab.study._file import Study, Tables, leaves
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._marks import MISSING_REPLIES, describe_failures, explain_marks, marks_of
 from comlad_lab.study._run_result import SAVINGS, RunResult
@@ -260,48 +260,6 @@ def _payload_caveats(cells: Cells) -> str:
     if any(figure.includes_setup for figure in payloads):
         text += " Some runs are too short to separate the first model from the bytes per round."
     return text
-
-
-def search_table(results: StudyResults) -> tuple[Table, str]:
-    """The table of the attacks that `[search]` chose for each method, and its caption."""
-    # The description of each winning attack, indexed as `winners[method][label]`.
-    winners: dict[tuple[str, ...], dict[str, str]] = {}
-    for trial in results.trials:
-        row = winners.setdefault(tuple(trial.method.values()), {})
-        for label in trial.chosen_as:
-            found_nothing = label == SEARCHED and trial.is_default
-            text = "nothing stronger found" if found_nothing else str(trial)
-            if trial.failure is not None:
-                text += " (ends a run)"
-            row[label] = f"{text} {trial.marks}".strip()
-
-    columns = [*results.trials[0].method, BEST_DEFAULT, SEARCHED]
-    rows = [
-        [*method, *(row.get(label, "no attack could run") for label in (BEST_DEFAULT, SEARCHED))]
-        for method, row in winners.items()
-    ]
-
-    unranked_count = sum(math.isnan(trial.harm) for trial in results.trials)
-    ranked_count = len(results.trials) - unranked_count
-    notes = [f"The strongest of {ranked_count:,} attacks tried on separate seeds; see search.csv."]
-    if unranked_count:
-        notes.append(f"{unranked_count:,} more could not run.")
-    notes += explain_marks("".join(trial.marks for trial in results.trials if trial.chosen_as))
-    return Table(columns, rows, text_columns=len(columns)), " ".join(notes)
-
-
-def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
-    """The rows of search.csv, one per attack that was tried."""
-    for trial in results.trials:
-        yield {
-            **trial.method,
-            "attack": str(trial),
-            "seeds": len(trial.values),
-            "value": sum(trial.values) / len(trial.values),
-            "chosen_as": ", ".join(trial.chosen_as),
-            "failure": trial.failure,
-            "remark": " ".join(explain_marks(trial.marks)),
-        }
 
 
 def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Table, str]:

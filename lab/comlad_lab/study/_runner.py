@@ -100,7 +100,7 @@ class Runner:
     An invalid variant does not stop the study. Its runs are reported as failed.
 
     Args:
-        study: The study. Its [tune] and [search] tables are left to `complete_study`.
+        study: The study. Its [tune] table is left to `complete_study`.
         out: The output directory. The cache is its subdirectory `runs`.
         options: Where and how the runs are computed.
 
@@ -502,8 +502,8 @@ def _overridden_keys(
     study: Study, variant: Variant, settings: Mapping[str, object]
 ) -> Iterator[tuple[str, str]]:
     """Yield each axis whose label a later axis partly undoes, with the first affected key."""
-    # Some overrides are intended: those of the network, those chosen by tuning or searching, and
-    # the removal of all attackers.
+    # Some overrides are intended: those of the network, those chosen by tuning, and the removal of
+    # all attackers.
     exempt_prefixes = ["network."]
     labels = tuple(variant.labels.values())
     if labels in study.chosen:
@@ -564,9 +564,8 @@ def _metrics_to_check(study: Study, *, has_loss: bool) -> list[tuple[str, str]]:
     omitted if `has_loss` says that the server is known to measure it.
     """
     named = [("curves", name) for name in study.curves]
-    for key, options in (("[tune] by", study.tune), ("[search] by", study.search)):
-        if options is not None and options.by is not None:
-            named.append((key, options.by))
+    if study.tune is not None and study.tune.by is not None:
+        named.append(("[tune] by", study.tune.by))
     for table in study.tables:
         if isinstance(table.value, str):
             named.append(("[table] value", table.value))

@@ -222,17 +222,16 @@ def test_seeds_of_an_edited_plugin_get_a_warning(
     assert ("seeds-mix-versions" in codes(caplog)) == (second_factor != 1)
 
 
-def test_an_attack_that_crashes_the_defense_is_the_strongest(tmp_path: Path) -> None:
+def test_an_attack_that_crashes_the_defense_fails_the_run(tmp_path: Path) -> None:
     file = tmp_path / "fragile_median.py"
     file.write_text(FRAGILE_MEDIAN)
     changes = {
         "aggregator": {"kind": f"{file}:Fragile"},
         "attack": {"kind": "sign-flip", "factor": -1e30},
     }
-    search = {"budget": 0, "seeds": 1}
-    study = read_study({"seeds": 1, "experiment": EXPERIMENT | changes, "search": search})
+    study = read_study({"seeds": 1, "experiment": EXPERIMENT | changes})
 
     results = complete_study(study, tmp_path, RunOptions(jobs=1, hidden=True))
 
-    (run,) = results.runs[("searched",)]
+    (run,) = results.runs[()]
     assert "SVD did not converge" in str(run.failure)

@@ -13,10 +13,8 @@ from support.study_samples import made_up, result, study_of
 from comlad.errors import Notice
 from comlad_lab.study import Cells, RunResult, StudyReport, StudyResults
 from comlad_lab.study._curves import draw_curves
-from comlad_lab.study._grid import Trial
 from comlad_lab.study._result_tables import (
     claims_table,
-    search_table,
     study_table,
     traffic_table,
     tuning_table,
@@ -202,15 +200,6 @@ def test_the_tuning_table_names_the_failures(tmp_path: Path) -> None:
     table, _ = tuning_table(Choices(grid), str)
 
     assert table.rows == [["median", "1 of 8 failed", "0.900"]]
-
-
-def test_the_search_table_keeps_a_method_that_cannot_run(tmp_path: Path) -> None:
-    trials = [Trial({"rule": "mean"}, {"kind": "ipm"}, failure="invalid")]
-
-    table, caption = search_table(replace(results_with(tmp_path, HEALTHY), trials=trials))
-
-    assert table.rows == [["mean", "no attack could run", "no attack could run"]]
-    assert "1 more could not run" in caption
 
 
 CLAIMS = """

@@ -40,17 +40,11 @@ def test_refuses_contradictory_options(tmp_path: Path, options: dict[str, Any], 
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.parametrize(
-    ("tables", "keys", "key"),
-    [("[search]", {}, "search"), ("", {"histogram": True, "data": "{device}.csv"}, "histogram")],
-)
-def test_refuses_keys_that_would_not_use_the_hosts(
-    tmp_path: Path, tables: str, keys: dict[str, Any], key: str
-) -> None:
+def test_refuses_a_histogram_of_the_data_on_the_hosts(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="--hosts") as error:
-        plan(written(tmp_path, tables, **keys), "a")
+        plan(written(tmp_path, "", histogram=True, data="{device}.csv"), "a")
 
-    assert error.value.key == key
+    assert error.value.key == "histogram"
 
 
 def test_different_hosts_share_no_cached_run(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from comlad.errors import ConfigError
 from comlad.experiment._toml_tables import changed_tables
 from comlad_lab.cli import main
 from comlad_lab.python_settings import to_overrides
-from comlad_lab.study import RunOptions, RunResult, Study, StudyResults, _search, read_study
+from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._options import TableOptions
 
@@ -55,19 +55,6 @@ def test_a_simulated_network_needs_no_namespaces(
     comlad.study(study, seeds=1, out=tmp_path, jobs=1, progress=False)
 
     check.assert_not_called()
-
-
-def test_the_search_runs_with_the_device_reports_of_the_study(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    runner = Mock(**{"return_value.run.side_effect": StopIteration})
-    monkeypatch.setattr(_search, "Runner", runner)
-    study = read_study({"experiment": EXPERIMENT, "search": {}, "data": "a.csv", "report": True})
-
-    with pytest.raises(StopIteration):
-        _search.with_strongest_attacks(study, tmp_path, RunOptions())
-
-    assert runner.call_args.args[0].report
 
 
 def test_a_command_replaces_an_attack_but_not_the_devices() -> None:

@@ -32,7 +32,6 @@ def plan(directory: Path, text: str, changes: Changes) -> Runner:
         (EXPERIMENT + '[axis.x]\na = {}\nb = { attack.kind = "alie" }', "attack"),
         (EXPERIMENT + "[axis.x]\na = {}\nb = { devices.byzantine = 2 }", "devices.byzantine"),
         (EXPERIMENT + '[network]\nprofile = "lte"', "network"),
-        ("search = {}" + EXPERIMENT, "search"),
         ('data = "site-{device}.csv"' + EXPERIMENT, "data"),
     ],
 )

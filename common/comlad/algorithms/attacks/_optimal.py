@@ -354,8 +354,7 @@ class Shift(Validated):
     M as a typical honest one. The direction p is a weighted sum of six unit vectors, and the
     parameters `mean` through `noise` below are their weights.
 
-    This family of attacks is comlad's own. The [search] table of a study file can tune the
-    parameters for the most damage.
+    This family of attacks is comlad's own.
 
     Attacker knowledge: the vectors of all honest devices; with `adapt`, also the aggregator.
 
