@@ -7,7 +7,6 @@ OUT ?= out/demo
 ROUNDS ?= 100
 # This version has no wheels for Python 3.15; pass a newer one there.
 TORCH ?= 2.13.0
-TIMM_TORCH ?= torch==2.14.1 torchvision==0.29.1
 # An additional index for PyTorch. https://download.pytorch.org/whl/cpu has the small CPU builds.
 TORCH_INDEX ?=
 FROM_TORCH_INDEX := $(addprefix --extra-index-url ,$(TORCH_INDEX))
@@ -26,7 +25,7 @@ BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
 # The markers of the tests that have their own targets.
-ORDINARY := not (torch or docker or timm or examples or flower or nvflare or installers)
+ORDINARY := not (torch or docker or examples or flower or nvflare or installers)
 QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)"
 # The first three of the four parts of make test. All four should take about the same time.
 QUICK_common := tests/common
@@ -48,7 +47,7 @@ TEST_FILES = $(sort $(shell find tests -name 'test_*.py'))
 OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRAL)
 
 .PHONY: help demo cluster-demo docs clean test check format hooks coverage simulate same-results \
-  central-test long-test torch-test torch-long-test timm-test examples-test flower-test \
+  central-test long-test torch-test torch-long-test examples-test flower-test \
   nvflare-test compose-test cluster-test kubernetes-test install-test audit-trials check-results \
   proto proto-baseline reference constraints dist install-dev
 
@@ -112,10 +111,6 @@ torch-test: $(VENV)/.torch
 
 torch-long-test: $(VENV)/.examples
 	$(BIN)/pytest -m "torch and (long or examples)" -n 2 --dist worksteal
-
-# timm needs torchvision, which requires a matching PyTorch build.
-timm-test: $(VENV)-timm/.installed
-	$(VENV)-timm/bin/pytest -m timm tests/common/problems/test_vision.py
 
 examples-test: $(VENV)/.examples
 	$(BIN)/pytest -m examples tests/examples
@@ -234,7 +229,7 @@ proto: $(VENV)/.dev
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m hatchling build --target wheel --hooks-only
 
 clean:
-	rm -rf $(VENV) $(VENV)-docs $(VENV)-flower $(VENV)-timm $(VENV)-oldest out
+	rm -rf $(VENV) $(VENV)-docs $(VENV)-flower $(VENV)-oldest out
 
 # An environment from uv has no pip, and its Python may differ from $(PYTHON).
 $(BIN)/pip:
@@ -273,12 +268,6 @@ $(VENV)/.torch: $(VENV)/.dev $(BIN)/torchrun
 
 $(VENV)/.examples: $(VENV)/.torch
 	$(BIN)/python $(INSTALL) --group examples
-	@touch $@
-
-$(VENV)-timm/.installed: $(SOURCES)
-	$(PYTHON) -m venv $(VENV)-timm
-	$(VENV)-timm/bin/python -m pip install --quiet --no-compile --editable ".[models,timm]" \
-	  $(TIMM_TORCH) $(FROM_TORCH_INDEX) pytest pytest-timeout
 	@touch $@
 
 $(VENV)-flower/.installed: $(SOURCES)

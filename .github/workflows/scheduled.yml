@@ -25,7 +25,6 @@ jobs:
           - { python: "3.14", stages: test }
           - { python: "3.12", stages: long }
           - { python: "3.12", stages: torch-long examples }
-          - { python: "3.12", stages: timm }
           - { python: "3.12", stages: flower nvflare }
           - { python: "3.12", stages: installers }
           - { python: "3.12", stages: cluster }

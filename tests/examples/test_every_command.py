@@ -72,7 +72,7 @@ class Example:
             "filter": attack.get("kind") == "filter",
             "torch": re.search(r"(?m)^(import|from) (torch|transformers)", code) is not None,
             "slow script": has_script and "sklearn" in code,
-            "download": problem.get("kind") in ("vision", "language-model"),
+            "download": problem.get("kind") == "language-model" or path.name == "images.toml",
         }
         return cls(path, frozenset(name for name, applies in traits.items() if applies))
 

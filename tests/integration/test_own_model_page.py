@@ -65,11 +65,7 @@ def test_perplexity_falls_and_is_the_same_without_comlad(tmp_path: Path) -> None
 
 @pytest.mark.timeout(600)
 def test_loss_of_images_falls(tmp_path: Path) -> None:
-    from scripts import tiny_models
-
-    model = tiny_models.save("vit", tmp_path / "vit")
-
-    directory = run_blocks("comlad run images.toml", f"--set problem.model={model}", tmp_path)
+    directory = run_blocks("comlad run images.toml", "", tmp_path)
 
     for name in ("images", "attacked"):
         loss = summary_in(directory / "out" / name)["loss"]

@@ -47,14 +47,6 @@ def mamba() -> Any:
     return transformers.MambaForCausalLM(config)
 
 
-def mobilenet() -> Any:
-    config = transformers.MobileNetV2Config(depth_multiplier=0.1, finegrained_output=False)
-    model = transformers.MobileNetV2ForImageClassification(config)
-    with torch.no_grad():
-        model(torch.randn(4, 3, 16, 16))  # gives BatchNorm statistics
-    return model
-
-
 def tokenizer(form: str = "$A", template: str | None = None) -> Any:
     """One token per letter. BOS is ^ and EOS is ~; `form` says which of them a text gets."""
     letters = Tokenizer(models.BPE({letter: i for i, letter in enumerate(LETTERS)}, []))
@@ -73,19 +65,6 @@ def bigram() -> Any:
     return nn.Sequential(nn.Embedding(len(LETTERS), 4), nn.Linear(4, len(LETTERS)))
 
 
-def vit() -> Any:
-    config = transformers.ViTConfig(image_size=16, patch_size=4, num_labels=7, **_SIZES)
-    return transformers.ViTForImageClassification(config)
-
-
-def resnet() -> Any:
-    config = transformers.ResNetConfig(embedding_size=8, hidden_sizes=[8], depths=[1], num_labels=7)
-    model = transformers.ResNetForImageClassification(config)
-    with torch.no_grad():
-        model(torch.randn(4, 3, 16, 16))  # gives BatchNorm statistics
-    return model
-
-
 def wrapped_gpt() -> Any:
     """For kind = "torch": the logits after a row of codes."""
     module = nn.Sequential(gpt())
@@ -100,14 +79,9 @@ def next_token(logits: Any, labels: Any) -> Any:
 
 
 def save(name: str, directory: Path, dtype: str = "float32") -> str:
-    """Write a model with a tokenizer of letters, or an image processor; returns the path."""
+    """Write a model with a tokenizer of letters; returns the path."""
     with torch.random.fork_rng([]):
         torch.manual_seed(0)
         globals()[name]().to(getattr(torch, dtype)).save_pretrained(directory)
-    if name in ("vit", "resnet", "mobilenet"):
-        (directory / "preprocessor_config.json").write_text(
-            '{"size": 16, "image_mean": [0.2, 0.4, 0.5], "image_std": [0.3, 0.2, 0.4]}'
-        )
-    else:
-        tokenizer().save_pretrained(directory)
+    tokenizer().save_pretrained(directory)
     return str(directory)

@@ -4,7 +4,7 @@
 # mypy: disable-error-code="misc"
 
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Self
 
 import numpy as np
 
@@ -18,12 +18,10 @@ from comlad.problems.datasets import (
     Data,
     Encoding,
     Samples,
-    data_error,
     is_on_devices,
     read_tokens,
 )
 
-_SideLength = Annotated[int, lambda pixels: 1 <= pixels <= 4096, "must be from 1 to 4096 pixels"]
 _HubNameOrDirectory = Annotated[
     str, lambda name: not is_reference(name), "must be a name on the Hub or a directory"
 ]
@@ -84,46 +82,6 @@ class Torch(NeuralNetwork):
             from comlad.problems._pytorch.labels import LabelObjective
 
             return LabelObjective(data, self, self.loss)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Vision(Pretrained):
-    """A pretrained image classifier from transformers or timm.
-
-    f_k(x) is the mean cross-entropy of subset k. The classification head is replaced if it has the
-    wrong number of classes. The head is always trained, even with `lora`. Pixels must be uint8 or
-    in [0, 1]. Images are resized without cropping, and normalized as the model expects.
-
-    Args:
-        model: A model name on the Hugging Face Hub, such as "timm/resnet18.a1_in1k"; a directory;
-            or FILE.py:FUNCTION, which returns a transformers or timm model.
-        image_size: The height and width that images are resized to (default: the model's own).
-        batch_norm: "train" updates BatchNorm's running statistics; "frozen" uses the pretrained
-            statistics, even during training (default: "frozen" with `lora`, otherwise "train").
-    """
-
-    model: str = "facebook/dinov2-small"
-    image_size: _SideLength | None = None
-    batch_norm: Literal["train", "frozen"] | None = None
-
-    @property
-    def trains_batch_norm(self) -> bool:
-        if self.batch_norm is None:
-            return self.lora is None
-        return self.batch_norm == "train"
-
-    def read_source(self, source: str) -> Samples:
-        samples = Pretrained.read_source(self, source)
-        shape = samples.features.shape[1:]
-        if len(shape) < 2:
-            raise data_error(source, f"expected images, but samples have shape {shape}", "mismatch")
-        return samples
-
-    def objective(self, data: Data) -> Objective:
-        with importing_extra():
-            from comlad.problems._pytorch.images import ImageObjective
-
-            return ImageObjective(data, self, self.image_size)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -45,7 +45,7 @@ _SHARD_INDEX = "model.safetensors.index.json"
 _MODEL_FILES = (
     "generation_config.json",
     "model*.safetensors",
-    "preprocessor_config.json",
+    "preprocessor_config.json",  # of a multimodal language model
     _SHARD_INDEX,
 )
 # Maps each key of [problem] that names a directory to the files that are downloaded and hashed.
@@ -121,11 +121,6 @@ class Pretrained(NeuralNetwork):
         NeuralNetwork.__post_init__(self)
         if not self._is_on_hub:
             self._forbid(("revision",), "can only be set for a model on the Hugging Face Hub")
-
-    @property
-    def trains_batch_norm(self) -> bool:
-        """False if BatchNorm layers use their pretrained statistics even in training."""
-        return False
 
     @property
     def directories(self) -> list[Path]:

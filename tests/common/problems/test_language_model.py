@@ -136,6 +136,8 @@ def test_lora_trains_every_adapter_of_mamba(caplog: pytest.LogCaptureFixture) ->
     assert "parameters-without-gradient" not in codes(caplog)
     with pytest.raises(ConfigError, match=r"remove it from `lora\.targets`"):
         prepared(model="ssm", lora={"targets": ["out_proj"]})
+    with raises("conflict", "problem.lora.targets"):  # a grouped convolution
+        prepared(model="ssm", lora={"targets": ["conv1d"]})
 
 
 @pytest.mark.parametrize("model", ["base", f"{FILE}:bigram"], ids=["transformers", "plain"])

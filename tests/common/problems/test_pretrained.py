@@ -6,19 +6,19 @@ from typing import Any
 import pytest
 from support.expected_errors import raises
 
-from comlad.problems._network_kinds import LanguageModel, Vision
+from comlad.problems._network_kinds import LanguageModel
 from comlad.problems._pretrained import check_model_files
 
 
 @pytest.mark.parametrize("model", ["./model.py:build", "../model.py:build", "/code/model.py:build"])
 def test_a_function_is_not_a_directory(model: str, tmp_path: Path) -> None:
-    problem = Vision(model=model)
+    problem = LanguageModel(model=model)
 
     assert problem.directories == []
     assert problem.files() == {}
     assert problem.resolve_paths(tmp_path).pinned().announced().on_device([]).model == model
     with raises("conflict", "revision"):
-        Vision(model=model, revision="main")
+        LanguageModel(model=model, revision="main")
 
 
 @pytest.mark.parametrize("index", ["[]", "{}", '{"weight_map": []}', '{"weight_map": {"w": []}}'])

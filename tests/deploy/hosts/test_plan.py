@@ -188,12 +188,22 @@ def test_a_listed_package_is_importable_as_on_this_machine(
 def test_a_local_model_is_sent_without_the_other_files_in_its_directory(tmp_path: Path) -> None:
     from scripts import tiny_models
 
-    model = tiny_models.save("vit", tmp_path / "vit")
-    (tmp_path / "vit/notes.txt").touch()
+    model = tiny_models.save("gpt", tmp_path / "gpt")
+    (tmp_path / "gpt/notes.txt").touch()
 
-    plan, *_ = plans({"problem": {"kind": "vision", "model": model, "data": "digits"}})
+    text = tmp_path / "text.txt"
+    text.write_text("abc" * 200)
+    problem = {"kind": "language-model", "model": model, "data": str(text), "length": 8}
 
-    assert names(plan) == ["config.json", "model.safetensors", "preprocessor_config.json"]
+    plan, *_ = plans({"problem": problem})
+
+    assert names(plan) == [
+        "config.json",
+        "generation_config.json",
+        "model.safetensors",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    ]
     assert plan.placement.code == ["<comlad-run>"]
     assert plan.modules == {"torch", "transformers", "peft"}
 

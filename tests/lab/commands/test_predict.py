@@ -95,8 +95,8 @@ def test_a_wider_libsvm_file_fits_a_model_that_had_it_as_its_test_set() -> None:
 def test_covers_every_kind_with_samples() -> None:
     kinds = {kind for kind, part in PROBLEMS.builtin.items() if issubclass(part, SampleData)}
 
-    # test_vision.py predicts with its kind, and a language model has no labels to predict.
-    assert kinds - {"vision", "language-model"} == {problem["kind"] for problem in (*LINEAR, MLP)}
+    # A language model has no labels to predict.
+    assert kinds - {"language-model"} == {problem["kind"] for problem in (*LINEAR, MLP)}
 
 
 @pytest.mark.parametrize(

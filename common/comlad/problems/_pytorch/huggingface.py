@@ -1,4 +1,4 @@
-"""Load, adapt and save models with transformers, peft and timm, which are imported on demand."""
+"""Load, adapt and save models with transformers and peft, which are imported on demand."""
 
 import warnings
 from collections import Counter
@@ -25,22 +25,15 @@ _LARGE_MODEL_BYTES = 10**9
 _MAMBA_BYPASSED_LAYERS = "dt_proj", "out_proj"
 
 
-def load_module(problem: Pretrained, auto_class: str, classes: int | None = None) -> Any:
-    """Load the module that the key `model` names, without adapters.
-
-    Args:
-        problem: The settings of the model.
-        auto_class: The name of the transformers class that loads the files, such as
-            "AutoModelForCausalLM".
-        classes: The number of classes of a classifier, whose head may then be newly initialized. If
-            it is None, the files must contain all weights.
+def load_module(problem: Pretrained) -> Any:
+    """Load the language model that the key `model` names, without adapters.
 
     Raises:
         ConfigError: The model cannot be loaded, or its files lack required weights.
     """
     if is_reference(problem.model):
         return _load_from_function(problem)
-    return _load_from_files(problem, auto_class, classes)
+    return _load_from_files(problem)
 
 
 def _load_from_function(problem: Pretrained) -> Any:
@@ -56,18 +49,15 @@ def _load_from_function(problem: Pretrained) -> Any:
     return module
 
 
-def _load_from_files(problem: Pretrained, auto_class: str, classes: int | None) -> Any:
+def _load_from_files(problem: Pretrained) -> Any:
     import transformers
 
     name = problem.model
     directory = problem.files()["model"]
     check_model_files(name, directory)
-    with _reporting_load_errors("model", name, auto_class):
-        head_options = {} if classes is None else {"num_labels": classes}
-        config = transformers.AutoConfig.from_pretrained(
-            directory, **head_options, **_LOCAL_FILES_ONLY
-        )
-        module, loading_info = getattr(transformers, auto_class).from_pretrained(
+    with _reporting_load_errors("model", name, "AutoModelForCausalLM"):
+        config = transformers.AutoConfig.from_pretrained(directory, **_LOCAL_FILES_ONLY)
+        module, loading_info = transformers.AutoModelForCausalLM.from_pretrained(
             directory,
             config=config,
             dtype=_choose_dtype(problem, config, directory),
@@ -79,10 +69,9 @@ def _load_from_files(problem: Pretrained, auto_class: str, classes: int | None) 
 
     uninitialized = set(loading_info["missing_keys"])
     uninitialized.update(key for key, *_shapes in loading_info["mismatched_keys"])
-    if classes:  # a classifier's head may be new
-        uninitialized -= set(head_parameters(module))
     if uninitialized:
-        reason = f"lacks weights that {auto_class} requires: {join_names(sorted(uninitialized))}"
+        names = join_names(sorted(uninitialized))
+        reason = f"lacks weights that AutoModelForCausalLM requires: {names}"
         raise setting_error("model", name, reason, "missing")
     return module
 
@@ -138,7 +127,7 @@ def _tokenizer(directory: Path, _digest: str | None) -> Any:
         return AutoTokenizer.from_pretrained(directory, **_LOCAL_FILES_ONLY)
 
 
-def head_parameters(module: Any) -> dict[str, Any]:
+def _head_parameters(module: Any) -> dict[str, Any]:
     """The parameters of the layers that compute a model's logits, by name."""
     head_ids: set[int] = set()
     for layer in _head_layers(module):
@@ -148,11 +137,6 @@ def head_parameters(module: Any) -> dict[str, Any]:
 
 
 def _head_layers(module: Any) -> list[Any]:
-    inner = getattr(module, "timm_model", module)
-    if hasattr(inner, "get_classifier"):
-        classifier = inner.get_classifier()
-        return list(classifier) if isinstance(classifier, tuple) else [classifier]
-
     classifiers = [layer for name, layer in module.named_children() if "classifier" in name]
     if classifiers:
         return classifiers
@@ -160,7 +144,7 @@ def _head_layers(module: Any) -> list[Any]:
     return linear_layers[-1:]
 
 
-def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
+def with_lora(module: Any, lora: Lora | None, task: str | None) -> Any:
     """Add adapters and freeze all other parameters; `task` is a peft task type.
 
     Raises:
@@ -180,13 +164,6 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
             module = peft.get_peft_model(module, config)
         except ValueError as error:
             raise ValueError(str(error).replace("target_modules", "lora.targets")) from error
-
-    # MobileNets compute their padding from attributes that peft's wrapper of a layer lacks.
-    for wrapper in module.modules():
-        layer = getattr(wrapper, "base_layer", None)
-        if isinstance(layer, torch.nn.Conv2d):
-            for attribute in ("kernel_size", "stride", "dilation"):
-                vars(wrapper)[attribute] = getattr(layer, attribute)
     return module
 
 
@@ -242,29 +219,20 @@ def _check_lora_targets(module: Any, targets: list[str]) -> None:
     require(not grouped, "lora.targets", targets, requirement, hint, code="conflict")
 
 
-def without_adapters(module: Any) -> Any:
-    """A copy of a peft model with its adapters merged; any other module is returned unchanged."""
-    if not hasattr(module, "merge_and_unload"):
-        return module
-    merged = deepcopy(module)
-    if not getattr(module, "is_quantized", False):
-        merged.float()  # in bfloat16, most of the adapter would be lost to rounding
-    return merged.merge_and_unload()
-
-
 def save_full_model(module: Any, directory: Path) -> None:
     """Write a model with all its weights, for `from_pretrained`."""
     # A quantized model keeps its adapter separate, because merging would round the adapter away.
     is_quantized = getattr(module, "is_quantized", False)
     with _silence_transformers():
-        if not is_quantized:
-            module = without_adapters(module)
+        if hasattr(module, "merge_and_unload") and not is_quantized:
+            # In bfloat16, most of the adapter would be lost to rounding.
+            module = deepcopy(module).float().merge_and_unload()
         module.save_pretrained(directory)
 
 
 def _adaptable_layers(module: Any) -> list[str]:
     """The names of the linear and convolutional layers, excluding the head."""
-    head = head_parameters(module)
+    head = _head_parameters(module)
     bypassed: set[str] = set()
     for name, layer in module.named_modules():
         is_mamba_mixer = hasattr(layer, "A_log")

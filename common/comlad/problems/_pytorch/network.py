@@ -235,11 +235,11 @@ class FlatModule:
             module.train(training)
             return
 
-        # A pretrained model has separate settings for dropout and for BatchNorm.
+        # A pretrained model keeps its BatchNorm statistics, even if its dropout is on.
         module.train(training and self._problem.dropout)
         for layer in module.modules():
             if getattr(layer, "track_running_stats", False):
-                layer.training = training and self._problem.trains_batch_norm
+                layer.training = False
 
     def _inspect(self, check: Callable[[Any, ForwardPass], Any]) -> _Inspection:
         """Build a module, and test it on the example batch.
