@@ -1,6 +1,6 @@
-"""A run from before version 0.4.0 gets one error, and its files stay as they are.
+"""A run from before version 0.5.0 gets one error, and its files stay as they are.
 
-tests/recorded/outdated-run is the output of version 0.3.0 for the experiment `TABLES`.
+tests/recorded/version-* has the output of those versions for the experiment `TABLES`.
 """
 
 import shutil
@@ -16,7 +16,7 @@ from support.expected_errors import raises
 import comlad
 from comlad.config import OUTDATED
 
-RECORDED = Path(__file__).parents[1] / "recorded" / "outdated-run"
+RECORDED = Path(__file__).parents[1] / "recorded"
 CHECKPOINT = "old/checkpoints/round-0000000004.npz"
 TABLES: dict[str, Any] = {
     "rounds": 4,
@@ -28,10 +28,12 @@ TABLES: dict[str, Any] = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _in_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True, params=["0.3.0", "0.4.0"])
+def _in_a_copy(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
-    shutil.copytree(RECORDED, "old")
+    shutil.copytree(RECORDED / f"version-{request.param}", "old")
     Path("iris.toml").write_text(tomli_w.dumps(TABLES))
 
 
@@ -52,11 +54,17 @@ def old_files() -> dict[Path, bytes]:
         "comlad report old",
         "comlad study old --out new",
         "comlad report old --replay",
+        "comlad run old/resolved.toml --out new",
         "comlad predict old iris",
         "comlad dashboard old",
     ],
 )
-def test_commands_refuse_it(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_commands_refuse_it(
+    command: str, is_finished: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if not is_finished:
+        Path("old/summary.json").unlink()
     program, *arguments = command.split()
     before = old_files()
 
@@ -86,7 +94,7 @@ def test_the_python_api_refuses_it(call: Callable[[], object]) -> None:
 
 def test_a_crashed_run_without_a_checkpoint_does_not_restart() -> None:
     for path in old_files():
-        if path.name not in ("experiment.toml", "rounds.jsonl"):
+        if path.name not in ("experiment.toml", "resolved.toml", "rounds.jsonl"):
             path.unlink()
     before = old_files()
 

@@ -19,8 +19,8 @@ RESOLVED_FILE = "resolved.toml"
 CHOSEN_HEADER = f"# The settings that you chose. {RESOLVED_FILE} also records the derived ones.\n"
 # The end of the error about a run or a checkpoint that is too old. It follows the path.
 OUTDATED = (
-    "was written by a version of comlad before 0.4.0, and can no longer be read; train again from "
-    "the start, with a different --out"
+    "was written by a version of comlad before 0.5.0; read it with that version, or train again "
+    "from your original experiment file, with a different --out"
 )
 # The keys of [devices] that only the runs of version 0.4.0 have. None of them affects a replay.
 _REMOVED_DEVICE_KEYS = ("final_wait_s", "min_bytes_per_s", "repeats")
@@ -28,10 +28,10 @@ _REMOVED_DEVICE_KEYS = ("final_wait_s", "min_bytes_per_s", "repeats")
 
 def read_saved_tables(directory: Path) -> dict[str, Any]:
     """Read all settings of a run or a saved model; raises ConfigError if they are unreadable."""
+    refuse_outdated_run(directory)
     if (directory / RESOLVED_FILE).exists():
         return without_removed_keys(read_record(directory)["resolved"])
 
-    refuse_outdated_run(directory)
     file = directory / "experiment.toml"
     if _has_chosen_header(file):
         message = f"{directory / RESOLVED_FILE} is missing; copy it with the run's other files"
@@ -49,16 +49,8 @@ def without_removed_keys(tables: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def refuse_outdated_run(directory: Path) -> None:
-    """Raise ConfigError if a directory contains the results of a version before 0.4.0.
-
-    An unfinished run has no record of its version, so the layout decides: those versions wrote
-    neither resolved.toml nor the header of experiment.toml.
-    """
-    file = directory / "experiment.toml"
-    # Unlike `Path.exists`, these checks leave a permission error to the code that reads the run.
-    if os.path.exists(directory / RESOLVED_FILE) or not os.path.exists(file):
-        return
-    if _has_results(directory) and not _has_chosen_header(file):
+    """Raise ConfigError if a directory contains a run of a version before 0.5.0."""
+    if _is_outdated(directory):
         raise ConfigError(f"{directory} {OUTDATED}", code="unreadable")
 
 
@@ -88,6 +80,23 @@ def read_record(directory: Path) -> dict[str, Any]:
 def is_saved_by_run(path: Path) -> bool:
     """Return True if `path` is the experiment.toml in the output directory of a run."""
     return path.name == "experiment.toml" and path.with_name("rounds.jsonl").exists()
+
+
+def _is_outdated(directory: Path) -> bool:
+    """Recognize an old run by its settings, because an unfinished one does not name its version.
+
+    Version 0.4.0 always recorded `devices.repeats`. Earlier versions wrote neither resolved.toml
+    nor the header of experiment.toml. An unreadable file is left to the code that reads the run.
+    """
+    # Unlike `Path.exists`, `os.path.exists` raises no permission error.
+    if os.path.exists(directory / RESOLVED_FILE):
+        try:
+            return "repeats" in read_record(directory)["resolved"]["devices"]
+        except (ConfigError, KeyError, TypeError):
+            return False
+
+    file = directory / "experiment.toml"
+    return os.path.exists(file) and _has_results(directory) and not _has_chosen_header(file)
 
 
 def _has_chosen_header(file: Path) -> bool:

@@ -43,6 +43,10 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
         message = f"{path} is not an experiment file; comlad init {path} writes one for it"
         raise ConfigError(message, code="wrong-type")
 
+    is_saved = is_saved_by_run(path)
+    if is_saved or path.name == RESOLVED_FILE:
+        refuse_outdated_run(path.parent)
+
     directory = path.parent.absolute()
     tables = read_toml(path)
     if is_record(tables) and not overrides:
@@ -50,9 +54,6 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
             experiment = read_experiment(rerun_tables(tables, directory), directory)
         return replace(experiment, chosen=tables["chosen"])
 
-    is_saved = is_saved_by_run(path)
-    if is_saved:
-        refuse_outdated_run(path.parent)
     changed = changed_tables(tables, overrides, directory)
     with error_context(f"{path}:"):
         experiment = read_experiment(changed, directory)

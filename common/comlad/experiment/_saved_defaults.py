@@ -1,7 +1,7 @@
 """Keep the settings with which a saved run started, even if comlad's defaults have changed.
 
 A run's resolved.toml records its defaults, except for the split. A record that names no version of
-comlad is from 0.5.0 or earlier, which sorted labeled images by label.
+comlad is from 0.5.0, which sorted labeled images by label.
 """
 
 from collections.abc import Mapping

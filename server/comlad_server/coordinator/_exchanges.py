@@ -131,5 +131,4 @@ class Exchanges:
                 is_expired=saved["is_expired"],
             )
             self.begin(exchange)
-            if "active_at" in saved:  # version 0.4.0 has no such key
-                self.note_activity(exchange.process, saved["active_at"])
+            self.note_activity(exchange.process, saved["active_at"])

@@ -101,5 +101,5 @@ class Stragglers:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.grace.restore(state["grace"])
-        self.reply_times.restore(state.get("reply_times", ()))  # version 0.4.0 has none
+        self.reply_times.restore(state["reply_times"])
         self.account.restore(state["delays"])

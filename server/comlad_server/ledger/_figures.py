@@ -236,7 +236,7 @@ class DeviceCosts:
             for name, zeros in asdict(costs._sums).items()
         }
         costs._sums = _Sums(**sums)
-        costs._planned_updates = int(table.get("planned_updates", 0))
+        costs._planned_updates = int(table["planned_updates"])
         return costs
 
     def _figures(self, counts: _Table, shared: _Table, includes_setup: _Mask) -> Figures:

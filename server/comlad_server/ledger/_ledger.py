@@ -6,7 +6,6 @@ from typing import Any, Self
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
 from comlad_server.ledger._accounts import (
     Account,
@@ -34,7 +33,7 @@ class _SavedLedger(Struct, forbid_unknown_fields=True):
     devices: int
     recorded: Accounts
     framing: Framing
-    costs: dict[str, Any] | None = None  # None in a checkpoint of version 0.4.0
+    costs: dict[str, Any]
 
 
 class Ledger:
@@ -61,8 +60,8 @@ class Ledger:
         self._unrecorded = accounts
 
     def finish(self, final: TrafficSummary) -> None:
-        """Take the summary of a run that has ended. Up to version 0.4.0, it has no figures."""
-        self._final = replace(final, per_round=final.per_round or self._costs.per_round())
+        """Take the summary of a run that has ended."""
+        self._final = final
 
     def summary(self) -> TrafficSummary:
         """The totals by purpose, and the bytes of the median device."""
@@ -122,8 +121,7 @@ class Ledger:
         ledger = cls(saved.devices)
         ledger._recorded = saved.recorded
         ledger._framing = saved.framing
-        if saved.costs is not None:
-            ledger._costs = DeviceCosts.from_json(saved.costs, saved.devices)
+        ledger._costs = DeviceCosts.from_json(saved.costs, saved.devices)
         return ledger
 
     def __eq__(self, other: object) -> bool:

@@ -8,21 +8,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from msgspec.structs import replace
-
 from comlad.config import (
     read_fields,
     read_saved_tables,
     refuse_outdated_run,
     unreadable_file_error,
-    without_removed_keys,
 )
 from comlad.errors import ConfigError
 from comlad.rounds import Devices
 from comlad.system.locks import is_locked
 from comlad_server.ledger import ConfiguredAttackers
 from comlad_server.records._device_review import DeviceReview
-from comlad_server.records._earlier import current_summary, first_record
 from comlad_server.records._metrics import site_metrics
 from comlad_server.records._round_record import RoundRecord
 from comlad_server.records._status import RunState, RunStatus
@@ -79,16 +75,13 @@ class RunReader:
                 self._assigned_line = b""
                 self.totals = Totals(self.experiment["devices"]["count"])
 
-            has_figures = self.summary is not None and bool(self.summary.traffic.per_round)
-            with_device_bytes = self._with_device_bytes or not has_figures
+            with_device_bytes = self._with_device_bytes or self.summary is None
             devices = saved_devices(self.experiment)
             attackers = ConfiguredAttackers(devices, self.experiment["seed"])
             for line in lines:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
                 record = RoundRecord.from_text(line, with_device_bytes=with_device_bytes)
-                if record.round == 0:
-                    record = first_record(record, self.experiment)
                 self.totals.add(record, attackers.in_round(record.round), devices.per_round)
                 self._position += len(line)
                 self._last_line = line
@@ -149,7 +142,7 @@ class RunReader:
         if self.summary is None:
             message = f"{self.directory} has no final summary.json; wait until the run has ended"
             raise ConfigError(message, code="missing")
-        return replace(self.summary, traffic=self.totals.ledger.summary())  # see `Ledger.finish`
+        return self.summary
 
     def review_devices(self) -> DeviceReview:
         """Describe the devices after the rounds that have been read."""
@@ -216,7 +209,7 @@ def parse_summary(directory: Path) -> Summary | None:
     file = directory / "summary.json"
     with translate_read_errors(file):
         try:
-            return current_summary(json.loads(file.read_text("utf-8")))
+            return Summary.from_json(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
             return None
 
@@ -224,7 +217,7 @@ def parse_summary(directory: Path) -> Summary | None:
 def saved_devices(saved: Mapping[str, Any]) -> Devices:
     """Parse only [devices] of saved tables, for a report. Other tables may require PyTorch."""
     trusted = saved.get("aggregator", {}).get("trusted")
-    devices = read_fields(Devices, without_removed_keys(saved)["devices"])
+    devices = read_fields(Devices, saved["devices"])
     return dataclasses.replace(devices, trusted=trusted)
 
 

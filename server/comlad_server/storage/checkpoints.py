@@ -284,7 +284,8 @@ def _training_data_crc32(prepared: PreparedRun) -> int:
 def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     """Read and validate a checkpoint; also return the checksum of its training data."""
     header, arrays = read_checkpoint(path)
-    if "attack" not in header["values"]:  # version 0.4.0 added it without changing the format
+    # Version 0.5.0 added the ledger to the totals, a JSON text, without changing the format.
+    if '"ledger":' not in header["values"]["totals"]:
         raise ConfigError(OUTDATED, code="unreadable")
 
     # The round trip through JSON gives the settings the same types as in the header.

@@ -1,14 +1,12 @@
 """The purposes of downloads, replies and TCP bytes."""
 
-import json
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from support.cluster import read_rounds
-from support.parity import compare_engines, run_simulated
+from support.parity import compare_engines
 
 from comlad.experiment import read_experiment
 from comlad.system.tcp import TcpCounter, TcpInfo
@@ -17,7 +15,6 @@ from comlad.wire import split_message
 from comlad_server.coordinator import events
 from comlad_server.ledger import ByteCount, Direction, DownloadPurposes, Purpose
 from comlad_server.ledger._meter import Meter
-from comlad_server.records import RunReader
 from comlad_server.session import OpenRound, Session
 from comlad_server.setup import PreparedRun, prepare
 
@@ -74,20 +71,6 @@ def test_an_uncompressed_first_update_is_setup(tmp_path: Path) -> None:
     # The first update has 100 float32 values, and each later one has 10.
     assert traffic["per_device"]["setup"]["up"]["payload"]["median"] == 400
     assert traffic["per_round"]["up"]["payload"]["median"] == 40
-
-
-def test_finds_the_first_model_in_the_files_of_version_0_4(tmp_path: Path) -> None:
-    summary = run_simulated(linear(100, downlink={"bits": 4}), tmp_path)
-    expected = summary.pop("traffic")["per_round"]["down"]["payload"]["median"]
-    lines = read_rounds(tmp_path)
-    del lines[0]["purposes"]
-    (tmp_path / "rounds.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    (tmp_path / "summary.json").write_text(json.dumps(summary))
-
-    reader = RunReader(tmp_path)
-    list(reader.read())
-
-    assert reader.final_summary().traffic.per_round["down"]["payload"].median == expected
 
 
 def open_round(dimension: int) -> OpenRound:

@@ -288,23 +288,6 @@ class TestTrafficFile:
         assert read_traffic_file(tmp_path) == handshake()
         assert '{"cars": 3}' in [path.read_text() for path in tmp_path.glob("traffic*")]
 
-    def test_takes_over_the_bytes_of_an_earlier_versions_checkpoint(self, tmp_path: Path) -> None:
-        interrupted_run(tmp_path, 3, rounds=3)
-        resumed = find_checkpoint(tmp_path, PREPARED)
-        assert resumed is not None
-        lost = round_event(3, 5).record
-        traffic = {
-            "setup": {"up": {"tcp": 107, "retransmitted": 7}, "down": {"tcp": 200}},
-            "unfinished": {"bytes": lost.bytes, "devices": lost.device_bytes},
-        }
-
-        ResultFiles(tmp_path, PREPARED, replace(resumed, totals={"traffic": traffic})).close()
-
-        unrecorded = read_traffic_file(tmp_path)
-        assert unrecorded is not None
-        assert unrecorded[Purpose.SETUP].no_device["up"]["tcp"] == 107
-        assert unrecorded[Purpose.RECOVERY].bytes == lost.bytes
-
 
 class TestHosts:
     def test_only_the_first_upload_to_each_is_setup(self, tmp_path: Path) -> None:

@@ -130,8 +130,7 @@ class SimulatedClock(ArrivalSource):
         self._server_busy_until = state["server_busy_until"]
         self._absent = {tuple(process) for process in state["absent"]}
         self._rounds_ahead = {tuple(ids): round for ids, round in state["rounds_ahead"]}
-        remaining = state.get("remaining_bytes", ())  # version 0.4.0 has none
-        self._remaining_bytes = {tuple(ids): count for ids, count in remaining}
+        self._remaining_bytes = {tuple(ids): count for ids, count in state["remaining_bytes"]}
         self._timeline.restore(state)
 
     def _connect(self, coordinator: Coordinator) -> None:

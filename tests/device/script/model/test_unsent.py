@@ -307,7 +307,7 @@ class TestInitialFile:
 
         layout = read_layout(tmp_path / "file")
 
-        # Version 0.4.0 sent this text, and its checkpoints contain a checksum of it.
+        # Devices of version 0.4.0 read this text, and checkpoints contain a checksum of it.
         assert layout.to_json() == (
             '{"parameters": {"bias": [1]}, "buffers": {}, "integers": {}, "dtype": "float32", '
             '"frozen": 123, "half_precision": false}'
