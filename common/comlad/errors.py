@@ -24,7 +24,7 @@ ErrorCode = Literal[
     "missing",  # a required key, option or column is absent
     "unknown-name",
     "renamed",  # another library's name, or a different spelling
-    "removed",  # a request for built-in differential privacy
+    "removed",  # a removed key, kind or command, or a request for built-in differential privacy
     "conflict",  # two valid settings cannot be combined
     "unreadable",  # a file does not exist or cannot be parsed
     "unwritable",

@@ -7,7 +7,7 @@ _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
 _copies.py gives each user of a plug-in its own copy, and _hidden_state.py finds a plug-in's state.
 _saved.py reads the settings that a run has saved. _paths.py checks the paths that a peer sends.
-_overrides.py applies changes such as those of --set.
+_overrides.py applies changes such as those of --set. _removed.py lists removed keys and commands.
 """
 
 from comlad.config._arguments import (
@@ -75,6 +75,7 @@ from comlad.config._plugin_files import (
     without_directories,
 )
 from comlad.config._registry import Registry
+from comlad.config._removed import without_removed_keys
 from comlad.config._saved import (
     CHOSEN_HEADER,
     OUTDATED,
@@ -85,7 +86,6 @@ from comlad.config._saved import (
     read_saved_tables,
     refuse_outdated_run,
     was_edited,
-    without_removed_keys,
 )
 from comlad.config._toml import inline_toml, read_toml
 

@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from comlad.config._removed import REMOVED
 from comlad.config._toml import read_toml
 from comlad.errors import ConfigError, ErrorCode
 
@@ -51,8 +52,8 @@ def unknown_name_error(
     """Build the error for an unknown name, with a suggestion.
 
     The code of the error is "renamed" if the name is an alias, or differs from a known name only in
-    case, separators or British spelling. It is "removed" if the name asks for differential privacy.
-    Otherwise the code is "unknown-name".
+    case, separators or British spelling. It is "removed" if the name is in `REMOVED`, or asks for
+    differential privacy. Otherwise the code is "unknown-name".
 
     Args:
         category: "key", "option", "command", "family", or a type of component such as "aggregator".
@@ -61,8 +62,14 @@ def unknown_name_error(
         table: The table that contains an unknown key.
         settable_keys: The experiment keys of a command that takes no experiment file.
     """
-    code, hint = _diagnose(category, name, sorted(known), table=table, settable_keys=settable_keys)
     key = name if category in ("key", "option") else "kind"
+    full_name = f"{table}.{name}" if table else name
+    if advice := REMOVED.get((category, full_name)):
+        return ConfigError(
+            f"the {category} {name!r} was removed; {advice}", key=key, code="removed"
+        )
+
+    code, hint = _diagnose(category, name, sorted(known), table=table, settable_keys=settable_keys)
     return ConfigError(f"unknown {category} {name!r}; {hint.text}", key=key, code=code)
 
 

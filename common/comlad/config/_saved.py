@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config._checks import read_file
+from comlad.config._removed import without_removed_keys
 from comlad.config._toml import read_toml
 from comlad.errors import ConfigError
 
@@ -22,8 +23,6 @@ OUTDATED = (
     "was written by a version of comlad before 0.5.0; read it with that version, or train again "
     "from your original experiment file, with a different --out"
 )
-# The keys of [devices] that only the runs of version 0.4.0 have. None of them affects a replay.
-_REMOVED_DEVICE_KEYS = ("final_wait_s", "min_bytes_per_s", "repeats")
 
 
 def read_saved_tables(directory: Path) -> dict[str, Any]:
@@ -37,15 +36,6 @@ def read_saved_tables(directory: Path) -> dict[str, Any]:
         message = f"{directory / RESOLVED_FILE} is missing; copy it with the run's other files"
         raise ConfigError(message, code="unreadable")
     return read_toml(file)
-
-
-def without_removed_keys(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that a run has saved, without the keys that no longer exist."""
-    devices = tables.get("devices")
-    if not isinstance(devices, Mapping):
-        return dict(tables)
-    current = {key: value for key, value in devices.items() if key not in _REMOVED_DEVICE_KEYS}
-    return {**tables, "devices": current}
 
 
 def refuse_outdated_run(directory: Path) -> None:

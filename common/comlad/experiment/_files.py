@@ -26,6 +26,7 @@ from comlad.config import (
     read_toml,
     refuse_outdated_run,
     was_edited,
+    without_removed_keys,
 )
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
@@ -51,6 +52,8 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
     tables = read_toml(path)
     if is_record(tables) and not overrides:
         with error_context(f"{path}:"):
+            if without_removed_keys(tables["chosen"]) != tables["chosen"]:
+                read_experiment(tables["chosen"], directory)  # raises the error about the key
             experiment = read_experiment(rerun_tables(tables, directory), directory)
         return replace(experiment, chosen=tables["chosen"])
 

@@ -22,6 +22,7 @@ from comlad.config import (
     loaded_function,
     source_digests,
     without_directories,
+    without_removed_keys,
 )
 from comlad.errors import ConfigError, Notice, describe_exception
 from comlad.experiment import Experiment, write_experiment
@@ -684,7 +685,7 @@ def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     if summary.engine == "processes":
         absences = describe_absences(summary.experiment, RunReader(directory).read())
         result = replace(result, absences=absences)
-    return summary.experiment, result
+    return without_removed_keys(summary.experiment), result
 
 
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:

@@ -132,7 +132,7 @@ class Runner:
                     self._plan_job(variant, seed) for seed in study.seeds
                 ]
             except ConfigError as error:
-                # A study that asks for privacy must not train any variant without it.
+                # A study that asks for a removed feature, such as privacy, must not run without it.
                 if error.code == "removed":
                     raise _variant_error(variant, error) from error
                 self._errors_by_variant[labels] = error

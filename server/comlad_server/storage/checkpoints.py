@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from comlad.algorithms.optimizers import ENDED_DECAY, ENDED_SCHEDULE
-from comlad.config import OUTDATED, refuse_outdated_run
+from comlad.config import OUTDATED, refuse_outdated_run, without_removed_keys
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, fixed_settings, python_files
 from comlad.problems.datasets import columns_without_scales
@@ -290,7 +290,7 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
 
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
-    earlier = header["experiment"]
+    earlier = without_removed_keys(header["experiment"])
     if "split" in settings["problem"]:
         # A default split is not recorded. The checksum of the data shows whether it was the same.
         earlier["problem"].setdefault("split", settings["problem"]["split"])

@@ -84,8 +84,7 @@ def test_saves_the_default_for_remote_devices() -> None:
     [("min_bytes_per_s", "wait_budget"), ("final_wait_s", "wait_budget"), ("repeats", "too_few")],
 )
 def test_names_the_successor_of_a_removed_key(key: str, successor: str) -> None:
-    with raises("renamed", f"devices.{key}") as caught:
+    with raises("removed", f"devices.{key}") as caught:
         experiment(f"devices.{key}=10")
 
-    assert "remove this key" in str(caught.value)
     assert successor in str(caught.value)

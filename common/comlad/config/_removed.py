@@ -1,0 +1,42 @@
+"""The keys, kinds and commands that comlad has removed, and their replacements.
+
+`unknown_name_error` reads the table, so a row applies wherever a user can write the name.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+# Maps the category and the name, as in `unknown_name_error`, to the advice that ends the error.
+REMOVED = {
+    ("command", "verify"): "to recompute a run and compare its model, use comlad report --replay",
+    ("key", "audit.keep_replies"): "delete it, and recompute a run with comlad report --replay",
+    ("key", "audit.alert"): "delete it, and set audit.per_round = 1 for an audit in every round",
+    ("key", "audit.lookback"): (
+        "delete it, and leave audit.rollback on to recompute a banned device's earlier updates"
+    ),
+    ("key", "search"): (
+        'in a study file, set axis.attack.every = "standard-attacks" and table.worst = "attack"'
+    ),
+    ("problem", "vision"): (
+        'use kind = "torch" with model = "FILE.py:FUNCTION", as in examples/fine-tuning/images.toml'
+    ),
+    ("key", "problem.image_size"): (
+        "resize the images in your module, as in examples/fine-tuning/images.py"
+    ),
+    ("key", "problem.batch_norm"): (
+        "to freeze BatchNorm's statistics, keep its layers in evaluation mode by overriding the "
+        "train method of your module"
+    ),
+    ("key", "devices.min_bytes_per_s"): "devices.wait_budget now limits the wait for slow devices",
+    ("key", "devices.final_wait_s"): "devices.wait_budget now limits the wait for slow devices",
+    ("key", "devices.repeats"): "devices.too_few now decides about a round with too few replies",
+}
+
+
+def without_removed_keys(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's saved settings without the [audit] keys that version 0.5.0 always recorded."""
+    audit = tables.get("audit")
+    if not isinstance(audit, Mapping):
+        return dict(tables)
+    current = {key: value for key, value in audit.items() if ("key", f"audit.{key}") not in REMOVED}
+    return {**tables, "audit": current}
