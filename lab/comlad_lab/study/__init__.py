@@ -14,7 +14,6 @@ from comlad_lab.study._claims import Claim, Comparison
 from comlad_lab.study._command import (
     Changes,
     complete_study,
-    finish_study,
     report_results,
     run_studies,
 )
@@ -52,7 +51,6 @@ __all__ = [
     "TableOptions",
     "complete_study",
     "find_study",
-    "finish_study",
     "read_study",
     "report_results",
     "run_studies",

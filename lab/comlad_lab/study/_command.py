@@ -201,26 +201,6 @@ def _list_runs(study: Study, out: Path, options: RunOptions) -> None:
     Runner(first_phase, out, options).describe()
 
 
-def finish_study(
-    study: Study, options: RunOptions, out: Path, as_json: bool, command: str
-) -> StudyResults:
-    """Compute the missing runs of a study, then write and print its report.
-
-    Args:
-        study: The study to run.
-        options: Where and how the runs are computed.
-        out: The directory for the report and the cached runs.
-        as_json: Whether to print JSON instead of tables and progress.
-        command: The command line that the report quotes for reproducing it.
-
-    Raises:
-        RoundError: Every run failed.
-    """
-    results = complete_study(study, out, replace(options, hidden=as_json))
-    report_results(results, out, as_json=as_json, command=command)
-    return results
-
-
 def report_results(
     results: StudyResults,
     out: Path,
@@ -230,7 +210,16 @@ def report_results(
     brief_caption: str = "",
     traffic_first: bool = False,
 ) -> None:
-    """Write and print the report of a study; see `finish_study` and `StudyReport`."""
+    """Write and print the report of a study; `StudyReport` describes the remaining arguments.
+
+    Args:
+        out: The directory for the report.
+        as_json: Whether to print JSON instead of tables.
+        command: The command line that the report quotes for reproducing it.
+
+    Raises:
+        RoundError: Every run failed.
+    """
     from comlad_lab.study._report import StudyReport
 
     report = StudyReport(results, command, traffic_first=traffic_first)

@@ -111,7 +111,6 @@ class RunResult:
         model_sha256: The digest of the final model.
         skipped: The number of rounds in which the model took no step.
         failure: The reason why the run ended early or did not start; None if it finished.
-        has_crashed: Whether the failure is an exception in the method, such as its aggregator.
         verdict: The kind of the run's verdict, such as "diverged"; empty if it has none.
         notices: The warnings that the run produced.
         attack_arrived: The share of the attack's updates that reached the aggregator; None if no
@@ -150,7 +149,6 @@ class RunResult:
     model_sha256: str = ""
     skipped: int = 0
     failure: str | None = None
-    has_crashed: bool = False
     notices: Sequence[Notice] = field(default_factory=list)
     attack_arrived: float | None = None
     attack_start: int = 0
@@ -370,6 +368,7 @@ def load_result(file: Path) -> RunResult | None:
         for name in _FIGURE_FIELDS:
             table[name] = from_json_values(table[name], dict[str, dict[str, Figure]])
         del table["warnings"]
+        table.pop("has_crashed", None)  # in the cache of version 0.5.0
         return RunResult(**table)
     return None
 

@@ -148,10 +148,8 @@ def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
         return _compute_or_raise(job, fork_server)
     except ComladError as error:
         return RunResult(failure=str(error))
-    except (OSError, MemoryError) as error:  # the machine is at fault
-        return RunResult(failure=describe_exception(error))
     except Exception as error:  # for example from a custom aggregator
-        return RunResult(failure=describe_exception(error), has_crashed=True)
+        return RunResult(failure=describe_exception(error))
 
 
 def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
