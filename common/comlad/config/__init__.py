@@ -5,7 +5,7 @@ to dataclasses. _registry.py selects the dataclass by the table's `kind`. _check
 build the error messages, and _installation.py says how to install a missing package.
 _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
-_copies.py gives each user of a plug-in its own copy, and _hidden_state.py finds a plug-in's state.
+_copies.py gives each user of a plug-in its own copy, and _reuse.py recycles unchanged copies.
 _saved.py reads the settings that a run has saved. _paths.py checks the paths that a peer sends.
 _overrides.py applies changes such as those of --set. _removed.py lists removed keys and commands.
 """
@@ -34,9 +34,7 @@ from comlad.config._checks import (
 )
 from comlad.config._copies import (
     ComponentCopies,
-    HiddenState,
     PrivateCopy,
-    describe_hidden_state,
     fresh_copy,
     plugins_in,
     temporary_copy,
@@ -57,7 +55,6 @@ from comlad.config._fields import (
     read_fields,
     write_fields,
 )
-from comlad.config._hidden_state import is_plugin
 from comlad.config._installation import install_advice
 from comlad.config._live_functions import register_function
 from comlad.config._names import OptionParser, unknown_name_error
@@ -76,6 +73,7 @@ from comlad.config._plugin_files import (
 )
 from comlad.config._registry import Registry
 from comlad.config._removed import without_removed_keys
+from comlad.config._reuse import is_plugin
 from comlad.config._saved import (
     CHOSEN_HEADER,
     OUTDATED,
@@ -100,7 +98,6 @@ __all__ = [
     "ErrorCollector",
     "FiniteFloat",
     "Fraction",
-    "HiddenState",
     "MomentumFactor",
     "NonNegativeFloat",
     "NonNegativeInt",
@@ -116,7 +113,6 @@ __all__ = [
     "add_change_options",
     "check_address",
     "combined_error",
-    "describe_hidden_state",
     "error_context",
     "format_ids",
     "format_ranges",

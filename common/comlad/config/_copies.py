@@ -7,34 +7,18 @@ A copy is constructed from the template's parameters, just as a separate process
 it. Built-in components have no state, and are never copied.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from enum import Enum
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
-from comlad.config._class_pool import ClassPool
-from comlad.config._hidden_state import Variable, is_plugin, state_checksums
 from comlad.config._plugin_files import class_seen_by, reference_of, reloaded_class
-from comlad.errors import ConfigError, Notice, describe_exception
+from comlad.config._reuse import ClassPool, Variable, is_plugin, state_checksums
+from comlad.errors import ConfigError, describe_exception
 
 T = TypeVar("T")
-
-# The declared state that replaces hidden state, by the table that configures a component.
-_DECLARED_STATE = {
-    "aggregator": (
-        "declare uses_previous=True and read context.previous, or uses_state=True and read "
-        "context.states"
-    ),
-    "attack": "return it from next_state(view), and read view.state",
-    "compressor": 'use an estimator for error feedback, such as estimator.kind = "ef14"',
-    "estimator": "keep it in the state that the methods receive, and declare state_size",
-    "step": "keep it in the state that __call__ receives and returns",
-}
-# A variable that changes in only one round is probably a cache.
-_MIN_CHANGES_OF_HISTORY = 2
 
 _temporary_classes = ClassPool()  # no live copy ever gets one of these classes
 
@@ -115,7 +99,7 @@ def _arguments(component: Any) -> dict[str, Any]:
 
 
 class PrivateCopy(Generic[T]):
-    """A copy of a component that notices when its hidden state changes.
+    """A copy of a component that a simulation can reuse until a call changes it.
 
     Attributes:
         component: The copy.
@@ -133,8 +117,6 @@ class PrivateCopy(Generic[T]):
         self.component = _copy(self._template, self._classes.take)
         self._plugins = plugins_in(self.component)
         self._initial = self._checksums()
-        self._latest = self._initial
-        self._changes: Counter[tuple[int, Variable]] = Counter()
 
     @property
     def has_changed(self) -> bool:
@@ -149,31 +131,12 @@ class PrivateCopy(Generic[T]):
             self._renew()
         return self.component
 
-    def history_after_round(self) -> Iterator[tuple[object, Variable]]:
-        """Yield the variables that have changed in several rounds, each with its plug-in."""
-        checksums = self._checksums()
-        changed = [key for key in checksums if checksums[key] != self._latest.get(key)]
-        self._latest = checksums
-        self._changes.update(changed)
-        for position, variable in changed:
-            if self._changes[position, variable] >= _MIN_CHANGES_OF_HISTORY:
-                yield self._plugins[position], variable
-
     def _checksums(self) -> dict[tuple[int, Variable], int]:
         checksums = {}
         for position, plugin in enumerate(self._plugins):
             for variable, checksum in state_checksums(plugin).items():
                 checksums[position, variable] = checksum
         return checksums
-
-
-class HiddenState(NamedTuple):
-    """A variable in which a plug-in keeps a history."""
-
-    table: str  # the table that configures the plug-in, such as "compressor"
-    plugin_name: str
-    variable_name: str
-    is_copied: bool  # each copy of the plug-in has its own variable
 
 
 class ComponentCopies:
@@ -189,7 +152,6 @@ class ComponentCopies:
         self._templates: dict[int, object] = {}
         self._with_plugins: set[int] = set()
         self._copies: dict[tuple[str, int, int], PrivateCopy[Any]] = {}
-        self._reported_tables: set[str] = set()
 
     def of(self, table: str, template: T, owner: int = 0) -> T:
         """Return one owner's copy; see `of_each`."""
@@ -221,43 +183,3 @@ class ComponentCopies:
     def owners_with_changes(self) -> set[int]:
         """The owners whose copies may no longer behave like new ones."""
         return {owner for (_, _, owner), copy in self._copies.items() if copy.has_changed}
-
-    def hidden_states_after_round(self) -> list[HiddenState]:
-        """Find live copies that keep a history, once per table. Call it in every round."""
-        found = []
-        for (table, _, _), copy in self._copies.items():
-            history = [] if table in self._reported_tables else list(copy.history_after_round())
-            if history:
-                self._reported_tables.add(table)
-                found.append(_hidden_state(table, *history[0]))
-        return found
-
-
-def _hidden_state(table: str, plugin: object, variable: Variable) -> HiddenState:
-    is_in_own_file = reference_of(plugin) is not None and variable.module == type(plugin).__module__
-    return HiddenState(
-        table=table,
-        plugin_name=type(plugin).__name__,
-        variable_name=variable.name,
-        is_copied=variable.module is None or is_in_own_file,
-    )
-
-
-def describe_hidden_state(state: HiddenState) -> Notice:
-    """Describe a variable in which a plugin keeps a history.
-
-    Warns:
-        hidden-state: A plugin keeps a history in its own variables, which checkpoints, rollbacks
-            and simulated attacks do not handle.
-            Fix: Keep the history in the state that comlad passes to the plugin, as the message
-            describes.
-    """
-    if state.is_copied:
-        problem = "which a resume loses, a rollback keeps, and an attacker's simulation lacks"
-    else:
-        problem = "which cannot be copied, so simulations, devices and later runs corrupt it"
-    return Notice(
-        "hidden-state",
-        f"[{state.table}] {state.plugin_name} keeps a history in {state.variable_name}, "
-        f"{problem}; {_DECLARED_STATE[state.table]}",
-    )

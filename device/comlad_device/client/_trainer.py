@@ -5,8 +5,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
-from comlad.config import describe_hidden_state
-from comlad.errors import log_notice
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, device_messages
 from comlad.rounds.stages import FailureReason, LocalUpdate
 from comlad.wire import Diagnostics, encode_declined, encode_diagnostics, encode_report
@@ -91,8 +89,6 @@ class Trainer:
                 self._attempt.replace_script(error)
                 payloads, after = device_messages(group, limited, before)
 
-        for found in group.copies.hidden_states_after_round():
-            log_notice(logger, describe_hidden_state(found))
         self._process.states.add(assignment, group, before, after, payloads)
         diagnostics = self._diagnostics(group, assignment.round)
         if local.evaluator is None:

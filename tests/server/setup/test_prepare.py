@@ -85,10 +85,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ("family", "kind"),
     [(family, kind) for family in METHODS for kind in REGISTRIES[family].builtin],
 )
-def test_calls_each_replaced_method(
-    family: str, kind: str, directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("comlad_server.rounds._hidden_state._TRIAL_ROUNDS", 0)  # only real calls
+def test_calls_each_replaced_method(family: str, kind: str, directory: Path) -> None:
     for method in METHODS[family]:
         table = derived(directory, family, kind, SPY.format(method=method))
         changes: dict[str, Any] = {family.removesuffix("s"): table}

@@ -8,7 +8,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from comlad.config import describe_hidden_state
 from comlad.errors import Notice
 from comlad_server.advice._after._audits import audit_warnings
 from comlad_server.advice._after._evaluation import local_tensor_warnings, untested_class_warnings
@@ -63,7 +62,6 @@ def after_run(
         notices += result.weighting.distortion_warnings()
     notices += audit_warnings(result)
     # The server's trial and the devices may have found the same variable.
-    notices += dict.fromkeys(map(describe_hidden_state, result.hook_facts.hidden_states))
     notices += idle_attack_warnings(result.engine.idle_attack_updates)
     if result.facts.failure is None:
         notices += short_run_warnings(prepared, result.planned_rounds)

@@ -2,13 +2,12 @@
 
 from dataclasses import InitVar, dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import pytest
 from support.cluster import run_comlad, summary_in, write_experiment_file
 from support.loopback import run_on_loopback
-from support.notices import notices_in
 from support.parity import run_simulated
 from support.samples import tables
 
@@ -23,7 +22,6 @@ from comlad_server.setup import PreparedRun, prepare
 PLUGINS = """
 import threading
 from dataclasses import dataclass, field
-from functools import cached_property
 
 import numpy as np
 
@@ -123,15 +121,6 @@ class InFunction(Rule):
         return remember(vectors)
 
 SCALES = {"mean": 1.0}
-
-@dataclass(frozen=True)
-class Caching(Rule):
-    @cached_property
-    def scale(self):
-        return SCALES["mean"]
-
-    def __call__(self, vectors, context):
-        return self.scale * np.median(vectors, axis=0)
 
 @dataclass(frozen=True)
 class Searching:
@@ -274,38 +263,30 @@ def simulated(**changes: Any) -> dict[str, Any]:
     return run_simulated(prepared(**changes), Path("simulated"))
 
 
-def history_warnings(summary: dict[str, Any]) -> list[str]:
-    return [notice.text for notice in notices_in(summary) if notice.code == "hidden-state"]
-
-
 @pytest.mark.parametrize("attack", [{"kind": "opt-ipm", "evaluations": 3}, plugin("Searching")])
 @pytest.mark.parametrize(
-    ("name", "variable"),
+    "name",
     [
-        ("InObject", "self.memory"),
-        ("InField", "self.memory"),
-        ("InPrivateField", "self.center"),
-        ("InClass", "InClass.center"),
-        ("InModule", "last_center"),
-        ("InArgument", "an argument of __call__"),
-        ("InClosure", "a variable of tracker.<locals>.track"),
-        ("InFunction", "a variable of remember"),
+        "InObject",
+        "InField",
+        "InPrivateField",
+        "InClass",
+        "InModule",
+        "InArgument",
+        "InClosure",
+        "InFunction",
     ],
 )
 def test_neither_a_search_nor_an_earlier_run_changes_an_aggregators_history(
-    name: str, variable: str, attack: dict[str, Any]
+    name: str, attack: dict[str, Any]
 ) -> None:
     declared = simulated(aggregator=plugin("Declared"), attack=attack)
     run = prepared(aggregator=plugin(name), attack=attack)
 
     summaries = [run_simulated(run, Path("out")) for _ in range(2)]
 
-    assert history_warnings(declared) == []
     for summary in summaries:
         assert summary["model_sha256"] == declared["model_sha256"]
-        [warning] = history_warnings(summary)
-        assert f"{name} keeps a history in {variable}, which a resume loses" in warning
-        assert "uses_previous=True" in warning
 
 
 def test_start_up_trials_leave_no_history() -> None:
@@ -320,18 +301,11 @@ def test_start_up_trials_leave_no_history() -> None:
     assert hidden["model_sha256"] == declared["model_sha256"]
 
 
-def test_a_cache_is_not_a_history() -> None:
-    assert (
-        history_warnings(simulated(aggregator=plugin("Caching"), attack={"kind": "opt-ipm"})) == []
-    )
-
-
 @pytest.mark.parametrize(
-    ("table", "hidden", "declared"),
+    ("hidden", "declared"),
     [
-        ("attack", {"attack": plugin("Escalating")}, {"attack": plugin("DeclaredEscalating")}),
+        ({"attack": plugin("Escalating")}, {"attack": plugin("DeclaredEscalating")}),
         (
-            "compressor",
             {"compressor": plugin("Feedback"), "attack": plugin("Probing")},
             {
                 "compressor": plugin("Half"),
@@ -341,14 +315,10 @@ def test_a_cache_is_not_a_history() -> None:
         ),
     ],
 )
-def test_each_device_has_its_own_history(
-    table: str, hidden: dict[str, Any], declared: dict[str, Any]
-) -> None:
+def test_each_device_has_its_own_history(hidden: dict[str, Any], declared: dict[str, Any]) -> None:
     summary = simulated(**hidden)
 
     assert summary["model_sha256"] == simulated(**declared)["model_sha256"]
-    [warning] = history_warnings(summary)
-    assert warning.startswith(f"[{table}]")
 
 
 def test_copies_of_an_attack_share_a_cached_result() -> None:
@@ -378,7 +348,6 @@ def test_previews_for_the_validation_loss_do_not_advance_the_optimizer() -> None
     )
 
     assert hidden["model_sha256"] == declared["model_sha256"]
-    assert len(history_warnings(hidden)) == 1
 
 
 @pytest.mark.parametrize(
@@ -406,7 +375,7 @@ def test_audits_refuse_a_history_that_they_cannot_recompute(changes: dict[str, A
 
 
 @pytest.mark.long
-def test_separate_processes_give_the_same_model_and_warn_too(tmp_path: Path) -> None:
+def test_separate_processes_give_the_same_model(tmp_path: Path) -> None:
     changes = {
         "devices": {"count": 3, "byzantine": 1},
         "aggregator": plugin("InModule"),
@@ -415,11 +384,9 @@ def test_separate_processes_give_the_same_model_and_warn_too(tmp_path: Path) -> 
     }
     file = write_experiment_file(tmp_path, experiment(**changes))
 
-    process = run_comlad("run", file, "--out", tmp_path / "out")
+    run_comlad("run", file, "--out", tmp_path / "out")
 
     assert summary_in(tmp_path / "out")["model_sha256"] == simulated(**changes)["model_sha256"]
-    assert "InModule keeps a history" in process.stdout
-    assert "Feedback keeps a history" in process.stdout
 
 
 @dataclass
@@ -437,15 +404,6 @@ class Counting:
         return np.median(vectors, axis=0) / self.calls
 
 
-@dataclass
-class CountingInClass(Counting):
-    history: ClassVar[list[int]] = []
-
-    def __call__(self, vectors: Any, context: Any) -> Any:
-        self.history.append(len(vectors))
-        return np.median(vectors, axis=0)
-
-
 def test_the_python_api_never_calls_the_users_object() -> None:
     aggregator = Counting()
     settings = experiment(aggregator=aggregator, attack={"kind": "opt-ipm"})
@@ -455,30 +413,6 @@ def test_the_python_api_never_calls_the_users_object() -> None:
 
     assert np.array_equal(first.model, second.model)
     assert aggregator.calls == 0
-
-
-def test_says_that_a_notebooks_class_attribute_cannot_be_copied() -> None:
-    finished = comlad.run(experiment(aggregator=CountingInClass()), progress=False)
-
-    [warning] = history_warnings(finished.summary)
-    assert "CountingInClass.history, which cannot be copied" in warning
-
-
-CALLS: list[int] = []
-
-
-@dataclass
-class CountingInGlobal(Counting):
-    def __call__(self, vectors: Any, context: Any) -> Any:
-        CALLS.append(len(vectors))
-        return np.median(vectors, axis=0)
-
-
-def test_says_that_a_notebooks_global_cannot_be_copied() -> None:
-    finished = comlad.run(experiment(aggregator=CountingInGlobal()), progress=False)
-
-    [warning] = history_warnings(finished.summary)
-    assert "CALLS, which cannot be copied" in warning
 
 
 def test_refuses_an_object_that_cannot_be_copied() -> None:

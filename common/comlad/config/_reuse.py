@@ -1,10 +1,9 @@
-"""Find the *hidden state* of a plug-in: data that it keeps between calls without comlad's help.
+"""Decide whether a used copy of a plug-in is as good as new, so that it can be reused.
 
-Such data is in the attributes of the object, or in *shared variables*: the attributes of its class,
-the globals that its code names, and the default arguments and closures of its functions.
-
-This module does not predict what a plug-in will change. Callers compare checksums of the variables
-before and after a call.
+A new copy executes the plug-in's file, which is too slow for every simulated call. A copy is reused
+if the checksums of its variables are unchanged. These are the attributes of the object, and its
+*shared variables*: the attributes of its class, the globals that its code names, and the default
+arguments and closures of its functions.
 """
 
 import pickle
@@ -15,6 +14,9 @@ from io import BytesIO
 from logging import Logger
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from comlad.config._plugin_files import reloaded_class
 
 _OWN_PACKAGES = ("comlad", "comlad_server")
 _PICKLE_PROTOCOL = 5  # passes arrays without a copy
@@ -25,6 +27,38 @@ class Variable(NamedTuple):
 
     name: str  # as the plug-in's code would write it, such as "self.center"
     module: str | None = None  # the module that holds a shared variable
+
+
+class _Loan(NamedTuple):
+    original: type
+    checksums: dict[Variable, int]  # of the copy, before its use
+
+
+class ClassPool:
+    """Lends each copy of a class to one user at a time; safe to use from any thread.
+
+    The pool reuses the copies that have no mutable shared variable, and come back unchanged.
+    """
+
+    def __init__(self) -> None:
+        self._idle = WeakKeyDictionary[type, list[type]]()  # by the original class
+        self._loans = WeakKeyDictionary[type, _Loan]()  # by the copy
+
+    def take(self, original: type) -> type:
+        """Return an unchanged copy of a class from a plug-in file."""
+        try:
+            copy = self._idle[original].pop()
+        except LookupError:
+            copy = reloaded_class(original)
+        if has_only_constants(copy):
+            self._loans[copy] = _Loan(original, shared_checksums(copy))
+        return copy
+
+    def give_back(self, copy: type) -> None:
+        """End the use of a class. The pool keeps it only if it is certainly unchanged."""
+        loan = self._loans.pop(copy, None)
+        if loan is not None and shared_checksums(copy) == loan.checksums:
+            self._idle.setdefault(loan.original, []).append(copy)
 
 
 def is_plugin(component: object) -> bool:
