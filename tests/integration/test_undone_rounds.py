@@ -67,10 +67,9 @@ def uses_after(*starts: tuple[str, bool], rounds: int = 6) -> list[float]:
     return uses[:7]
 
 
-def test_an_old_iterator_is_refused_and_a_renewed_one_uses_each_batch_once() -> None:
-    uses = uses_after(("loader kill:3", False), ("loader", False), ("loader renew", True))
+def test_a_renewed_iterator_uses_each_batch_once() -> None:
+    uses = uses_after(("loader kill:3", False), ("loader renew", True))
 
-    assert "if round.restored: batches = iter(loader)" in site_log()
     assert uses == [1, 1, 1, 1, 1, 1, 0]
 
 

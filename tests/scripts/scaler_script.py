@@ -1,4 +1,4 @@
-"""A script with a GradScaler. The arguments are words that select its behavior.
+"""A script with a GradScaler. The argument "never-undo" moves the scaler out of `state`.
 
 The gradient is 2^13 in float16, whose largest number is below 2^16. The scale starts at 2^7, so it
 must be halved five times, to 2^2, before a round succeeds.
@@ -20,9 +20,8 @@ def new_model() -> torch.nn.Module:
 def main(words: list[str]) -> None:
     model = new_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=2**-13, momentum=1e-9)
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
-    scaler = torch.amp.GradScaler("cpu", init_scale=1 if "unwilling" in words else 2**7)
-    state = {"optimizer": optimizer, "scheduler": scheduler}
+    scaler = torch.amp.GradScaler("cpu", init_scale=2**7)
+    state: dict[str, object] = {"optimizer": optimizer}
     never_undo: dict[str, object] = {}
     (never_undo if "never-undo" in words else state)["scaler"] = scaler
 
@@ -36,10 +35,7 @@ def main(words: list[str]) -> None:
             scaler.step(optimizer)
             scaler.update()
 
-            if "unwilling" in words:
-                scheduler.step()
-                round.skip()
-            elif scaler.get_scale() < scale:
+            if scaler.get_scale() < scale:
                 round.skip()
             else:
                 round.send()

@@ -13,13 +13,12 @@ import zlib
 from collections.abc import Callable, Collection
 from math import prod
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import numpy as np
 
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._initial import write_initial
-from comlad_device.script._unsaved import UnsavedObjects
 from comlad_device.script.model import ModelTensors
 
 TensorKind = Literal["sent", "buffer", "frozen", "local"]
@@ -48,12 +47,10 @@ class Inspection:
 
     Args:
         communicator: Connects the script's ranks to the device.
-        state: The argument of `comlad.join`.
     """
 
-    def __init__(self, communicator: Communicator, state: Any) -> None:
+    def __init__(self, communicator: Communicator) -> None:
         self._communicator = communicator
-        self._unsaved = UnsavedObjects(state)
         self._recorder = _WarningRecorder()
         self._first_checksums: dict[str, int] = {}  # of the generators, as the script left them
         logger = logging.getLogger("comlad")
@@ -95,7 +92,6 @@ class Inspection:
         self._communicator.send(
             "observations",
             warnings=warnings,
-            unsaved=self._unsaved.after_round(),
             generators=self._communicator.exchange(_generator_checksums()),
             first_generators=self._first_checksums,
         )

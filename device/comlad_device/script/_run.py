@@ -194,7 +194,7 @@ class Run:
             )
             self._communicator.connect(self._cleanup)
             self._communicator.send("join", **options)
-            message = self._receive_welcome(tensors, state)
+            message = self._receive_welcome(tensors)
             welcome = message.fields
             self.device: int = welcome["device"]
             self._facts = FactReader(ScriptFacts(**welcome["facts"]))
@@ -227,10 +227,10 @@ class Run:
         """The number of devices in the run, which is also the number of data subsets."""
         return self._facts.read("run.device_count").device_count
 
-    def _receive_welcome(self, tensors: ModelTensors, state: Any) -> Message:
+    def _receive_welcome(self, tensors: ModelTensors) -> Message:
         message = self._communicator.receive()
         if message.event == "inspect":
-            self._inspection = Inspection(self._communicator, state)
+            self._inspection = Inspection(self._communicator)
             self._inspection.send_inventory(tensors, message.fields["initial"])
             message = self._communicator.receive()
         return message

@@ -5,8 +5,7 @@ except that a round that has failed does not get its random numbers and batches 
 
 - `_snapshots.py` returns the script to the snapshot of its last accepted update.
 - `_never_undo.py` and `_failed_rounds.py` implement the two exceptions.
-- `_backoffs.py` warns if the undo keeps a script from recovering.
-- `_settings.py` and `_references.py` check that the script can continue from a restored state.
+- `_settings.py` checks that the script can continue from a restored state.
 """
 
 from collections.abc import Callable, Collection
@@ -17,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from comlad.errors import Notice
-from comlad_device.script._backoffs import UndoneBackoffs
 from comlad_device.script._channel import Message
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._facts import Readings, ScriptFacts
@@ -29,7 +27,6 @@ from comlad_device.script._failed_rounds import (
 )
 from comlad_device.script._never_undo import NeverUndone, refuse_privacy_in
 from comlad_device.script._notes import NEVER_UNDO, NoteSender
-from comlad_device.script._references import StaleReferences
 from comlad_device.script._settings import AcceptedChanges, replaced_setting_warnings
 from comlad_device.script._state import ScriptState
 
@@ -69,9 +66,6 @@ class StateKeeper:
         self._state = ScriptState(model, keep_local, state)
         self._never_undone = NeverUndone(never_undo)
         self._accepted = AcceptedChanges(accept_changes)
-        self._backoffs = UndoneBackoffs(self._state.anchors)
-        self._references = StaleReferences(self._state.anchors)
-        self._never_undone_references = StaleReferences(self._never_undone.anchors, searches=0)
         self._refuse_privacy_in_state()
 
         self._has_never_undo = never_undo is not None  # on any rank, after `welcome`
@@ -111,8 +105,7 @@ class StateKeeper:
             saved = self._notes.take(NEVER_UNDO)
             self._never_undone.begin(self._state.anchors)
             if saved is not None:
-                with self._never_undone_references.restoring():
-                    self._never_undone.restore(saved)
+                self._never_undone.restore(saved)
                 self._is_restored = True
         self._refuse_privacy_in_state()
 
@@ -141,8 +134,7 @@ class StateKeeper:
             self._move_to(self._state.anchors.unpickled(positions))
         self._failures.require_progress(self._undone_counters)
         if self._is_restored:  # the script now renews all of its iterators
-            with self._never_undone_references.restoring():
-                self._never_undone.reload_loaders()
+            self._never_undone.reload_loaders()
 
         is_restored = self._is_restored
         self._round = round
@@ -163,11 +155,6 @@ class StateKeeper:
 
         self._save_never_undo()
         self._refuse_privacy_in_state()  # the loop may have set Opacus up
-        for references in (self._references, self._never_undone_references):
-            for warning in references.end_round():
-                self._warn(warning)
-        if was_in_body and not self._has_failed:
-            self._backoffs.reset()
         if is_snapshot_due:
             snapshot = self._state.capture(self._round, self._never_undone.saves)
             snapshots = self._communicator.gather(snapshot)
@@ -218,16 +205,11 @@ class StateKeeper:
     def _restore(self, snapshot: bytes | None) -> None:
         anchors = self._state.anchors
         counters = find_counters(anchors) if self._has_failed else None
-        numbers = self._backoffs.numbers() if self._has_failed else None
-        with self._references.restoring():
-            self._state.restore(snapshot)
+        self._state.restore(snapshot)
         if self._has_never_undo:
             self._never_undone.require_saves(self._state.never_undo_saves)
         self._is_restored = True
 
-        if numbers is not None:
-            for warning in self._backoffs.add_undo(numbers, initial=self._state.origin.settings):
-                self._warn(warning)
         if counters is not None:
             restored = find_counters(anchors)
             self._undone_counters = [
@@ -236,8 +218,7 @@ class StateKeeper:
 
     def _move_to(self, positions: dict[str, Any]) -> None:
         if positions:
-            with self._references.restoring():
-                self._state.anchors.restore(positions, paths=positions)
+            self._state.anchors.restore(positions, paths=positions)
             self._is_restored = True
 
     def _check_origin(self, facts: ScriptFacts) -> None:

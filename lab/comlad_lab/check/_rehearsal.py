@@ -62,7 +62,6 @@ class Observations:
         changed_buffers: The number of buffer values that each round with an update has changed.
         survivals: One measurement for each round that had a tracer and an update.
         restart: None if the script was not restarted.
-        unsaved: The class names of the optimizers and schedulers that `state` lacks.
         warnings: The warnings that comlad has logged in the script.
         has_unsent_summary: Whether the initial file summarizes the tensors that are never sent.
     """
@@ -74,7 +73,6 @@ class Observations:
     changed_buffers: list[int] = field(default_factory=list)
     survivals: list[Survival] = field(default_factory=list)
     restart: RestartResult | None = None
-    unsaved: list[str] = field(default_factory=list)
     warnings: list[LoggedWarning] = field(default_factory=list)
     has_unsent_summary: bool = True
 
@@ -132,7 +130,6 @@ class Rehearsal:
         observations.tensors = script.tensors
         observations.has_unsent_summary = read_layout(self._initial).unsent is not None
         observations.ranks = script.ranks
-        observations.unsaved = sorted(script.unsaved)
         observations.warnings += script.warnings
         self._first_generators = script.first_generators
         self._after_first_round = script.generators[0]

@@ -50,7 +50,6 @@ class InspectedScript(ScriptProcess):
         tensors: The tensors of its model; known after `inspect`.
         ranks: The number of its processes; known after `inspect`.
         warnings: The warnings that comlad has logged in the script.
-        unsaved: The class names of the optimizers and schedulers that its `state` lacks.
         generators: For each round, the checksums of all ranks' global random generators at its end.
         first_generators: The checksums of rank 0's generators before the check first seeds them.
     """
@@ -61,7 +60,6 @@ class InspectedScript(ScriptProcess):
         self.tensors: list[TensorEntry] = []
         self.ranks = 1
         self.warnings: list[LoggedWarning] = []
-        self.unsaved: set[str] = set()
         self.generators: list[list[Checksums]] = []
         self.first_generators: Checksums = {}
         self._varied: Sequence[str] = ()
@@ -118,7 +116,6 @@ class InspectedScript(ScriptProcess):
         message = super()._receive()
         while message is not None and message.event == "observations":
             self.warnings += [LoggedWarning(*warning) for warning in message.fields["warnings"]]
-            self.unsaved.update(message.fields["unsaved"])
             self.generators.append(message.fields["generators"])
             self.first_generators = message.fields["first_generators"]
             message = super()._receive()

@@ -100,9 +100,6 @@ def _judge_restart(observations: Observations) -> tuple[Status, str]:
         return "skipped", "this check needs a later round in which the script changes the weights"
 
     effect = observations.restart.effect
-    unsaved = ""
-    if observations.unsaved:
-        unsaved = f"state= lacks the script's {' and '.join(observations.unsaved)}"
     fix = (
         "Pass everything that carries over between rounds, such as optimizers, schedulers, "
         'counters and random generators, as in comlad.join(model, state={"optimizer": optimizer})'
@@ -113,19 +110,14 @@ def _judge_restart(observations: Observations) -> tuple[Status, str]:
         "then create its iterator in each round, and call any sampler.set_epoch with round.number"
     )
 
-    is_systematic = _is_systematic(observations.restart)
-    problem = f"after a restart, the updates differ by {_percent(effect)}"
-    if is_systematic and unsaved:
-        return "failed", f"{problem}; {unsaved}. {fix}"
-    if is_systematic and not observations.restart.draws_differently:
+    if _is_systematic(observations.restart) and not observations.restart.draws_differently:
+        problem = f"after a restart, the updates differ by {_percent(effect)}"
         return "failed", f"{problem}. {fix}. {batch_fix}"
     if _depends_on_one_seed(observations.restart):
         return "failed", (
             "the script seeds a global random generator only once, so a restart repeats its "
             f"earliest batches. Seed the generator {_SEEDING_FIX}"
         )
-    if unsaved:
-        return "warning", f"{unsaved}, so a restart may change later rounds. {fix}"
     return _judge_randomness(observations.restart)
 
 

@@ -57,14 +57,6 @@ def test_inner_tensors_are_those_of_a_sharded_tensor(torch: Any, default_group: 
     assert torch_internals.inner_tensors(values) is None
 
 
-def test_yielded_batches_counts_those_of_a_data_loader(torch: Any) -> None:
-    batches = iter(torch.utils.data.DataLoader(range(6), batch_size=2))
-    next(batches)
-
-    assert torch_internals.yielded_batches(batches) == 1
-    assert torch_internals.yielded_batches(iter([])) is None
-
-
 def test_tree_leaves_are_in_order() -> None:
     assert torch_internals.tree_leaves({"a": (1, [2]), "b": 3}) == [1, 2, 3]
 

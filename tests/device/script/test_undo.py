@@ -2,11 +2,13 @@
 
 import random
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from scripts.undo_script import Loader
 from support.expected_errors import raises
 from support.notices import codes
 from support.script_state import Script
@@ -229,3 +231,52 @@ class TestNeverUndo:
         with pytest.raises(ConfigError, match="the same noise could be sent twice"):
             script.update()
         assert not script.accepted
+
+
+def undo_a_round(script: Script, train: Callable[[], object]) -> None:
+    """Train two rounds, of which the server uses the first, and begin the third."""
+    for round in range(2):
+        script.begin(round)
+        train()
+        script.update(is_accepted=round == 0)
+    assert script.begin(2)
+
+
+def test_a_renewed_iterator_continues_after_the_last_accepted_batch() -> None:
+    loader = Loader()
+    old_batches = iter(loader)
+    script = Script({"loader": loader})
+    undo_a_round(script, lambda: next(old_batches))
+
+    assert next(iter(loader)) == 1
+
+
+def test_a_loader_in_never_undo_continues_after_an_undone_round() -> None:
+    loader = Loader()
+    batches = iter(loader)
+    script = Script(None, never_undo={"loader": loader})
+
+    undo_a_round(script, lambda: next(batches))
+
+    assert next(iter(loader)) == 2
+
+
+@pytest.mark.torch
+def test_an_optimizer_keeps_its_parameter_groups() -> None:
+    import torch
+
+    model = torch.nn.Sequential(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.Adam(model.parameters())
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    group = optimizer.param_groups[0]
+
+    def train() -> None:
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        scheduler.step()
+
+    script = Script({"objects": [optimizer, scheduler, model, torch.Generator()]}, model=model)
+    undo_a_round(script, train)
+
+    assert group is optimizer.param_groups[0]
+    assert group["lr"] == pytest.approx(1e-4)

@@ -18,29 +18,26 @@ def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
 
 
 @pytest.mark.parametrize(
-    ("restart", "unsaved", "status", "named"),
+    ("restart", "status", "named"),
     [
         # An effect counts if it exceeds both 1e-5 and three times the noise (the second argument).
-        (RestartResult(0, 0), [], "ok", "the same updates"),
-        (RestartResult(2e-6, 0), [], "ok", "within 0.0002%"),
-        (RestartResult(1e-3, 1e-3), [], "ok", "within 0.1%"),
-        (RestartResult(0, 0, seed_effect=0.5), [], "failed", "round.seed"),
-        (RestartResult(0.4, 0, draws_differently=True, seed_effect=0.5), [], "failed", "only once"),
-        (RestartResult(0.1, 0.1, seed_effect=0.5), ["Adam"], "failed", "only once"),
-        (RestartResult(1e-3, 1e-3, seed_effect=2e-3), [], "ok", "within 0.1%"),
-        (RestartResult(0.4, 1e-3), [], "failed", "differ by 40%"),
-        (RestartResult(0.4, 0.3), [], "skipped", "not deterministic"),
-        (RestartResult(0.4, 0, draws_differently=True), [], "skipped", "persistent_workers"),
-        (RestartResult(0.4, 0, draws_differently=True), ["Adam"], "failed", "script's Adam"),
-        (RestartResult(0.4, 0.3), ["Adam"], "warning", "script's Adam"),
-        (RestartResult(0, 0), ["StepLR"], "warning", "script's StepLR"),
-        (None, [], "skipped", "a later round"),
+        (RestartResult(0, 0), "ok", "the same updates"),
+        (RestartResult(2e-6, 0), "ok", "within 0.0002%"),
+        (RestartResult(1e-3, 1e-3), "ok", "within 0.1%"),
+        (RestartResult(0, 0, seed_effect=0.5), "failed", "round.seed"),
+        (RestartResult(0.4, 0, draws_differently=True, seed_effect=0.5), "failed", "only once"),
+        (RestartResult(0.1, 0.1, seed_effect=0.5), "failed", "only once"),
+        (RestartResult(1e-3, 1e-3, seed_effect=2e-3), "ok", "within 0.1%"),
+        (RestartResult(0.4, 1e-3), "failed", "differ by 40%"),
+        (RestartResult(0.4, 0.3), "skipped", "not deterministic"),
+        (RestartResult(0.4, 0, draws_differently=True), "skipped", "persistent_workers"),
+        (None, "skipped", "a later round"),
     ],
 )
 def test_tells_forgotten_state_from_randomness(
-    restart: RestartResult | None, unsaved: list[str], status: str, named: str
+    restart: RestartResult | None, status: str, named: str
 ) -> None:
-    [verdict] = verdicts("restart", restart=restart, unsaved=unsaved)
+    [verdict] = verdicts("restart", restart=restart)
 
     assert verdict.status == status
     assert named in verdict.text
