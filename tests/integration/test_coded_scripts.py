@@ -214,7 +214,7 @@ def test_comlad_check_assigns_the_subsets_of_the_real_run() -> None:
     file = write_experiment_file(Path.cwd(), tables)
     method = prepare(read_experiment(tables)).method
 
-    done = run_comlad("check", "--experiment", file, "--device=3")
+    done = run_comlad("check", "--experiment", file, "--device=3", "--set=rounds=4")
 
     assert done.returncode == 0, done.stderr
     assert [number for number, _, _ in logged(3)] == [0, 1, 2, 3, 2, 3]

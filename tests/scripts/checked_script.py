@@ -50,6 +50,9 @@ def main(options: list[str]) -> None:
                 epoch = list(normal(1, 1, (5 if "long-epoch" in options else 1, 2000)))
             momentum[...] = 0.9 * momentum + epoch.pop()
             weights -= 0.01 * momentum
+            if "lookahead" in options and round.number % 6 == 5:
+                master += 0.5 * (weights - master)
+                weights = master
             model["w"][...] = weights
             round.send(samples=10)
     Path("final").touch()

@@ -5,7 +5,6 @@ import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import median_low
 from tempfile import TemporaryDirectory
 
 from comlad.config import Override
@@ -65,8 +64,7 @@ def check_script(
     report = CheckReport(
         tensors=observations.tensors,
         traffic=traffic,
-        # The first rounds are slower, because of compilation, caches and the inspection itself.
-        seconds=median_low(observations.seconds),
+        seconds=observations.seconds_per_round,
         verdicts=judge(observations),
     )
     print(json.dumps(report.to_json(), indent=2) if as_json else f"\n{report.to_text()}\n")

@@ -1,4 +1,4 @@
-"""Run a script for a few rounds, restart it halfway, and record what happens.
+"""Run a script for a few rounds, repeat some after a restart, and record what happens.
 
 The script is the run's only device, so each round starts from the result of the previous round.
 """
@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import sqrt
 from pathlib import Path
+from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
@@ -28,6 +29,12 @@ from comlad_lab.check._tracer import Survival, Tracer
 from comlad_server.setup import PreparedRun, prepare
 
 Changes = Sequence[Array | None]  # the update of each round; None if the script sent none
+
+# Slow scripts run only the basic rounds. The later rounds find optimizers that return to their own
+# copy of the weights only every few steps, such as Lookahead.
+_BASIC_ROUNDS = 4
+_MAX_ROUNDS = 12
+_SHORT_ROUND_S = 2.0
 
 
 class RestartResult(NamedTuple):
@@ -77,6 +84,11 @@ class Observations:
     has_unsent_summary: bool = True
 
     @property
+    def seconds_per_round(self) -> float:
+        """The median duration. The first rounds are slower, because of compilation and caches."""
+        return median_low(self.seconds)
+
+    @property
     def changing_buffers(self) -> int:
         """The most buffer values that a round changes. The first round may only initialize them."""
         return max(self.changed_buffers[1:] or self.changed_buffers, default=0)
@@ -108,8 +120,10 @@ class Rehearsal:
             config=experiment.script.to_table(),
         )
         self._observations = Observations()
-        # A restart repeats the second half of the rounds, from the state after the first half.
-        self._restart_round = (setup.rounds + 1) // 2
+        # A restart repeats the second half of the basic rounds, from the state after the first.
+        # Repeating the later rounds too would keep two more vectors in memory for each.
+        basic_rounds = min(experiment.rounds, _BASIC_ROUNDS)
+        self._repeated_rounds = range((basic_rounds + 1) // 2, basic_rounds)
         self._saved_state: StateVectors = {}
         self._saved_notes = ScriptNotes()
         self._repeated_inputs: list[RoundInput] = []
@@ -135,7 +149,8 @@ class Rehearsal:
         self._after_first_round = script.generators[0]
 
         if any(change is not None and change.any() for change in self._expected_changes):
-            expected = _Repetition(self._expected_changes, script.generators[self._restart_round :])
+            generators = script.generators[self._repeated_rounds.start : self._repeated_rounds.stop]
+            expected = _Repetition(self._expected_changes, generators)
             observations.restart = self._compare_restarts(prepared, expected)
         return observations
 
@@ -152,8 +167,11 @@ class Rehearsal:
         state: StateVectors = {}
         tracer = None
 
-        for number in range(self._setup.rounds):
-            self._announce(f"round {number + 1} of {self._setup.rounds}")
+        for number in range(min(self._setup.experiment.rounds, _MAX_ROUNDS)):
+            if number == _BASIC_ROUNDS and observations.seconds_per_round >= _SHORT_ROUND_S:
+                break
+
+            self._announce(f"round {number + 1}")
             task = RoundInput(
                 number=number,
                 weights=tracer.added_to(weights) if tracer else weights,
@@ -165,10 +183,10 @@ class Rehearsal:
             observations.seconds.append(time.perf_counter() - started)
 
             state = result.state
-            if number < self._restart_round:
+            if number < self._repeated_rounds.start:
                 self._saved_state = state
                 self._saved_notes = script.notes.in_memory()
-            else:
+            elif number in self._repeated_rounds:
                 self._repeated_inputs.append(task)
                 self._expected_changes.append(result.change)
             if result.change is None or result.buffers is None:

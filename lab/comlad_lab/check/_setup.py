@@ -18,7 +18,6 @@ Tables = dict[str, Any]
 
 # Without an experiment, the script's schedules see a run of this length.
 _DEFAULT_ROUNDS = 100
-_CHECKED_ROUNDS = 4
 # These settings affect neither the script nor its messages. They may refer to files that only the
 # server has, or require more devices than --devices says.
 _IGNORED_KEYS = ("attack", "evaluation", "network", "start_from")
@@ -49,11 +48,6 @@ class Setup:
     tables_directory: Path
     initial: Path | None
     defense: str | None
-
-    @property
-    def rounds(self) -> int:
-        """The number of rounds that the check runs."""
-        return min(self.experiment.rounds, _CHECKED_ROUNDS)
 
 
 def read_setup(

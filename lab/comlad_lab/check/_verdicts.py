@@ -55,16 +55,15 @@ def _judge_weights(observations: Observations) -> tuple[Status, str]:
 
     lost = [survival for survival in measured if survival.is_lost]
     if not lost:
-        return "ok", "training continues from the weights that comlad loads"
+        rounds = len(observations.seconds)
+        return "ok", f"in {rounds} rounds, training continued from the weights that comlad loaded"
 
     share = max(min(survival.share for survival in lost), 0)
     finding = f"only {share:.0%} of a test perturbation of the weights was left after training"
     return "warning", (
-        f"{finding}. Something probably keeps its own copy of them, such as float32 master "
-        "weights, MADGRAD, a schedule-free optimizer, Lookahead or weight averaging. Pass the "
-        "master weights to comlad.join, create the optimizer anew in each round, or turn averaging "
-        "off. This is a false alarm if each round solves a convex problem to convergence, or "
-        "computes statistics"
+        f"{finding}. If the script or its optimizer keeps a copy of them, see "
+        "docs/guides/own-loop.md#half-precision-and-copies-of-the-weights. This is a false alarm "
+        "if each round solves a convex problem to convergence, or computes statistics"
     )
 
 

@@ -1,6 +1,7 @@
 """`comlad check` with real scripts, which are started and restarted as processes."""
 
 import json
+import math
 import shlex
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -8,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 import tomli_w
-from scripts import checked_script
+from scripts import checked_script, undo_script
 from support.document_text import code_blocks, read_page
 
 import comlad
@@ -19,6 +20,7 @@ from comlad_lab.cli import _call, _exit_status, _parser
 pytestmark = pytest.mark.integration
 
 SCRIPT = ["python", checked_script.__file__]
+SHORT_ROUND_S = "comlad_lab.check._rehearsal._SHORT_ROUND_S"
 # The ranks train without DDP, and one of them changes a frozen tensor.
 RANKS_SCRIPT = """
 import os, torch, comlad
@@ -79,6 +81,7 @@ def check(
     for name in ("HOME", "XDG_STATE_HOME"):
         monkeypatch.setenv(name, str(tmp_path))
     monkeypatch.setenv("COMLAD_SERVER", "192.0.2.1:2")
+    monkeypatch.setattr(SHORT_ROUND_S, math.inf)  # all rounds are short, even on a busy machine
     return Check(capfd)
 
 
@@ -95,7 +98,9 @@ def test_passes_a_correct_script_and_leaves_no_file(check: Check, tmp_path: Path
     lines = [" ".join(line.split()) for line in outcome.output.splitlines()]
     assert "sent 1 tensor, 2,000 values (float32)" in lines
     assert {"norm/var", "head", "frozen none", "No problems found."} <= set(lines)
-    assert "weights ok training continues from the weights that comlad loads" in lines
+    assert (
+        "weights ok in 12 rounds, training continued from the weights that comlad loaded" in lines
+    )
     assert "restart ok a restarted script sends the same updates" in lines
     assert list(tmp_path.iterdir()) == []
 
@@ -154,6 +159,31 @@ def test_warns_of_a_copy_of_the_weights(check: Check) -> None:
     assert outcome.status == 1
     assert (outcome.statuses()["weights"], outcome.statuses()["restart"]) == ("warning", "ok")
     assert "convex" in outcome.output
+
+
+def test_finds_a_copy_that_is_first_used_in_the_sixth_round(check: Check) -> None:
+    outcome = check("--json", "--", *SCRIPT, "lookahead")
+
+    assert (outcome.statuses()["weights"], outcome.statuses()["restart"]) == ("warning", "ok")
+
+
+def test_covers_only_four_rounds_if_they_are_slow(
+    check: Check, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SHORT_ROUND_S, 0)
+
+    outcome = check("--json", "--", *SCRIPT, "lookahead")
+
+    assert (outcome.statuses()["weights"], outcome.statuses()["restart"]) == ("ok", "ok")
+    assert "in 4 rounds" in outcome.output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("habits", "status"), [("loader", "failed"), ("loader renew", "ok")])
+def test_fails_if_an_iterator_is_not_renewed(habits: str, status: str, check: Check) -> None:
+    outcome = check("--json", "--", "python", undo_script.__file__, *habits.split())
+
+    assert outcome.statuses()["restart"] == status
 
 
 @pytest.mark.long

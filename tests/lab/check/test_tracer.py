@@ -16,7 +16,7 @@ IMAGES, LABELS = load_digits(return_X_y=True)
 
 
 def survivals(model: Any, train: Callable[[], object]) -> list[Survival]:
-    """Run four rounds as `comlad check` does."""
+    """Run twelve rounds as `comlad check` does."""
     tensors = ModelTensors(model, [])
     shapes = {name: tuple(tensor.shape) for name, tensor in tensors.by_name.items()}
 
@@ -26,15 +26,17 @@ def survivals(model: Any, train: Callable[[], object]) -> list[Survival]:
     rng = np.random.default_rng(0)
     tracer = None
     results = []
-    for _ in range(4):
+    for _ in range(12):
         if tracer:
             tensors.load(shapes, tracer.added_to(read()))
         start = read()
         train()
+        change = start - read()
         if tracer:
-            results.append(tracer.survival(start - read()))
-        tracer = Tracer.draw(read(), start - read(), rng)
-    assert [survival.is_conclusive for survival in results] == [True] * 3
+            results.append(tracer.survival(change))
+            change = tracer.own_part(change)
+        tracer = Tracer.draw(read(), change, rng)
+    assert [survival.is_conclusive for survival in results] == [True] * 11
     return results
 
 
