@@ -152,7 +152,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         """Return the next model and the average metrics. The model is None if it is unchanged."""
         if self._model is None or not self._training.sampled:
             return None, None
-        self._check_replies(self._training, server_round, replies)
+        self._check_replies(self._training, server_round, replies, is_training=True)
 
         arrays = self._training.next_model(self._model)
         record = None
@@ -166,11 +166,16 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         """The robust average of the evaluation metrics; None if there are no reports."""
         if not self._evaluation.sampled:
             return None
-        self._check_replies(self._evaluation, server_round, replies)
+        self._check_replies(self._evaluation, server_round, replies, is_training=False)
         return self._average_metrics(self._evaluation)
 
     def _check_replies(
-        self, averaging: RobustAveraging, server_round: int, replies: Iterable[Message]
+        self,
+        averaging: RobustAveraging,
+        server_round: int,
+        replies: Iterable[Message],
+        *,
+        is_training: bool,
     ) -> None:
         """Accept or reject each reply. A node that reports an error counts as missing.
 
@@ -191,7 +196,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
                 )
                 continue
             try:
-                self._accept(averaging, node, reply.content)
+                self._accept(averaging, node, reply.content, is_training=is_training)
             except MessageError as error:
                 averaging.reject(node, error)
 
@@ -199,9 +204,10 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         sampled = len(averaging.sampled)
         logger.info("round %d: %d of %d replies accepted", server_round, accepted, sampled)
 
-    def _accept(self, averaging: RobustAveraging, node: int, content: RecordDict) -> None:
+    def _accept(
+        self, averaging: RobustAveraging, node: int, content: RecordDict, *, is_training: bool
+    ) -> None:
         """Validate a reply and pass it to `averaging`; raises MessageError if it is malformed."""
-        is_training = averaging is self._training
         metrics = dict(_only(content.metric_records, "MetricRecord"))
 
         count = metrics.pop(self.weighted_by_key, None)

@@ -38,11 +38,14 @@ def fresh_copy(template: T) -> T:
 @contextmanager
 def temporary_copy(template: T) -> Iterator[T]:
     """Like `fresh_copy`, but fast enough for every round. Use the copy only inside the block."""
+    if not plugins_in(template):
+        yield template
+        return
+
     copy = _copy(template, _temporary_classes.take)
     yield copy
-    if copy is not template:
-        for plugin in plugins_in(copy):
-            _temporary_classes.give_back(type(plugin))
+    for plugin in plugins_in(copy):
+        _temporary_classes.give_back(type(plugin))
 
 
 def _copy(template: T, copy_class: Callable[[type], type]) -> T:
@@ -153,6 +156,15 @@ class ComponentCopies:
         self._with_plugins: set[int] = set()
         self._copies: dict[tuple[str, int, int], PrivateCopy[Any]] = {}
 
+    def is_shared(self, template: object) -> bool:
+        """Return True if all owners call the template itself, because it contains no plug-in."""
+        template_id = id(template)
+        if template_id not in self._templates:
+            self._templates[template_id] = template
+            if plugins_in(template):
+                self._with_plugins.add(template_id)
+        return template_id not in self._with_plugins
+
     def of(self, table: str, template: T, owner: int = 0) -> T:
         """Return one owner's copy; see `of_each`."""
         return self.of_each(table, template, [owner])[0]
@@ -163,17 +175,12 @@ class ComponentCopies:
         Raises:
             ConfigError: The component cannot be copied.
         """
-        template_id = id(template)
-        if template_id not in self._templates:
-            self._templates[template_id] = template
-            if plugins_in(template):
-                self._with_plugins.add(template_id)
-        if template_id not in self._with_plugins:
+        if self.is_shared(template):
             return [template] * len(owners)
 
         components = []
         for owner in owners:
-            key = (table, template_id, owner)
+            key = (table, id(template), owner)
             if key not in self._copies:
                 self._copies[key] = PrivateCopy(template)
             copy = self._copies[key]

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from comlad.algorithms.coding import Coding, DecodableCoding
-from comlad.algorithms.optimizers import STEPS, Sgd, Step, StepCapabilities
+from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
 from comlad.config import inline_toml
 from comlad.errors import ConfigError
 from comlad.rounds import Devices
@@ -38,8 +38,6 @@ class DefaultSource:
 
 
 DEFAULT_DEFENSE = DefaultSource("the default defense for f > 0")
-# The server optimizers whose steps do not grow with the gradient.
-_NORMALIZED_STEPS = ("adam", "fedadam", "fedyogi", "normalized-sgd")
 
 
 def robust_aggregator(*, trains_locally: bool = False) -> dict[str, Any]:
@@ -82,10 +80,11 @@ def worker_momentum(devices: Devices, step: Step) -> dict[str, Any]:
         return {}
 
     estimator = {"kind": "momentum", "start": "cold"}
-    if STEPS.builtin_kind(step) in _NORMALIZED_STEPS:
+    capabilities = StepCapabilities.of(step)
+    if capabilities.normalizes:
         return {**estimator, "momentum": 0.5}  # the usual 0.9 makes Adam oscillate
     # SGD with its own momentum can diverge even with 0.5, and without attackers.
-    is_plain_sgd = StepCapabilities.of(step).like_sgd and not cast("Sgd", step).momentum
+    is_plain_sgd = capabilities.like_sgd and not cast("Sgd", step).momentum
     return estimator if is_plain_sgd else {}
 
 

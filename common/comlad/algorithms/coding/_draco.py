@@ -270,9 +270,10 @@ class DracoCyclic(Draco):
             return failed
 
         largest_norm = max(strict.unscaled_norm, float(received.state.get("largest", 0.0)))
+        is_covered = strict.covers(received.rounding, largest_norm=largest_norm)
         lenient = strict.with_tolerance(received.rounding, largest_norm=largest_norm)
         # A failed search is slow, so skip the strict tolerance if it failed in the last round.
-        skips_strict = lenient is strict or received.state.get("inexact")
+        skips_strict = is_covered or received.state.get("inexact")
         tolerance_levels = [lenient] if skips_strict else [strict, lenient]
 
         devices = np.array(received.devices, np.int64)

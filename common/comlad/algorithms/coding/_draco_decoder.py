@@ -94,6 +94,11 @@ class ReceivedRows:
         """The largest number of rows that a fit may leave out."""
         return len(self.erased) + self.max_errors
 
+    def covers(self, rounding: float, largest_norm: float) -> bool:
+        """Return True if the tolerance is large enough for `rounding`, or a typical row is zero."""
+        is_large_enough = rounding * largest_norm <= self.tolerance * self.unscaled_norm
+        return is_large_enough or self.unscaled_norm == 0
+
     def with_tolerance(self, rounding: float, largest_norm: float) -> "ReceivedRows":
         """Return the same rows with a tolerance that covers rounding on different hardware.
 
@@ -104,10 +109,9 @@ class ReceivedRows:
                 because rounding errors do not shrink along with the gradients.
 
         Returns:
-            `self` if the current tolerance is already large enough, or if a typical row is zero.
+            `self` if it already `covers` the rounding.
         """
-        is_covered = rounding * largest_norm <= self.tolerance * self.unscaled_norm
-        if self.unscaled_norm == 0 or is_covered:
+        if self.covers(rounding, largest_norm):
             return self
         return replace(self, row_norm=largest_norm / self.scale, tolerance=rounding)
 

@@ -199,6 +199,8 @@ class CompressorCapabilities(Capabilities):
         data_independent: The compressor uses only `len(vector)` and a single `vector[indices]`, so
             a device may compute just those coordinates of its gradient.
         lazy_input: The compressor only indexes and slices its input, which may be a `LazyVector`.
+        computes_in_float32: `compress` first rounds its input to float32, so a chain need not
+            convert the kept values to float64.
         separable: The value bytes of a block of coordinates form a valid payload for that block, so
             the server may keep a large reply encoded.
         proves_finite: `is_surely_finite(values, dimension)` returns True only if `read` would
@@ -235,6 +237,7 @@ class CompressorCapabilities(Capabilities):
     draws_batches: bool = promise()
     data_independent: bool = shortcut(bypasses=["compress", "compress_batch", "_select"])
     lazy_input: bool = promise()
+    computes_in_float32: bool = promise()
     separable: bool = promise()
     proves_finite: bool = promise(requires=["is_surely_finite"])
     reads_signs: bool = promise(requires=["read_signs"])

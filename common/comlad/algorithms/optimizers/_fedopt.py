@@ -38,7 +38,7 @@ class _AdaptiveStep(ScheduledStep):
 
     @property
     def capabilities(self) -> StepCapabilities:
-        return StepCapabilities(preserves_zeros=not self.beta1)
+        return StepCapabilities(preserves_zeros=not self.beta1, normalizes=True)
 
     def __call__(
         self, model: Vector, aggregate: Vector, round: int, state: StepState

@@ -29,6 +29,8 @@ class StepCapabilities(Capabilities):
         in_place: `__call__` accepts an array `out` for x_{t+1}, which may be the aggregate itself.
         like_sgd: `learning_rate` and `momentum` mean the same as in SGD. Local steps then take
             their default learning rate from the step, and implausible values get a warning.
+        normalizes: The size of a step does not grow with g_t, as in Adam. The default defense then
+            uses a worker momentum of 0.5.
         steps_fragments: The step receives the model, the aggregate and its state only in the
             coordinates of the round's cyclic mask. All other coordinates stay unchanged.
         tolerates_rounding: A tiny change of g_t changes x_{t+1} only slightly, so audits may grant
@@ -39,6 +41,7 @@ class StepCapabilities(Capabilities):
     skips_zeros: bool = promise()
     in_place: bool = promise()
     like_sgd: bool = need(requires=["learning_rate", "momentum"])
+    normalizes: bool = shortcut(bypasses=["__call__"])
     steps_fragments: bool = need()
     tolerates_rounding: bool = promise()
 

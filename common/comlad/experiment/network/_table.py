@@ -306,7 +306,8 @@ class Network(_LinkKeys):
 
             keys = self.explicit_keys() | table.explicit_keys()
             jitter = keys.get("compute_jitter", 0)
-            groups_may_set_it = table is self and bool(self.groups)
+            is_group = bool(prefix)
+            groups_may_set_it = not is_group and bool(self.groups)
             if jitter and "compute_s" not in keys and not groups_may_set_it:
                 message = "compute_jitter scales compute_s; set it as well"
                 raise ConfigError(message, key=f"{prefix}compute_s", code="missing")

@@ -179,20 +179,18 @@ class DeviceMethod:
 
         `is_first` has one flag per device, which is True if this is the device's first reply.
         """
-        for_later_reply = self._compressor_for(full_round, is_first=False)
-        for_first_reply = self._compressor_for(full_round, is_first=True)
+        indices = self.compressor_indices(full_round, is_first)
+        return [self.possible_compressors[index] for index in indices]
+
+    def compressor_indices(self, full_round: bool, is_first: Iterable[bool]) -> list[int]:
+        """Like `compressors`, but return positions in `possible_compressors`."""
+        for_later_reply = 1 if self.estimator.sends_uncompressed(full_round, False) else 0
+        for_first_reply = 1 if self.estimator.sends_uncompressed(full_round, True) else 0
         return [for_first_reply if first else for_later_reply for first in is_first]
 
     def draw_device_mask_keys(self, rng: Generator) -> tuple[bytes, ...]:
         """Draw one mask key per device, for a sparsifier that gives each its own mask."""
         return split_keys(rng.bytes(self.device_count * MASK_KEY_BYTES))
-
-    def _compressor_for(self, full_round: bool, is_first: bool) -> Compressor:
-        # Return the cached objects, because callers compare compressors with `is` or `id`.
-        if self.estimator.sends_uncompressed(full_round, is_first):
-            _, identity = self.possible_compressors
-            return identity
-        return self.compressor
 
 
 def device_method(
