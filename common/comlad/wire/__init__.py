@@ -27,13 +27,19 @@ from comlad.wire._arrays import (
     with_last_accepted,
 )
 from comlad.wire._byte_units import BYTE_UNITS, readable_bytes
-from comlad.wire._chunk_sizes import ChunkSizer, largest_chunk, small_chunks
 from comlad.wire._chunks import (
     Assembly,
     Chunk,
+    ChunkSizer,
+    NextSize,
     StrayError,
     Uploads,
+    chunk_bounds,
     counted_size,
+    encode_chunk,
+    largest_chunk,
+    small_chunks,
+    split_message,
     stray_reply_error,
     view_chunk,
 )
@@ -68,9 +74,14 @@ from comlad.wire._dataset_index import (
 )
 from comlad.wire._diagnostics import (
     Diagnostics,
+    Utilization,
     encode_diagnostics,
+    encode_utilization,
     is_diagnostics,
+    is_utilization,
+    median_share,
     parse_diagnostics,
+    parse_utilization,
 )
 from comlad.wire._failures import (
     VERSION_REQUIREMENT,
@@ -80,19 +91,13 @@ from comlad.wire._failures import (
     parse_declined,
     parse_failure,
 )
-from comlad.wire._model_fields import MODEL_FIELDS
-from comlad.wire._permutations import decode_permutation, encode_permutation, index_type
 from comlad.wire._pieces import (
     MAX_MESSAGE_BYTES,
     VARINT_CONTINUES,
-    NextSize,
     as_field,
-    chunk_bounds,
-    encode_chunk,
     field_head,
     field_size,
     require_size,
-    split_message,
     starts_with_event,
     total_size,
     varint,
@@ -100,9 +105,13 @@ from comlad.wire._pieces import (
 )
 from comlad.wire._program_claim import UNKNOWN, ProgramClaim, Role, parse_program_claim
 from comlad.wire._replies import encode_reply, reply_messages
+from comlad.wire._round_fields import (
+    MODEL_FIELDS,
+    decode_permutation,
+    encode_permutation,
+    index_type,
+)
 from comlad.wire._run_id import RUN_ID_BYTES, UNRECORDED_RUN_ID, is_run_id
-from comlad.wire._time_shares import Utilization, median_share
-from comlad.wire._utilization import encode_utilization, is_utilization, parse_utilization
 from comlad.wire._views import MIN_VIEWED_BYTES, NO_VIEWS, Views, parse_large, parse_with_views
 from comlad.wire._welcome import T, Welcome, decode_welcome, server_only_keys, with_scaled_problem
 

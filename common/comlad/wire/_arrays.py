@@ -18,9 +18,9 @@ from comlad.problems import Arrays, Objective
 from comlad.rounds import LastAccepted
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES, small_chunks
+from comlad.wire._chunks import SMALL_CHUNK_BYTES, NextSize, small_chunks, windows
 from comlad.wire._packing import pack, unpack
-from comlad.wire._pieces import NextSize, as_field, field_head, field_size, total_size, windows
+from comlad.wire._pieces import as_field, field_head, field_size, total_size
 from comlad.wire._views import Views, parse_large
 
 _MAX_DOWNLOAD_CHUNK_BYTES = 2**20  # the protocol's limit for FetchDatasetResponse

@@ -1,6 +1,15 @@
-"""Reassemble large messages from chunks: rounds on a device, and replies on the server."""
+"""Split large messages into chunks, and reassemble them: rounds on a device, replies on a server.
 
+Large chunks cost a third as much CPU time per byte as small ones. However, a disconnect loses the
+current chunk, and progress is visible only between chunks. A chunk therefore has as many bytes as
+the link has recently carried in one second.
+
+Chunk headers do not count as message bytes, so byte counts do not depend on this choice.
+"""
+
+import math
 from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -8,14 +17,143 @@ from comlad.algorithms.compression import Buffer
 from comlad.arrays.memory import release, reserve
 from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import MIN_CHUNK_BYTES, Event, field_number, read_varint, too_large
+from comlad.wire._pieces import as_field, field_number, read_varint, too_large, total_size
 from comlad.wire._views import parse_with_views
+
+# The range of chunk sizes. A small chunk takes 1 s at 0.5 Mbit/s.
+SMALL_CHUNK_BYTES = 2**16
+LARGE_CHUNK_BYTES = 2**21
+_CHUNK_S = 1.0
+# The time after which sent bytes have lost most of their weight in the measured rate.
+_MEMORY_S = 10.0
+# Buffers on the way accept up to this many bytes at once, even if the link is slow.
+_BUFFERED_BYTES = 2**22
+# Every stream buffers a chunk. Together they may use this much, unless their chunks are small.
+_TOTAL_CHUNK_BYTES = 2**26
+# The protocol's minimum for all chunks but the last. It limits the work that a peer can cause.
+MIN_CHUNK_BYTES = 2**14
+# Below this mean size, joining the pieces is faster than searching them for every chunk.
+_SHORT_PIECE_BYTES = 2**10
 
 _MAX_HEADER_BYTES = 32  # the bytes around the data of a Chunk
 _CHUNK_FIELDS = 5  # a Chunk and its four fields
 _ALIGNMENT = 8  # the size of the widest number in a message
 
+NextSize = Callable[[], int]  # returns the size of the next chunk
+Event = type[pb.TrainRequest] | type[pb.TrainResponse]
 _Stream = tuple[int, ...]
+
+
+class ChunkSizer:
+    """Measures how fast one connection accepts data. A new connection starts with small chunks.
+
+    Pauses between messages lower the measured rate. That costs little, because the CPU time for
+    chunks matters only if they are frequent.
+
+    Args:
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._recent_bytes = 0.0  # a sum whose terms decay exponentially with their age
+        self._updated_at = clock()
+
+    def record(self, size: int) -> None:
+        """Count a message of `size` bytes that the connection has just accepted."""
+        now = self._clock()
+        decay = math.exp((self._updated_at - now) / _MEMORY_S)
+        self._recent_bytes = decay * self._recent_bytes + size
+        self._updated_at = now
+
+    def next_size(self) -> int:
+        """The size of the next chunk: a power of two from 64 KiB to 2 MiB."""
+        self.record(0)
+        bytes_per_s = (self._recent_bytes - _BUFFERED_BYTES) / _MEMORY_S
+        return _rounded(int(bytes_per_s * _CHUNK_S))
+
+
+def small_chunks() -> int:
+    """The size of the next chunk on a link whose rate is unknown."""
+    return SMALL_CHUNK_BYTES
+
+
+def largest_chunk(receivers: int) -> int:
+    """The largest chunk of a message that is sent to this many receivers at once."""
+    return _rounded(_TOTAL_CHUNK_BYTES // receivers)
+
+
+def _rounded(size: int) -> int:
+    """Round down to a power of two in the range of chunk sizes."""
+    clipped = min(max(size, SMALL_CHUNK_BYTES), LARGE_CHUNK_BYTES)
+    return 1 << (clipped.bit_length() - 1)
+
+
+def split_message(
+    event: Event,
+    plan_id: int,
+    pieces: list[Buffer],
+    offset: int = 0,
+    next_size: NextSize = small_chunks,
+) -> Iterator[list[Buffer]]:
+    """Yield the pieces of a small message, or of each chunk of a large one from `offset` on."""
+    size = total_size(pieces)
+    if size < _SHORT_PIECE_BYTES * len(pieces):
+        pieces = [b"".join(pieces)]
+    for start, end in chunk_bounds(size, offset, next_size):
+        yield encode_chunk(event, plan_id, pieces, start=start, end=end)
+
+
+def chunk_bounds(size: int, offset: int, next_size: NextSize) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each chunk of a message of `size` bytes, from `offset` on.
+
+    Whatever the offset, all chunks but the last end at a multiple of the current chunk size, so
+    that streams can share encoded chunks.
+    """
+    if not 0 <= offset < size:
+        raise ValueError(f"offset {offset} is not within a message of {size} bytes")
+    start = offset
+    while start < size:
+        step = next_size()
+        earliest_end = start + MIN_CHUNK_BYTES
+        end = (earliest_end + step - 1) // step * step  # rounded up to a multiple of `step`
+        yield start, min(end, size)
+        start = end
+
+
+def encode_chunk(
+    event: Event, plan_id: int, pieces: list[Buffer], start: int, end: int
+) -> list[Buffer]:
+    """Encode a byte range of a message as a Chunk within an `event` message.
+
+    If the range covers the whole message, the message is returned unchanged.
+    """
+    is_last = end == total_size(pieces)
+    if is_last and start == 0:
+        return pieces
+    head = pb.Chunk(plan_id=plan_id, offset=start, last=is_last).SerializeToString()
+    data = as_field(pb.Chunk.DATA_FIELD_NUMBER, list(_slice_pieces(pieces, start, end)))
+    return as_field(event.CHUNK_FIELD_NUMBER, [head, *data])
+
+
+def windows(pieces: Sequence[Buffer], next_size: NextSize, offset: int = 0) -> Iterator[bytes]:
+    """Yield the concatenated pieces from `offset` on, in parts of the requested sizes."""
+    size = total_size(pieces)
+    start = offset
+    while start < size:
+        end = start + next_size()
+        yield b"".join(_slice_pieces(pieces, start, end))
+        start = end
+
+
+def _slice_pieces(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryview]:
+    """Yield views of the byte range from `start` to `end` of the concatenated pieces."""
+    for piece in pieces:
+        if start < len(piece) and end > 0:
+            yield memoryview(piece)[max(start, 0) : end]
+        # Make the range relative to the next piece.
+        start -= len(piece)
+        end -= len(piece)
 
 
 class ChunkView(NamedTuple):

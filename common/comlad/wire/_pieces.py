@@ -1,10 +1,10 @@
-"""Serialized messages as lists of byte buffers ("pieces"), and splitting them into chunks.
+"""Serialized messages as lists of byte buffers ("pieces"), and the encoding of their fields.
 
 Protobuf would copy the model and other large vectors twice. Their fields are therefore written by
 hand around a view of the array, which is copied only once, when the message is sent.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import TypeVar
 
@@ -15,18 +15,11 @@ from numpy.typing import ArrayLike, NDArray
 from comlad.algorithms.compression import Buffer
 from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunk_sizes import small_chunks
 
 # gRPC's default limit for a received message.
 MAX_MESSAGE_BYTES = 2**22
-# The protocol's minimum for all chunks but the last. It limits the work that a peer can cause.
-MIN_CHUNK_BYTES = 2**14
-# Below this mean size, joining the pieces is faster than searching them for every chunk.
-_SHORT_PIECE_BYTES = 2**10
 
-NextSize = Callable[[], int]  # returns the size of the next chunk
 M = TypeVar("M", bound=Message)
-Event = type[pb.TrainRequest] | type[pb.TrainResponse]
 
 # A protobuf tag has the wire type in its low bits, and the field number in the remaining bits.
 _WIRE_TYPE_BITS = 3
@@ -40,63 +33,6 @@ VARINT_CONTINUES = 0x80
 _MAX_VARINT_BYTES = 10
 _MAX_TAG_BYTES = 2  # enough for all field numbers of this protocol
 _VARINT_STARTS = np.array([0, 2**7, 2**14, 2**21, 2**28])  # the smallest varints of 1 to 5 bytes
-
-
-def split_message(
-    event: Event,
-    plan_id: int,
-    pieces: list[Buffer],
-    offset: int = 0,
-    next_size: NextSize = small_chunks,
-) -> Iterator[list[Buffer]]:
-    """Yield the pieces of a small message, or of each chunk of a large one from `offset` on."""
-    size = total_size(pieces)
-    if size < _SHORT_PIECE_BYTES * len(pieces):
-        pieces = [b"".join(pieces)]
-    for start, end in chunk_bounds(size, offset, next_size):
-        yield encode_chunk(event, plan_id, pieces, start=start, end=end)
-
-
-def chunk_bounds(size: int, offset: int, next_size: NextSize) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each chunk of a message of `size` bytes, from `offset` on.
-
-    Whatever the offset, all chunks but the last end at a multiple of the current chunk size, so
-    that streams can share encoded chunks.
-    """
-    if not 0 <= offset < size:
-        raise ValueError(f"offset {offset} is not within a message of {size} bytes")
-    start = offset
-    while start < size:
-        step = next_size()
-        earliest_end = start + MIN_CHUNK_BYTES
-        end = (earliest_end + step - 1) // step * step  # rounded up to a multiple of `step`
-        yield start, min(end, size)
-        start = end
-
-
-def encode_chunk(
-    event: Event, plan_id: int, pieces: list[Buffer], start: int, end: int
-) -> list[Buffer]:
-    """Encode a byte range of a message as a Chunk within an `event` message.
-
-    If the range covers the whole message, the message is returned unchanged.
-    """
-    is_last = end == total_size(pieces)
-    if is_last and start == 0:
-        return pieces
-    head = pb.Chunk(plan_id=plan_id, offset=start, last=is_last).SerializeToString()
-    data = as_field(pb.Chunk.DATA_FIELD_NUMBER, list(_slice_pieces(pieces, start, end)))
-    return as_field(event.CHUNK_FIELD_NUMBER, [head, *data])
-
-
-def windows(pieces: Sequence[Buffer], next_size: NextSize, offset: int = 0) -> Iterator[bytes]:
-    """Yield the concatenated pieces from `offset` on, in parts of the requested sizes."""
-    size = total_size(pieces)
-    start = offset
-    while start < size:
-        end = start + next_size()
-        yield b"".join(_slice_pieces(pieces, start, end))
-        start = end
 
 
 def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
@@ -202,16 +138,6 @@ def too_large(size: int, limit: int) -> MessageError:
     """The error for a message of `size` bytes that exceeds its limit."""
     message = f"the message has {size} bytes, but the limit is {limit}"
     return MessageError(message, Status.RESOURCE_EXHAUSTED, code="wrong-size")
-
-
-def _slice_pieces(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryview]:
-    """Yield views of the byte range from `start` to `end` of the concatenated pieces."""
-    for piece in pieces:
-        if start < len(piece) and end > 0:
-            yield memoryview(piece)[max(start, 0) : end]
-        # Make the range relative to the next piece.
-        start -= len(piece)
-        end -= len(piece)
 
 
 def varint(number: int) -> bytes:

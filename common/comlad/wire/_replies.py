@@ -7,13 +7,8 @@ from itertools import count
 from comlad.algorithms.compression import NO_ATTACHMENTS, Attachments, Buffer, Payload
 from comlad.rounds import Assignment
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunk_sizes import small_chunks
-from comlad.wire._pieces import (
-    NextSize,
-    as_field,
-    field_head,
-    split_message,
-)
+from comlad.wire._chunks import NextSize, small_chunks, split_message
+from comlad.wire._pieces import as_field, field_head
 
 
 def reply_messages(

@@ -25,7 +25,7 @@ from comlad.wire import (
     estimator_state_bound,
 )
 from comlad.wire._arrays import _DTYPE_BY_CODE
-from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES
+from comlad.wire._chunks import SMALL_CHUNK_BYTES
 
 arrays = hnp.arrays(
     st.sampled_from([np.float64, np.float32, np.int64, np.uint8]),

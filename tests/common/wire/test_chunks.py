@@ -1,4 +1,4 @@
-"""Messages split into chunks and joined again, and invalid chunks."""
+"""The sizes of chunks, and the splitting and reassembly of large messages."""
 
 import tracemalloc
 from itertools import cycle
@@ -12,11 +12,19 @@ from support.samples import fresh_rng
 from comlad.algorithms.compression import Buffer
 from comlad.errors import ErrorCode, MessageError, Status
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunk_sizes import LARGE_CHUNK_BYTES
-from comlad.wire._chunks import Assembly, counted_size
-from comlad.wire._pieces import MIN_CHUNK_BYTES, split_message
+from comlad.wire import ChunkSizer
+from comlad.wire._chunks import (
+    LARGE_CHUNK_BYTES,
+    MIN_CHUNK_BYTES,
+    Assembly,
+    counted_size,
+    largest_chunk,
+    split_message,
+)
 
 PLAN = 2**31 + 5
+
+MBIT = 10**6 / 8
 
 
 def chunk(offset: int, data: bytes, **changes: Any) -> pb.Chunk:
@@ -130,3 +138,48 @@ def test_takes_memory_only_for_what_it_received() -> None:
     assembly.add(chunk(0, bytes(LARGE_CHUNK_BYTES)))
 
     assert psutil.Process().memory_info().rss - before < 10**8
+
+
+class Link:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.sizer = ChunkSizer(lambda: self.now)
+        self._free_buffer = 2**22
+
+    def send(self, bytes_per_s: float, seconds: float) -> list[int]:
+        """Send chunks for some time, and return their sizes."""
+        end = self.now + seconds
+        sizes = []
+        while self.now < end:
+            size = self.sizer.next_size()
+            buffered = min(size, self._free_buffer)
+            self._free_buffer -= buffered
+            self.now += (size - buffered) / bytes_per_s
+            self.sizer.record(size)
+            sizes.append(size)
+        return sizes
+
+
+def test_buffers_do_not_make_a_slow_link_look_fast() -> None:
+    assert set(Link().send(0.5 * MBIT, seconds=100)) == {2**16}
+
+
+@pytest.mark.parametrize("mbit", [1, 3, 10, 30])
+def test_a_chunk_takes_at_most_a_second(mbit: int) -> None:
+    assert max(Link().send(mbit * MBIT, seconds=100)) <= mbit * MBIT
+
+
+def test_a_fast_link_gets_large_chunks_within_a_second() -> None:
+    assert Link().send(1000 * MBIT, seconds=1)[-1] == 2**21
+
+
+def test_chunks_shrink_when_the_link_slows_down() -> None:
+    link = Link()
+    link.send(1000 * MBIT, seconds=30)
+
+    assert link.send(0.5 * MBIT, seconds=90)[-1] == 2**16
+
+
+@pytest.mark.parametrize(("receivers", "size"), [(1, 2**21), (33, 2**20), (10**4, 2**16)])
+def test_many_receivers_get_smaller_chunks(receivers: int, size: int) -> None:
+    assert largest_chunk(receivers) == size

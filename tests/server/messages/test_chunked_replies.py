@@ -19,7 +19,8 @@ from comlad.algorithms.compression import Payload
 from comlad.errors import Status
 from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import MAX_MESSAGE_BYTES, MIN_CHUNK_BYTES
+from comlad.wire._chunks import MIN_CHUNK_BYTES
+from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad_server.ledger import ByteCount
 from comlad_server.messages import Inbox, reply_bound
 from comlad_server.setup import PreparedRun

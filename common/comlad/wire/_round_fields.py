@@ -1,4 +1,4 @@
-"""The wire format of subset indices, which Welcome and Round share."""
+"""The model and the subset indices in a Round message. Welcome encodes its indices alike."""
 
 from functools import cache
 
@@ -6,7 +6,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.errors import MessageError
+from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import require_size
+
+# The field number of the model, by dtype.
+MODEL_FIELDS = {
+    "float16": pb.Round.MODEL_FLOAT16_FIELD_NUMBER,
+    "float32": pb.Round.MODEL_FLOAT32_FIELD_NUMBER,
+    "float64": pb.Round.MODEL_FLOAT64_FIELD_NUMBER,
+}
 
 
 @cache
