@@ -21,7 +21,6 @@ from comlad.algorithms.aggregation._coordinate_wise import (
     TrimmedMean,
 )
 from comlad.algorithms.aggregation._copies import tolerated_count
-from comlad.algorithms.aggregation._device_states import states_from_arrays, states_to_arrays
 from comlad.algorithms.aggregation._distances import (
     NormOverflowError,
     RowMeter,
@@ -40,6 +39,8 @@ from comlad.algorithms.aggregation._interface import (
     PreAggregatorCapabilities,
     SparseAggregator,
     UsesTrustedDevice,
+    states_from_arrays,
+    states_to_arrays,
 )
 from comlad.algorithms.aggregation._krum import Bulyan, Krum, MultiKrum
 from comlad.algorithms.aggregation._pipeline import Aggregation

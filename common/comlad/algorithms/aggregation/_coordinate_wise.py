@@ -20,16 +20,16 @@ from comlad.algorithms.aggregation._blocks import (
     map_column_blocks,
     weighted_sum,
 )
-from comlad.algorithms.aggregation._column_coefficients import (
-    mean_around_coefficients,
-    trimmed_mean_coefficients,
-)
 from comlad.algorithms.aggregation._columns import mean_around_reducer, trimmed_mean_reducer
 from comlad.algorithms.aggregation._copies import (
     Weights,
     as_factors,
     times_weights,
     tolerated_count,
+)
+from comlad.algorithms.aggregation._influence import (
+    mean_around_coefficients,
+    trimmed_mean_coefficients,
 )
 from comlad.algorithms.aggregation._interface import (
     AggregatorCapabilities,

@@ -4,7 +4,7 @@ n is the number of vectors, Q is their dimension, and f of them may be Byzantine
 have weights, the total weight W takes the place of n, and the Byzantine weight F that of f.
 """
 
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Collection, Mapping, Sized
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -27,6 +27,8 @@ _NO_TENSORS_IN_BLOCKS = unavailable_tensors(
     "to code that receives only some of the columns; remove blockwise, sparse and "
     "column_coefficients from the class"
 )
+
+_Arrays = Mapping[str, NDArray[Any]]
 
 
 def _no_validation_loss(aggregate: Floats) -> float:
@@ -403,3 +405,41 @@ def require_enough(shortfall: str | None) -> None:
     """Raise ConfigError with the reason that a `shortfall` method returned, if there is one."""
     if shortfall is not None:
         raise ConfigError(shortfall, code="too-few-replies")
+
+
+def states_from_arrays(arrays: _Arrays) -> States:
+    """The read-only state of each device by ID, from the result of `states_to_arrays`."""
+    if "states" not in arrays:
+        return {}
+    rows = arrays["states"].view()
+    rows.flags.writeable = False
+    return dict(zip(arrays["devices"].tolist(), rows, strict=True))
+
+
+def states_to_arrays(states: States) -> _Arrays:
+    """The form for checkpoints: ascending IDs as "devices", and one row of "states" for each."""
+    if not states:
+        return {}
+    devices = sorted(states)
+    rows = np.array([states[device] for device in devices])
+    return {"devices": np.array(devices, np.int64), "states": rows}
+
+
+def updated_states(rule: object, old: States, new: NewStates, devices: Collection[int]) -> States:
+    """Check the states that a rule has returned for some of a round's devices, and merge them.
+
+    Raises:
+        ValueError: A state belongs to a different device, or the states differ in shape.
+    """
+    strangers = new.keys() - {*devices, *old}
+    if strangers:
+        message = f"{rule} returned states for {list(strangers)}, which are not in context.devices"
+        raise ValueError(message)
+
+    states = dict(old)
+    for device, state in new.items():
+        states[int(device)] = np.array(state, np.float64)
+    shapes = {np.shape(state) for state in states.values()}
+    if len(shapes) > 1:
+        raise ValueError(f"{rule} returned states of different shapes: {sorted(shapes)}")
+    return states

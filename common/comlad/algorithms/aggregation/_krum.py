@@ -12,10 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation._blocks import Floats, Vectors, map_column_blocks
-from comlad.algorithms.aggregation._column_coefficients import mean_around_coefficients
 from comlad.algorithms.aggregation._columns import mean_around_reducer
 from comlad.algorithms.aggregation._copies import first_copies
 from comlad.algorithms.aggregation._distances import distance_blocks, squared_distances
+from comlad.algorithms.aggregation._influence import mean_around_coefficients
 from comlad.algorithms.aggregation._interface import AggregatorCapabilities, Component, Context
 from comlad.config import PositiveInt
 

@@ -13,8 +13,10 @@ coordinate q. Two constants bound the error of a compressor:
 
 from comlad.algorithms.compression._blockwise import (
     blocks_to_check,
+    compressor_input,
     decodes_in_blocks,
     encode_blocks,
+    lazy_decoded,
     needs_float64_copies,
     read_encoded,
     read_signs,
@@ -61,7 +63,6 @@ from comlad.algorithms.compression._interface import (
 )
 from comlad.algorithms.compression._intervals import ChecksIndices, ChecksValues
 from comlad.algorithms.compression._layerwise import LayerwiseCompressor, bind_tensors
-from comlad.algorithms.compression._lazy import compressor_input, lazy_decoded
 from comlad.algorithms.compression._overlap import stage_overlaps
 from comlad.algorithms.compression._quantizers import (
     Qsgd,
