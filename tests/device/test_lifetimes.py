@@ -37,7 +37,7 @@ def test_the_options_are_frozen() -> None:
 
 
 @pytest.mark.parametrize(
-    ("assignments", "run_id", "keeps_joined_run", "keeps_known_run"),
+    ("assignments", "run_id", "keeps_joined_run", "is_same_run"),
     [
         pytest.param([], "a" * 32, True, True, id="restarted"),
         pytest.param(["rounds=777"], "a" * 32, True, True, id="extended"),
@@ -50,17 +50,17 @@ def test_a_welcome_ends_only_the_lifetimes_that_it_changes(
     assignments: list[str],
     run_id: str,
     keeps_joined_run: bool,
-    keeps_known_run: bool,
+    is_same_run: bool,
 ) -> None:
     joined_run = client._attempt.run
-    known_run = client._process.known_run
+    utilization = client._process.utilization
     history = client._process.states.history
 
     client._attempt.accept_welcome(welcome(*assignments, run_id=run_id))
 
     assert (client._attempt.run is joined_run) == keeps_joined_run
-    assert (client._process.known_run is known_run) == keeps_known_run
-    assert (client._process.states.history is history) == keeps_known_run
+    assert (client._process.utilization is utilization) == is_same_run
+    assert (client._process.states.history is history) == is_same_run
 
 
 def test_the_next_attempt_joins_again_and_keeps_the_states(client: Client) -> None:

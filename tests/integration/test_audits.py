@@ -117,7 +117,7 @@ def test_refuses_a_device_without_audit_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "comlad_device.client._joining.encode_ready", lambda *_: encode_ready(ReadyClaims())
+        "comlad_device.client._attempt.encode_ready", lambda *_: encode_ready(ReadyClaims())
     )
 
     with loopback_server(HONEST, tmp_path) as server:

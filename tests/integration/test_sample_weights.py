@@ -12,7 +12,7 @@ from support.parity import compare_engines, run_simulated
 
 from comlad.experiment import read_experiment
 from comlad.wire import ReadyClaims, encode_ready
-from comlad_device.client import _joining
+from comlad_device.client import _attempt
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import read_participation
@@ -97,7 +97,7 @@ def claim(monkeypatch: pytest.MonkeyPatch, device: int, *samples: int) -> None:
             ReadyClaims(samples if own.samples == (SIZES[device],) else own.samples)
         )
 
-    monkeypatch.setattr(_joining, "encode_ready", encode)
+    monkeypatch.setattr(_attempt, "encode_ready", encode)
 
 
 @pytest.mark.long

@@ -10,7 +10,9 @@ Values with the same lifetime share an object, and a new lifetime is a new objec
     Stream         one connection
 
 No object outlasts those above it. Read `_stream.py` first: it replies to the server's messages.
-`_client.py` reconnects, and `_participation.py` implements --keep-running.
+For each round, `RoundDecoder` returns an assignment, `Trainer` computes the reply in a thread, and
+`PendingReply` sends it. `_attempt.py` joins the run, `_client.py` reconnects, and
+`_participation.py` implements --keep-running.
 
 This package imports gRPC, so import it only after `configure_grpc`.
 """

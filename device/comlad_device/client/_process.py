@@ -3,7 +3,6 @@
 import logging
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 
 from comlad.algorithms.attacks import runs_program
 from comlad.v1 import training_pb2 as pb
@@ -14,18 +13,10 @@ from comlad_device.connection.pending_reply import PendingReply
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.storage.kept_states import KeptStates
 from comlad_device.training.ahead_thread import TrainingAhead
+from comlad_device.training.pacing import UtilizationMeter
 from comlad_device.training.unused_updates import UnusedLog
-from comlad_device.training.utilization import UtilizationMeter
 
 logger = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True)
-class KnownRun:
-    """A run ID that a server has announced. It stays the same if the run is resumed or extended."""
-
-    id: str
-    utilization: UtilizationMeter = field(default_factory=UtilizationMeter)
 
 
 class ProcessState:
@@ -40,7 +31,8 @@ class ProcessState:
         key: A random secret, by which the server recognizes this process on a new stream.
         devices: The IDs in the options, or those of the latest Welcome.
         final: The request for the final model; None if this process does not need the model.
-        known_run: The run of the latest Welcome; None before the first one.
+        run_id: The ID in the latest Welcome, if any. A resumed or extended run keeps its ID.
+        utilization: Measures the computing time in that run.
         finished_run: The last run that these devices saw to its end.
     """
 
@@ -63,12 +55,9 @@ class ProcessState:
         self.pending = PendingReply()
         self.ahead = TrainingAhead()
         self.unused = UnusedLog()
-        self.known_run: KnownRun | None = None
+        self.run_id: str | None = None
+        self.utilization = UtilizationMeter()
         self.finished_run: pb.FinishedRun | None = None
-
-    @property
-    def run_id(self) -> str | None:
-        return None if self.known_run is None else self.known_run.id
 
     def reload_attack(self) -> None:
         """Read the attack's files again, if the options allow it; raises ConfigError on a fault."""
@@ -83,7 +72,8 @@ class ProcessState:
 
     def begin_run(self, welcome: Welcome) -> None:
         """Switch to a run with a new ID, which must not use anything from an earlier run."""
-        self.known_run = KnownRun(welcome.run_id)
+        self.run_id = welcome.run_id
+        self.utilization = UtilizationMeter()
         logger.info("the server runs %r, with the id %s", welcome.run_name[:100], welcome.run_id)
         if self.final is not None:
             self.final.check_run(welcome.run_id)

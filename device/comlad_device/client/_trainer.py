@@ -40,9 +40,7 @@ class Trainer:
         if ahead is not None:
             seconds += ahead.seconds
 
-        run = self._process.known_run
-        assert run is not None
-        return computed._replace(utilization=run.utilization.reply_computed(seconds))
+        return computed._replace(utilization=self._process.utilization.reply_computed(seconds))
 
     def train_ahead(
         self, group: DeviceGroup, assignment: Assignment, rounds: int, reply: Computed

@@ -11,8 +11,9 @@ from support.samples import first_plan, small
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
+from comlad.wire import Utilization, parse_utilization
 from comlad_deploy.local import LocalDevices, check_can_run
-from comlad_device.training.pacing import Slowdown, within_budget
+from comlad_device.training.pacing import Slowdown, UtilizationMeter, within_budget
 from comlad_server.setup import prepare
 
 BASE = {"rounds": 1, "devices": {"count": 2}, "problem": {"kind": "linear-regression"}}
@@ -84,3 +85,16 @@ def test_refuses_keys_that_only_a_simulation_can_follow(setting: str) -> None:
 
     assert error.value.key == "network." + setting.partition("=")[0]
     assert error.value.code == "conflict"
+
+
+def test_reports_fast_rounds_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A device reports its computing time at most once per second, from its second reply on."""
+    meter = UtilizationMeter()
+    reports = []
+    for now, seconds in [(50.0, 9.0), (50.5, 0.25), (51.0, 0.5), (55.0, 1.0)]:
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "monotonic", lambda now=now: now)
+            message = meter.reply_computed(seconds)
+        reports.append(parse_utilization(message) if message else None)
+
+    assert reports == [None, None, Utilization(0.75, 1.0), Utilization(1.0, 4.0)]
