@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from comlad.algorithms.aggregation import (
 )
 from comlad.algorithms.aggregation._coordinate_wise import Median
 from comlad.algorithms.estimators import ESTIMATORS
+from comlad.algorithms.optimizers import StepCapabilities
 from comlad.config import parse_overrides
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import (
@@ -29,6 +31,7 @@ from comlad.experiment import (
     read_experiment,
     write_experiment,
 )
+from comlad.experiment._defense import worker_momentum
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run, sample_weight_warnings
 from comlad_server.setup import check_weights, prepare
@@ -164,6 +167,16 @@ class TestWorkerMomentum:
         expected = ESTIMATORS.read({"kind": "momentum", "start": "cold", "momentum": 0.5})
 
         assert read(f"{BATCHES} step.kind={step}").estimator == expected
+
+    def test_is_lower_if_a_plugin_declares_that_it_normalizes(self) -> None:
+        @dataclass(frozen=True)
+        class SignStep:
+            capabilities = StepCapabilities(normalizes=True)
+
+            def __call__(self, model: Any, aggregate: Any, round: int, state: Any) -> Any:
+                return model - aggregate / abs(aggregate), state
+
+        assert worker_momentum(read(BATCHES).devices, SignStep())["momentum"] == 0.5
 
     def test_is_part_of_the_advice_for_an_undefended_run(self) -> None:
         undefended = read(f"{BATCHES} aggregator.kind=mean")
