@@ -8,6 +8,7 @@ These packages have no socket and no clock, so the in-process engine runs them t
     rounds       plans one round, validates its replies, and takes the step
     stages       the aggregator, optimizer and downlink stages that a round calls
     messages     encodes broadcasts, and decodes replies
+    hooks        the interface of features that act on rounds, such as audits
     audit        recomputes replies, bans devices, and rolls back their updates
     ledger       counts every byte; only its meters for real connections use sockets
     records      the typed results of a run
@@ -20,11 +21,11 @@ The other packages connect that logic to the outside:
     connections  the gRPC service, and the streams of the device processes
     security     TLS, admission and resource limits
     storage      checkpoints and result files
+    console      the log, the progress on stdout, and the closing lines
     monitoring   health checks, metrics and the live status
     dashboard    the web page of a run
 
-The command starts in `cli.py`. `event_log.py` and `event_printer.py` show its events, and
-`closing.py` has its last lines. `side_process.py` runs helper processes, such as the dashboard.
+The command starts in `cli.py`. `side_process.py` runs helper processes, such as the dashboard.
 
 Read `_server.py` first: `serve` assembles one run. The round loop is in `event_loop/round_loop.py`.
 """

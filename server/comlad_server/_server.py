@@ -12,13 +12,14 @@ import grpc
 
 from comlad.config import split_address
 from comlad.errors import ConfigError, Notice
+from comlad.problems.datasets import columns_without_scales
 from comlad.system.signals import exit_in_time, handle_signals
 from comlad.system.tcp import AcceptedConnections, CongestionControl
 from comlad_server._options import ServerOptions
 from comlad_server.advice import RunAdvisor, after_run, before_run, with_device_advice
 from comlad_server.connections.ending import UnnotifiedDevices
+from comlad_server.console.log import EventLog
 from comlad_server.dashboard import Dashboard
-from comlad_server.event_log import EventLog
 from comlad_server.event_loop.finished_run import FinishedRunResponder
 from comlad_server.event_loop.training_run import TrainingRun
 from comlad_server.events import Observer, fan_out
@@ -113,7 +114,7 @@ async def serve(
     links = LinkCounter() if options.count_link else None
 
     with_scales, checkpoint, earlier_summary = _find_earlier_run(prepared, options)
-    if with_scales is not prepared and earlier_summary is None:
+    if checkpoint is not None and columns_without_scales(prepared.experiment.problem):
         start_notices = before_run(with_scales)  # some warnings depend on the feature scales
     prepared = with_scales
 

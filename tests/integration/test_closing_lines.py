@@ -19,7 +19,7 @@ from support.cluster import (
 
 from comlad.errors import Notice
 from comlad_lab.cli import main
-from comlad_server.closing import closing_lines, read_outcome
+from comlad_server.console.closing import closing_lines, read_outcome
 from comlad_server.dashboard import RunContents
 from comlad_server.records import ROLES_CODE, Summary, read_summary
 

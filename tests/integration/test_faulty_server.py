@@ -20,8 +20,8 @@ from comlad_deploy.keys._authority import make_keys
 from comlad_server.audit._confirmation import _REPETITIONS
 from comlad_server.coordinator._start import StartPolicy
 from comlad_server.event_loop._audits import AuditEnforcement
+from comlad_server.hooks import Work
 from comlad_server.records import Finding
-from comlad_server.rounds import Work
 from comlad_server.security.admission import Peers
 from comlad_server.setup import prepare
 

@@ -15,7 +15,7 @@ from comlad.algorithms.estimators import Vector
 from comlad_server.audit import LossAlarm, _loss_alarm
 from comlad_server.audit._round_audit import RoundAudit
 from comlad_server.coordinator import Cohort
-from comlad_server.rounds import Work
+from comlad_server.hooks import Work
 from simulator.machine import is_alive
 from simulator.trace import Trace
 

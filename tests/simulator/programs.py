@@ -192,7 +192,7 @@ class Server(Program):
 
         with (
             # A real server only logs the failure of an observer, such as the advisor.
-            patch("comlad_server.events._observers.logger.exception", observer_failed),
+            patch("comlad_server.events._base.logger.exception", observer_failed),
             patch.object(StreamLifecycle, "join", join),
             patch("comlad.system.tcp.ConnectionIndex.find", find_counter),
             patch("comlad_server._server.listen", lambda *_: (self.listener, _ADDRESS)),

@@ -23,7 +23,7 @@ from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
 from comlad_lab.commands.report import ReplayOutcome, write_report
 from comlad_lab.engines.replay import replay_run
 from comlad_lab.output.tables import Table
-from comlad_server.closing import closing_lines
+from comlad_server.console.closing import closing_lines
 from comlad_server.dashboard import (
     BASELINES_FILE,
     Baselines,

@@ -23,7 +23,7 @@ from comlad_lab.engines.replay import (
 )
 from comlad_lab.engines.run import RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.progress import progress
-from comlad_server.closing import closing_lines, saved_summary
+from comlad_server.console.closing import closing_lines, saved_summary
 from comlad_server.events import Event
 from comlad_server.events.startup import DashboardServed
 from comlad_server.records import Summary

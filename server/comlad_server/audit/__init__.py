@@ -1,6 +1,6 @@
 """Audits: the server recomputes random replies, and bans devices whose replies are wrong.
 
-The `Auditor` is a round hook (see `comlad_server.rounds.RoundHook`). After each round, it
+The `Auditor` is a round hook (see `comlad_server.hooks.RoundHook`). After each round, it
 recomputes the replies of some devices. These are stateless, so a reply follows from the round's
 plan alone. `comlad.rounds.Audit` holds the settings, and `RoundAudit` the audits of one round. A
 ban is provisional until `_confirmation.py` has checked that the server has not made the mistake.

@@ -25,8 +25,9 @@ from comlad.rounds import Assignment, DeviceGroup, ServerState, run_devices
 from comlad_server.audit._array_log import ArrayLog, Arrays
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._verifier import gradient_count
+from comlad_server.hooks import HookState
 from comlad_server.records import standing_bans
-from comlad_server.rounds import HookState, plan_round
+from comlad_server.rounds import plan_round
 
 _STEP_PREFIX = "step/"  # marks the server optimizer's arrays in a history entry
 

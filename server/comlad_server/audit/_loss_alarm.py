@@ -32,7 +32,7 @@ from comlad.algorithms.estimators import Vector
 from comlad.rounds import RoundPlan, ServerState
 from comlad_server.audit._round_audit import RoundAudit
 from comlad_server.coordinator import Cohort
-from comlad_server.rounds import Compute, HookState, RoundHook, Work, Workload
+from comlad_server.hooks import Compute, HookState, RoundHook, Work, Workload
 
 # The tolerance is this multiple of the noise of the loss in a window of this many rounds.
 _NOISE_FACTOR = 6
@@ -70,6 +70,7 @@ class LossAlarm(RoundHook):
     """
 
     name = "alarm"
+    works_after_close = True
     workload: Workload
 
     def __init__(

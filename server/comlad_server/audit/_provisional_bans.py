@@ -13,7 +13,7 @@ from functools import partial
 from comlad.algorithms.coding import Coding
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._evidence import Case
-from comlad_server.rounds import Compute, HookState
+from comlad_server.hooks import Compute, HookState
 
 _STATE_KEY = "mismatches"
 

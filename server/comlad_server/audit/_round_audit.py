@@ -8,8 +8,8 @@ from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._draw import Draw, likely_accomplices
 from comlad_server.audit._evidence import Case, RawReplies
 from comlad_server.audit._verifier import AuditVerdict, Verifier
+from comlad_server.hooks import Compute, Work
 from comlad_server.records import AuditRecord
-from comlad_server.rounds import Compute, Work
 
 
 @dataclass(eq=False)

@@ -14,8 +14,8 @@ from comlad_server.audit._confirmation import Confirmation, blames_server, suspe
 from comlad_server.audit._provisional_bans import ConfirmationQueue
 from comlad_server.audit._round_audit import RoundAudit
 from comlad_server.coordinator import Coordinator, events
+from comlad_server.hooks import Work
 from comlad_server.records import Finding, standing_bans
-from comlad_server.rounds import Work
 
 
 class Sanctions:

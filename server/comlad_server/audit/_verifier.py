@@ -40,7 +40,8 @@ from comlad.rounds import (
     run_devices,
 )
 from comlad_server.audit._evidence import Case, SentReply
-from comlad_server.rounds import Workload, plan_round
+from comlad_server.hooks import Workload
+from comlad_server.rounds import plan_round
 from comlad_server.stages import Method
 
 # The trial for hidden state first computes a reply at a model that is this far away per parameter.

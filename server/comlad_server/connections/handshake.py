@@ -35,8 +35,8 @@ from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.streams import Stream, StreamTable
 from comlad_server.coordinator import events
 from comlad_server.events.devices import ArithmeticMatched
+from comlad_server.hooks import RoundHook
 from comlad_server.messages import encode_scaled_problem, encode_welcome, shared_welcome
-from comlad_server.rounds import RoundHook
 from comlad_server.security.admission import Call
 from comlad_server.setup import PreparedRun, data_digests_for
 

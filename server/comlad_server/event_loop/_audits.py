@@ -16,8 +16,8 @@ from comlad_server.connections.handshake import ServerHook
 from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.events import Observer
 from comlad_server.events.defense import AuditFailed
+from comlad_server.hooks import Work
 from comlad_server.records import Finding, standing_bans
-from comlad_server.rounds import Work
 from comlad_server.security.admission import Call, Peers
 from comlad_server.session import Session
 from comlad_server.storage.audit_files import (
@@ -60,6 +60,8 @@ class AuditEnforcement(ServerHook):
     This hook must run after the auditor. The files in the run's `directory` are written
     at once, so bans survive a restart even if they are newer than the checkpoint.
     """
+
+    works_after_close = True
 
     def __init__(
         self,

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from comlad.experiment.network import Fleet
 from comlad.rounds import ServerState
 from comlad_server.events import Observer
-from comlad_server.rounds import Announce, Compute, RoundHook, RoundOutcome, Work
+from comlad_server.hooks import Announce, Compute, RoundHook, Work
+from comlad_server.rounds import RoundOutcome
 from comlad_server.session import RoundStep
 
 # A computation runs in a thread if its hook's previous one took longer than this.

@@ -15,9 +15,8 @@ one, write its class in the module of its topic, and pass an instance to `observ
 These events only report. Those in `coordinator.events` are the inputs that decide a round.
 """
 
-from comlad_server._event_base import Event
 from comlad_server.events import defense, devices, measurements, shutdown, startup, training
-from comlad_server.events._observers import Observer, fan_out, parse_event
+from comlad_server.events._base import Event, Observer, fan_out, parse_event
 from comlad_server.events._text import format_devices
 
 __all__ = [

@@ -4,7 +4,7 @@ from collections.abc import Collection, Hashable, Mapping
 from typing import Any, ClassVar, Self
 
 from comlad.errors import Notice, join_names
-from comlad_server._event_base import Event
+from comlad_server.events._base import Event
 from comlad_server.events._text import format_devices
 from comlad_server.records import Finding, RollbackRecord, from_json_values, to_json_values
 

@@ -9,7 +9,7 @@ from msgspec import structs
 from comlad.errors import Notice
 from comlad.rounds.stages import FailureReason
 from comlad.system.printable import printable
-from comlad_server._event_base import Event
+from comlad_server.events._base import Event
 from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices, with_advice
 
 

@@ -4,7 +4,7 @@ from typing import Self
 
 from comlad.errors import Notice
 from comlad.system.printable import printable
-from comlad_server._event_base import Event
+from comlad_server.events._base import Event
 from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices
 from comlad_server.records import Summary
 

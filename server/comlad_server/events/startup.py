@@ -6,7 +6,7 @@ from typing import Any, Self
 from msgspec import structs
 
 from comlad.errors import Notice
-from comlad_server._event_base import Event
+from comlad_server.events._base import Event
 from comlad_server.events._text import format_devices, with_advice
 from comlad_server.records import from_json_values
 from comlad_server.records.restarts import Restart

@@ -9,7 +9,7 @@ from msgspec import field, structs
 
 from comlad.errors import Notice
 from comlad.system.printable import printable
-from comlad_server._event_base import Event
+from comlad_server.events._base import Event
 from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices
 from comlad_server.ledger import Accounts
 from comlad_server.records import (

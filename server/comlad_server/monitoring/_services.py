@@ -17,8 +17,8 @@ from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2
 from comlad.v1 import watch_pb2 as pb
 from comlad_server._options import ServerOptions
+from comlad_server.console.log import log_table
 from comlad_server.dashboard import Dashboard
-from comlad_server.event_log import log_table
 from comlad_server.events import Event, Observer, fan_out
 from comlad_server.events.shutdown import RunFinished, RunStopped, StopRequested
 from comlad_server.events.startup import DashboardServed, MetricsServed, ServerListening

@@ -16,8 +16,8 @@ from comlad.algorithms.estimators import Vector
 from comlad.rounds import SITE_PREFIX, Evaluation, RoundPlan, ServerState
 from comlad_server.coordinator import Coordinator
 from comlad_server.events.measurements import SelectionProblemsFound
+from comlad_server.hooks import HookState
 from comlad_server.records import BestModel, DeviceEvaluation, Metrics, RollbackRecord, RoundRecord
-from comlad_server.rounds import HookState
 from comlad_server.session._device_evaluations import departed_devices
 from comlad_server.session._round_phases import ClosedRound, DeviceIds
 

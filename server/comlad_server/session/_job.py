@@ -7,8 +7,8 @@ from comlad.algorithms.estimators import Vector
 from comlad.experiment.network import Fleet
 from comlad.rounds import DeviceGroup, Estimates, Evaluation, ServerState
 from comlad_server.coordinator import Coordinator
+from comlad_server.hooks import HookContext, RoundHook
 from comlad_server.records import JobSummary, Metrics, Totals
-from comlad_server.rounds import HookContext, RoundHook
 from comlad_server.stages import Method, ValidationLoss
 
 

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from numbers import Integral, Real
 
 from comlad_server.coordinator import ReplyStatus
+from comlad_server.hooks import RoundHook
 from comlad_server.ledger import Purpose, total_of
 from comlad_server.records import (
     AssignmentRecord,
@@ -12,9 +13,8 @@ from comlad_server.records import (
     ReplyMeasures,
     RoundRecord,
     finite,
-    replayable,
 )
-from comlad_server.rounds import RoundHook, RoundOutcome
+from comlad_server.rounds import RoundOutcome
 from comlad_server.session._round_phases import ClosedRound
 
 
@@ -90,7 +90,7 @@ def _participation(closed: ClosedRound, hooks: Sequence[RoundHook]) -> Participa
         too_late=cohort.too_late,
         reports=closed.claims.reports,
     )
-    for hook in replayable(hooks):
+    for hook in hooks:
         participation = hook.add_to(participation)
     return participation
 

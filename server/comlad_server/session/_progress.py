@@ -16,9 +16,9 @@ from comlad.rounds import DeviceStates, MetricReport, ServerState
 from comlad.rounds.stages import TrainedModel
 from comlad_server.events import Event
 from comlad_server.events.measurements import DeviceProblemsRecorded, MembershipChangeApplied
+from comlad_server.hooks import HookState
 from comlad_server.ledger import ConfiguredAttackers
 from comlad_server.records import Metrics, RoundRecord, to_json_values
-from comlad_server.rounds import HookState
 from comlad_server.session._best_model import ModelSelector, Selection
 from comlad_server.session._device_evaluations import (
     departed_devices,

@@ -9,6 +9,7 @@ from msgspec import structs
 from comlad.algorithms.aggregation import Weighting
 from comlad.algorithms.estimators import Vector
 from comlad_server.coordinator.events import Delayed
+from comlad_server.hooks import HookFacts
 from comlad_server.records import (
     DeviceReview,
     EngineFacts,
@@ -18,7 +19,6 @@ from comlad_server.records import (
     Totals,
     Verdict,
 )
-from comlad_server.rounds import HookFacts
 from comlad_server.session._best_model import Selection
 from comlad_server.session._judgment import Judgment
 from comlad_server.session._progress import Progress

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from comlad.arrays.memory import pooled
 from comlad.rounds import BufferHistory, RoundPlan, ServerState
 from comlad_server.coordinator import Coordinator, Membership
+from comlad_server.hooks import Entropy, HookContext, RoundHook
 from comlad_server.records import AttackReplies, Metrics, Totals, from_json_values
-from comlad_server.rounds import Entropy, HookContext, RoundHook
 from comlad_server.session._best_model import Selection
 from comlad_server.session._job import Job
 from comlad_server.session._round_phases import DeviceIds

@@ -68,7 +68,7 @@ class ServerOptimizer:
         step = self.step
         old_values = model if columns is None else model[columns]
         rounded = aggregate.astype(model.dtype, copy=False)
-        is_copy = rounded is not aggregate
+        is_copy = aggregate.dtype != model.dtype
         if (may_overwrite or is_copy) and StepCapabilities.of(step).in_place:
             in_place_step = cast("InPlaceStep", step)
             new_values, new_state = in_place_step(old_values, rounded, round, state, out=rounded)

@@ -24,6 +24,7 @@ from comlad.system.files import replacing
 from comlad.system.portability import sync_directory
 from comlad.version import __version__
 from comlad_server.audit import Auditor, AuditVerdict, Case
+from comlad_server.hooks import RoundHook
 from comlad_server.records import (
     Finding,
     Totals,
@@ -31,7 +32,6 @@ from comlad_server.records import (
     to_json_values,
     translate_read_errors,
 )
-from comlad_server.rounds import RoundHook
 from comlad_server.stages import Method
 
 AUDITS = "audits"

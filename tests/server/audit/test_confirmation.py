@@ -19,8 +19,8 @@ from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.audit import AuditVerdict, Verifier
 from comlad_server.audit._confirmation import Confirmation, blames_server
+from comlad_server.hooks import Workload
 from comlad_server.records import Finding, standing_bans
-from comlad_server.rounds import Workload
 from comlad_server.setup import PreparedRun
 
 RESUMING = RunSettings(checkpoint_every=100, resume=True)

@@ -21,8 +21,8 @@ from comlad.experiment import read_experiment
 from comlad.rounds import ArithmeticProbe, ServerState
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor, LossAlarm, SampleLoss
+from comlad_server.hooks import Compute
 from comlad_server.records import RoundRecord
-from comlad_server.rounds import Compute
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.setup._features.audits import Audits, _whole_loss

@@ -10,7 +10,7 @@ from support.simulated_clock import simulate
 from comlad.errors import MessageError, Status
 from comlad_server.connections._downloads import Downloads
 from comlad_server.connections.streams import Stream
-from comlad_server.event_log import EventLog
+from comlad_server.console.log import EventLog
 from comlad_server.events import Event
 from comlad_server.events.startup import DevicesAwaited
 

@@ -19,7 +19,7 @@ from comlad_server.connections._duplicates import Duplicate
 from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.connections.streams import Stream
-from comlad_server.event_log import EventLog
+from comlad_server.console.log import EventLog
 from comlad_server.events import fan_out
 from comlad_server.records import JoinedDevices, VersionMismatch, joins_by_device
 from comlad_server.records.notices import RunNotices

@@ -14,8 +14,8 @@ from support.run_events import round_event
 
 from comlad.errors import Notice
 from comlad.rounds.stages import FailureReason
-from comlad_server.event_log import EventLog
-from comlad_server.event_printer import event_printer
+from comlad_server.console.log import EventLog
+from comlad_server.console.printers import event_printer
 from comlad_server.events import Event, defense, devices, parse_event, shutdown, startup, training
 from comlad_server.records import RollbackRecord
 from comlad_server.records.restarts import Restart

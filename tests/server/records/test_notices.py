@@ -8,7 +8,7 @@ from support.notices import codes, notices_in, only_notice
 
 import comlad
 from comlad.errors import Notice
-from comlad_server.event_log import EventLog
+from comlad_server.console.log import EventLog
 from comlad_server.events.devices import StateLost
 from comlad_server.events.training import WarningIssued
 from comlad_server.records import from_json_values, to_json_values

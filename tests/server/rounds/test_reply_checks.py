@@ -25,7 +25,8 @@ from comlad.algorithms.compression import COMPRESSORS, Attachments, Buffer, Payl
 from comlad.errors import MessageError, Status
 from comlad.rounds import LastAccepted, ServerState
 from comlad_server.coordinator import events
-from comlad_server.rounds import Replies, RoundHook, plan_round
+from comlad_server.hooks import RoundHook
+from comlad_server.rounds import Replies, plan_round
 from comlad_server.setup import PreparedRun
 from comlad_server.stages import DenseVectors, SparseVectors
 

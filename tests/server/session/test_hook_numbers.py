@@ -14,8 +14,8 @@ from support.samples import small
 
 from comlad.rounds import ServerState
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.hooks import HookContext, RoundHook
 from comlad_server.records import RoundRecord, RunReader
-from comlad_server.rounds import HookContext, RoundHook
 from comlad_server.setup import PreparedRun
 
 

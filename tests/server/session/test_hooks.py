@@ -13,8 +13,8 @@ from comlad.errors import MessageError
 from comlad.rounds import RoundPlan, ServerState
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.coordinator import Cohort, Coordinator, events
+from comlad_server.hooks import HookContext, HookState, RoundHook
 from comlad_server.records import RoundRecord
-from comlad_server.rounds import HookContext, HookState, RoundHook
 from comlad_server.session import Snapshot
 from comlad_server.setup import PreparedRun
 

@@ -10,7 +10,7 @@ from support.summaries import VERSIONS, session_summary
 
 from comlad.errors import RoundError
 from comlad.experiment import read_experiment
-from comlad.rounds import DeviceStates, device_messages, process_groups
+from comlad.rounds import EARLY_ROUNDS, DeviceStates, device_messages, process_groups
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.records import EngineFacts, RoundRecord, StorageFacts
 from comlad_server.session import Session
@@ -187,11 +187,13 @@ def test_summarizes_a_run_that_was_stopped_early() -> None:
 def test_takes_costly_measurements_only_while_it_needs_them() -> None:
     simulation = Simulation(small("rounds=1000", "evaluation.every=1000"))
 
-    first = simulation.run_round()
-    simulation.record(first)
-    second = simulation.run_round()
+    rounds = []
+    for _ in range(EARLY_ROUNDS + 1):
+        rounds.append(simulation.run_round())
+        simulation.record(rounds[-1])
 
-    # The first round has already shown that more than f devices train.
-    assert first.opened.replies.nonzero
-    assert not second.opened.replies.nonzero
-    assert not second.outcome.norms
+    # The first round already shows that more than f devices train.
+    assert rounds[0].opened.replies.nonzero
+    assert not rounds[1].opened.replies.nonzero
+    assert rounds[-2].outcome.norms
+    assert not rounds[-1].outcome.norms

@@ -18,8 +18,8 @@ from comlad.experiment import fixed_settings, read_experiment
 from comlad.rounds import BufferHistory, DeviceState, LastAccepted, ServerState
 from comlad.rounds.stages import ModelUpdate, SentModel
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.hooks import HookState
 from comlad_server.records import Participation
-from comlad_server.rounds import HookState
 from comlad_server.session import Session, Snapshot
 from comlad_server.setup import PreparedRun
 

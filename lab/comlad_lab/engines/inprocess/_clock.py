@@ -19,8 +19,8 @@ from comlad_lab.engines.inprocess._processes import SimulatedProcesses
 from comlad_lab.engines.inprocess._timeline import Delivery, Timeline
 from comlad_lab.engines.processing import DeviceSeconds, device_seconds
 from comlad_server.coordinator import SILENCE_S, Coordinator, Process, events
+from comlad_server.hooks import Workload
 from comlad_server.records import Participation
-from comlad_server.rounds import Workload
 from comlad_server.stages import Method
 
 # A reply that is due when the round closes must not miss it because of a rounding error.

@@ -20,8 +20,8 @@ from comlad_server.audit import (
     SampleLoss,
     why_tolerance_is_unsafe,
 )
+from comlad_server.hooks import HookContext
 from comlad_server.records import JobSummary
-from comlad_server.rounds import HookContext
 from comlad_server.setup._loaded import Feature, Hooks, RunOutcome
 from comlad_server.stages import Method
 

@@ -3,8 +3,8 @@
 from msgspec import structs
 
 from comlad_server.coordinator import Coordinator, Membership
-from comlad_server.records import JobSummary, Participation, ReplayableHook
-from comlad_server.rounds import HookContext
+from comlad_server.hooks import HookContext, RoundHook
+from comlad_server.records import JobSummary, Participation
 from comlad_server.setup._loaded import Feature, Hooks, RunOutcome
 from comlad_server.stages import Method
 
@@ -17,7 +17,7 @@ class ChangingMembership(Feature):
         return structs.replace(summary, membership_changes=run.totals.membership_changes)
 
 
-class _MembershipRecorder(ReplayableHook):
+class _MembershipRecorder(RoundHook):
     """Adds the coordinator's membership to the record of each round."""
 
     def __init__(self, coordinator: Coordinator) -> None:

@@ -13,8 +13,8 @@ from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator, events
-from comlad_server.records import Participation, ReplayableHook
-from comlad_server.rounds import HookContext
+from comlad_server.hooks import HookContext, RoundHook
+from comlad_server.records import Participation
 from comlad_server.setup._loaded import Feature, Hooks
 from comlad_server.stages import Method
 
@@ -56,7 +56,7 @@ class TrainingScripts(Feature):
         return [_SampleCounts(context.coordinator)]
 
 
-class _SampleCounts(ReplayableHook):
+class _SampleCounts(RoundHook):
     """Reads the sample count of each reply. A device's latest count sets its weight.
 
     Other devices report their count when they join, but a script knows its count only once it has

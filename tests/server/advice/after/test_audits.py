@@ -6,8 +6,8 @@ from support.samples import small
 from comlad.rounds import Devices
 from comlad_server.advice._after._audits import _excess_ban_warnings
 from comlad_server.audit import Auditor
+from comlad_server.hooks import HookFacts
 from comlad_server.records import Finding
-from comlad_server.rounds import HookFacts
 from comlad_server.session import Session
 
 

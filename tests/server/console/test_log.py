@@ -8,7 +8,7 @@ from support.run_events import round_event
 
 from comlad.errors import Notice
 from comlad.system.printable import printable
-from comlad_server.event_log import EventLog
+from comlad_server.console.log import EventLog
 from comlad_server.events import Event, fan_out
 from comlad_server.events.defense import (
     CertificatesChecked,

@@ -1,14 +1,18 @@
-"""Print the events of a run on stdout, as text or as the JSON lines of --json."""
+"""The observers that print on stdout: a run's progress as text or JSON, and its closing lines."""
 
 import json
 import logging
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from msgspec import structs
 
+from comlad_server.console.closing import closing_lines, saved_summary
 from comlad_server.events import Event, Observer
+from comlad_server.events.shutdown import RunFinished, RunStopped, VerdictReached
 from comlad_server.events.training import RoundProgress, RoundRecorded
 
 logger = logging.getLogger("comlad_server")
@@ -55,3 +59,33 @@ def event_printer(as_json: bool, json_log: bool = False) -> Observer:
                 print(json.dumps(event.to_json()), file=stdout, flush=True)
 
     return observe
+
+
+@contextmanager
+def closing_printer(directory: Path) -> Iterator[Observer]:
+    """Yield an observer that prints a run's closing lines, and keep the verdict out of the log."""
+    earlier = saved_summary(directory)
+    has_printed = False
+
+    def print_lines() -> None:
+        nonlocal has_printed
+        has_printed = True
+        if summary := saved_summary(directory):
+            with suppress(OSError):  # the terminal or the pipe may be closed
+                print("\n".join(closing_lines(summary, directory)), flush=True)
+
+    def observe(event: Event) -> None:
+        # The server may stay for much longer, so the lines do not wait for its exit.
+        if isinstance(event, RunFinished | RunStopped):
+            print_lines()
+
+    def is_logged(record: logging.LogRecord) -> bool:
+        return vars(record).get("event") != VerdictReached.name()
+
+    logger.addFilter(is_logged)
+    try:
+        yield observe
+    finally:
+        logger.removeFilter(is_logged)
+        if not has_printed and saved_summary(directory) != earlier:  # after an unexpected error
+            print_lines()

@@ -6,7 +6,7 @@ the server may use a thread. No engine knows which hooks a run has.
 """
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -16,8 +16,9 @@ from comlad.algorithms.compression import Attachments, Buffer
 from comlad.algorithms.estimators import Vector
 from comlad.errors import RoundError
 from comlad.rounds import RoundPlan, ServerState
-from comlad_server._event_base import Event
 from comlad_server.coordinator import Cohort, Coordinator
+from comlad_server.events import Event
+from comlad_server.records import Participation
 
 # Returns the given number of unpredictable bits, like `secrets.randbits`.
 Entropy = Callable[[int], int]
@@ -99,7 +100,7 @@ class HookFacts:
 
 
 class RoundHook:
-    """Acts on the rounds on the server. Each round calls the methods in the order listed here.
+    """Acts on the rounds on the server. Each round calls the methods up to `state` in this order.
 
     The methods from `work_after_close` on may be called after the next round has opened, but
     before it closes. The engine finishes each item of `Work` before it takes the next one.
@@ -167,3 +168,15 @@ class RoundHook:
     def add_facts(self, facts: HookFacts) -> HookFacts:
         """Return a copy of `facts` with the hook's own fields set, for the run's result."""
         return facts
+
+    # A hook with its own fields in `Participation` lets a replay repeat its decisions.
+
+    def add_to(self, participation: Participation) -> Participation:
+        """Return the last closed round's participation with this hook's fields set."""
+        return participation
+
+    def preview(self, recorded: Sequence[Participation]) -> None:
+        """See the participation in all rounds, once before a replay."""
+
+    def replay(self, recorded: Participation) -> None:
+        """See the participation in a replayed round, which has just opened."""

@@ -1,10 +1,8 @@
-"""The base class of the events in `comlad_server.events`.
+"""The base class of all events, and the observers that receive them."""
 
-It is outside that package because round hooks announce events, and must not depend on records.
-"""
-
+import json
 import logging
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar, Self
 
@@ -71,6 +69,31 @@ class Event(Struct, frozen=True, tag_field="event", omit_defaults=True):
     def from_json(cls, fields: Mapping[str, Any]) -> Self:
         """The inverse of `to_json`, for the events that --json prints."""
         return msgspec.convert(fields, cls)
+
+
+Observer = Callable[[Event], None]
+
+
+def fan_out(observers: Iterable[Observer]) -> Observer:
+    """Combine observers into one; an observer that raises an exception is removed."""
+    active = list(observers)
+
+    def observe(event: Event) -> None:
+        for observer in list(active):
+            try:
+                observer(event)
+            except Exception:
+                active.remove(observer)
+                logger.exception("an observer of the run failed and was disabled")
+
+    return observe
+
+
+def parse_event(line: str | bytes) -> Event:
+    """Read a line that `comlad-server --json` has printed."""
+    fields = json.loads(line)
+    classes = {each.name(): each for each in Event.__subclasses__() if each.in_json_output}
+    return classes[fields["event"]].from_json(fields)
 
 
 def _plain_number(number: np.generic) -> object:
