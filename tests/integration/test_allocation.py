@@ -10,7 +10,7 @@ import pytest
 from scripts.stranger import Stranger, join
 from support.cluster import PATIENCE_S, SMALL, wait_until
 from support.loopback import LoopbackServer, loopback_server
-from support.progress import recorded
+from support.recording import recorded
 
 from comlad.experiment import read_experiment
 from comlad_server.events.defense import StrangerRejected

@@ -20,7 +20,7 @@ from support.cluster import (
 )
 from support.loopback import loopback_server, run_on_loopback
 from support.parity import compare_engines
-from support.progress import recorded
+from support.recording import recorded
 
 from comlad.experiment import read_experiment
 from comlad_lab.cli import main as comlad

@@ -19,7 +19,7 @@ from comlad.wire import ReadyClaims, encode_join, encode_ready
 from comlad_device.connection import pending_reply
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server.connections.dispatch import Dispatcher
-from comlad_server.coordinator import _account, _final, events
+from comlad_server.coordinator import _account, _final, inputs
 from comlad_server.events.shutdown import FinalModelUndelivered
 from comlad_server.records import Summary, read_summary
 
@@ -127,8 +127,8 @@ def test_a_device_shows_that_it_is_working_on_the_final_model(
     save_and_evaluate = FinalModelRequest._save_and_evaluate
 
     # Only `Working` messages pass through this method as `Active`, and measured traffic does not.
-    def watching(dispatcher: Dispatcher, event: events.Event) -> Any:
-        if isinstance(event, events.Active) and is_evaluating.is_set():
+    def watching(dispatcher: Dispatcher, event: inputs.Input) -> Any:
+        if isinstance(event, inputs.Active) and is_evaluating.is_set():
             has_shown_work.set()
         return handle(dispatcher, event)
 

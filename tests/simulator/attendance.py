@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from comlad.rounds import Devices
-from comlad_server.coordinator import Cohort, Coordinator, events
+from comlad_server.coordinator import Cohort, Coordinator, inputs, outputs
 from simulator.limits import Requirement
 from simulator.machine import now
 
@@ -162,7 +162,7 @@ class Attendance:
         self.round = None
 
     def handled(
-        self, coordinator: Coordinator, event: events.Event, actions: Iterable[events.Action]
+        self, coordinator: Coordinator, event: inputs.Input, actions: Iterable[outputs.Action]
     ) -> None:
         self._coordinator = coordinator
         self._note_connection(event)
@@ -171,59 +171,59 @@ class Attendance:
             _note_reply(self.round, event)
 
         for action in actions:
-            if isinstance(action, events.Send):
+            if isinstance(action, outputs.Send):
                 assert self.round is not None
                 self.round.sent.update(*action.processes)
                 self._sent_at |= dict.fromkeys(chain(*action.processes), now())
-            elif isinstance(action, events.Abandon):
+            elif isinstance(action, outputs.Abandon):
                 for device in action.process:
                     self._sent_at.pop(device, None)
 
-    def _note_connection(self, event: events.Event) -> None:
+    def _note_connection(self, event: inputs.Input) -> None:
         match event:
-            case events.Joined(process):
+            case inputs.Joined(process):
                 self.joined.update(process)
                 self.ready.difference_update(process)
                 self._unconfirmed.difference_update(process)
                 if event.wants_model:
                     self._unconfirmed.update(set(process) - self._confirmed)
-            case events.Ready(processes):
+            case inputs.Ready(processes):
                 self.ready.update(*processes)
-            case events.Left(devices) | events.Dismissed(devices):
+            case inputs.Left(devices) | inputs.Dismissed(devices):
                 self.joined.difference_update(devices)
                 self.ready.difference_update(devices)
-            case events.Replied(processes):
+            case inputs.Replied(processes):
                 for device in self._sent_at.keys() & chain(*processes):
                     self.latest_reply_s[device] = now() - self._sent_at.pop(device)
-            case events.Published():
+            case inputs.Published():
                 self.is_delivering = True
-            case events.Confirmed(process):
+            case inputs.Confirmed(process):
                 self._confirmed.update(process)
                 self._unconfirmed.difference_update(process)
 
-    def _note_standing(self, event: events.Event) -> None:
+    def _note_standing(self, event: inputs.Input) -> None:
         match event:
-            case events.Banned(device):
+            case inputs.Banned(device):
                 self.banned.add(device)
-            case events.Cleared(device):
+            case inputs.Cleared(device):
                 self.banned.discard(device)
 
 
-def _note_reply(round: RoundFacts, event: events.Event) -> None:
+def _note_reply(round: RoundFacts, event: inputs.Input) -> None:
     match event:
-        case events.Accepted(devices):
+        case inputs.Accepted(devices):
             round.accepted.update(devices)
             round.accepted_after_s |= dict.fromkeys(devices, round.seconds)
-        case events.Rejected(device) | events.Excluded(device):
+        case inputs.Rejected(device) | inputs.Excluded(device):
             round.rejected.add(device)
             round.accepted.discard(device)
-        case events.Banned(device):
+        case inputs.Banned(device):
             round.banned.add(device)
-        case events.Declined(devices):
+        case inputs.Declined(devices):
             round.declined.update(round.sent.intersection(devices))
-        case events.Replied(processes):
+        case inputs.Replied(processes):
             round.answered.update(round.sent & set(chain(*processes)))
-        case events.Active(devices):
+        case inputs.Active(devices):
             round.alive_at |= dict.fromkeys(devices, now())
-        case events.Ready(processes):
+        case inputs.Ready(processes):
             round.alive_at |= dict.fromkeys(chain(*processes), now())

@@ -30,7 +30,7 @@ from comlad.experiment import Experiment, write_experiment
 from comlad.rounds import Assignment, DeviceGroup, Devices
 from comlad_device.launcher.process import OutdatedScriptError, RunReplacedError
 from comlad_server.connections.lifecycle import StreamLifecycle
-from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, events
+from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, inputs
 from comlad_server.events import Event
 from comlad_server.events.defense import AuditFailed, ReplyRejected
 from comlad_server.events.devices import StateLost
@@ -334,7 +334,7 @@ class Oracles:
     def _handled(self, actions: Any, coordinator: Coordinator, event: Any, *_: Any) -> None:
         self.progress.handled(actions, coordinator, event)
         # A resumed server first applies its saved findings, including the bans that were lifted.
-        is_finding = isinstance(event, events.Banned | events.Cleared)
+        is_finding = isinstance(event, inputs.Banned | inputs.Cleared)
         if self._round is not None or not is_finding:
             self.bans.check_roster(coordinator, self._honest)
         if problem := _broken_invariant(coordinator):

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, suppress
 
 from comlad.errors import RoundError
 from comlad.experiment import Experiment
-from comlad_server.coordinator import Cohort, Coordinator, events
+from comlad_server.coordinator import Cohort, Coordinator, inputs, outputs
 from comlad_server.records import Summary
 from simulator.attendance import Attendance, RoundFacts
 from simulator.calm import Calm
@@ -94,12 +94,12 @@ class ProgressOracle:
         self._progressed.set()
 
     def handled(
-        self, actions: list[events.Action], coordinator: Coordinator, event: events.Event
+        self, actions: list[outputs.Action], coordinator: Coordinator, event: inputs.Input
     ) -> None:
         self.attendance.handled(coordinator, event, actions)
         self.time.update()
         could_resume = not self._is_first_start and not self.attendance.has_too_few
-        if could_resume or isinstance(event, events.Published):
+        if could_resume or isinstance(event, inputs.Published):
             self._start_clock()
 
     def own_work(self) -> AbstractContextManager[None]:

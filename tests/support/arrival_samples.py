@@ -7,7 +7,7 @@ from typing import Any
 from comlad_lab.engines.inprocess import ArrivalSource
 from comlad_lab.engines.inprocess._arrivals import may_proceed
 from comlad_lab.engines.inprocess._processes import SimulatedProcesses
-from comlad_server.coordinator import Coordinator, Process, events
+from comlad_server.coordinator import Coordinator, Process, inputs
 from comlad_server.records import Participation
 
 
@@ -24,7 +24,7 @@ class Timetable(ArrivalSource):
     def begin(self, round: int, coordinator: Coordinator) -> Participation:
         if not coordinator.connected:
             processes = [(device,) for device in range(coordinator.devices.count)]
-            coordinator.handle(events.Ready(processes, resumes="reply"), self.now)
+            coordinator.handle(inputs.Ready(processes, resumes="reply"), self.now)
         assert may_proceed(coordinator, self.now)
         return Participation()
 

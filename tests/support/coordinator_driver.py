@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from comlad.errors import ErrorCode
-from comlad_server.coordinator import Action, Cohort, Process, Tally, TooFew, events
+from comlad_server.coordinator import Action, Cohort, Process, Tally, TooFew, inputs, outputs
 from support.samples import small
 
 ActionType = TypeVar("ActionType")
 
-_DECISIONS = (events.MayOpen, events.MayClose, events.MayFinish, events.Stop)
+_DECISIONS = (outputs.MayOpen, outputs.MayClose, outputs.MayFinish, outputs.Stop)
 
 DAY_S = 86_400.0
 _HEARTBEAT_S = 10
@@ -87,7 +87,7 @@ class Driver:
         self._due: dict[Process, float] = {}  # the times of the replies that `play` has scheduled
         self.join(*(range(count) if connected is None else connected))
 
-    def handle(self, event: events.Event) -> list[Action]:
+    def handle(self, event: inputs.Input) -> list[Action]:
         actions = self.coordinator.handle(event, self.now)
         self.log += [(self.now, action) for action in actions]
         return actions
@@ -105,7 +105,7 @@ class Driver:
         state = json.loads(json.dumps(self.coordinator.state()))
         connected = list(self.coordinator.connected.values())
         self.coordinator = self._prepared.coordinator()
-        self.coordinator.handle(events.Ready(connected), self.now)
+        self.coordinator.handle(inputs.Ready(connected), self.now)
         self.coordinator.restore(state)
 
     # The devices.
@@ -114,44 +114,44 @@ class Driver:
         """Connect a new process for each device."""
         actions: list[Action] = []
         for device in devices:
-            actions += self.handle(events.Joined((device,)))
-            actions += self.handle(events.Ready([(device,)]))
+            actions += self.handle(inputs.Joined((device,)))
+            actions += self.handle(inputs.Ready([(device,)]))
         return actions
 
     def rejoin(self, *devices: int) -> None:
         """Reconnect processes that continue their replies."""
         for device in devices:
-            self.handle(events.Joined((device,), is_returning=True))
-            self.handle(events.Ready([(device,)], resumes="reply"))
+            self.handle(inputs.Joined((device,), is_returning=True))
+            self.handle(inputs.Ready([(device,)], resumes="reply"))
 
     def leave(self, *devices: int) -> None:
         for device in devices:
-            self.handle(events.Left((device,)))
+            self.handle(inputs.Left((device,)))
 
     def reply(self, *devices: int) -> list[Action]:
         """Send valid replies. Like a server, accept only those that have not expired."""
         actions: list[Action] = []
         for device in devices:
             if not self.coordinator.owed[(device,)].is_expired:
-                self.handle(events.Accepted([device]))
-            actions += self.handle(events.Replied([(device,)]))
+                self.handle(inputs.Accepted([device]))
+            actions += self.handle(inputs.Replied([(device,)]))
         return actions
 
     def reject(self, *devices: int, code: ErrorCode = "invalid-value") -> None:
         """Send invalid replies."""
         for device in devices:
-            self.handle(events.Rejected(device, f"fault of {device}", code))
-            self.handle(events.Replied([(device,)]))
+            self.handle(inputs.Rejected(device, f"fault of {device}", code))
+            self.handle(inputs.Replied([(device,)]))
 
     def decline(self, *devices: int) -> None:
-        self.handle(events.Declined(devices))
+        self.handle(inputs.Declined(devices))
 
     # The rounds.
 
     def open(self) -> "Driver":
         """Open and send the next round."""
         self.cohort = self.coordinator.open(self.round)
-        self.handle(events.Planned())
+        self.handle(inputs.Planned())
         return self
 
     def close(self) -> Tally | TooFew:
@@ -178,7 +178,7 @@ class Driver:
         ticks = Counter[float]()  # by time
         while (wakeup := self.coordinator.next_wakeup()) <= end:
             self.now = max(self.now, wakeup)
-            for action in self.handle(events.Tick()):
+            for action in self.handle(inputs.Tick()):
                 if isinstance(action, _DECISIONS):
                     return action
             ticks[self.now] += 1
@@ -189,13 +189,13 @@ class Driver:
     def proceeds_at(self, seconds: float = DAY_S) -> float:
         """Wait, and return the time at which a round may open or close; infinite if it may not."""
         decision = self.wait(seconds)
-        assert not isinstance(decision, events.Stop), decision
+        assert not isinstance(decision, outputs.Stop), decision
         return math.inf if decision is None else self.now
 
-    def error(self) -> events.Stop:
+    def error(self) -> outputs.Stop:
         """Wait for the run to stop."""
         decision = self.wait()
-        assert isinstance(decision, events.Stop), decision
+        assert isinstance(decision, outputs.Stop), decision
         return decision
 
     def work(self, devices: int | Collection[int], seconds: int) -> float:
@@ -209,7 +209,7 @@ class Driver:
         while self.now < end:
             if self.wait(min(_HEARTBEAT_S, end - self.now)) is not None:
                 return self.now
-            self.handle(events.Active(ids))
+            self.handle(inputs.Active(ids))
         return math.inf
 
     def play(self, seconds: Sequence[float]) -> float:
@@ -223,7 +223,7 @@ class Driver:
             for process, exchange in self.coordinator.owed.items():
                 self._due.setdefault(process, exchange.sent_at + seconds[process[0]])
             computing = [process[0] for process, time in self._due.items() if time < math.inf]
-            self.handle(events.Active(computing))
+            self.handle(inputs.Active(computing))
             next_reply = min(self._due.values(), default=math.inf)
             next_event = min(next_reply, self.now + _HEARTBEAT_S)
             if self.proceeds_at(next_event - self.now) < math.inf:

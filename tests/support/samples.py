@@ -19,7 +19,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, secrets_of
 from comlad.rounds import DeviceGroup, RoundPlan, ServerState, device_group, device_messages
 from comlad.v1 import training_pb2 as pb
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.ledger import ByteCount
 from comlad_server.messages import Inbox
 from comlad_server.rounds import Replies, RoundOutcome, close_round, plan_round
@@ -259,8 +259,8 @@ def close_with(
     for device, payload in payloads.items():
         replies.accept(device, payload.value_bytes, payload.index_bytes)
     for device in sorted(replies.cohort.missing)[:rejected]:
-        replies.coordinator.handle(events.Rejected(device, "malformed"))
-    replies.coordinator.handle(events.Claimed(samples or {}))
+        replies.coordinator.handle(inputs.Rejected(device, "malformed"))
+    replies.coordinator.handle(inputs.Claimed(samples or {}))
     return close_round(state, replies, replies.coordinator.close(), measure_distances=measure)
 
 

@@ -13,7 +13,7 @@ from comlad.errors import RoundError
 from comlad_server.audit._confirmation import Confirmation, blames_server, suspected_server
 from comlad_server.audit._provisional_bans import ConfirmationQueue
 from comlad_server.audit._round_audit import RoundAudit
-from comlad_server.coordinator import Coordinator, events
+from comlad_server.coordinator import Coordinator, inputs
 from comlad_server.hooks import Work
 from comlad_server.records import Finding, standing_bans
 
@@ -133,7 +133,7 @@ class Sanctions:
             if finding.is_ban:
                 self._exclude(finding)
             elif finding.lifts_ban:
-                self._coordinator.handle(events.Cleared(device))
+                self._coordinator.handle(inputs.Cleared(device))
             self.rounds = max(self.rounds, next_round + self._added_rounds)
 
     def resume(self, findings: Iterable[Finding]) -> None:
@@ -194,7 +194,7 @@ class Sanctions:
         self.apply_findings([Finding(device, round, kind="acquitted", reason=reason, out=False)])
 
     def _exclude(self, ban: Finding) -> None:
-        event = events.Banned(
+        event = inputs.Banned(
             device=ban.device,
             reason=ban.description,
             first_round=ban.round + 1,

@@ -18,7 +18,7 @@ from comlad_server.connections._refusals import (
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.streams import Stream, StreamTable
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.events import Observer
 from comlad_server.events.devices import StateLost, StateRestored
 from comlad_server.ledger import Direction, MessagePart, OutgoingMessage, Purpose
@@ -144,7 +144,7 @@ class Fetches:
             raise protocol_error(reason, Status.ALREADY_EXISTS, "device_id")
 
         recovered.add(device)
-        self._dispatcher.handle(events.Recovered(device))
+        self._dispatcher.handle(inputs.Recovered(device))
         is_recoverable = opened.replies.method.state.is_recoverable
         event_class = StateRestored if is_recoverable else StateLost
         self._observe(event_class(round=opened.plan.round, device=device))

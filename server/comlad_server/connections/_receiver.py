@@ -23,7 +23,7 @@ from comlad_server.connections.device_claims import Claims
 from comlad_server.connections.dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.streams import Stream
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.events import Observer
 from comlad_server.events.defense import DevicesCutOff, ReplyRejected, StrayReply
 from comlad_server.events.measurements import LateReplyArrived
@@ -140,7 +140,7 @@ class Receiver:
     def _receive_after_rounds(self, stream: Stream, data: bytes) -> None:
         """Only count a message, unless it says that the process is evaluating the final model."""
         if data == WORKING and self._final.is_due(stream):
-            self._dispatcher.handle(events.Active(stream.devices))
+            self._dispatcher.handle(inputs.Active(stream.devices))
             return
         is_interrupted = self._dispatcher.is_stopped and self._dispatcher.owed_by(stream.devices)
         purpose = Purpose.RECOVERY if is_interrupted else Purpose.UNREQUESTED
@@ -174,7 +174,7 @@ class Receiver:
         # Otherwise an attacker could use up the rounds of any run with a quorum.
         if not isinstance(opened.replies.method.local, ScriptUpdate):
             raise protocol_error("only a training script may decline", Status.FAILED_PRECONDITION)
-        self._dispatcher.handle(events.Declined(owed.exchange.devices))
+        self._dispatcher.handle(inputs.Declined(owed.exchange.devices))
         self._claims.add_failure(owed.exchange.devices, failure, is_final=False)
 
     def _receive_report(self, stream: Stream, data: bytes) -> None:

@@ -15,7 +15,7 @@ from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.rounds.stages import Failure
 from comlad.system.printable import printable
 from comlad.wire import ReadyClaims
-from comlad_server.coordinator import Coordinator, events
+from comlad_server.coordinator import Coordinator, inputs
 from comlad_server.events import Observer
 from comlad_server.events.devices import (
     ArithmeticDiffered,
@@ -103,7 +103,7 @@ class Claims:
 
     def apply_samples(self) -> None:
         """Let the latest sample counts set the weights of the next round, and log any change."""
-        self._coordinator.handle(events.Claimed(self.samples))
+        self._coordinator.handle(inputs.Claimed(self.samples))
         samples = self._coordinator.roster.samples
         if samples == self._logged_samples and self._has_logged_weights:
             return

@@ -1,4 +1,4 @@
-"""Connect the coordinator to the streams: pass events to it, and send rounds when it says so.
+"""Connect the coordinator to the streams: pass inputs to it, and send rounds when it says so.
 
 The round loop opens a round, and then sleeps in `wait_for_change`. Meanwhile, the tasks of the
 streams report joins and replies, which wake the loop once the coordinator has something to decide.
@@ -16,7 +16,7 @@ from comlad.errors import MessageError, RoundError, Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Uploads
 from comlad_server.connections.streams import Stream, StreamTable
-from comlad_server.coordinator import Action, Coordinator, Exchange, Process, events
+from comlad_server.coordinator import Action, Coordinator, Exchange, Process, inputs, outputs
 from comlad_server.ledger import DownloadPurposes, OutgoingMessage, Purpose
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.messages import Broadcast
@@ -49,7 +49,7 @@ class ExchangeTraffic:
 
 
 class Dispatcher:
-    """Passes events to the coordinator, and performs the actions that the coordinator returns.
+    """Passes inputs to the coordinator, and performs the actions that the coordinator returns.
 
     Args:
         coordinator: Makes all decisions about when to send a round, and how long to wait.
@@ -93,17 +93,17 @@ class Dispatcher:
         self._down_bytes: dict[Process, int] = {}  # the size of the last Round of each process
         self._owed: dict[Process, ExchangeTraffic] = {}  # has the keys of `Coordinator.owed`
 
-    def handle(self, event: events.Event) -> list[Action]:
-        """Pass on an event, send or abandon rounds as told, and return all actions."""
+    def handle(self, fact: inputs.Input) -> list[Action]:
+        """Pass on an input, send or abandon rounds as told, and return all actions."""
         now = self._clock()
-        actions = self._coordinator.handle(event, now)
+        actions = self._coordinator.handle(fact, now)
         for action in actions:
-            if isinstance(action, events.Send):
+            if isinstance(action, outputs.Send):
                 for process in action.processes:
                     self._send(process)
-            elif isinstance(action, events.Abandon):
+            elif isinstance(action, outputs.Abandon):
                 self._abandon(action.process)
-        if not isinstance(event, events.Tick):
+        if not isinstance(fact, inputs.Tick):
             self.wake_if_due()
         return actions
 
@@ -118,7 +118,7 @@ class Dispatcher:
         self.opened = opened
         self._opened_at = self._clock()
         self._uploads = opened.inbox.uploads
-        self.handle(events.Planned())  # the coordinator answers with `Send`
+        self.handle(inputs.Planned())  # the coordinator answers with `Send`
 
     def count_traffic(self) -> None:
         """Count the participants' TCP and link bytes since the last call."""
@@ -157,10 +157,10 @@ class Dispatcher:
     def tick(self) -> list[Action]:
         """Let the coordinator decide, based on the latest signs of life."""
         self._measure_activity()
-        return self.handle(events.Tick())
+        return self.handle(inputs.Tick())
 
     def wake_if_due(self) -> None:
-        """Wake the round loop if an event, or a verdict on a reply, may end its wait."""
+        """Wake the round loop if an input, or a verdict on a reply, may end its wait."""
         if self._coordinator.next_wakeup() <= self._clock():
             self.wake()
 
@@ -213,12 +213,12 @@ class Dispatcher:
         self._purposes.joined(process)
         traffic = self._owed.get(process)
         if traffic is None or self.opened is None:
-            self.handle(events.Joined(process, wants_model=stream.wants_model))
+            self.handle(inputs.Joined(process, wants_model=stream.wants_model))
             return None
 
         is_returning = stream.has_process_key(traffic.process_key)
-        actions = self.handle(events.Joined(process, is_returning, stream.wants_model))
-        if events.OfferResume(process) not in actions:
+        actions = self.handle(inputs.Joined(process, is_returning, stream.wants_model))
+        if outputs.OfferResume(process) not in actions:
             return None
         return pb.Resume(plan_id=traffic.plan_id, offset=self._uploads.received(process))
 
@@ -227,11 +227,11 @@ class Dispatcher:
         process = stream.devices
         traffic = self._owed.get(process)
         if traffic is None or resume is None:
-            self.handle(events.Ready([process]))
+            self.handle(inputs.Ready([process]))
             return
 
-        actions = self.handle(events.Ready([process], _resumed_transfer(traffic, resume)))
-        if events.Resume(process) not in actions:
+        actions = self.handle(inputs.Ready([process], _resumed_transfer(traffic, resume)))
+        if outputs.Resume(process) not in actions:
             return
         if resume.has_round:
             stream.rejections.round_sent()
@@ -246,13 +246,13 @@ class Dispatcher:
         if traffic.working_messages > max_messages:
             reason = "too many Working messages; send one every 10 s"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
-        self.handle(events.Active(exchange.process))
+        self.handle(inputs.Active(exchange.process))
 
     def replied(self, process: Process, *, has_parts: bool = False) -> None:
         """Announce the last message of a reply."""
         traffic = self._owed.pop(process)
         traffic.broadcast = None  # frees the model at once
-        self.handle(events.Replied([process], has_parts))
+        self.handle(inputs.Replied([process], has_parts))
 
     def _measure_activity(self) -> None:
         """Tell the coordinator which devices have transferred data since the last measurement."""
@@ -267,7 +267,7 @@ class Dispatcher:
         for stream in self._streams.joined:
             if stream.transfer.was_active(elapsed_s):
                 active += stream.devices
-        self._coordinator.handle(events.Active(active), now)
+        self._coordinator.handle(inputs.Active(active), now)
 
     def _send(self, process: Process) -> None:
         opened = self.opened

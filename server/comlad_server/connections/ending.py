@@ -20,7 +20,7 @@ from comlad.wire import ModelDownload, encode_final_model, encode_final_offer, w
 from comlad_server.connections._refusals import IGNORE_LOST_PEER, Context
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.streams import Stream
-from comlad_server.coordinator import Coordinator, events
+from comlad_server.coordinator import Coordinator, inputs
 from comlad_server.events import Observer
 from comlad_server.events.measurements import FinalModelOffered
 from comlad_server.events.shutdown import DevicesNotified, ServerStaying
@@ -135,7 +135,7 @@ class FinalModelSender:
 
         self._confirmed.add(stream)
         self.reports = {**reports, **self.reports}  # a device's first report counts
-        self._dispatcher.handle(events.Confirmed(stream.devices))
+        self._dispatcher.handle(inputs.Confirmed(stream.devices))
         if self._unnotified.finished is not None:
             self._unnotified.notify_in_background(stream)
         return True

@@ -33,7 +33,7 @@ from comlad_server.connections.device_claims import Claims, Fingerprints, check_
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.streams import Stream, StreamTable
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.events.devices import ArithmeticMatched
 from comlad_server.hooks import RoundHook
 from comlad_server.messages import encode_scaled_problem, encode_welcome, shared_welcome
@@ -174,7 +174,7 @@ class Handshake:
 
         self._claims.set_counts(devices, claims)
         if self._dispatcher.opened is not None:  # otherwise the next round passes on the counts
-            self._dispatcher.handle(events.Claimed(self._claims.samples))
+            self._dispatcher.handle(inputs.Claimed(self._claims.samples))
         if self._prepared.experiment.uses_scripts:
             self._claims.set_script_version(devices, claims.script_version)
         stream.receive_ready(claims)

@@ -14,7 +14,7 @@ from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.connections.streams import Stream, StreamTable
-from comlad_server.coordinator import Coordinator, events
+from comlad_server.coordinator import Coordinator, inputs
 from comlad_server.events import Observer
 from comlad_server.events.defense import CertificateRevoked
 from comlad_server.events.devices import (
@@ -90,7 +90,7 @@ class StreamLifecycle:
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended; the open round waits only briefly for its return."""
         if stream in self._streams:  # otherwise the server has already removed it
-            self._dispatcher.handle(events.Left(stream.devices))
+            self._dispatcher.handle(inputs.Left(stream.devices))
             self._remove(stream)
         stream.outbox.discard_unsent()
 
@@ -107,7 +107,7 @@ class StreamLifecycle:
 
     def exclude_revoked(self, device: int, reason: str) -> None:
         """Exclude a device whose certificate was revoked, whether or not it is connected."""
-        self._dispatcher.handle(events.Revoked(device, reason))
+        self._dispatcher.handle(inputs.Revoked(device, reason))
 
     def drop_if_banned(self, device: int) -> None:
         """End the stream of a device if all devices on it have a final ban."""
@@ -128,14 +128,14 @@ class StreamLifecycle:
         )
         self._remove(older)
         left_out = set(older.devices).difference(by.devices)
-        self._dispatcher.handle(events.Dismissed(left_out))
+        self._dispatcher.handle(inputs.Dismissed(left_out))
         reason = f"replaced by a newer connection of the same devices from {by.address}"
         older.abort(MessageError(reason, Status.ABORTED, code="stopped"))
 
     def _dismiss(self, stream: Stream) -> None:
         """Remove a stream that the server ends; the open round does not wait for it."""
         if stream in self._streams:  # otherwise a newer stream may have its devices
-            self._dispatcher.handle(events.Dismissed(stream.devices))
+            self._dispatcher.handle(inputs.Dismissed(stream.devices))
             self._remove(stream)
 
     def _remove(self, stream: Stream) -> None:

@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from comlad_server.coordinator.events import Delayed
+from comlad_server.coordinator.outputs import Delayed
 
 INITIAL_BALANCE_S = 60.0
 # Rounds leave this share of the earnings for the end of the run. A device can catch up after it has

@@ -7,7 +7,7 @@ from comlad.rounds import Devices
 from comlad_server.coordinator._cohort import Cohort
 from comlad_server.coordinator._exchanges import SILENCE_S, Exchange, Exchanges
 from comlad_server.coordinator._stragglers import ReplyTimes
-from comlad_server.coordinator.events import Process
+from comlad_server.coordinator.inputs import Process
 
 # The time for the remaining parts of a reply that is split over several messages.
 _SPLIT_REPLY_S = 10.0
@@ -59,7 +59,7 @@ class AwaitedDevices:
         return {device for device in self.devices if self.silent_at(device) > now}
 
     def next_change(self, now: float) -> float:
-        """Return the time at which `live` changes next, if no event happens."""
+        """Return the time at which `live` changes next, if no input happens."""
         times = [self.silent_at(device) for device in self.devices]
         times += self._drop_at.values()
         return min((time for time in times if time > now), default=math.inf)

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from comlad_server.coordinator.events import Process
+from comlad_server.coordinator.inputs import Process
 
 # Long enough for the gaps in cellular links.
 SILENCE_S = 60.0

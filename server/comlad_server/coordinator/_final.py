@@ -17,7 +17,8 @@ from collections.abc import Iterable, Set
 from comlad.rounds import Devices
 from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S, SILENCE_S, Exchanges
-from comlad_server.coordinator.events import Action, Delivering, MayFinish, Process
+from comlad_server.coordinator.inputs import Process
+from comlad_server.coordinator.outputs import Action, Delivering, MayFinish
 
 # The shortest time for which a disconnected device is awaited.
 _RECONNECT_WAIT_S = 5.0

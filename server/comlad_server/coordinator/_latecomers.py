@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from comlad_server.coordinator._cohort import MutableCohort, ReplyStatus
 from comlad_server.coordinator._exchanges import Exchanges
 from comlad_server.coordinator._tally import TallyPolicy
-from comlad_server.coordinator.events import Process
+from comlad_server.coordinator.inputs import Process
 
 
 class Latecomers:

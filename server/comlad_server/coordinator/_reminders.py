@@ -8,7 +8,7 @@ devices always passes, so the latest notice is never out of date for long.
 import math
 from collections.abc import Iterable
 
-from comlad_server.coordinator.events import Action, Delivering, Paused, Waiting
+from comlad_server.coordinator.outputs import Action, Delivering, Paused, Waiting
 
 _FIRST_INTERVAL_S = 60.0
 _LONGEST_INTERVAL_S = 3600.0

@@ -30,13 +30,13 @@ from comlad_server.coordinator._cohort import MutableCohort, ReplyStatus
 from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S, SILENCE_S, Exchange, Exchanges
 from comlad_server.coordinator._stragglers import Stragglers
 from comlad_server.coordinator._tally import TallyPolicy, TooFew
-from comlad_server.coordinator.events import (
+from comlad_server.coordinator.inputs import Process
+from comlad_server.coordinator.outputs import (
     Action,
     DeadlineMissed,
     Extended,
     MayClose,
     Paused,
-    Process,
     StillWaiting,
     Stop,
 )
@@ -131,7 +131,7 @@ class RoundWait:
         return self._review_shortfall(too_few, live, now)
 
     def reschedule(self, now: float) -> None:
-        """Bring `wakeup` forward if the latest event may have closed the round or ended a pause."""
+        """Bring `wakeup` forward if the latest input may have closed the round or ended a pause."""
         has_grace = self._settings.grace is not None
         if self._may_be_last_devices or has_grace or self.is_paused or now >= self._deadline:
             self.wakeup = now

@@ -11,7 +11,7 @@ from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import CongestionControl
 from comlad.wire import encode_finished
 from comlad_server.connections.assembly import Connections
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.events import Observer
 from comlad_server.events.shutdown import RunFinished, StopRequested, VerdictReached
 from comlad_server.events.startup import RunAlreadyFinished
@@ -53,7 +53,7 @@ class FinishedRunResponder:
         self.unnotified = parts.unnotified
 
         for ban in standing_bans(read_findings(out)):
-            parts.coordinator.handle(events.Banned(ban.device, ban.description, ban.round))
+            parts.coordinator.handle(inputs.Banned(ban.device, ban.description, ban.round))
         rounds = summary.rounds
         best_rounds = None if summary.best is None else summary.best.rounds
         parts.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))

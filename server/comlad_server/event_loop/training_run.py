@@ -15,7 +15,7 @@ from comlad.wire import encode_finished
 from comlad_server.connections.assembly import Connections
 from comlad_server.connections.attack_claims import ExpectedAttack
 from comlad_server.connections.join_log import JoinLog
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.event_loop._audits import server_hooks
 from comlad_server.event_loop._backlog import Backlog
 from comlad_server.event_loop._waiting import Waiter
@@ -326,7 +326,7 @@ class TrainingRun:
 
         for stream in self._connections.streams.ready:
             self._connections.final.offer(stream)
-        self._connections.dispatcher.handle(events.Published(needs_reports))
+        self._connections.dispatcher.handle(inputs.Published(needs_reports))
         await self._waiter.wait_for_final_model()
         if needs_reports:
             self._connections.dispatcher.raise_if_stopped()

@@ -12,7 +12,7 @@ one, write its class in the module of its topic, and pass an instance to `observ
 
 `script_versions` has the text of one event, which simulations and the summary also show.
 
-These events only report. Those in `coordinator.events` are the inputs that decide a round.
+Events only report. `coordinator.inputs` has the facts that decide a round.
 """
 
 from comlad_server.events import defense, devices, measurements, shutdown, startup, training

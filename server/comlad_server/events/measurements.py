@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from comlad.algorithms.aggregation import Weighting
 from comlad.rounds import Devices
 from comlad_server.coordinator import Exchange
-from comlad_server.coordinator.events import Delayed
+from comlad_server.coordinator.outputs import Delayed
 from comlad_server.events._base import Event
 from comlad_server.records import DeviceRecords, JoinRecord, MembershipChange
 

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from comlad.algorithms.aggregation import Weighting
 from comlad.algorithms.estimators import Vector
-from comlad_server.coordinator.events import Delayed
+from comlad_server.coordinator.outputs import Delayed
 from comlad_server.hooks import HookFacts
 from comlad_server.records import (
     DeviceReview,

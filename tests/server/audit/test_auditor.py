@@ -16,7 +16,7 @@ from comlad.experiment import read_experiment, write_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run
 from comlad_server.audit import Auditor
-from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, events
+from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, inputs
 from comlad_server.records import Finding, Participation, RoundRecord
 from comlad_server.setup import PreparedRun
 
@@ -150,8 +150,8 @@ def test_draws_participants_among_the_others() -> None:
 class TestAnExcludedDevice:
     def tally(self, coordinator: Coordinator, candidates: tuple[int, ...] | None = None) -> Tally:
         cohort = coordinator.open(0, candidates=candidates)
-        coordinator.handle(events.Accepted(cohort.devices))
-        coordinator.handle(events.Excluded(1, "banned"))
+        coordinator.handle(inputs.Accepted(cohort.devices))
+        coordinator.handle(inputs.Excluded(1, "banned"))
         tally = coordinator.close()
         assert isinstance(tally, Tally)
         return tally

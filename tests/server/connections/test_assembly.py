@@ -18,7 +18,7 @@ from comlad.wire import DECLINED, encode_report
 from comlad_server.connections._fetches import Fetches
 from comlad_server.connections.assembly import Connections
 from comlad_server.connections.streams import Stream
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.ledger import MessagePart, OutgoingMessage
 from comlad_server.session import OpenRound, Session
 
@@ -181,7 +181,7 @@ def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.Mo
     for stream in (one, both, one):  # a reply in two chunks, and one between them
         now += 1
         connections.receiver.receive(stream, b"")
-    connections.coordinator.handle(events.Rejected(1, "too long"))
+    connections.coordinator.handle(inputs.Rejected(1, "too long"))
     connections.receiver.receive(one, b"")
 
     assert opened.reply_seconds == {(1,): 3, (0, 2): 2}
@@ -224,7 +224,7 @@ def test_awaits_devices_that_have_left_only_in_an_outage(
         if is_cut_off:
             connections.lifecycle.cut_off(stream)
         connections.lifecycle.leave(stream)
-        connections.dispatcher.handle(events.Tick())
+        connections.dispatcher.handle(inputs.Tick())
 
     assert session.coordinator.awaited == awaited
 
@@ -242,11 +242,11 @@ def join_status(
 def test_a_process_is_refused_once_all_of_its_devices_are_banned() -> None:
     connections, _, (stream,) = connect((1, 3))
 
-    connections.coordinator.handle(events.Banned(1, "caught", 0))
+    connections.coordinator.handle(inputs.Banned(1, "caught", 0))
     connections.lifecycle.drop_if_banned(1)
     assert stream in connections.streams
 
-    connections.coordinator.handle(events.Banned(3, "caught", 0))
+    connections.coordinator.handle(inputs.Banned(3, "caught", 0))
     connections.lifecycle.drop_if_banned(3)
     assert not connections.streams.joined
     assert stream.end_reason is not None

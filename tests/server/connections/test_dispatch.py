@@ -15,7 +15,7 @@ from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
 from comlad_server.connections.dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.connections.streams import Stream, StreamTable, TransferCounter
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs, outputs
 from comlad_server.messages import Broadcast
 from comlad_server.rounds import RoundOutcome
 from comlad_server.session import OpenRound, Session
@@ -68,7 +68,7 @@ class Server:
     def _open(self) -> OpenRound:
         opened = self._session.open_round()
         self.dispatcher.open_round(opened)
-        self.dispatcher.handle(events.Tick())
+        self.dispatcher.handle(inputs.Tick())
         return opened
 
     def next_round(self) -> None:
@@ -88,11 +88,11 @@ class Server:
     def reply(self, *devices: int) -> None:
         for device in devices:
             if self.owed_by(device).exchange.round == self.opened.plan.round:
-                self.dispatcher.handle(events.Accepted([device]))
+                self.dispatcher.handle(inputs.Accepted([device]))
             self.dispatcher.replied((device,))
 
     def leave(self, device: int) -> None:
-        self.dispatcher.handle(events.Left((device,)))
+        self.dispatcher.handle(inputs.Left((device,)))
         self._table.remove(self.streams.pop(device))
 
     def join(self, device: int, key: bytes = KEY) -> pb.Resume | None:
@@ -105,7 +105,7 @@ class Server:
         for _ in range(seconds):
             self.now += 1
             each_second()
-            if events.MayClose() in self.dispatcher.tick():
+            if outputs.MayClose() in self.dispatcher.tick():
                 return self.now
         return math.inf
 

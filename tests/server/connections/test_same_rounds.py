@@ -10,7 +10,7 @@ from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
 from comlad.experiment import read_experiment
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.streams import StreamTable
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs, outputs
 from comlad_server.records import RoundRecord
 from comlad_server.session import Session
 from comlad_server.setup import prepare
@@ -45,10 +45,10 @@ class VirtualServer:
         session = self._session
         records = []
         while not session.progress.is_over:
-            assert events.MayOpen() in self._dispatcher.handle(events.Tick())
+            assert outputs.MayOpen() in self._dispatcher.handle(inputs.Tick())
             opened = session.open_round()
             self._dispatcher.open_round(opened)
-            while events.MayClose() not in self._dispatcher.handle(events.Tick()):
+            while outputs.MayClose() not in self._dispatcher.handle(inputs.Tick()):
                 self._advance()
 
             closed = session.close_round(opened)

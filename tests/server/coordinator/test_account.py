@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from support.coordinator_driver import Driver
 
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs, outputs
 
 # The reply times of three attackers in a round, given a generator.
 Attack = Callable[[int, Random], Sequence[float]]
@@ -129,7 +129,7 @@ def test_reports_a_silent_device_as_late_instead_of_as_left_out() -> None:
         driver.play([math.inf, 1, 1, 1, 1])
         assert not driver.cohort.left_out
 
-    assert [notice.devices for notice in driver.actions(events.DeadlineMissed)] == [[0]]
+    assert [notice.devices for notice in driver.actions(outputs.DeadlineMissed)] == [[0]]
 
 
 def test_is_charged_for_a_device_that_joins_at_the_last_moment() -> None:
@@ -146,7 +146,7 @@ def test_is_charged_for_a_device_that_joins_at_the_last_moment() -> None:
 
     # The others need 20 s. The rounds may spend nine tenths of that again, plus the initial 60 s.
     assert driver.now == pytest.approx(20 + 18 + 60)
-    assert driver.actions(events.Delayed)[0].devices == [4]
+    assert driver.actions(outputs.Delayed)[0].devices == [4]
 
 
 def test_earns_nothing_while_a_busy_server_could_have_closed_the_round() -> None:
@@ -167,7 +167,7 @@ def test_does_not_blame_itself_for_a_device_that_misses_the_deadline() -> None:
 
     assert seconds == [5, 1]
     assert not driver.cohort.left_out
-    assert driver.times(events.DeadlineMissed) == [5]
+    assert driver.times(outputs.DeadlineMissed) == [5]
 
 
 def test_gives_a_device_that_joins_during_a_round_one_deadline() -> None:
@@ -182,7 +182,7 @@ def test_gives_a_device_that_joins_during_a_round_one_deadline() -> None:
 
     # Otherwise the device would miss every round, and the log would never say so.
     assert seconds == [5, 1]
-    assert [each.devices for each in driver.actions(events.DeadlineMissed)] == [[4]]
+    assert [each.devices for each in driver.actions(outputs.DeadlineMissed)] == [[4]]
 
 
 @pytest.mark.parametrize(("trusted", "seconds"), [(0, 500), (1, 1 + 60)])
@@ -267,10 +267,10 @@ class TestCrash:
     def test_earns_nothing_after_the_last_round(self) -> None:
         driver = Driver(6, tolerate=1, wait_budget=9.0)
         for device in (0, 1):
-            driver.handle(events.Joined((device,), wants_model=True))
+            driver.handle(inputs.Joined((device,), wants_model=True))
         driver.leave(1)
 
-        driver.handle(events.Published())
+        driver.handle(inputs.Published())
 
         assert driver.work(0, 10_000) == 60
 

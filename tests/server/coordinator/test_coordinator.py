@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from support.coordinator_driver import TRIM_ONE, Driver
 
-from comlad_server.coordinator import ReplyStatus, Tally, events
+from comlad_server.coordinator import ReplyStatus, Tally, inputs, outputs
 
 
 class TestParticipants:
@@ -14,7 +14,7 @@ class TestParticipants:
         driver = Driver(connected=[1]).open()
 
         assert (driver.cohort.participants, driver.cohort.missing) == (None, {0, 1, 2, 3, 4})
-        assert driver.actions(events.Send) == [events.Send([(1,)])]
+        assert driver.actions(outputs.Send) == [outputs.Send([(1,)])]
 
     def test_are_drawn_from_the_connected_devices(self) -> None:
         driver = Driver(per_round=4, connected=[4, 0, 1, 3]).open()
@@ -31,11 +31,11 @@ class TestParticipants:
     def test_share_the_round_of_their_process(self) -> None:
         driver = Driver(per_round=2, connected=())
         everyone = (0, 1, 2, 3, 4)
-        driver.handle(events.Ready([everyone]))
+        driver.handle(inputs.Ready([everyone]))
 
         driver.open()
 
-        assert driver.actions(events.Send) == [events.Send([everyone])]
+        assert driver.actions(outputs.Send) == [outputs.Send([everyone])]
         assert driver.coordinator.owed[everyone].devices == driver.cohort.participants
 
     @pytest.mark.parametrize(
@@ -45,12 +45,12 @@ class TestParticipants:
             ({}, 1, None, True),
             ({"per_round": 4}, 2, None, False),
             ({"per_round": 4}, 3, None, True),
-            ({"per_round": 4}, 3, events.Revoked(0, "revoked"), False),
-            ({"per_round": 4}, 3, events.Revoked(4, "revoked"), True),
+            ({"per_round": 4}, 3, inputs.Revoked(0, "revoked"), False),
+            ({"per_round": 4}, 3, inputs.Revoked(4, "revoked"), True),
         ],
     )
     def test_must_be_enough_to_open_a_round(
-        self, keys: dict[str, Any], connected: int, event: events.Event | None, opens: bool
+        self, keys: dict[str, Any], connected: int, event: inputs.Input | None, opens: bool
     ) -> None:
         driver = Driver(tolerate=1, aggregator=TRIM_ONE, **keys)
         driver.play([1] * 5)
@@ -60,15 +60,15 @@ class TestParticipants:
 
         assert driver.proceeds_at(100) == (1 if opens else math.inf)
         # The first round ends at 1 s, and the notice is repeated after a minute.
-        assert driver.times(events.Waiting) == ([] if opens else [1, 61])
+        assert driver.times(outputs.Waiting) == ([] if opens else [1, 61])
 
     def test_stop_the_run_if_bans_have_left_too_few(self) -> None:
         driver = Driver(tolerate=1, per_round=4, aggregator=TRIM_ONE)
         driver.play([1] * 5)
 
         for device in (2, 3, 4):
-            driver.handle(events.Banned(device, "failed an audit", 0))
-        driver.handle(events.Dismissed([3, 4]))
+            driver.handle(inputs.Banned(device, "failed an audit", 0))
+        driver.handle(inputs.Dismissed([3, 4]))
 
         assert "too few devices are left" in str(driver.error().error)
 
@@ -87,7 +87,7 @@ class TestBusyProcess:
         assert driver.cohort.sent == {0, 1, 2, 3}
         assert driver.cohort.status(4) is ReplyStatus.UNSENT
 
-        assert driver.reply(4) == [events.Send([(4,)])]
+        assert driver.reply(4) == [outputs.Send([(4,)])]
         assert driver.cohort.status(4) is ReplyStatus.BUSY
         assert not driver.cohort.arrived
 
@@ -110,7 +110,7 @@ class TestBusyProcess:
     def test_may_reply_between_rounds(self) -> None:
         driver = without_device_4()
 
-        assert driver.handle(events.Replied([(0,), (4,)])) == []
+        assert driver.handle(inputs.Replied([(0,), (4,)])) == []
         assert driver.open().cohort.sent == {0, 1, 2, 3, 4}
 
     @pytest.mark.parametrize("keys", [{}, {"grace": 2.0}])
@@ -128,33 +128,33 @@ class TestReturningProcess:
     def returning(self, **keys: Any) -> Driver:
         driver = Driver(tolerate=1, **keys).open()
         driver.leave(0)
-        assert driver.handle(events.Joined((0,), is_returning=True)) == [events.OfferResume((0,))]
+        assert driver.handle(inputs.Joined((0,), is_returning=True)) == [outputs.OfferResume((0,))]
         return driver
 
     @pytest.mark.parametrize("transfer", ["download", "reply"])
     def test_continues_its_transfer(self, transfer: Any) -> None:
-        assert self.returning().handle(events.Ready([(0,)], transfer)) == [events.Resume((0,))]
+        assert self.returning().handle(inputs.Ready([(0,)], transfer)) == [outputs.Resume((0,))]
 
     def test_begins_again_if_it_refuses_the_offer(self) -> None:
-        actions = self.returning().handle(events.Ready([(0,)]))
+        actions = self.returning().handle(inputs.Ready([(0,)]))
 
-        assert actions == [events.Abandon((0,)), events.Send([(0,)])]
+        assert actions == [outputs.Abandon((0,)), outputs.Send([(0,)])]
 
     @pytest.mark.parametrize(
         ("transfer", "actions"),
         [
-            ("download", [events.Abandon((0,)), events.Send([(0,)])]),
-            ("reply", [events.Resume((0,))]),
+            ("download", [outputs.Abandon((0,)), outputs.Send([(0,)])]),
+            ("reply", [outputs.Resume((0,))]),
         ],
     )
     def test_continues_only_a_reply_if_the_round_has_closed_since_the_offer(
-        self, transfer: Any, actions: list[events.Action]
+        self, transfer: Any, actions: list[outputs.Action]
     ) -> None:
         driver = self.returning()
         driver.close()
         driver.open()
 
-        assert driver.handle(events.Ready([(0,)], transfer)) == actions
+        assert driver.handle(inputs.Ready([(0,)], transfer)) == actions
 
     @pytest.mark.parametrize("is_open", [False, True])
     def test_is_offered_no_round_that_has_closed(self, is_open: bool) -> None:
@@ -162,29 +162,29 @@ class TestReturningProcess:
         if is_open:
             driver.open()
 
-        assert driver.handle(events.Joined((4,), is_returning=True)) == [events.Abandon((4,))]
+        assert driver.handle(inputs.Joined((4,), is_returning=True)) == [outputs.Abandon((4,))]
         assert driver.coordinator.absent() == [4]  # until it is ready
 
     def test_is_offered_nothing_if_it_has_different_devices(self) -> None:
         driver = Driver().open()
 
-        actions = driver.handle(events.Joined((0, 1), is_returning=True))
+        actions = driver.handle(inputs.Joined((0, 1), is_returning=True))
 
-        assert actions == [events.Abandon((0,)), events.Abandon((1,))]
+        assert actions == [outputs.Abandon((0,)), outputs.Abandon((1,))]
 
-    @pytest.mark.parametrize("verdict", [events.Accepted([0]), events.Rejected(0, "invalid")])
-    def test_gets_no_second_attempt(self, verdict: events.Event) -> None:
+    @pytest.mark.parametrize("verdict", [inputs.Accepted([0]), inputs.Rejected(0, "invalid")])
+    def test_gets_no_second_attempt(self, verdict: inputs.Input) -> None:
         driver = Driver().open()
         driver.handle(verdict)
 
-        assert driver.handle(events.Joined((0,), is_returning=True)) == [events.Abandon((0,))]
-        assert driver.handle(events.Ready([(0,)])) == []
+        assert driver.handle(inputs.Joined((0,), is_returning=True)) == [outputs.Abandon((0,))]
+        assert driver.handle(inputs.Ready([(0,)])) == []
 
     def test_is_sent_the_round_again_after_an_empty_reply(self) -> None:
         driver = Driver().open()
-        driver.handle(events.Replied([(0,)]))
+        driver.handle(inputs.Replied([(0,)]))
 
-        assert driver.join(0)[-1] == events.Send([(0,)])
+        assert driver.join(0)[-1] == outputs.Send([(0,)])
         assert driver.cohort.status(0) is ReplyStatus.BUSY
 
 
@@ -194,8 +194,8 @@ class TestVerdicts:
         driver.reply(0)
         driver.reject(1)
 
-        driver.handle(events.Rejected(0, "a duplicate"))
-        driver.handle(events.Accepted([1]))
+        driver.handle(inputs.Rejected(0, "a duplicate"))
+        driver.handle(inputs.Accepted([1]))
         driver.decline(0, 1)
 
         assert (driver.cohort.accepted, driver.cohort.rejected) == ({0}, {1: "fault of 1"})
@@ -203,8 +203,8 @@ class TestVerdicts:
     def test_are_recorded_with_shortened_steps_and_recovered_states(self) -> None:
         driver = Driver().open()
 
-        driver.handle(events.Shortened(1, steps=3))
-        driver.handle(events.Recovered(2))
+        driver.handle(inputs.Shortened(1, steps=3))
+        driver.handle(inputs.Recovered(2))
 
         assert (driver.cohort.steps, driver.cohort.recovered) == ({1: 3}, {2})
 
@@ -242,7 +242,7 @@ def test_keeps_the_last_time_for_an_event_without_one() -> None:
     driver.now = 3
     driver.open()
 
-    driver.coordinator.handle(events.Tick())
+    driver.coordinator.handle(inputs.Tick())
 
     # The round opened at 3 s, and its deadline is 5 s.
     assert driver.coordinator.next_wakeup() == 8
@@ -257,7 +257,7 @@ def test_has_a_cohort_only_while_a_round_is_open() -> None:
 
     assert driver.coordinator.cohort is None
     assert not driver.coordinator.awaited
-    assert driver.handle(events.Active((9,))) == []
+    assert driver.handle(inputs.Active((9,))) == []
 
 
 def test_a_restored_coordinator_does_not_wait_for_all_devices() -> None:

@@ -8,7 +8,7 @@ import pytest
 from support.coordinator_driver import Driver
 
 from comlad.rounds import Devices
-from comlad_server.coordinator import Action, Process, ReplyStatus, Tally, TooFew, events
+from comlad_server.coordinator import Action, Process, ReplyStatus, Tally, TooFew, inputs, outputs
 
 
 def risk(more_than: int, *, pool: int, f: int, drawn: int) -> Fraction:
@@ -45,7 +45,7 @@ class TestTheRiskOfADraw:
         driver = Driver(
             200, is_weighted=True, tolerate=7, per_round=16, quorum=1, connected=range(16)
         )
-        driver.handle(events.Claimed(dict.fromkeys(range(200), 10)))
+        driver.handle(inputs.Claimed(dict.fromkeys(range(200), 10)))
 
         driver.open().reply(*range(16))
 
@@ -54,7 +54,7 @@ class TestTheRiskOfADraw:
     def test_a_replay_uses_the_recorded_absences(self) -> None:
         driver = Driver(200, tolerate=7, per_round=16)
         driver.coordinator.open(0, candidates=range(16), absent_at_draw=184)
-        driver.handle(events.Planned())
+        driver.handle(inputs.Planned())
 
         driver.reply(*range(16))
 
@@ -75,7 +75,7 @@ class TestTheRiskOfADraw:
     def test_banned_devices_are_not_absent(self) -> None:
         driver = Driver(12, tolerate=3, per_round=5)
         assert driver.proceeds_at() == 0
-        driver.handle(events.Banned(0, "an audit", first_round=0))
+        driver.handle(inputs.Banned(0, "an audit", first_round=0))
 
         driver.leave(0, 1, 2, 3)
 
@@ -105,8 +105,8 @@ def short_draw() -> Driver:
 
 
 def connect(driver: Driver, process: Process) -> list[Action]:
-    driver.handle(events.Joined(process))
-    return driver.handle(events.Ready([process]))
+    driver.handle(inputs.Joined(process))
+    return driver.handle(inputs.Ready([process]))
 
 
 class TestAShortDraw:
@@ -114,7 +114,7 @@ class TestAShortDraw:
     def test_is_filled_by_any_device_that_returns(self, device: int) -> None:
         driver = short_draw()
 
-        assert driver.join(device) == [events.Send([(device,)])]
+        assert driver.join(device) == [outputs.Send([(device,)])]
         driver.reply(device)
         driver.leave(2)
 
@@ -132,7 +132,7 @@ class TestAShortDraw:
 
     def test_has_no_place_for_a_banned_device(self) -> None:
         driver = short_draw()
-        driver.handle(events.Banned(3, "an audit", first_round=0))
+        driver.handle(inputs.Banned(3, "an audit", first_round=0))
 
         driver.join(3, 4)
 

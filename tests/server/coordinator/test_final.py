@@ -8,10 +8,10 @@ import pytest
 from support.coordinator_driver import Driver
 
 from comlad.experiment import read_experiment
-from comlad_server.coordinator import Action, events
+from comlad_server.coordinator import Action, inputs, outputs
 from comlad_server.setup import prepare
 
-Behavior = Callable[[int], Iterable[events.Event]]  # the events of each second
+Behavior = Callable[[int], Iterable[inputs.Input]]  # the events of each second
 
 
 class Delivery:
@@ -31,8 +31,8 @@ class Delivery:
         self.coordinator = prepare(read_experiment(tables)).coordinator()
         self.actions: list[Action] = []
         for device in wanting:
-            self.coordinator.handle(events.Joined((device,), wants_model=True), 0.0)
-        self.coordinator.handle(events.Published(needs_reports), 0.0)
+            self.coordinator.handle(inputs.Joined((device,), wants_model=True), 0.0)
+        self.coordinator.handle(inputs.Published(needs_reports), 0.0)
 
     def seconds(self, *behaviors: Behavior) -> int:
         """The duration of the wait for a driver that ticks only when it is asked to."""
@@ -41,22 +41,22 @@ class Delivery:
                 for event in behavior(now):
                     self.coordinator.handle(event, now)
             while self.coordinator.next_wakeup() <= now:
-                self.actions += self.coordinator.handle(events.Tick(), now)
-                if events.MayFinish() in self.actions:
+                self.actions += self.coordinator.handle(inputs.Tick(), now)
+                if outputs.MayFinish() in self.actions:
                     return now
         raise AssertionError("the wait has no end")
 
 
-def at(second: int, *happening: events.Event) -> Behavior:
+def at(second: int, *happening: inputs.Input) -> Behavior:
     return lambda now: happening if now == second else ()
 
 
 def confirm(second: int, *devices: int) -> Behavior:
-    return at(second, *(events.Confirmed((device,)) for device in devices))
+    return at(second, *(inputs.Confirmed((device,)) for device in devices))
 
 
 def work(*devices: int) -> Behavior:
-    return lambda now: [events.Active(devices)] if now % 10 == 0 else []
+    return lambda now: [inputs.Active(devices)] if now % 10 == 0 else []
 
 
 OTHERS = confirm(2, 0, 1, 2, 3)
@@ -75,7 +75,7 @@ def test_names_a_silent_device_and_gives_it_a_minute(tolerate: int) -> None:
     delivery = Delivery(tolerate=tolerate)
 
     assert delivery.seconds(OTHERS) == 60
-    assert events.Delivering([4]) in delivery.actions
+    assert outputs.Delivering([4]) in delivery.actions
     assert delivery.coordinator.final_missing == {4}
 
 
@@ -84,11 +84,11 @@ def test_awaits_a_working_device_without_limit_if_there_is_no_budget() -> None:
 
 
 def test_a_long_download_survives_a_disconnect() -> None:
-    def until_100(now: int) -> Iterable[events.Event]:
+    def until_100(now: int) -> Iterable[inputs.Input]:
         return work(4)(now) if now <= 100 else ()
 
     # After a download of 100 s, only the limit of 60 s of silence ends the wait.
-    assert Delivery().seconds(OTHERS, until_100, at(100, events.Left((4,)))) == 100 + 60
+    assert Delivery().seconds(OTHERS, until_100, at(100, inputs.Left((4,)))) == 100 + 60
 
 
 def test_attackers_earn_nothing_if_only_they_want_the_model() -> None:
@@ -124,12 +124,12 @@ def test_spends_the_account_once_only_f_devices_remain() -> None:
 
 def test_awaits_a_disconnected_device_briefly() -> None:
     # A device has 5 s to reconnect.
-    assert Delivery().seconds(OTHERS, at(10, events.Left((4,)))) == 15
+    assert Delivery().seconds(OTHERS, at(10, inputs.Left((4,)))) == 15
 
 
 def test_joining_again_gives_no_more_time() -> None:
-    def rejoin(_: int) -> list[events.Event]:
-        return [events.Left((4,)), events.Joined((4,), wants_model=True)]
+    def rejoin(_: int) -> list[inputs.Input]:
+        return [inputs.Left((4,)), inputs.Joined((4,), wants_model=True)]
 
     # The 60 s of silence count from the start of the wait. The other devices confirm at 2 s.
     assert Delivery().seconds(OTHERS, rejoin) == 60
@@ -137,17 +137,17 @@ def test_joining_again_gives_no_more_time() -> None:
 
 
 def test_attackers_cannot_take_turns() -> None:
-    late = at(59, events.Joined((4,), wants_model=True))
+    late = at(59, inputs.Joined((4,), wants_model=True))
 
     assert Delivery(wanting=[3], tolerate=2).seconds(late) == 60
 
 
 @pytest.mark.parametrize(
-    "event", [events.Joined((0,), wants_model=True), events.Left((0,)), events.Confirmed((0,))]
+    "event", [inputs.Joined((0,), wants_model=True), inputs.Left((0,)), inputs.Confirmed((0,))]
 )
-def test_asks_for_a_tick_after_each_change(event: events.Event) -> None:
+def test_asks_for_a_tick_after_each_change(event: inputs.Input) -> None:
     coordinator = Delivery().coordinator
-    coordinator.handle(events.Tick(), 0.0)
+    coordinator.handle(inputs.Tick(), 0.0)
     # The next notice about the awaited devices is due after 30 s.
     assert coordinator.next_wakeup() == 30
 
@@ -168,38 +168,38 @@ def test_names_the_awaited_devices_every_30_seconds() -> None:
 
     delivery.seconds(OTHERS)
 
-    notices = [events.Delivering([0, 1, 2, 3, 4]), events.Delivering([4])]
-    assert delivery.actions == [*notices, events.MayFinish()]
+    notices = [outputs.Delivering([0, 1, 2, 3, 4]), outputs.Delivering([4])]
+    assert delivery.actions == [*notices, outputs.MayFinish()]
 
 
 def test_awaits_a_dismissed_device_briefly() -> None:
     # A device has 5 s to reconnect.
-    assert Delivery().seconds(OTHERS, at(10, events.Dismissed([4]))) == 15
+    assert Delivery().seconds(OTHERS, at(10, inputs.Dismissed([4]))) == 15
 
 
 @pytest.mark.parametrize(("wants_model", "seconds"), [(True, 60), (False, 12)])
 def test_the_latest_stream_of_a_device_decides(wants_model: bool, seconds: int) -> None:
-    returns = at(12, events.Joined((4,), wants_model=wants_model))
+    returns = at(12, inputs.Joined((4,), wants_model=wants_model))
 
-    assert Delivery().seconds(OTHERS, at(10, events.Left((4,))), returns) == seconds
+    assert Delivery().seconds(OTHERS, at(10, inputs.Left((4,))), returns) == seconds
 
 
 def after_a_round(seconds: float, **devices: Any) -> Driver:
     """A run in which all five devices want the model, after one round of this duration."""
     driver = Driver(tolerate=1, **devices)
     for device in range(5):
-        driver.handle(events.Joined((device,), wants_model=True))
-        driver.handle(events.Ready([(device,)]))
+        driver.handle(inputs.Joined((device,), wants_model=True))
+        driver.handle(inputs.Ready([(device,)]))
     driver.play([seconds] * 5)
     return driver
 
 
 def publish(driver: Driver, others_s: float) -> None:
     """Publish the model, which devices 0 to 3 confirm after these seconds."""
-    driver.handle(events.Published())
+    driver.handle(inputs.Published())
     driver.wait(others_s)
     for device in range(4):
-        driver.handle(events.Confirmed((device,)))
+        driver.handle(inputs.Confirmed((device,)))
 
 
 def test_starts_the_time_for_a_return_with_the_wait() -> None:
@@ -249,8 +249,8 @@ def test_keeps_a_tenth_of_the_earnings_if_an_attacker_uses_up_the_account() -> N
 def test_an_evaluation_awaits_a_required_device_that_has_left(
     devices: dict[str, Any], seconds: int
 ) -> None:
-    others = [events.Confirmed((device,)) for device in range(4)]
-    leaves = at(0, *others, events.Left((4,)))
-    returns = at(200, events.Joined((4,), wants_model=True), events.Confirmed((4,)))
+    others = [inputs.Confirmed((device,)) for device in range(4)]
+    leaves = at(0, *others, inputs.Left((4,)))
+    returns = at(200, inputs.Joined((4,), wants_model=True), inputs.Confirmed((4,)))
 
     assert Delivery(needs_reports=True, **devices).seconds(leaves, returns) == seconds

@@ -8,7 +8,7 @@ from support.coordinator_driver import Driver
 from support.expected_errors import raises
 
 from comlad.rounds import Devices
-from comlad_server.coordinator import Membership, events
+from comlad_server.coordinator import Membership, inputs
 from comlad_server.records import from_json_values, to_json_values
 
 MEMBERS = (0, 1, 3, 4)
@@ -42,7 +42,7 @@ def test_retiring_does_not_lower_f(devices: dict[str, Any]) -> None:
 
 def test_revoking_the_certificate_of_a_retired_device_does_not_lower_f() -> None:
     driver = without_device_2()
-    driver.handle(events.Revoked(2, "its certificate was revoked"))
+    driver.handle(inputs.Revoked(2, "its certificate was revoked"))
 
     driver.open().reply(*MEMBERS)
 
@@ -55,7 +55,7 @@ def test_the_byzantine_weight_still_covers_the_remaining_devices(
 ) -> None:
     samples = [100, 100, 550, 100, 150]
     driver = without_device_2(weighted=True, tolerate=tolerate, samples=samples)
-    driver.handle(events.Claimed({0: 100, 1: 100, 3: 100, 4: 100 if tolerate == 1 else 150}))
+    driver.handle(inputs.Claimed({0: 100, 1: 100, 3: 100, 4: 100 if tolerate == 1 else 150}))
 
     driver.open().reply(*MEMBERS)
 

@@ -2,11 +2,11 @@
 
 from support.coordinator_driver import Driver
 
-from comlad_server.coordinator import Tally, events
+from comlad_server.coordinator import Tally, inputs
 
 
-def ban(device: int, first_round: int = 0) -> events.Banned:
-    return events.Banned(device, "failed an audit", first_round)
+def ban(device: int, first_round: int = 0) -> inputs.Banned:
+    return inputs.Banned(device, "failed an audit", first_round)
 
 
 class TestBan:
@@ -45,10 +45,10 @@ class TestBan:
 
     def test_outlasts_revocation_and_readmission(self) -> None:
         driver = Driver(tolerate=1)
-        driver.handle(events.Revoked(1, "revoked"))
+        driver.handle(inputs.Revoked(1, "revoked"))
         for device in (1, 2):
             driver.handle(ban(device))
-            driver.handle(events.Revoked(device, "revoked"))
+            driver.handle(inputs.Revoked(device, "revoked"))
         driver.join(2)
 
         assert driver.open().cohort.rejected == dict.fromkeys((1, 2), "failed an audit")
@@ -72,7 +72,7 @@ class TestBan:
         driver.play([1] * 3)
         for device in range(3):
             driver.handle(ban(device))
-            driver.handle(events.Dismissed([device]))
+            driver.handle(inputs.Dismissed([device]))
 
         assert "all devices have been banned" in str(driver.error().error)
 
@@ -82,7 +82,7 @@ class TestRevocation:
         driver = Driver(tolerate=1).open()
         driver.reply(0, 1, 2, 3, 4)
 
-        driver.handle(events.Revoked(2, "revoked"))
+        driver.handle(inputs.Revoked(2, "revoked"))
 
         assert driver.close() == Tally((0, 1, 2, 3, 4), 1)
         driver.open().reply(0, 1, 2, 3, 4)
@@ -95,7 +95,7 @@ class TestRevocation:
         driver = Driver(tolerate=1, connected=[0, 1, 3])
         roster = driver.coordinator.roster
 
-        driver.handle(events.Revoked(2, "revoked"))
+        driver.handle(inputs.Revoked(2, "revoked"))
 
         assert ([*roster.excluded], roster.banned, roster.departed(9)) == ([2], {}, set())
         assert driver.coordinator.absent() == [4]

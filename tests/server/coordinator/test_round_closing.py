@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from support.coordinator_driver import Driver
 
-from comlad_server.coordinator import SILENCE_S, ReplyStatus, Tally, events
+from comlad_server.coordinator import SILENCE_S, ReplyStatus, Tally, inputs, outputs
 
 
 def waiting_for_device_0(tolerate: int = 1, **keys: Any) -> Driver:
@@ -21,7 +21,7 @@ def test_closes_with_the_last_reply() -> None:
     driver = Driver(tolerate=1)
 
     assert driver.play([1, 2, 3, 4, 5]) == 5
-    assert driver.actions(events.DeadlineMissed) == []
+    assert driver.actions(outputs.DeadlineMissed) == []
 
 
 def test_does_not_wait_for_a_device_that_is_not_connected() -> None:
@@ -34,7 +34,9 @@ class TestFixedDeadline:
 
         assert driver.work(0, 100) == 25
         assert driver.coordinator.fixed_end == 25
-        assert driver.actions(events.DeadlineMissed) == [events.DeadlineMissed(0, [0], 25, [(0,)])]
+        assert driver.actions(outputs.DeadlineMissed) == [
+            outputs.DeadlineMissed(0, [0], 25, [(0,)])
+        ]
         assert driver.close() == Tally((1, 2, 3, 4), 1)
         assert driver.coordinator.fixed_end == math.inf
 
@@ -51,7 +53,7 @@ class TestFixedDeadline:
     def test_does_not_await_a_device_that_joins_during_the_round(self) -> None:
         driver = Driver(tolerate=1, deadline_s=5.0, connected=range(4)).open()
 
-        assert driver.join(4) == [events.Send([(4,)])]
+        assert driver.join(4) == [outputs.Send([(4,)])]
         assert driver.coordinator.awaited == {0, 1, 2, 3}
 
 
@@ -63,7 +65,9 @@ class TestWithoutDeadlineOrBudget:
 
         assert driver.proceeds_at() == SILENCE_S
         assert driver.coordinator.fixed_end == math.inf
-        assert driver.actions(events.DeadlineMissed) == [events.DeadlineMissed(0, [0], 60, [(0,)])]
+        assert driver.actions(outputs.DeadlineMissed) == [
+            outputs.DeadlineMissed(0, [0], 60, [(0,)])
+        ]
 
     def test_waits_for_as_long_as_a_device_shows_signs_of_life(self) -> None:
         driver = waiting_for_device_0()
@@ -83,20 +87,20 @@ class TestWithoutDeadlineOrBudget:
         seconds = [driver.play([math.inf, 1, 1, 1, 1]) for _ in range(3)]
 
         assert seconds == [keys.get("deadline_s", SILENCE_S), 1, 1]
-        assert len(driver.actions(events.DeadlineMissed)) == 1
+        assert len(driver.actions(outputs.DeadlineMissed)) == 1
 
     def test_does_not_wait_after_a_reply_without_an_update(self) -> None:
         driver = waiting_for_device_0()
         driver.wait(5)
 
-        driver.handle(events.Replied([(0,)]))
+        driver.handle(inputs.Replied([(0,)]))
 
         assert driver.proceeds_at() == 5
 
     def test_waits_ten_seconds_after_a_misaddressed_reply(self) -> None:
         driver = waiting_for_device_0()
 
-        driver.handle(events.Replied([(0,)], has_parts=True))
+        driver.handle(inputs.Replied([(0,)], has_parts=True))
 
         assert driver.proceeds_at() == 10
 
@@ -110,22 +114,22 @@ class TestWithoutDeadlineOrBudget:
 
     def test_does_not_await_a_process_that_joins_again_after_a_part_of_its_reply(self) -> None:
         driver = Driver(tolerate=1, connected=range(3))
-        driver.handle(events.Ready([(3, 4)]))
-        driver.open().handle(events.Accepted([3]))
-        driver.handle(events.Dismissed([3, 4]))
+        driver.handle(inputs.Ready([(3, 4)]))
+        driver.open().handle(inputs.Accepted([3]))
+        driver.handle(inputs.Dismissed([3, 4]))
 
-        driver.handle(events.Ready([(3, 4)]))
+        driver.handle(inputs.Ready([(3, 4)]))
 
         assert driver.coordinator.awaited == {0, 1, 2}
 
     def test_gives_the_rest_of_a_split_reply_ten_seconds(self) -> None:
         driver = Driver(tolerate=1, connected=range(3))
-        driver.handle(events.Ready([(3, 4)]))
+        driver.handle(inputs.Ready([(3, 4)]))
         driver.open().reply(0, 1, 2)
         driver.wait(5)
 
-        driver.handle(events.Accepted([3]))
-        driver.handle(events.Replied([(3, 4)]))
+        driver.handle(inputs.Accepted([3]))
+        driver.handle(inputs.Replied([(3, 4)]))
 
         assert driver.cohort.status(4) is ReplyStatus.SILENT
         assert driver.proceeds_at() == 15
@@ -138,11 +142,11 @@ class TestWithoutToleratedAttackers:
 
         assert driver.play([3600, 1, 1, 1, 1]) == 3600
         # A long round is reported every 30 s. Device 0 needs 3,599 s more than the others' 1 s.
-        assert driver.actions(events.StillWaiting)[:2] == [
-            events.StillWaiting(0, [0], 30),
-            events.StillWaiting(0, [0], 60),
+        assert driver.actions(outputs.StillWaiting)[:2] == [
+            outputs.StillWaiting(0, [0], 30),
+            outputs.StillWaiting(0, [0], 60),
         ]
-        assert driver.actions(events.Delayed) == [events.Delayed([0], 3599, 1)]
+        assert driver.actions(outputs.Delayed) == [outputs.Delayed([0], 3599, 1)]
         assert len(driver.cohort.accepted) == 5
 
     def test_does_not_apply_before_a_grace_period_is_known(self) -> None:
@@ -223,7 +227,7 @@ class TestDisconnectedDevice:
     def test_is_not_awaited_after_an_empty_reply(self) -> None:
         driver = waiting_for_device_0()
         driver.wait(5)
-        driver.handle(events.Replied([(0,)]))
+        driver.handle(inputs.Replied([(0,)]))
 
         driver.leave(0)
 
@@ -233,7 +237,7 @@ class TestDisconnectedDevice:
         driver = waiting_for_device_0()
         driver.wait(5)
 
-        assert driver.handle(events.Dismissed([0])) == [events.Abandon((0,))]
+        assert driver.handle(inputs.Dismissed([0])) == [outputs.Abandon((0,))]
         assert driver.proceeds_at() == 5
         assert driver.coordinator.absent() == [0]
 
@@ -271,8 +275,8 @@ class TestTooFewReplies:
 
         assert driver.error().error.code == "too-few-replies"
         # The log names the devices at the deadline, or once they are silent, and then every minute.
-        assert driver.times(events.DeadlineMissed) == [*range(first_s, 600, 60), 600]
-        extensions = driver.actions(events.Extended)
+        assert driver.times(outputs.DeadlineMissed) == [*range(first_s, 600, 60), 600]
+        extensions = driver.actions(outputs.Extended)
         assert [each.repeats_left for each in extensions[-3:]] == [2, 1, 0]
         assert extensions[0].devices == [2, 3, 4]
 
@@ -317,7 +321,7 @@ class TestTooFewReplies:
         driver.error()
 
         assert driver.now == 0
-        assert not driver.actions(events.DeadlineMissed)
+        assert not driver.actions(outputs.DeadlineMissed)
 
     @pytest.mark.parametrize("keys", [{"too_few": "skip"}, {"per_round": 5}])
     @pytest.mark.parametrize(("deadline_s", "closes_at"), [(5.0, 5), (None, 10)])
@@ -337,7 +341,7 @@ class TestTooFewReplies:
         driver.reply(0, 1)
 
         driver.work(2, 200)
-        assert not driver.actions(events.MayClose)
+        assert not driver.actions(outputs.MayClose)
         driver.reply(2)
 
         driver.proceeds_at()
@@ -429,8 +433,8 @@ class TestTooFewReplies:
         driver.leave(*range(5))
 
         assert driver.wait(1000) is None
-        assert driver.times(events.Waiting)[:3] == [0, 60, 120]
-        assert driver.actions(events.Waiting)[0] == events.Waiting([0, 1, 2, 3, 4])
+        assert driver.times(outputs.Waiting)[:3] == [0, 60, 120]
+        assert driver.actions(outputs.Waiting)[0] == outputs.Waiting([0, 1, 2, 3, 4])
 
         driver.rejoin(2)
         assert driver.wait(4) is None
@@ -460,7 +464,7 @@ WITHHOLDING: dict[str, Callable[[Driver], object]] = {
     "declines": lambda driver: driver.decline(3),
     "is silent": lambda driver: None,
     "leaves": lambda driver: driver.leave(3),
-    "replies without an update": lambda driver: driver.handle(events.Replied([(3,)])),
+    "replies without an update": lambda driver: driver.handle(inputs.Replied([(3,)])),
 }
 
 
@@ -538,10 +542,10 @@ class TestNeededSlowDevice:
     @pytest.mark.parametrize(
         ("keys", "decision", "seconds"),
         [
-            ({"too_few": "skip", "wait_budget": 1.0}, events.MayClose, 774),
-            ({"too_few": "stop", "wait_budget": 1.0}, events.Stop, 774),
-            ({"per_round": 4, "wait_budget": 1.0}, events.MayClose, 774),
-            ({"per_round": 4, "deadline_s": 25.0}, events.MayClose, 25),
+            ({"too_few": "skip", "wait_budget": 1.0}, outputs.MayClose, 774),
+            ({"too_few": "stop", "wait_budget": 1.0}, outputs.Stop, 774),
+            ({"per_round": 4, "wait_budget": 1.0}, outputs.MayClose, 774),
+            ({"per_round": 4, "deadline_s": 25.0}, outputs.MayClose, 25),
         ],
     )
     def test_is_given_up_if_a_setting_limits_the_wait(
@@ -579,7 +583,7 @@ class TestNeededSlowDevice:
         driver = self.opened()
         driver.decline(3)
         driver.wait(100)
-        notice = driver.actions(events.Extended)[-1]
+        notice = driver.actions(outputs.Extended)[-1]
         assert notice.devices == [2]
         assert 'too_few = "skip"' in notice.reason
 
@@ -608,7 +612,7 @@ class TestSilentAttackers:
         assert driver.proceeds_at() == closes_at
         assert isinstance(driver.close(), Tally) == has_step
 
-    @pytest.mark.parametrize(("quorum", "decision"), [(7, events.MayClose), (8, events.Stop)])
+    @pytest.mark.parametrize(("quorum", "decision"), [(7, outputs.MayClose), (8, outputs.Stop)])
     def test_stop_the_run_only_with_a_quorum_above_n_minus_f(
         self, quorum: int, decision: type
     ) -> None:
@@ -626,7 +630,7 @@ def test_attackers_cannot_train_alone_while_the_honest_host_is_offline() -> None
     driver.open().reply(0, 1, 2)
 
     assert driver.wait(300) is None
-    assert driver.actions(events.Extended)[-1].devices == [*range(3, 10)]
+    assert driver.actions(outputs.Extended)[-1].devices == [*range(3, 10)]
 
     driver.join(*range(3, 10))
     driver.reply(*range(3, 10))

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 from support.coordinator_driver import Driver
 
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs, outputs
 
 
 def advice(driver: Driver) -> str:
-    return driver.actions(events.Waiting)[-1].advice
+    return driver.actions(outputs.Waiting)[-1].advice
 
 
 class TestFirstStart:
@@ -21,14 +21,14 @@ class TestFirstStart:
         driver.join(4)
 
         assert driver.proceeds_at() == 3
-        assert not driver.actions(events.Waiting)
+        assert not driver.actions(outputs.Waiting)
 
     def test_waits_for_all_devices_and_says_so(self) -> None:
         driver = Driver(tolerate=1, connected=range(4))
 
         assert driver.wait(1000) is None
-        assert driver.times(events.Waiting)[:3] == [10, 20, 30]
-        assert driver.actions(events.Waiting)[0].devices == [4]
+        assert driver.times(outputs.Waiting)[:3] == [10, 20, 30]
+        assert driver.actions(outputs.Waiting)[0].devices == [4]
         assert advice(driver) == "to start with fewer devices, set [devices] quorum"
 
     @pytest.mark.parametrize("budget", [0.0, 1.0, 9.0])
@@ -90,10 +90,10 @@ class TestFirstStart:
 
     def test_does_not_wait_for_an_excluded_device(self) -> None:
         driver = Driver(tolerate=2, connected=range(4))
-        driver.handle(events.Revoked(3, "revoked"))
+        driver.handle(inputs.Revoked(3, "revoked"))
         assert driver.wait(5) is None
 
-        driver.handle(events.Revoked(4, "revoked"))
+        driver.handle(inputs.Revoked(4, "revoked"))
 
         assert driver.proceeds_at() == 5
 
@@ -101,7 +101,7 @@ class TestFirstStart:
     def test_follows_a_quorum_after_one_deadline(self, keys: dict[str, Any], seconds: int) -> None:
         driver = Driver(quorum=3, connected=range(2), **keys)
         assert driver.wait(25) is None
-        assert driver.times(events.Waiting)[0] == seconds
+        assert driver.times(outputs.Waiting)[0] == seconds
         assert advice(driver) == "the run starts once 3 devices are connected"
 
         driver.join(2)
@@ -167,7 +167,7 @@ class TestResume:
 
     def test_counts_an_absent_and_excluded_device_once(self) -> None:
         driver = Driver(7, tolerate=2, connected=range(5), was_absent={6})
-        driver.handle(events.Revoked(6, "revoked"))
+        driver.handle(inputs.Revoked(6, "revoked"))
 
         # Device 5 is still missing, so the resumed run waits for 60 s.
         assert driver.proceeds_at() == 60

@@ -5,7 +5,7 @@ import math
 import pytest
 from support.coordinator_driver import Driver
 
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs, outputs
 
 
 class TestGracePeriod:
@@ -69,7 +69,7 @@ class TestDelayReports:
         driver.proceeds_at()
 
         # Device 6 is awaited until its 60 s of silence are over.
-        assert driver.actions(events.Delayed) == [events.Delayed([6], seconds=60, others_s=0)]
+        assert driver.actions(outputs.Delayed) == [outputs.Delayed([6], seconds=60, others_s=0)]
 
     def test_name_a_slow_device_whenever_its_delay_has_doubled(self) -> None:
         driver = Driver(tolerate=1)
@@ -77,19 +77,19 @@ class TestDelayReports:
             driver.play([1, 1, 6, 1, 1])
 
         # Each round adds a delay of 5 s to the others' 1 s. Reports start at a delay of 10 s.
-        assert driver.actions(events.Delayed) == [
-            events.Delayed([2], seconds=10, others_s=2),
-            events.Delayed([2], seconds=20, others_s=4),
-            events.Delayed([2], seconds=40, others_s=8),
+        assert driver.actions(outputs.Delayed) == [
+            outputs.Delayed([2], seconds=10, others_s=2),
+            outputs.Delayed([2], seconds=20, others_s=4),
+            outputs.Delayed([2], seconds=40, others_s=8),
         ]
-        assert driver.coordinator.delays() == events.Delayed([2], seconds=45, others_s=9)
+        assert driver.coordinator.delays() == outputs.Delayed([2], seconds=45, others_s=9)
 
     def test_charge_each_device_until_its_own_reply(self) -> None:
         driver = Driver(7, tolerate=2)
 
         driver.play([3, 31, 1, 1, 1, 1, 1])
 
-        assert driver.coordinator.delays() == events.Delayed([1], seconds=30, others_s=1)
+        assert driver.coordinator.delays() == outputs.Delayed([1], seconds=30, others_s=1)
 
     def test_charge_a_silent_device_until_the_round_closes(self) -> None:
         driver = Driver(tolerate=1)
@@ -97,7 +97,7 @@ class TestDelayReports:
         driver.play([math.inf, 1, 1, 1, 1])
 
         # The round closes after 60 s of silence, of which the others needed 1 s.
-        assert driver.actions(events.Delayed) == [events.Delayed([0], seconds=59, others_s=1)]
+        assert driver.actions(outputs.Delayed) == [outputs.Delayed([0], seconds=59, others_s=1)]
 
     @pytest.mark.parametrize(("slow_s", "others_s"), [(10.5, 1), (39, 20)])
     def test_omit_a_short_delay(self, slow_s: float, others_s: float) -> None:
@@ -105,7 +105,7 @@ class TestDelayReports:
 
         driver.play([slow_s, *[others_s] * 4])
 
-        assert not driver.actions(events.Delayed)
+        assert not driver.actions(outputs.Delayed)
         assert driver.coordinator.delays() is None
 
     def test_charge_a_round_once_even_if_the_driver_ticks_again(self) -> None:
@@ -114,13 +114,13 @@ class TestDelayReports:
         driver.wait(20)
         driver.reply(0)
 
-        assert driver.handle(events.Tick()) == [events.Delayed([0], 20, 0), events.MayClose()]
-        assert driver.handle(events.Tick()) == [events.MayClose()]
+        assert driver.handle(inputs.Tick()) == [outputs.Delayed([0], 20, 0), outputs.MayClose()]
+        assert driver.handle(inputs.Tick()) == [outputs.MayClose()]
 
     def test_state_the_longest_delay_of_several_devices(self) -> None:
         driver = Driver(7, tolerate=2)
 
         driver.play([0, 0, 0, 25, 0, 10, 0])
 
-        assert driver.actions(events.Delayed) == [events.Delayed([3, 5], 25, 0)]
-        assert driver.coordinator.delays() == events.Delayed([3, 5], 25, 0)
+        assert driver.actions(outputs.Delayed) == [outputs.Delayed([3, 5], 25, 0)]
+        assert driver.coordinator.delays() == outputs.Delayed([3, 5], 25, 0)

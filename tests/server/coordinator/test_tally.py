@@ -9,7 +9,7 @@ from support.coordinator_driver import TRIM_ONE, Driver
 from support.samples import small
 
 from comlad.errors import ErrorCode, RoundError
-from comlad_server.coordinator import Tally, TallyPolicy, TooFew, events
+from comlad_server.coordinator import Tally, TallyPolicy, TooFew, inputs, outputs
 
 
 def five(**devices: Any) -> Driver:
@@ -36,7 +36,7 @@ def shortfall(driver: Driver) -> RoundError | None:
     """The error with which the open round ends the run; None if the round closes."""
     decision = driver.wait()
     assert decision is not None
-    return decision.error if isinstance(decision, events.Stop) else None
+    return decision.error if isinstance(decision, outputs.Stop) else None
 
 
 class TestF:
@@ -60,7 +60,7 @@ class TestF:
         assert replied(ten(missing="fault"), 8, 1).tally().f == 1
 
         driver = ten(missing="fault")
-        driver.handle(events.Banned(0, "failed an audit", 0))
+        driver.handle(inputs.Banned(0, "failed an audit", 0))
         # f = 3, minus one banned and one missing device.
         assert replied(driver, 8).tally().f == 1
 
@@ -71,16 +71,16 @@ class TestF:
 
     def test_is_lowered_once_by_every_excluded_device(self) -> None:
         driver = ten()
-        driver.handle(events.Banned(0, "failed an audit", 0))
-        driver.handle(events.Revoked(0, "revoked"))
-        driver.handle(events.Revoked(1, "revoked"))
+        driver.handle(inputs.Banned(0, "failed an audit", 0))
+        driver.handle(inputs.Revoked(0, "revoked"))
+        driver.handle(inputs.Revoked(1, "revoked"))
 
         # f = 3, minus devices 0 and 1.
         assert replied(driver, 8).close() == Tally(tuple(range(2, 10)), 1)
 
     def test_is_lowered_by_excluded_devices_that_were_not_drawn(self) -> None:
         driver = ten(per_round=9)
-        driver.handle(events.Banned(4, "failed an audit", 0))
+        driver.handle(inputs.Banned(4, "failed an audit", 0))
         driver.round = 1
 
         # f = 3, minus the banned device.
@@ -131,7 +131,7 @@ class TestShortfall:
 
     def test_includes_the_first_rejection_but_no_exclusion(self) -> None:
         driver = five()
-        driver.handle(events.Revoked(0, "revoked"))
+        driver.handle(inputs.Revoked(0, "revoked"))
 
         reason = str(shortfall(replied(driver, 0, 4)))
 
@@ -147,7 +147,7 @@ class TestShortfall:
         self, accepted: int, is_enough: bool
     ) -> None:
         driver = five(quorum=5)
-        driver.handle(events.Banned(0, "failed an audit", 0))
+        driver.handle(inputs.Banned(0, "failed an audit", 0))
 
         assert (shortfall(replied(driver, accepted)) is None) == is_enough
 
@@ -200,7 +200,7 @@ SAMPLES = (30, 25, 20, 15, 10)
 def weighted(samples: Iterable[int] = SAMPLES, **keys: Any) -> Driver:
     """Five devices with these claims. The largest one may be Byzantine."""
     driver = Driver(is_weighted=True, tolerate=1, cap=1.0, **keys)
-    driver.handle(events.Claimed(dict(enumerate(samples))))
+    driver.handle(inputs.Claimed(dict(enumerate(samples))))
     return driver
 
 
@@ -215,8 +215,8 @@ class TestWeights:
 
     def test_are_the_latest_claimed_sample_counts(self) -> None:
         driver = weighted((1, *SAMPLES[1:4]))
-        driver.handle(events.Claimed({0: 30, 4: 99}))
-        driver.handle(events.Claimed({4: 10}))
+        driver.handle(inputs.Claimed({0: 30, 4: 99}))
+        driver.handle(inputs.Claimed({4: 10}))
 
         weighting = driver.coordinator.weighting()
 
@@ -228,7 +228,7 @@ class TestWeights:
     def test_of_an_accepted_update_cannot_be_changed(self) -> None:
         driver = replied(weighted(), 4)
 
-        driver.handle(events.Claimed({0: 1, 4: 5}))
+        driver.handle(inputs.Claimed({0: 1, 4: 5}))
 
         assert driver.coordinator.roster.samples == {0: 30, 1: 25, 2: 20, 3: 15, 4: 5}
 
@@ -236,15 +236,15 @@ class TestWeights:
         driver = weighted(SAMPLES[:4])
         first = driver.coordinator.weighting()
 
-        driver.handle(events.Claimed({0: 30}))
+        driver.handle(inputs.Claimed({0: 30}))
         assert driver.coordinator.weighting() is first
 
-        driver.handle(events.Claimed({4: 10}))
+        driver.handle(inputs.Claimed({4: 10}))
         assert driver.coordinator.weighting() is not first
 
     def test_are_ignored_in_an_unweighted_run(self) -> None:
         driver = five()
-        driver.handle(events.Claimed(dict(enumerate(SAMPLES))))
+        driver.handle(inputs.Claimed(dict(enumerate(SAMPLES))))
 
         assert f_and_weights(replied(driver, 5)) == (1, None)
         assert not driver.coordinator.roster.samples
@@ -263,7 +263,7 @@ class TestWeights:
 
     def test_leave_no_attacker_after_a_ban(self) -> None:
         driver = weighted()
-        driver.handle(events.Banned(4, "failed an audit", 0))
+        driver.handle(inputs.Banned(4, "failed an audit", 0))
 
         assert f_and_weights(replied(driver, 4)) == (0, [30, 25, 20, 15])
 
@@ -271,14 +271,14 @@ class TestWeights:
     def test_leave_the_other_attackers_after_a_ban(self, tolerate: float, f: int) -> None:
         # The banned device had 10 of the 2 × 10, or of the 0.3 × 70, tolerated samples.
         driver = Driver(7, is_weighted=True, tolerate=tolerate, samples=[10] * 7)
-        driver.handle(events.Claimed(dict.fromkeys(range(7), 10)))
-        driver.handle(events.Banned(6, "failed an audit", 0))
+        driver.handle(inputs.Claimed(dict.fromkeys(range(7), 10)))
+        driver.handle(inputs.Banned(6, "failed an audit", 0))
 
         assert f_and_weights(replied(driver, 6)) == (f, [10] * 6)
 
     def test_use_the_f_of_a_round(self) -> None:
         driver = Driver(10, is_weighted=True, tolerate=3, per_round=5)
-        driver.handle(events.Claimed(dict.fromkeys(range(10), 10)))
+        driver.handle(inputs.Claimed(dict.fromkeys(range(10), 10)))
 
         assert f_and_weights(replied(driver, 5)) == (20, [10] * 5)  # two of five devices
 
@@ -293,19 +293,19 @@ class TestWeights:
 
     def test_forget_the_false_count_of_a_revoked_device(self) -> None:
         driver = weighted((20, 20, 20, 20, 1000))
-        driver.handle(events.Revoked(4, "revoked"))
+        driver.handle(inputs.Revoked(4, "revoked"))
 
         assert f_and_weights(replied(driver, 4)) == (0, [20] * 4)
 
     def test_are_capped_so_that_one_claim_cannot_stop_the_run(self) -> None:
         driver = Driver(is_weighted=True, tolerate=1)
-        driver.handle(events.Claimed({0: 300, 1: 300, 2: 300, 3: 300, 4: 1200}))
+        driver.handle(inputs.Claimed({0: 300, 1: 300, 2: 300, 3: 300, 4: 1200}))
 
         assert shortfall(replied(driver, 4)) is None
 
     def test_are_capped_in_each_draw_so_that_silence_cannot_skip_the_round(self) -> None:
         driver = Driver(20, is_weighted=True, tolerate=1, per_round=5, connected=range(5))
-        driver.handle(events.Claimed(dict.fromkeys(range(20), 300) | {4: 10**6}))
+        driver.handle(inputs.Claimed(dict.fromkeys(range(20), 300) | {4: 10**6}))
 
         # The cap is 1/(3f + 1) of the drawn weight: 400 of 4 * 300 + 400.
         assert f_and_weights(replied(driver, 4)) == (400, [300] * 4)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from support.coordinator_driver import DAY_S, Driver
 
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs, outputs
 
 NEEDS_DEVICE_2 = pytest.mark.parametrize(
     "settings",
@@ -62,7 +62,7 @@ def test_a_notice_follows_a_change_of_the_missing_devices() -> None:
     driver.reply(1)
     driver.wait(60)
 
-    assert [notice.devices for notice in driver.actions(events.Paused)][-2:] == [[1, 2], [2]]
+    assert [notice.devices for notice in driver.actions(outputs.Paused)][-2:] == [[1, 2], [2]]
 
 
 def test_a_skip_at_one_device_does_not_use_up_the_round_of_an_absent_device() -> None:
@@ -82,7 +82,7 @@ def test_a_skip_at_one_device_does_not_use_up_the_round_of_an_absent_device() ->
 def test_waits_for_the_restart_of_a_script_whose_device_has_sent_an_empty_reply() -> None:
     driver = Driver(3, too_few="wait", always_await=[2]).open()
     driver.reply(0, 1)
-    driver.handle(events.Replied([(2,)]))
+    driver.handle(inputs.Replied([(2,)]))
     driver.leave(2)
 
     assert driver.wait() is None
@@ -119,7 +119,7 @@ def test_a_first_start_waits_for_the_device(settings: dict[str, Any]) -> None:
     driver = Driver(3, connected=[0, 1], too_few="wait", **settings)
 
     assert driver.wait() is None
-    assert 0 < len(driver.actions(events.Waiting)) < 35
+    assert 0 < len(driver.actions(outputs.Waiting)) < 35
     driver.join(2)
 
     assert driver.proceeds_at(0) == DAY_S
@@ -142,9 +142,9 @@ def test_the_devices_of_a_resumed_run_need_not_be_connected_together() -> None:
 def final_wait(**settings: Any) -> Driver:
     """The wait for the final model, which device 2 has asked for before it left."""
     driver = Driver(3, too_few="wait", **settings)
-    driver.handle(events.Joined((2,), wants_model=True))
+    driver.handle(inputs.Joined((2,), wants_model=True))
     driver.leave(2)
-    driver.handle(events.Published())
+    driver.handle(inputs.Published())
     return driver
 
 
@@ -153,8 +153,8 @@ def test_the_final_model_waits_for_the_device(settings: dict[str, Any]) -> None:
     driver = final_wait(**settings)
 
     assert driver.proceeds_at() == math.inf
-    assert len(driver.actions(events.Delivering)) < 35
-    driver.handle(events.Confirmed((2,)))
+    assert len(driver.actions(outputs.Delivering)) < 35
+    driver.handle(inputs.Confirmed((2,)))
 
     assert driver.proceeds_at(0) == DAY_S
 
@@ -162,7 +162,7 @@ def test_the_final_model_waits_for_the_device(settings: dict[str, Any]) -> None:
 def test_the_final_model_does_not_wait_for_a_revoked_device() -> None:
     driver = final_wait(quorum=3)
 
-    driver.handle(events.Revoked(2, "stolen"))
+    driver.handle(inputs.Revoked(2, "stolen"))
 
     # Only the 5 s that any device has to reconnect remain.
     assert driver.proceeds_at() == 5

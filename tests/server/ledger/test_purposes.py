@@ -12,7 +12,7 @@ from comlad.experiment import read_experiment
 from comlad.system.tcp import TcpCounter, TcpInfo
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import split_message
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.ledger import ByteCount, Direction, DownloadPurposes, Purpose
 from comlad_server.ledger._meter import Meter
 from comlad_server.session import OpenRound, Session
@@ -75,9 +75,9 @@ def test_an_uncompressed_first_update_is_setup(tmp_path: Path) -> None:
 
 def open_round(dimension: int) -> OpenRound:
     session = Session(linear(dimension))
-    session.coordinator.handle(events.Ready([(0,), (1, 2)]))
+    session.coordinator.handle(inputs.Ready([(0,), (1, 2)]))
     opened = session.open_round()
-    session.coordinator.handle(events.Planned())
+    session.coordinator.handle(inputs.Planned())
     return opened
 
 

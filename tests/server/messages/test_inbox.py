@@ -28,7 +28,7 @@ from comlad.problems import PROBLEMS
 from comlad.rounds import LastAccepted, RoundPlan
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import as_field
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.ledger import ByteCount, Direction
 from comlad_server.messages import Inbox, reply_bound
 from comlad_server.messages._inbox import plan_bound
@@ -67,10 +67,10 @@ def test_refuses_a_reply_to_a_round_that_a_busy_process_was_not_sent() -> None:
     prepared = small()
     plan = replace(first_plan(prepared), round=1)
     coordinator = prepared.coordinator()
-    coordinator.handle(events.Ready([(3,)]))
+    coordinator.handle(inputs.Ready([(3,)]))
     for round in range(2):
         coordinator.open(round)
-        coordinator.handle(events.Planned())
+        coordinator.handle(inputs.Planned())
     inbox = Inbox(Replies(prepared.method, plan, coordinator), ByteCount(5))
 
     rejection = reject(inbox, (3,), reply_of(prepared, plan, (3,)))
@@ -79,7 +79,7 @@ def test_refuses_a_reply_to_a_round_that_a_busy_process_was_not_sent() -> None:
     assert 3 in inbox.replies.cohort.missing
 
 
-BAN = events.Banned(3, "caught", first_round=0, is_provisional=True)
+BAN = inputs.Banned(3, "caught", first_round=0, is_provisional=True)
 
 
 @pytest.mark.parametrize(
@@ -87,18 +87,18 @@ BAN = events.Banned(3, "caught", first_round=0, is_provisional=True)
     [([], 1), ([BAN], 1), ([BAN, replace(BAN, device=4)], 0)],
 )
 def test_a_late_reply_is_not_a_fault_if_sanctions_have_ended_the_wait(
-    sanctions: list[events.Event], strays: int
+    sanctions: list[inputs.Input], strays: int
 ) -> None:
     prepared = small()
     plan = first_plan(prepared)
     coordinator = prepared.coordinator()
-    coordinator.handle(events.Ready([(3, 4)]))
+    coordinator.handle(inputs.Ready([(3, 4)]))
     coordinator.open(0)
-    coordinator.handle(events.Planned())
+    coordinator.handle(inputs.Planned())
     for sanction in sanctions:
         coordinator.handle(sanction)
     coordinator.open(1)
-    coordinator.handle(events.Planned())
+    coordinator.handle(inputs.Planned())
     inbox = Inbox(Replies(prepared.method, replace(plan, round=1), coordinator), ByteCount(5))
     late_reply = reply_of(prepared, plan, (3, 4))
 

@@ -5,7 +5,7 @@ import pytest
 from support.samples import small
 
 from comlad.errors import ConfigError, MessageError
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.records import Participation, read_participation
 from comlad_server.session import RoundClaims, Session
 
@@ -65,7 +65,7 @@ def test_is_read_from_the_record_of_a_round() -> None:
     session = Session(small())
     opened = session.open_round()
     opened.replies.reject(3, MessageError("malformed"))
-    session.coordinator.handle(events.Recovered(2))
+    session.coordinator.handle(inputs.Recovered(2))
     claims = RoundClaims(samples={0: 40, 2: 50}, held_out={2: 10})
     record = session.progress.record(session.close_round(opened, claims))
 

@@ -24,7 +24,7 @@ from support.samples import (
 from comlad.algorithms.compression import COMPRESSORS, Attachments, Buffer, Payload
 from comlad.errors import MessageError, Status
 from comlad.rounds import LastAccepted, ServerState
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.hooks import RoundHook
 from comlad_server.rounds import Replies, plan_round
 from comlad_server.setup import PreparedRun
@@ -196,7 +196,7 @@ class TestBatches:
 
     def test_ignore_one_reply_of_an_excluded_device(self) -> None:
         replies = first_replies(small())
-        replies.coordinator.handle(events.Excluded(2, "banned"))
+        replies.coordinator.handle(inputs.Excluded(2, "banned"))
 
         errors = replies.accept_all([part(2), part(0), part(2)])
 
@@ -239,7 +239,7 @@ class TestBatches:
         prepared = small()
         signed = Attachments(samples=7)
         coordinator = first_replies(prepared).coordinator
-        replies = Replies(prepared.method, first_plan(prepared), coordinator, [Signed()])
+        replies = Replies(prepared.method, first_plan(prepared), coordinator, [Signed().received])
 
         errors = replies.accept_all([part(0), part(0), part(1)], [Attachments(), signed, signed])
 

@@ -23,7 +23,7 @@ from comlad.errors import ErrorCode
 from comlad.experiment import as_control, read_experiment
 from comlad.rounds import ServerState
 from comlad_server.advice import experiment_warnings
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.rounds import RoundOutcome, plan_round
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, prepare
@@ -145,7 +145,7 @@ def test_the_latest_claim_counts_after_a_resume() -> None:
     for samples, values in ((SAMPLES, [1] * 5), ((1, 1, 1, 1, 96), [0, 0, 0, 0, 100])):
         session = Session(prepared, snapshot)
         opened = session.open_round()
-        session.coordinator.handle(events.Claimed(dict(enumerate(samples))))
+        session.coordinator.handle(inputs.Claimed(dict(enumerate(samples))))
         for device, value in enumerate(values):
             opened.replies.accept(device, np.full(SIZE, -1.0 * value).tobytes(), b"")
         session.progress.record(session.close_round(opened))
@@ -158,7 +158,7 @@ def test_a_claim_does_not_replace_a_count_that_the_server_has_measured() -> None
     problem = DIGITS | {"sizes": SAMPLES}
     coordinator = weighted("mean", problem=problem).coordinator()
 
-    coordinator.handle(events.Claimed({4: 10**6}))
+    coordinator.handle(inputs.Claimed({4: 10**6}))
 
     assert tuple(coordinator.roster.samples.values()) == SAMPLES
 

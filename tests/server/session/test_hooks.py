@@ -12,7 +12,7 @@ from comlad.algorithms.compression import Attachments, Buffer
 from comlad.errors import MessageError
 from comlad.rounds import RoundPlan, ServerState
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.coordinator import Cohort, Coordinator, events
+from comlad_server.coordinator import Cohort, Coordinator, inputs
 from comlad_server.hooks import HookContext, HookState, RoundHook
 from comlad_server.records import RoundRecord
 from comlad_server.session import Snapshot
@@ -33,7 +33,7 @@ class Watchdog(RoundHook):
             self.ban(device)
 
     def ban(self, device: int) -> None:
-        self.coordinator.handle(events.Banned(device, "too far", first_round=3))
+        self.coordinator.handle(inputs.Banned(device, "too far", first_round=3))
 
     @property
     def rounds(self) -> int:

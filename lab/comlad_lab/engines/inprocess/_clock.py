@@ -18,7 +18,7 @@ from comlad_lab.engines.inprocess._arrivals import UNRECORDED, ArrivalSource, ma
 from comlad_lab.engines.inprocess._processes import SimulatedProcesses
 from comlad_lab.engines.inprocess._timeline import Delivery, Timeline
 from comlad_lab.engines.processing import DeviceSeconds, device_seconds
-from comlad_server.coordinator import SILENCE_S, Coordinator, Process, events
+from comlad_server.coordinator import SILENCE_S, Coordinator, Process, inputs, outputs
 from comlad_server.hooks import Workload
 from comlad_server.records import Participation
 from comlad_server.stages import Method
@@ -85,7 +85,7 @@ class SimulatedClock(ArrivalSource):
         if self._withholding and coordinator.devices.wait_budget is not None:
             self._deliver_withheld(network)
         # Attackers that are still withholding have missed the round, and send empty replies.
-        coordinator.handle(events.Replied(self._withholding), self.now)
+        coordinator.handle(inputs.Replied(self._withholding), self.now)
         self._withholding = []
 
     def charge_gradients(self, count: float, workload: Workload) -> None:
@@ -146,7 +146,7 @@ class SimulatedClock(ArrivalSource):
                 self._disconnect(process, coordinator)
 
         present = [process for process in self._processes if process not in self._absent]
-        coordinator.handle(events.Ready(present, resumes="reply"), self.now)
+        coordinator.handle(inputs.Ready(present, resumes="reply"), self.now)
         # Let the coordinator see the start of the run before any scheduled absence begins.
         may_proceed(coordinator, self.now)
 
@@ -164,11 +164,11 @@ class SimulatedClock(ArrivalSource):
             self._banned.remove(process)
             self._processes.append(process)
             if process not in self._absent:
-                coordinator.handle(events.Ready([process]), self.now)
+                coordinator.handle(inputs.Ready([process]), self.now)
 
     def _disconnect(self, process: Process, coordinator: Coordinator) -> None:
         self._timeline.cancel(process, self.now)
-        coordinator.handle(events.Dismissed(process), self.now)
+        coordinator.handle(inputs.Dismissed(process), self.now)
 
     def _advance(self, network: SimulatedProcesses) -> None:
         """Move on to the next moment at which something happens, and pass on its events."""
@@ -320,23 +320,23 @@ class SimulatedClock(ArrivalSource):
         for process, activity in self._timeline.activities(self.now).items():
             if activity.remaining_bytes == math.inf:  # its link has failed for good
                 self._timeline.cancel(process, self.now)
-                coordinator.handle(events.Left(process), self.now)
+                coordinator.handle(inputs.Left(process), self.now)
                 continue
             # The first measurement of an exchange cannot show that its link carries data.
             previous_bytes = self._remaining_bytes.get(process, activity.remaining_bytes)
             has_transferred = activity.remaining_bytes != previous_bytes
             self._remaining_bytes[process] = activity.remaining_bytes
             if activity.is_computing or has_transferred:
-                coordinator.handle(events.Active(process), self.now)
+                coordinator.handle(inputs.Active(process), self.now)
 
-    def _update_absences(self, coordinator: Coordinator, round: int) -> list[events.Action]:
+    def _update_absences(self, coordinator: Coordinator, round: int) -> list[outputs.Action]:
         """Let processes leave or return if that is due, and return the resulting actions."""
         self._absence_change_count += 1
         if self.now == math.inf or self._absence_change_count > _MAX_ABSENCE_CHANGES:
             reason = "too few devices are ever present for long enough; check their absences"
             raise RoundError(f"round {round}: {reason}", code="too-few-replies")
 
-        actions: list[events.Action] = []
+        actions: list[outputs.Action] = []
         self._next_absence_change = math.inf
         for process in self._processes:
             absences = self._fleet.computers[process[0]].absences
@@ -351,9 +351,9 @@ class SimulatedClock(ArrivalSource):
                 self._absent.add(process)
                 self._timeline.cancel(process, self.now)
                 self._withholding = [other for other in self._withholding if other != process]
-                coordinator.handle(events.Left(process), self.now)
+                coordinator.handle(inputs.Left(process), self.now)
             elif not is_absent and process in self._absent:
                 self._absent.remove(process)
-                coordinator.handle(events.Joined(process), self.now)
-                actions += coordinator.handle(events.Ready([process]), self.now)
+                coordinator.handle(inputs.Joined(process), self.now)
+                actions += coordinator.handle(inputs.Ready([process]), self.now)
         return actions

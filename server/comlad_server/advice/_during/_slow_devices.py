@@ -7,7 +7,7 @@ from collections.abc import Set
 from comlad.errors import Notice
 from comlad.rounds import Devices
 from comlad.wire import readable_bytes
-from comlad_server.coordinator import events
+from comlad_server.coordinator import outputs
 from comlad_server.events import format_devices
 from comlad_server.events.measurements import LateReplyArrived, ReplyOverdue
 from comlad_server.records import Totals
@@ -60,7 +60,7 @@ class SlowDevices:
         text = f"{subject}: {self._deadline_advice(reply)}"
         return [Notice("reply-after-deadline", text, devices=tuple(process))]
 
-    def describe_delay(self, delayed: events.Delayed) -> Notice:
+    def describe_delay(self, delayed: outputs.Delayed) -> Notice:
         """Name the devices that make the run slow, and the setting that limits their effect.
 
         Warns:

@@ -12,7 +12,7 @@ from comlad.errors import ConfigError, MessageError
 from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import ServerState
-from comlad_server.coordinator import Coordinator, events
+from comlad_server.coordinator import Coordinator, inputs
 from comlad_server.hooks import HookContext, RoundHook
 from comlad_server.records import Participation
 from comlad_server.setup._loaded import Feature, Hooks
@@ -78,7 +78,7 @@ class _SampleCounts(RoundHook):
             reason = f"the reply must state its number of samples, {SAMPLE_COUNT_REQUIREMENT}"
             raise MessageError(reason, key="samples")
         count = self._replayed.get(device, attached.samples)
-        self._coordinator.handle(events.Claimed({device: count}))
+        self._coordinator.handle(inputs.Claimed({device: count}))
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         self._recorded = self._coordinator.roster.samples

@@ -14,7 +14,7 @@ from comlad.rounds import Assignment, StateHistory, device_messages, process_gro
 from comlad.wire import decode_welcome, encode_dataset, parse_response, reply_messages
 from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.coordinator import events
+from comlad_server.coordinator import inputs
 from comlad_server.ledger import Direction, DownloadPurposes, OutgoingMessage
 from comlad_server.messages import encode_welcome, is_empty_reply
 from comlad_server.records import Participation
@@ -158,7 +158,7 @@ def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
         *(Process(prepared, group, byzantine=False) for group in honest),
         *(Process(prepared, group, byzantine=True) for group in byzantine),
     ]
-    session.coordinator.handle(events.Ready([process.devices for process in processes]))
+    session.coordinator.handle(inputs.Ready([process.devices for process in processes]))
 
     for away in participation:
         simulated = simulation.run_round()

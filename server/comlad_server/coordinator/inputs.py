@@ -1,21 +1,20 @@
-"""The events that a driver passes to the coordinator, and the actions that it gets back.
+"""The inputs that a driver passes to the coordinator; `outputs.py` has the answers.
 
-An event states a fact and never a decision: a process has joined, a reply was invalid, time has
-passed. An action is something that only the driver can do, such as sending or logging.
+An input states a fact and never a decision: a process has joined, or time has passed.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from comlad.errors import ErrorCode, RoundError
+from comlad.errors import ErrorCode
 from comlad_server.coordinator._membership import Membership
 
 # A device process is identified by the ids of its devices, which share one stream.
 Process = tuple[int, ...]
 
 
-# Events from the connections.
+# Inputs from the connections.
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +74,7 @@ class Declined:
 class Replied:
     """Processes have sent the last message of their reply, which may be empty or too late.
 
-    The driver must first pass the `Accepted` and `Rejected` events for the updates in the reply.
+    The driver must first pass the `Accepted` and `Rejected` inputs for the updates in the reply.
 
     Attributes:
         has_parts: The message was not empty, so a further one may follow even if it was refused.
@@ -92,7 +91,7 @@ class Confirmed:
     process: Process
 
 
-# Events from the validation of replies.
+# Inputs from the validation of replies.
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +136,7 @@ class Claimed:
     samples: Mapping[int, int]
 
 
-# Events from audits, certificates and replays.
+# Inputs from audits, certificates and replays.
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +152,7 @@ class Banned:
     """A device is excluded for the rest of the run, including the open round.
 
     While the ban is provisional, the device may stay connected, so that it can return if it is
-    `Cleared`. A second event makes the ban final.
+    `Cleared`. A second fact makes the ban final.
     """
 
     device: int
@@ -184,7 +183,7 @@ class MembershipChanged:
     membership: Membership
 
 
-# Events from the driver's loop.
+# Inputs from the driver's loop.
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,10 +203,10 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """The driver is free to open or close a round. No other event leads to these decisions."""
+    """The driver is free to open or close a round. No other fact leads to these decisions."""
 
 
-Event = (
+Input = (
     Joined
     | Ready
     | Left
@@ -230,131 +229,3 @@ Event = (
     | Published
     | Tick
 )
-
-
-# Actions on the connections.
-
-
-@dataclass(frozen=True, slots=True)
-class Send:
-    """Send the open round to these processes."""
-
-    processes: Sequence[Process]
-
-
-@dataclass(frozen=True, slots=True)
-class OfferResume:
-    """Tell a process that has just joined that it may continue its interrupted round."""
-
-    process: Process
-
-
-@dataclass(frozen=True, slots=True)
-class Resume:
-    """Continue the transfer that a process has asked for in `Ready`."""
-
-    process: Process
-
-
-@dataclass(frozen=True, slots=True)
-class Abandon:
-    """Discard the incomplete transfers of a process."""
-
-    process: Process
-
-
-# Decisions, which only a `Tick` returns.
-
-
-@dataclass(frozen=True, slots=True)
-class MayOpen:
-    """Call `Coordinator.open`."""
-
-
-@dataclass(frozen=True, slots=True)
-class MayClose:
-    """Call `Coordinator.close`."""
-
-
-@dataclass(frozen=True, slots=True)
-class MayFinish:
-    """Stop waiting for devices to confirm the final model."""
-
-
-@dataclass(frozen=True, slots=True)
-class Stop:
-    """End the run. The open round is lost, and all earlier rounds are kept."""
-
-    error: RoundError
-
-
-# Notices for the log.
-
-
-@dataclass(frozen=True, slots=True)
-class Waiting:
-    """The run cannot start or continue until more of these devices connect."""
-
-    devices: list[int]
-    advice: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class StillWaiting:
-    """A round has been open for `seconds`, and these devices have not replied."""
-
-    round: int
-    devices: list[int]
-    seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class DeadlineMissed:
-    """These devices have missed the deadline or fallen silent, `seconds` after the broadcast."""
-
-    round: int
-    devices: list[int]
-    seconds: float
-    overdue: list[Process]  # the awaited processes that still owe their reply
-
-
-@dataclass(frozen=True, slots=True)
-class Extended:
-    """A round has too few replies at its deadline, and stays open for the missing `devices`."""
-
-    round: int
-    devices: list[int]
-    reason: str
-    repeats_left: int  # the number of further such notices before the round is given up
-    may_be_skipped: bool  # whether the round is then skipped; otherwise the run stops
-
-
-@dataclass(frozen=True, slots=True)
-class Paused:
-    """A round has had too few replies for `seconds`, and waits for `devices` without limit."""
-
-    round: int
-    devices: list[int]
-    reason: str
-    seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class Delayed:
-    """Waiting for these devices has cost `seconds` so far, and the others needed `others_s`."""
-
-    devices: list[int]
-    seconds: float
-    others_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class Delivering:
-    """The run waits for these devices to confirm the final model."""
-
-    devices: list[int]
-
-
-Notice = Waiting | StillWaiting | DeadlineMissed | Extended | Paused | Delayed | Delivering
-Decision = MayOpen | MayClose | MayFinish | Stop
-Action = Send | OfferResume | Resume | Abandon | Decision | Notice
