@@ -1,5 +1,7 @@
+import re
 from pathlib import Path
 
+import numpy as np
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.descriptor_pool import Default, DescriptorPool
@@ -8,6 +10,7 @@ from grpc_tools import protoc  # type: ignore[import-untyped]
 import comlad.v1.dataset_pb2
 import comlad.v1.training_pb2
 import comlad.v1.watch_pb2  # noqa: F401
+from comlad.algorithms.compression import TopK
 
 PROTOS = Path(__file__).parents[3] / "proto"
 NAMES = sorted(str(path.relative_to(PROTOS)) for path in PROTOS.rglob("*.proto"))
@@ -48,3 +51,18 @@ def test_were_generated_from_all_files() -> None:
         "comlad/v1/training.proto",
         "comlad/v1/watch.proto",
     ]
+
+
+def test_the_example_of_a_sparse_update_decodes_to_its_vector() -> None:
+    text = (PROTOS / "comlad/v1/training.proto").read_text("utf-8")
+    example = re.search(r"vector +(.+)\n// +values +(.+)\n// +indices +(.+?) +\(", text)
+    assert example is not None
+    vector = np.array(example[1].split(), float)
+
+    compressor = TopK(keep=3, dtype="float32")
+    payload = compressor.read(
+        bytes.fromhex(example[2]), bytes.fromhex(example[3]), len(vector), None
+    )
+
+    np.testing.assert_array_equal(payload.indices, np.flatnonzero(vector))
+    np.testing.assert_array_equal(payload.values, vector[vector != 0])
