@@ -67,7 +67,6 @@ TOPICS = {
     "Security and audits": [
         "comlad_server/security/",
         "comlad_server/events/defense",
-        "comlad_server/event_loop/_audits",
         "comlad_device/connection/diagnosis",
         "comlad_device/storage/invitations",
         "comlad_deploy/keys/",
