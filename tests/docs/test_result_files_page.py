@@ -1,22 +1,29 @@
-"""The reference page lists exactly the fields of `Summary`, which include the devices' claims."""
+"""The reference page lists exactly the fields of summary.json and rounds.jsonl."""
 
 import re
 from pathlib import Path
 
+import pytest
+from msgspec import Struct
+
 from comlad_server.records import DeviceClaims, Summary
 from comlad_server.records._device_record import Claims
+from comlad_server.records._round_line import RoundLine
 
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_reference_page_lists_every_field() -> None:
+@pytest.mark.parametrize(
+    ("file", "record"), [("summary.json", Summary), ("rounds.jsonl", RoundLine)]
+)
+def test_the_reference_page_lists_every_field(file: str, record: type[Struct]) -> None:
     page = (ROOT / "docs/reference/result-files.md").read_text("utf-8")
-    section = page.partition("\n## summary.json\n")[2].partition("\n#")[0]
+    section = page.partition(f"\n## {file}\n")[2].partition("\n#")[0]
     first_cells = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)
 
     documented = re.findall(r"`(\w+)`", " ".join(first_cells))
 
-    assert sorted(documented) == sorted(Summary.__struct_fields__)
+    assert sorted(documented) == sorted(record.__struct_fields__)
 
 
 def test_the_summary_has_a_field_for_every_claim() -> None:

@@ -22,7 +22,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad_server.coordinator import inputs
 from comlad_server.ledger import ByteCount
 from comlad_server.messages import Inbox
-from comlad_server.rounds import Replies, RoundOutcome, close_round, plan_round
+from comlad_server.rounds import Replies, RoundOutcome, aggregate_and_step, plan_round
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.stages import LazyVectors, MaskedVectors, RoundAggregator, SparseVectors
 from support.overrides import with_assignments
@@ -261,7 +261,9 @@ def close_with(
     for device in sorted(replies.cohort.missing)[:rejected]:
         replies.coordinator.handle(inputs.Rejected(device, "malformed"))
     replies.coordinator.handle(inputs.Claimed(samples or {}))
-    return close_round(state, replies, replies.coordinator.close(), measure_distances=measure)
+    return aggregate_and_step(
+        state, replies, replies.coordinator.close(), measure_distances=measure
+    )
 
 
 def name_of(table: Mapping[str, Any]) -> str:

@@ -124,7 +124,7 @@ class Dispatcher:
         """Count the participants' TCP and link bytes since the last call."""
         self._traffic_counter.count(self._streams.participating(self.opened))
 
-    def close_round(self) -> None:
+    def stop_accepting(self) -> None:
         """Stop accepting replies, and charge traffic to no round until the next one opens."""
         self._traffic_counter.end_round()
         self.drop_round()

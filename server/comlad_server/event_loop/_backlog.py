@@ -109,7 +109,7 @@ class Backlog:
             return
 
         started = time.perf_counter()
-        record = self._progress.new_record(closed, reply_seconds + close_seconds)
+        record = self._progress.begin_record(closed, reply_seconds + close_seconds)
         record_seconds = time.perf_counter() - started
         phases = {"replies": reply_seconds, "close": close_seconds, "record": record_seconds}
         mismatched_builds = self._claims.take_mismatched()

@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from comlad_server.coordinator import Process
 from comlad_server.ledger._accounts import (
     DIRECTIONS,
     LAYERS,
@@ -33,7 +34,6 @@ from comlad_server.ledger._accounts import (
 )
 
 T = TypeVar("T")
-_Stream = tuple[int, ...]
 
 _SHAPE = (len(DIRECTIONS), len(LAYERS))
 _MESSAGE_LAYERS = 2  # payload and message, which are always counted
@@ -64,7 +64,7 @@ class MessageCounter(Protocol):
     def add_message(
         self,
         direction: Direction,
-        streams: Sequence[_Stream],
+        streams: Sequence[Process],
         size: int,
         payload: int = 0,
         parts: Sequence[MessagePart] = (),
@@ -74,7 +74,7 @@ class MessageCounter(Protocol):
 
     def move_upload(
         self,
-        stream: _Stream,
+        stream: Process,
         size: int,
         parts: Sequence[MessagePart],
         *,
@@ -95,7 +95,7 @@ class ByteCount:
     def add_message(
         self,
         direction: Direction,
-        streams: Sequence[_Stream],
+        streams: Sequence[Process],
         size: int,
         payload: int = 0,
         parts: Sequence[MessagePart] = (),
@@ -119,7 +119,7 @@ class ByteCount:
 
     def move_upload(
         self,
-        stream: _Stream,
+        stream: Process,
         size: int,
         parts: Sequence[MessagePart],
         *,
@@ -135,7 +135,7 @@ class ByteCount:
         self._counts[new].add_message(Direction.UP, [stream], size, 0, parts)
 
     def add_measured(
-        self, layer: Layer, devices: _Stream, up: int, down: int, purpose: Purpose = Purpose.ROUNDS
+        self, layer: Layer, devices: Process, up: int, down: int, purpose: Purpose = Purpose.ROUNDS
     ) -> None:
         """Count TCP or link bytes of a connection. If `devices` is empty, they have no device."""
         counts = self._counts[purpose]
@@ -189,11 +189,11 @@ class _Counts:
 
     def __init__(self, devices: int) -> None:
         self._by_device = np.zeros((*_SHAPE, devices), np.int64)
-        self._by_stream: dict[_Stream, NDArray[np.int64]] = defaultdict(
+        self._by_stream: dict[Process, NDArray[np.int64]] = defaultdict(
             lambda: np.zeros(_SHAPE, np.int64)
         )
 
-    def add(self, direction: Direction, layer: Layer, stream: _Stream, count: int) -> None:
+    def add(self, direction: Direction, layer: Layer, stream: Process, count: int) -> None:
         """Count bytes that the devices of a stream share."""
         if len(stream) == 1:
             self._by_device[direction, layer, stream[0]] += count
@@ -203,7 +203,7 @@ class _Counts:
     def add_message(
         self,
         direction: Direction,
-        streams: Sequence[_Stream],
+        streams: Sequence[Process],
         size: int,
         payload: int,
         parts: Sequence[MessagePart],
@@ -252,14 +252,14 @@ class _Counts:
 
 
 def group_by_message_size(
-    streams: Sequence[_Stream], sizes: Sequence[Hashable]
-) -> Sequence[Sequence[_Stream]]:
+    streams: Sequence[Process], sizes: Sequence[Hashable]
+) -> Sequence[Sequence[Process]]:
     """Group streams with equal message sizes for `add_message`; `sizes` is indexed by device."""
     has_one_size = len(set(sizes)) == 1
     if has_one_size and len(set(map(len, streams))) == 1:  # as in most rounds
         return [streams]
 
-    groups: dict[Hashable, list[_Stream]] = defaultdict(list)
+    groups: dict[Hashable, list[Process]] = defaultdict(list)
     for stream in streams:
         device_sizes = itemgetter(*stream)(sizes)
         groups[len(stream), device_sizes].append(stream)

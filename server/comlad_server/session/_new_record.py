@@ -25,7 +25,10 @@ def new_record(
     seconds: float,
     simulated_seconds: float | None,
 ) -> RoundRecord:
-    """Create the record of the last closed round, without the server's metrics.
+    """Create the record of the last closed round.
+
+    `Progress` and the server's `Backlog` add the fields that are known only later: `metrics`,
+    `stops_early`, `phases` and `mismatched_builds`.
 
     The hooks describe only that round, so call this before the next one closes.
     """

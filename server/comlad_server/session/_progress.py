@@ -191,10 +191,10 @@ class Progress:
     ) -> RoundRecord:
         """Create a round's record, evaluate the model if that is due, and update the totals.
 
-        Call this once for each round, in order. A server calls `new_record`, `evaluation` and `add`
-        separately instead, so that further rounds can close during an evaluation.
+        Call this once for each round, in order. A server calls `begin_record`, `evaluation` and
+        `add` separately instead, so that further rounds can close during an evaluation.
         """
-        record = self.new_record(closed, seconds, simulated_seconds)
+        record = self.begin_record(closed, seconds, simulated_seconds)
         if self.is_evaluation_due(closed):
             evaluate = self.evaluation(closed)
             record = structs.replace(record, metrics=evaluate())
@@ -221,10 +221,13 @@ class Progress:
         )
         return stops_by_server and self.is_evaluation_due(closed)
 
-    def new_record(
+    def begin_record(
         self, closed: ClosedRound, seconds: float, now: float | None = None
     ) -> RoundRecord:
-        """Create a round's record without metrics or models; `now` is the simulated time."""
+        """Create a round's record without metrics, and capture its state for snapshots.
+
+        The run ends with this round if a hook has failed. `now` is the simulated time.
+        """
         record = new_record(closed, self._hooks, seconds=seconds, simulated_seconds=now)
         for hook in self._hooks:
             if hook.failure is not None and self.failure is None:

@@ -59,7 +59,7 @@ def test_the_example_of_a_sparse_update_decodes_to_its_vector() -> None:
     assert example is not None
     vector = np.array(example[1].split(), float)
 
-    compressor = TopK(keep=3, dtype="float32")
+    compressor = TopK(keep=2, dtype="float32")
     payload = compressor.read(
         bytes.fromhex(example[2]), bytes.fromhex(example[3]), len(vector), None
     )

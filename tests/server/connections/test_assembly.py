@@ -108,7 +108,7 @@ def test_gives_the_state_for_the_open_plan_only() -> None:
 
     assert rejection(fetches_of(connections), stream, 3, other).key == "plan_id"
 
-    connections.dispatcher.close_round()
+    connections.dispatcher.stop_accepting()
 
     assert (
         rejection(fetches_of(connections), stream, 3, other ^ 1).status
@@ -165,7 +165,7 @@ def test_cuts_off_replies_between_rounds_unless_they_are_late(is_late: bool) -> 
     connections.streams.mark_ready(stream)
     if is_late:
         stream.rejections.round_sent()
-    connections.dispatcher.close_round()
+    connections.dispatcher.stop_accepting()
 
     with nullcontext() if is_late else raises("unexpected", error=MessageError):
         connections.receiver.receive(stream, b"")

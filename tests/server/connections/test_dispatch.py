@@ -77,7 +77,7 @@ class Server:
         session.begin_closing(self.opened)
         state = replace(session.state, round=session.state.round + 1)
         session.finish_closing(self.opened, state, RoundOutcome(skipped="no vectors"))
-        self.dispatcher.close_round()
+        self.dispatcher.stop_accepting()
         self.opened = self._open()
 
     def owed_by(self, device: int) -> ExchangeTraffic:

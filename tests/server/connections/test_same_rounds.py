@@ -52,7 +52,7 @@ class VirtualServer:
                 self._advance()
 
             closed = session.close_round(opened)
-            self._dispatcher.close_round()
+            self._dispatcher.stop_accepting()
             records.append(session.progress.record(closed, simulated_seconds=self._now))
         return records
 

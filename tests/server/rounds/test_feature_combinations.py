@@ -10,7 +10,7 @@ from comlad.config import parse_overrides
 from comlad.experiment import changed_tables
 from comlad.rounds import DeviceStates, ServerState, device_messages
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.rounds import Replies, close_round, plan_round
+from comlad_server.rounds import Replies, aggregate_and_step, plan_round
 from comlad_server.setup import PreparedRun
 
 PLAIN: dict[str, Any] = {"coding": None, "compressor": None, "attack": None}
@@ -35,7 +35,7 @@ def test_krum_withstands_a_missing_device_even_if_the_weights_are_equal(last: in
         assert payload is not None
         replies.accept(device, payload.value_bytes, payload.index_bytes)
 
-    _, outcome = close_round(ServerState(0, plan.model), replies, coordinator.close())
+    _, outcome = aggregate_and_step(ServerState(0, plan.model), replies, coordinator.close())
 
     assert outcome.skipped is None
 

@@ -19,7 +19,7 @@ from support.simulated_rounds import simulate
 from comlad.algorithms.aggregation import Aggregation, Context, Rows
 from comlad.errors import MessageError
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.rounds import close_round, plan_round
+from comlad_server.rounds import aggregate_and_step, plan_round
 from comlad_server.setup import PreparedRun
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
@@ -160,7 +160,7 @@ def test_a_round_allocates_only_the_new_model(monkeypatch: pytest.MonkeyPatch) -
         replies = replies_to(prepared, plan_round(prepared.method, state))
         for device in range(5):
             replies.accept(device, values, b"")
-        after, _ = close_round(state, replies, replies.coordinator.close())
+        after, _ = aggregate_and_step(state, replies, replies.coordinator.close())
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
