@@ -124,13 +124,18 @@ def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
     """The verdict for a restart that shows no forgotten state."""
     effect = restart.effect
     noise = restart.noise
-    harmless = "That is not a fault, but it can hide forgotten state"
     if _is_systematic(restart):
-        cause = "draws different random numbers after a restart, as with persistent_workers=True"
-        return "skipped", f"the script {cause}. {harmless}"
+        return "skipped", (
+            f"after a restart, the updates differ by {_percent(effect)}, but the script also draws "
+            "different random numbers, which can hide forgotten state. If a loader has "
+            "persistent_workers=True, check again without it"
+        )
     if noise > _MAX_NOISE:
         cause = f"is not deterministic: two restarts differ by {_percent(noise)}"
-        return "skipped", f"the script {cause}. {harmless}"
+        return (
+            "skipped",
+            f"the script {cause}. That is not a fault, but it can hide forgotten state",
+        )
     if effect > 0:
         return "ok", f"a restarted script sends the same updates, within {_percent(effect)}"
     return "ok", "a restarted script sends the same updates"

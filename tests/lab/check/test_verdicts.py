@@ -31,6 +31,7 @@ def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
         (RestartResult(0.4, 1e-3), "failed", "differ by 40%"),
         (RestartResult(0.4, 0.3), "skipped", "not deterministic"),
         (RestartResult(0.4, 0, draws_differently=True), "skipped", "persistent_workers"),
+        (RestartResult(0.4, 0, draws_differently=True), "skipped", "differ by 40%"),
         (None, "skipped", "a later round"),
     ],
 )
