@@ -35,7 +35,7 @@ _TAIL = """\
 _SETTING = "|".join(
     [
         r"\[\w+\](?: (?!and|for|with|as)\w+)?",  # [table], or [table] key
-        r"\w+\.\w+",  # table.key
+        r"\w+(?:\.\w+)+",  # table.key
         r"--\w+(?: \w+)?",  # --option, or --option value
         r"index",
         r"attack(?= =)",

@@ -49,6 +49,16 @@ def test_must_have_no_unknown_field_at_any_depth() -> None:
     assert rejection_of(lambda sent: sent.coding.MergeFromString(field_99)) == ("mismatch", "")
 
 
+@pytest.mark.parametrize(("estimator", "overlap"), [("momentum", False), ("plain", True)])
+def test_must_not_audit_stateful_devices(estimator: str, overlap: bool) -> None:
+    welcome = message(small(f"estimator.kind={estimator}"), (4, 1))
+    welcome.overlap = overlap
+    welcome.audited = True  # as a server of version 0.5.0 may
+
+    with pytest.raises(MessageError, match="audits devices with state"):
+        decode_welcome(welcome, (4, 1))
+
+
 def test_describes_the_experiment() -> None:
     prepared = small()
     size, sha256 = encode_dataset(prepared.data.train).digest()

@@ -12,6 +12,7 @@ from support.samples import STATELESS_ESTIMATORS, small, with_estimator
 import comlad
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import CONFLICTS
+from comlad_server.advice import before_run
 
 ATTACKED = {
     "rounds": 60,
@@ -30,6 +31,8 @@ def follow(advice: str, tables: dict[str, Any]) -> dict[str, Any]:
     removed = re.findall(r"\[(\w+)\]", advice)
     assignments = re.findall(r'[\w.]+ = (?:{.*?}|".*?"|true)', advice)
     kept = {name: table for name, table in tables.items() if name not in removed}
+    if "devices.overlap" in advice:
+        kept["devices"] = {key: value for key, value in kept["devices"].items() if key != "overlap"}
     return with_assignments(kept, assignments)
 
 
@@ -46,6 +49,7 @@ def follow(advice: str, tables: dict[str, Any]) -> dict[str, Any]:
         f"{LOCAL} preset=diloco",
         f"{LOCAL} preset=diloco preset.bits=2 local.optimizer.stateless=true",
         f"{LOCAL} preset=streaming-diloco",
+        f"{LOCAL} preset=streaming-diloco devices.overlap=true",
         f"{LOCAL} preset=sparseloco",
         f"{LOCAL} preset=robust-fine-tuning",
     ],
@@ -67,3 +71,18 @@ def test_the_advice_of_the_error_trains(settings: str, tmp_path: Path) -> None:
 def test_refuses_every_estimator_with_device_state(kind: str) -> None:
     with raises("conflict", "audit"):
         small(audit={}, **with_estimator(kind))
+
+
+def test_the_advice_about_top_k_names_no_stateful_preset() -> None:
+    prepared = small(
+        LOCAL,
+        "local.optimizer.stateless=true",
+        "estimator.biased=true",
+        audit={},
+        compressor={"kind": "top-k", "keep": 0.5},
+        aggregator={"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
+    )
+
+    (warning,) = [each for each in before_run(prepared) if "mean-of-senders" in each.text]
+
+    assert "preset" not in warning.text

@@ -38,7 +38,6 @@ _MAX_DISCARDED_SHARE = 0.2
 # Each test vector has up to this many nonzero values, and all have at most this many coordinates.
 _TEST_NONZEROS = 500
 _MAX_TEST_COORDINATES = 2**18
-_TOP_K_REMEDY = f"use mean-of-senders after clipping, or {USE_ROUND_ROBIN}"
 
 
 def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[Notice]:
@@ -118,7 +117,7 @@ def _discarded_share(aggregation: Aggregation, n: int, f: int, overlap: float) -
 
 def _remedy(experiment: Experiment, *, nnm_helps: bool) -> str:
     if _sends_top_k_of_model_changes(experiment):
-        return _TOP_K_REMEDY
+        return _top_k_remedy(experiment)
     if not nnm_helps:
         return "compress less, or choose a different aggregator, such as geometric-median"
     return (
@@ -147,9 +146,10 @@ def _top_k_warning(experiment: Experiment) -> Notice | None:
 
     before = experiment.aggregator.before
     if any(PreAggregatorCapabilities.of(stage).mixes_neighbors for stage in before):
+        remedy = _top_k_remedy(experiment)
         return Notice(
             "nnm-with-top-k",
-            f"[aggregator] nnm fails because top-k updates barely overlap; {_TOP_K_REMEDY}",
+            f"[aggregator] nnm fails because top-k updates barely overlap; {remedy}",
         )
     if experiment.devices.tolerated and experiment.audit is None:
         return Notice(
@@ -158,6 +158,13 @@ def _top_k_warning(experiment: Experiment) -> Notice | None:
             f"device sends; {USE_ROUND_ROBIN}",
         )
     return None
+
+
+def _top_k_remedy(experiment: Experiment) -> str:
+    remedy = "use mean-of-senders after clipping"
+    if experiment.audit is not None:  # audits refuse the preset's error feedback
+        return remedy
+    return f"{remedy}, or {USE_ROUND_ROBIN}"
 
 
 def _sends_top_k_of_model_changes(experiment: Experiment) -> bool:
