@@ -10,11 +10,11 @@ the replies that audits have settled. A mismatch is recomputed again, because th
 made the mistake (see `_confirmation`).
 """
 
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Set
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -49,14 +49,13 @@ class SearchResult(NamedTuple):
 
 
 class _SettledReplies:
-    """The replies in the history that need no recomputation; `saved` is a result of `state`."""
+    """The replies in the history that need no recomputation; `saved` includes `state`."""
 
-    def __init__(self, saved: Iterable[tuple[int, str]] = ()) -> None:
+    def __init__(self, saved: Mapping[str, Any]) -> None:
         # Bit i of a device's mask stands for position i. Every round copies the masks into its
         # snapshot, so they must stay small.
-        self._correct = {device: int(mask, 16) for device, mask in saved}
-        # These are not saved, because a restarted server may find that it was at fault itself.
-        self._wrong: set[tuple[int, int]] = set()
+        self._correct = {device: int(mask, 16) for device, mask in saved.get("correct", ())}
+        self._wrong = {(device, position) for device, position in saved.get("wrong", ())}
 
     def add_correct(self, device: int, position: int) -> None:
         self._correct[device] = self._correct.get(device, 0) | (1 << position)
@@ -76,8 +75,11 @@ class _SettledReplies:
         self._correct = {device: mask & kept for device, mask in self._correct.items()}
         self._wrong = {(device, position) for device, position in self._wrong if position < count}
 
-    def state(self) -> list[tuple[int, str]]:
-        return [(device, f"{mask:x}") for device, mask in sorted(self._correct.items())]
+    def state(self, banned: Set[int]) -> dict[str, Any]:
+        """The values for a snapshot. It omits any mismatch that has not led to a ban."""
+        correct = [(device, f"{mask:x}") for device, mask in sorted(self._correct.items())]
+        wrong = [(device, position) for device, position in sorted(self._wrong) if device in banned]
+        return {"correct": correct, "wrong": wrong}
 
 
 class History:
@@ -96,7 +98,7 @@ class History:
         self._log = ArrayLog(max_bytes, saved.arrays.get("history"))
         # The devices with an accepted reply in a round that did not fit.
         self._unchecked: set[int] = set(saved.values.get("unchecked", ()))
-        self._settled = _SettledReplies(saved.values.get("correct", ()))
+        self._settled = _SettledReplies(saved.values)
         self._closed_position: int | None = None  # of the last closed round, if it was stored
 
         # Honest replies from before a change of settings, software or hardware may look wrong.
@@ -164,9 +166,10 @@ class History:
         self._unchecked = set()
 
     def state(self) -> HookState:
+        banned = {ban.device for ban in standing_bans(self._auditor.sanctions.findings)}
         values = {
             "unchecked": sorted(self._unchecked),
-            "correct": self._settled.state(),
+            **self._settled.state(banned),
             "fingerprint": self._fingerprint,
             "first_comparable": self._first_comparable,
         }
@@ -178,9 +181,13 @@ class History:
         Raises:
             RoundError: The server is faulty.
         """
+        # If a device's ban was ever lifted, its mismatches may be the server's own mistakes.
+        lifted = {each.device for each in self._auditor.sanctions.findings if each.lifts_ban}
+        undisputed = set(devices) - lifted
+
         recomputed = 0
         for position in range(len(self)):
-            if any(self._settled.is_wrong(device, position) for device in devices):
+            if any(self._settled.is_wrong(device, position) for device in undisputed):
                 return SearchResult(position, recomputed)
             for device in devices:
                 if self._settled.is_correct(device, position):

@@ -136,10 +136,11 @@ def test_recomputes_each_earlier_update_of_a_late_attacker_once() -> None:
     assert not simulation.session.state.model[MARKED].any()
 
 
-def test_skips_audited_updates_in_the_search_even_after_a_restart() -> None:
+@pytest.mark.parametrize("rounds", [3, 5], ids=["before the attack", "after the ban"])
+def test_skips_audited_updates_in_the_search_even_after_a_restart(rounds: int) -> None:
     settings = "rounds=6", "audit.per_round=10", "devices.byzantine=1", "attack.schedule.first=4"
     first = audited(*settings)
-    for _ in range(3):
+    for _ in range(rounds):
         first.record(first.run_round())
     snapshot = first.snapshot()
     snapshot = replace(snapshot, values=json.loads(json.dumps(snapshot.values)))
