@@ -99,13 +99,6 @@ class Attendance:
         return Requirement(self.devices, drawn, banned, weights, self._uses_krum)
 
     @property
-    def has_few_sample_counts(self) -> bool:
-        """True if f devices would hold half of the samples that scripts have reported so far."""
-        f = self.devices.tolerated
-        known_count = 0 if self._coordinator is None else len(self._coordinator.roster.samples)
-        return self.devices.participants <= 2 * f and 0 < known_count <= 2 * f
-
-    @property
     def unusable(self) -> set[int]:
         """The devices whose updates do not count. An acquittal takes effect in the next round."""
         return self.banned if self.round is None else self.round.banned
@@ -135,8 +128,6 @@ class Attendance:
         if round is None:
             available = self.ready - self.unusable
             return self._is_pool_too_small(available) or not self.requirement.is_met_by(available)
-        if self.has_few_sample_counts:
-            return True
         excused = round.answered | round.declined | round.rejected
         return not self.requirement.is_met_by(round.accepted - self.unusable, excused)
 

@@ -42,8 +42,6 @@ class Excuses:
 
     def why_skipped(self, round: RoundFacts) -> Reason | None:
         devices = self._devices
-        if self._attendance.has_few_sample_counts:
-            return Reason.FEW_SAMPLE_COUNTS
         if not devices.skips_rounds and not round.declined:
             return None
         if reason := self.why_attackers_are_needed():

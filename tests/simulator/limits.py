@@ -37,7 +37,6 @@ class Reason(StrEnum):
     FAULT = "the devices have not yet recovered from a fault"
     FAULTY_SERVER = "the server's own recomputations are wrong"
     SMALL_DRAW = "per_round is at most 2f"
-    FEW_SAMPLE_COUNTS = "per_round is at most 2f, and too few sample counts are known"
 
 
 class Excuse(NamedTuple):

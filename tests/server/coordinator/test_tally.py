@@ -232,6 +232,15 @@ class TestWeights:
 
         assert driver.coordinator.roster.samples == {0: 30, 1: 25, 2: 20, 3: 15, 4: 5}
 
+    def test_of_a_small_first_draw_suffice_for_a_step(self) -> None:
+        driver = Driver(5, aggregator="median", is_weighted=True, tolerate=1, per_round=2)
+        first, second = driver.open().cohort.devices
+        driver.handle(inputs.Claimed({first: 10, second: 10**6}))
+        driver.reply(first, second)
+
+        # A draw of two tolerates no attacker, and the cap gives the large claim no advantage.
+        assert f_and_weights(driver) == (0, [10, 10])
+
     def test_are_recomputed_only_after_a_new_claim(self) -> None:
         driver = weighted(SAMPLES[:4])
         first = driver.coordinator.weighting()
