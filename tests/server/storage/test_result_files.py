@@ -205,21 +205,26 @@ def test_overwriting_deletes_only_the_exported_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("resumes", "seed", "is_kept"),
-    [(True, 1, True), (True, 2, False), (False, 1, False)],
-    ids=["restart", "different experiment", "new run"],
+    ("resumes", "setting", "is_kept"),
+    [
+        pytest.param(True, "seed=1", True, id="restart"),
+        pytest.param(True, "rounds=200", True, id="more rounds"),
+        pytest.param(True, "devices.wait_budget=1", True, id="different launcher"),
+        pytest.param(True, "rounds=200", False, id="more rounds with --overwrite"),
+        pytest.param(True, "seed=2", False, id="different experiment"),
+        pytest.param(False, "seed=1", False, id="new run"),
+    ],
 )
 def test_a_ban_survives_a_crash_before_the_first_checkpoint(
-    tmp_path: Path, resumes: bool, seed: int, is_kept: bool
+    tmp_path: Path, resumes: bool, setting: str, is_kept: bool
 ) -> None:
     interrupted_run(tmp_path, rounds=0)
     finding = tmp_path / "audits/0-1/finding.json"
     finding.parent.mkdir(parents=True)
     finding.touch()
 
-    ResultFiles(
-        tmp_path, small("rounds=100", f"seed={seed}"), resume=resumes, overwrite=not is_kept
-    ).close()
+    prepared = small("rounds=100", setting)
+    ResultFiles(tmp_path, prepared, resume=resumes, overwrite=not is_kept).close()
 
     assert finding.exists() == is_kept
 
