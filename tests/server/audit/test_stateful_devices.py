@@ -24,6 +24,10 @@ ATTACKED = {
 }
 LOCAL = 'local={steps=5,optimizer={kind="sgd",learning_rate=0.1,momentum=0.5}}'
 TOP_K = 'estimator.kind=ef21 compressor={kind="top-k",keep=0.1} step.learning_rate=0.5'
+VOTE = (
+    'estimator={kind="momentum",biased=true} compressor.kind=scaled-sign '
+    "aggregator.kind=majority-vote"
+)
 
 
 def follow(advice: str, tables: dict[str, Any]) -> dict[str, Any]:
@@ -43,6 +47,10 @@ def follow(advice: str, tables: dict[str, Any]) -> dict[str, Any]:
         "preset=low-bandwidth",
         "preset=com-lad estimator.kind=momentum sampling.batch_size=8",
         TOP_K,
+        f"{TOP_K} aggregator.kind=mean-of-senders",
+        f"{VOTE} step.learning_rate=0.002",
+        f"{VOTE} preset=com-lad",
+        f"{LOCAL} {VOTE} preset=diloco",
         f"{LOCAL} {TOP_K}",
         f"{LOCAL} preset=low-bandwidth",
         f"{LOCAL} preset=fedavg",
