@@ -241,6 +241,27 @@ class TestWeights:
         # A draw of two tolerates no attacker, and the cap gives the large claim no advantage.
         assert f_and_weights(driver) == (0, [10, 10])
 
+    def test_of_a_first_draw_suffice_if_an_attacker_withholds_its_count(self) -> None:
+        driver = Driver(180, is_weighted=True, tolerate=12, per_round=25, wait_budget=9)
+        attacker, *honest = driver.open().cohort.devices
+        driver.handle(inputs.Claimed(dict.fromkeys(honest, 10)))
+        driver.reply(*honest)
+
+        assert driver.work(attacker, seconds=1000) == 60
+        assert f_and_weights(driver) == (80, [10] * 24)
+
+    def test_of_retired_devices_do_not_prevent_a_step(self) -> None:
+        retired = [7, 8, 9]
+        driver = Driver(
+            10, is_weighted=True, tolerate=2, per_round=3, retired=retired, connected=range(7)
+        )
+        driver.handle(inputs.Claimed(dict.fromkeys(retired, 10)))
+        drawn = driver.open().cohort.devices
+        driver.handle(inputs.Claimed(dict.fromkeys(drawn, 10)))
+        driver.reply(*drawn)
+
+        assert f_and_weights(driver) == (10, [10, 10, 10])
+
     def test_are_recomputed_only_after_a_new_claim(self) -> None:
         driver = weighted(SAMPLES[:4])
         first = driver.coordinator.weighting()
