@@ -107,6 +107,11 @@ class FinalWait:
         self._forget(process)
         self.wakeup = now
 
+    def banned(self, device: int, now: float) -> None:
+        """Stop expecting a confirmation, because the server refuses this device for good."""
+        self._forget((device,))
+        self.wakeup = now
+
     def _timeout(self, device: int, is_required: bool) -> float:
         """Return the time at which a device is given up, unless it shows a sign of life."""
         assert self._began_at is not None

@@ -79,6 +79,17 @@ def test_names_a_silent_device_and_gives_it_a_minute(tolerate: int) -> None:
     assert delivery.coordinator.final_missing == {4}
 
 
+@pytest.mark.parametrize(("is_provisional", "seconds"), [(False, 2), (True, 60)])
+def test_neither_awaits_nor_names_a_device_once_its_ban_is_final(
+    is_provisional: bool, seconds: int
+) -> None:
+    delivery = Delivery()
+    ban = inputs.Banned(4, "a wrong update", first_round=0, is_provisional=is_provisional)
+
+    assert delivery.seconds(at(0, ban), OTHERS) == seconds
+    assert (4 in delivery.coordinator.final_missing) == is_provisional
+
+
 def test_awaits_a_working_device_without_limit_if_there_is_no_budget() -> None:
     assert Delivery().seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
 
