@@ -111,7 +111,7 @@ class SlowDevices:
 
         lines = []
         if absent:
-            cause = "no update arrived in the other rounds; check the device log"
+            cause = "no valid update arrived in the other rounds; check the device log"
             lines.append(
                 Notice(
                     "devices-mostly-absent",
@@ -180,11 +180,11 @@ def _is_power_of_two(number: int) -> bool:
 def _describe_share(devices: list[int], totals: Totals) -> str:
     """Describe how rarely the most successful of these devices contributed."""
     best = max(devices, key=lambda device: totals.by_device[device].accepted)
-    accepted = totals.by_device[best].accepted
-    missing = totals.by_device[best].missing
+    record = totals.by_device[best]
+    accepted = record.accepted
 
     bound = "at most " if accepted and len(devices) > 1 else ""
-    rounds = accepted + missing
+    rounds = accepted + record.missing + record.rejected
     return f"{format_devices(devices)} contributed to {bound}{accepted} of {rounds} rounds"
 
 

@@ -78,6 +78,15 @@ def test_has_one_warning_for_each_cause() -> None:
     assert "40 s" in warnings[2].text
 
 
+def test_counts_rejected_replies_among_the_rounds_of_a_device() -> None:
+    totals = totals_of(12, 2)
+    totals.by_device[1].rejected = 8
+
+    (warning,) = SlowDevices(Devices(2)).warnings(totals, now=100.0)
+
+    assert "2 of 20 rounds" in warning.text
+
+
 def test_logs_late_replies_ever_more_rarely() -> None:
     logged: list[Notice] = []
     hook = SlowDevices(Devices(2, deadline_s=1.0))
