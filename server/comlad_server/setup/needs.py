@@ -15,7 +15,7 @@ from comlad.algorithms.compression import (
 from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
 from comlad.rounds.stages import MAX_UPDATES
 from comlad_server.setup._prepared import PreparedRun
-from comlad_server.stages import MAX_NONZERO_FRACTION, Method, RoundAggregator
+from comlad_server.stages import MAX_NONZERO_FRACTION, Method
 
 # While a checkpoint is written, the two before it still exist.
 _CHECKPOINTS_ON_DISK = 3
@@ -135,7 +135,7 @@ def _reply_bytes(method: Method) -> int:
     """The memory that one reply occupies until its round closes."""
     aggregator = method.aggregator
     received = method.max_payload_bytes
-    if type(aggregator) is RoundAggregator:  # a row of a dense matrix
+    if aggregator.collects_full_rows:
         return max(received, method.width * method.dtype.itemsize)
 
     kept = sent_count(method.compressor, method.width)

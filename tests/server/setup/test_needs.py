@@ -34,6 +34,18 @@ def test_counts_the_optimizer_and_the_downlink_in_a_checkpoint() -> None:
     assert needs.replies == prepared.method.device_count * MODEL_BYTES
 
 
+def test_counts_full_rows_for_the_sparse_replies_that_draco_decodes() -> None:
+    prepared = experiment(
+        devices={"count": 5, "tolerate": 1},
+        coding={"kind": "draco-repetition", "load": 5},
+        compressor={"kind": "random-sparsification", "keep": 20, "index": "common"},
+        attack=None,
+    )
+
+    # The decoder works on a dense matrix, although a reply has only 1% of the coordinates.
+    assert estimate_needs(prepared).replies == 5 * MODEL_BYTES
+
+
 def test_counts_the_candidates_of_validated_weights(tmp_path: Path) -> None:
     save_initial({"weight": np.zeros(DIMENSION)}, tmp_path / "initial.safetensors")
     (tmp_path / "zero.py").write_text("def loss(model): return 0")
