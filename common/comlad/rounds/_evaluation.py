@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from comlad.algorithms.estimators import StateVectors
 from comlad.config import PositiveInt, Validated, invalid_value_error, require
 from comlad.errors import ConfigError
-from comlad.problems import Data, Objective, Problem, Trigger
+from comlad.problems import Data, Objective, Trigger
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds._plan import RoundPlan, ServerState
 
@@ -115,20 +115,18 @@ class Evaluation(Validated):
         """The inputs of the gradient metrics after a round; None if these are not measured."""
         return Estimates(plan.model, state.estimator_states) if self.gradients else None
 
-    def objective(self, problem: Problem, data: Data, whole: Objective, seed: int) -> Objective:
-        """The objective on the evaluation samples.
+    def subsample(self, data: Data, seed: int) -> Data | None:
+        """Draw the evaluation samples, or return None if all of the data is evaluated.
 
         Args:
-            problem: Builds the objective for a subsample of the data.
             data: All training and held-out data.
-            whole: The objective on all of the data. It is returned if no subsample is needed.
             seed: The run's seed, which determines the subsample.
 
         Raises:
             ConfigError: `samples` is a number, but the problem has no samples.
         """
         if not isinstance(self.samples, int):
-            return whole
+            return None
         if "sizes" not in data.train:
             message = "samples cannot be used because this problem has no samples; remove the key"
             raise ConfigError(message, key="samples", code="conflict")
@@ -136,9 +134,9 @@ class Evaluation(Validated):
         training_count = int(data.train["sizes"].sum())
         held_out_count = max((len(array) for array in data.held_out.values()), default=0)
         if max(training_count, held_out_count) <= self.samples:
-            return whole
+            return None
         rng = server_generator(seed, RandomStream.EVALUATION)
-        return problem.objective(data.sampled(self.samples, rng))
+        return data.sampled(self.samples, rng)
 
 
 class Estimates(NamedTuple):

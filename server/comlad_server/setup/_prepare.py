@@ -182,14 +182,13 @@ def _resolved_evaluation(
         evaluation = replace(evaluation, samples=min(evaluation.samples, held_out_count))
 
     distinct_data = data.without_copies()  # the loss counts each sample once
-    full_objective = objective if distinct_data is data else problem.objective(distinct_data)
     with error_context("[evaluation]"):
-        evaluation_objective = evaluation.objective(
-            problem, data=distinct_data, whole=full_objective, seed=experiment.seed
-        )
-    if evaluation_objective is full_objective:
-        evaluation = replace(evaluation, samples="all")
-    return evaluation, evaluation_objective
+        subsample = evaluation.subsample(distinct_data, seed=experiment.seed)
+        if subsample is not None:
+            return evaluation, problem.objective(subsample)
+
+    full_objective = problem.objective(distinct_data) if data.copies else objective
+    return replace(evaluation, samples="all"), full_objective
 
 
 def _check_monitored_metric(prepared: PreparedRun, buffers: Vector) -> None:
