@@ -124,3 +124,16 @@ class TestDelayReports:
 
         assert driver.actions(outputs.Delayed) == [outputs.Delayed([3, 5], 25, 0)]
         assert driver.coordinator.delays() == outputs.Delayed([3, 5], 25, 0)
+
+
+def test_repeated_replies_do_not_move_the_median_that_sets_the_number_of_audits() -> None:
+    driver = Driver(tolerate=1).open()
+    for _ in range(5):  # after an empty reply, a device that rejoins gets the round again
+        driver.handle(inputs.Replied([(4,)], has_parts=False))
+        driver.rejoin(4)
+    driver.wait(3)
+
+    driver.reply(0, 1, 2, 3)
+
+    # Four of the five devices needed 3 s, although five of the nine replies took no time.
+    assert driver.cohort.median_reply_s == 3
