@@ -45,6 +45,9 @@ class Roster:
     def has_departed(self, device: int, round: int) -> bool:
         return device in self._bans and self._bans[device].first_round != round
 
+    def has_final_ban(self, device: int) -> bool:
+        return device in self._bans and not self._bans[device].is_provisional
+
 
 class MutableRoster(Roster):
     """A roster with the methods that change it. Only the coordinator calls them."""

@@ -90,6 +90,15 @@ def test_neither_awaits_nor_names_a_device_once_its_ban_is_final(
     assert (4 in delivery.coordinator.final_missing) == is_provisional
 
 
+def test_does_not_expect_a_banned_device_whose_process_rejoins() -> None:
+    delivery = Delivery()
+    ban = inputs.Banned(4, "a wrong update", first_round=0, is_provisional=False)
+    rejoins = at(1, inputs.Joined((3, 4), wants_model=True))
+
+    assert delivery.seconds(at(0, ban), rejoins, OTHERS) == 2
+    assert not delivery.coordinator.final_missing
+
+
 def test_awaits_a_working_device_without_limit_if_there_is_no_budget() -> None:
     assert Delivery().seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
 
