@@ -229,6 +229,33 @@ def test_a_ban_survives_a_crash_before_the_first_checkpoint(
     assert finding.exists() == is_kept
 
 
+@pytest.mark.parametrize("saved", [(), (2,)], ids=["no checkpoint", "older checkpoint"])
+@pytest.mark.parametrize(
+    ("failed_in", "needed"),
+    [(30, 31), (104, 100)],  # earlier findings can extend a run beyond its 100 rounds
+)
+def test_refuses_a_resume_that_would_end_before_a_failed_audit(
+    tmp_path: Path, saved: tuple[int, ...], failed_in: int, needed: int
+) -> None:
+    interrupted_run(tmp_path, *saved, rounds=3)
+    finding = {"device": 1, "round": failed_in, "kind": "wrong", "reason": "its reply differs"}
+    file = tmp_path / f"audits/{failed_in}-1/finding.json"
+    file.parent.mkdir(parents=True)
+    file.write_text(json.dumps(finding))
+
+    def resume_with(rounds: int) -> None:
+        prepared = small(f"rounds={rounds}")
+        ResultFiles(tmp_path, prepared, find_checkpoint(tmp_path, prepared), resume=True).close()
+
+    with raises("mismatch", "rounds") as caught:
+        resume_with(needed - 1)
+
+    assert f"set rounds to at least {needed}" in str(caught.value)
+    assert len(lines(tmp_path)) == 3
+    resume_with(needed)
+    assert file.exists()
+
+
 def test_a_resumed_run_keeps_its_totals_and_the_bytes_of_its_lost_rounds(tmp_path: Path) -> None:
     with ResultFiles(tmp_path, PREPARED) as results:
         results.add_round(round_event(0, 5, {"payload": 1, "message": 1}).record)
