@@ -31,7 +31,10 @@ _REPETITIONS_WITHOUT_ROLLBACK = 2
 _REFERENCE_TRIALS = 2
 # With faults this frequent, all recomputations of an honest reply may soon be wrong.
 _MAX_MISCOMPUTATIONS = 3
-_FIX = "check the server's hardware, libraries and data files, and then continue with --resume"
+_FIX = (
+    "check the server's hardware, libraries and data files, make sure that no plugin keeps state "
+    "between calls, and then continue with --resume"
+)
 
 
 class ReplyHistory(Protocol):

@@ -48,6 +48,7 @@ def follow(advice: str, tables: dict[str, Any]) -> dict[str, Any]:
         "preset=com-lad estimator.kind=momentum sampling.batch_size=8",
         TOP_K,
         f"{TOP_K} aggregator.kind=mean-of-senders",
+        f"{TOP_K} local={{steps=5,learning_rate=0.1}} devices.overlap=true",
         f"{VOTE} step.learning_rate=0.002",
         f"{VOTE} preset=com-lad",
         f"{LOCAL} {VOTE} preset=diloco",
@@ -73,6 +74,35 @@ def test_the_advice_of_the_error_trains(settings: str, tmp_path: Path) -> None:
     assert not (tmp_path / "out").exists()
     assert len(summary["audit"]["caught"]) == 2
     assert summary["accuracy"] > 0.88  # chance is 0.1
+
+
+def test_the_advice_trains_a_problem_that_needs_its_own_learning_rate() -> None:
+    rate = "step.learning_rate=1e-6"  # the preset's rate diverges on the paper's unscaled features
+    regression = ATTACKED | {"problem": {"kind": "linear-regression"}}
+    tables = with_assignments(regression, ["estimator.kind=momentum", rate])
+    with raises("conflict", "audit") as caught:
+        comlad.run(tables, progress=False)
+    (rule,) = [rule for rule in CONFLICTS if str(rule) in str(caught.value)]
+
+    tuned = with_assignments(follow(rule.fix, tables), [rate])
+    summary = comlad.run(tuned, progress=False).summary
+
+    assert "tune step.learning_rate" in rule.fix
+    assert summary["loss"]["final"] < summary["loss"]["initial"]
+
+
+@pytest.mark.parametrize("compressor", ['{kind="top-k",keep=0.1}', '{kind="scaled-sign"}'])
+def test_the_error_about_a_biased_compressor_names_no_device_state(compressor: str) -> None:
+    tables = with_assignments(ATTACKED, [f"compressor={compressor}", "step.learning_rate=0.5"])
+    with raises("conflict") as caught:
+        comlad.run(tables, progress=False)
+    unbiased = re.findall(r"compressor = {.*}", str(caught.value))
+
+    summary = comlad.run(with_assignments(tables, unbiased), progress=False).summary
+
+    assert "ef21" not in str(caught.value)
+    assert summary["accuracy"] > 0.88  # chance is 0.1
+    small(f"compressor={compressor}", "estimator.biased=true", audit={})  # the second remedy
 
 
 @pytest.mark.parametrize("kind", sorted(ESTIMATORS.builtin.keys() - STATELESS_ESTIMATORS))
