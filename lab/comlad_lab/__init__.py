@@ -1,4 +1,4 @@
-"""The `comlad` command and the Python API: run, replay, verify, compare and display experiments.
+"""The `comlad` command and the Python API: run, replay, compare and display experiments.
 
     commands   the short subcommands; `subcommands.py` declares the options of all
     engines    run an experiment in this process, or as local processes

@@ -82,8 +82,9 @@ def test_commands_refuse_it(
         lambda: comlad.load_model("old"),
         lambda: comlad.load_results("old"),
         lambda: comlad.study({"experiment": TABLES | {"start_from": "old"}}, out="new", jobs=1),
+        lambda: comlad.study({"experiment": {"from": "old/experiment.toml"}}, out="new", jobs=1),
     ],
-    ids=["load_model", "load_results", "study"],
+    ids=["load_model", "load_results", "study", "study with from"],
 )
 def test_the_python_api_refuses_it(call: Callable[[], object]) -> None:
     with raises("unreadable") as caught:

@@ -14,6 +14,7 @@ REMOVED = {
     ("key", "audit.lookback"): (
         "delete it, and leave audit.rollback on to recompute a banned device's earlier updates"
     ),
+    ("key", "audit.search_rounds"): "delete it, because a rollback now searches all earlier rounds",
     ("key", "search"): (
         'in a study file, set axis.attack.every = "standard-attacks" and table.worst = "attack"'
     ),

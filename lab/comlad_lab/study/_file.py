@@ -15,9 +15,11 @@ from comlad.config import (
     Override,
     error_context,
     invalid_value_error,
+    is_saved_by_run,
     load_references,
     read_fields,
     read_toml,
+    refuse_outdated_run,
     require,
 )
 from comlad.errors import ConfigError
@@ -408,6 +410,8 @@ def _merge_into_base_file(tables: Tables, directory: Path, key: str) -> tuple[di
 
     require(isinstance(source, str), key, source, "must be a file path", code="wrong-type")
     path = directory / source
+    if is_saved_by_run(path):
+        refuse_outdated_run(path.parent)
     base = read_toml(path)
     require("from" not in base, key, source, "must be a file that does not use `from` itself")
     return merge_tables(base, changes), path.parent
