@@ -19,7 +19,7 @@ from comlad.wire import (
     starts_with_event,
 )
 from comlad_server.connections._refusals import protocol_error
-from comlad_server.connections.device_claims import Claims
+from comlad_server.connections.device_claims import ClaimStore
 from comlad_server.connections.dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.streams import Stream
@@ -43,7 +43,7 @@ class Receiver:
         dispatcher: Dispatcher,
         traffic: TrafficCounter,
         call_limit: CallLimit,
-        claims: Claims,
+        claims: ClaimStore,
         final: FinalModelSender,
         observe: Observer,
     ) -> None:

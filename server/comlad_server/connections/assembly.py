@@ -10,7 +10,7 @@ from comlad_server.connections._fetches import Fetches
 from comlad_server.connections._receiver import Receiver
 from comlad_server.connections._refusals import Refusals
 from comlad_server.connections._train_call import TcpTuner, TrainCall
-from comlad_server.connections.device_claims import Claims
+from comlad_server.connections.device_claims import ClaimStore
 from comlad_server.connections.device_feedback import (
     DeviceFeedback,
 )
@@ -64,7 +64,7 @@ class Connections:
         self.dispatcher = Dispatcher(
             coordinator, self.streams, traffic, session.downloads, call_limit=self._call_limit
         )
-        self.claims = Claims(coordinator, session.device_notes, observe, attackers)
+        self.claims = ClaimStore(coordinator, session.device_notes, observe, attackers)
         self.feedback = DeviceFeedback(self.streams, self.dispatcher)
         self.unnotified = UnnotifiedDevices(observe)
         self.final = FinalModelSender(coordinator, self.dispatcher, self.unnotified)

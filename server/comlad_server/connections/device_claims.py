@@ -48,7 +48,7 @@ class _ClaimedBuild(NamedTuple):
     differs: bool  # its floating-point results differ from the server's
 
 
-class Claims:
+class ClaimStore:
     """Stores the values that devices report about themselves.
 
     Sample counts and feature scales are kept until the device replaces them. Metric reports and

@@ -29,7 +29,7 @@ from comlad_server.connections._refusals import (
     Context,
     protocol_error,
 )
-from comlad_server.connections.device_claims import Claims, Fingerprints, check_data_digests
+from comlad_server.connections.device_claims import ClaimStore, Fingerprints, check_data_digests
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.streams import Stream, StreamTable
@@ -79,7 +79,7 @@ class Handshake:
         hooks: Sequence[ServerHook],
         streams: StreamTable,
         dispatcher: Dispatcher,
-        claims: Claims,
+        claims: ClaimStore,
         datasets: DatasetCache,
         final: FinalModelSender,
     ) -> None:

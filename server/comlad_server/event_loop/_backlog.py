@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from comlad_server.connections.device_claims import Claims
+from comlad_server.connections.device_claims import ClaimStore
 from comlad_server.connections.device_feedback import DeviceFeedback
 from comlad_server.event_loop.worker import Worker
 from comlad_server.events import Observer
@@ -50,7 +50,7 @@ class Backlog:
         *,
         worker: Worker,
         feedback: DeviceFeedback,
-        claims: Claims,
+        claims: ClaimStore,
         traffic: TrafficCounter,
         wake: Callable[[], None],
         observe: Observer,
@@ -212,8 +212,8 @@ class Backlog:
         return replace(record, metrics=metrics, phases=phases)
 
     def _write(self, records: list[RoundRecord]) -> None:
-        for new_record in records:
-            record = self._progress.add(new_record)
+        for evaluated in records:
+            record = self._progress.add(evaluated)
             self._traffic.forget_round(record.round)
             self._results.add_round(record)
             self._observe(RoundRecorded(record=record))

@@ -9,7 +9,7 @@ from support.run_events import experiment_of
 
 from comlad.algorithms.aggregation import Aggregation
 from comlad_server.advice import RunAdvisor
-from comlad_server.connections.device_claims import Claims
+from comlad_server.connections.device_claims import ClaimStore
 from comlad_server.events import Event, fan_out
 from comlad_server.events.devices import SampleCountChanged
 from comlad_server.events.training import WarningIssued
@@ -24,7 +24,7 @@ def logged(counts_of_device_4: Iterable[int]) -> list[Event]:
     experiment = replace(experiment_of(5), aggregator=Aggregation.from_table({"kind": "median"}))
     advisor = RunAdvisor(experiment, notices)
     observe = fan_out([log.append, advisor.observe])
-    claims = Claims(driver.coordinator, Mock(), observe, attackers=frozenset())
+    claims = ClaimStore(driver.coordinator, Mock(), observe, attackers=frozenset())
     for count in counts_of_device_4:
         claims.samples = {0: 100, 1: 100, 2: 100, 3: 100, 4: count}
         claims.apply_samples()

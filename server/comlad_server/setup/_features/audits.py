@@ -22,7 +22,7 @@ from comlad_server.audit import (
 )
 from comlad_server.hooks import HookContext
 from comlad_server.records import JobSummary
-from comlad_server.setup._loaded import Feature, Hooks, RunOutcome
+from comlad_server.setup._loaded import Feature, Hooks, SummaryFacts
 from comlad_server.stages import Method
 
 # The loss alarm uses this fraction of the number of samples behind one update, within these limits.
@@ -128,9 +128,9 @@ class Audits(Feature):
             "data_digest(subset) in the objective to refuse such a host when it joins"
         )
 
-    def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
+    def summary(self, summary: JobSummary, facts: SummaryFacts) -> JobSummary:
         experiment = self.experiment
-        audit = run.totals.audit_summary(experiment.subsets_per_device * experiment.local.steps)
+        audit = facts.totals.audit_summary(experiment.subsets_per_device * experiment.local.steps)
         return structs.replace(summary, audit=audit)
 
 

@@ -5,7 +5,7 @@ from msgspec import structs
 from comlad_server.coordinator import Coordinator, Membership
 from comlad_server.hooks import HookContext, RoundHook
 from comlad_server.records import JobSummary, Participation
-from comlad_server.setup._loaded import Feature, Hooks, RunOutcome
+from comlad_server.setup._loaded import Feature, Hooks, SummaryFacts
 from comlad_server.stages import Method
 
 
@@ -13,8 +13,8 @@ class ChangingMembership(Feature):
     def hooks(self, method: Method, context: HookContext) -> Hooks:
         return [_MembershipRecorder(context.coordinator)]
 
-    def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
-        return structs.replace(summary, membership_changes=run.totals.membership_changes)
+    def summary(self, summary: JobSummary, facts: SummaryFacts) -> JobSummary:
+        return structs.replace(summary, membership_changes=facts.totals.membership_changes)
 
 
 class _MembershipRecorder(RoundHook):

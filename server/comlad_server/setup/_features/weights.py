@@ -4,7 +4,7 @@ from msgspec import structs
 
 from comlad.problems.datasets import weights_by_samples
 from comlad_server.records import JobSummary, WeightSummary
-from comlad_server.setup._loaded import Feature, LoadedRun, RunOutcome
+from comlad_server.setup._loaded import Feature, LoadedRun, SummaryFacts
 
 
 class SampleWeights(Feature):
@@ -20,10 +20,10 @@ class SampleWeights(Feature):
             "are unverified; to lift the cap, set devices.samples to verified counts"
         ]
 
-    def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
-        if not run.samples:
+    def summary(self, summary: JobSummary, facts: SummaryFacts) -> JobSummary:
+        if not facts.samples:
             return summary
-        weighting = self.experiment.weighting(run.samples)
+        weighting = self.experiment.weighting(facts.samples)
         aggregation = self.experiment.aggregator
         devices = self.experiment.devices
         members = [device for device in weighting.weights if devices.is_member(device)]
