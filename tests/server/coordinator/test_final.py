@@ -99,6 +99,14 @@ def test_does_not_expect_a_banned_device_whose_process_rejoins() -> None:
     assert not delivery.coordinator.final_missing
 
 
+def test_expects_a_rejoining_device_that_may_still_be_acquitted() -> None:
+    delivery = Delivery(wanting=range(4))
+    ban = inputs.Banned(4, "a wrong update", first_round=0, is_provisional=True)
+    rejoins = at(1, inputs.Joined((4,), wants_model=True))
+
+    assert delivery.seconds(at(0, ban), rejoins, OTHERS, confirm(9, 4)) == 9
+
+
 def test_awaits_a_working_device_without_limit_if_there_is_no_budget() -> None:
     assert Delivery().seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
 

@@ -46,6 +46,25 @@ def test_counts_full_rows_for_the_sparse_replies_that_draco_decodes() -> None:
     assert estimate_needs(prepared).replies == 5 * MODEL_BYTES
 
 
+@pytest.mark.parametrize(
+    ("compressor", "dimension"),
+    [
+        ({"kind": "random-sparsification", "keep": 0.01, "index": "common"}, DIMENSION),
+        ({"kind": "random-sparsification", "keep": 0.01}, DIMENSION),
+        ({"kind": "random-sparsification", "keep": 0.2}, 2**18),
+    ],
+    ids=["shared mask", "sparse", "blocks"],
+)
+def test_counts_no_full_rows_if_replies_stay_sparse(
+    compressor: dict[str, Any], dimension: int
+) -> None:
+    problem = {"kind": "quadratic", "dimension": dimension}
+    prepared = experiment(problem=problem, compressor=compressor, aggregator={"kind": "mean"})
+
+    dense_bytes = prepared.method.device_count * 8 * dimension
+    assert estimate_needs(prepared).replies < dense_bytes / 2
+
+
 def test_counts_the_candidates_of_validated_weights(tmp_path: Path) -> None:
     save_initial({"weight": np.zeros(DIMENSION)}, tmp_path / "initial.safetensors")
     (tmp_path / "zero.py").write_text("def loss(model): return 0")
