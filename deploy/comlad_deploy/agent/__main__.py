@@ -24,7 +24,6 @@ from comlad.system.files import state_home
 from comlad.system.watchdog import end_marked_processes, watchdog
 from comlad_deploy import _subprocesses
 from comlad_deploy.agent import _checks, _keys
-from comlad_deploy.agent._copies import Copies
 from comlad_deploy.agent._output import LastError, WarningFile
 from comlad_deploy.agent.bootstrap import (
     REPLY_PREFIX,
@@ -54,6 +53,7 @@ from comlad_deploy.agent.messages import (
     Request,
     Start,
 )
+from comlad_deploy.copies import Copies
 from comlad_deploy.fork_server import RUN_MODULE, ForkServer
 from comlad_deploy.launch import PROGRAM_MODULES
 from comlad_device import SHARES_GROUP
@@ -121,11 +121,11 @@ class Agent:
         if not (self._files.bundles or self._files.folders):
             return
         try:
-            self._copies.create(self._files)
+            self._copies.create(self._files.folders, bundled_files(self._files))
         except OSError as error:
             self._copy_error = error
         else:
-            _reply(Copied(directory=str(self._copies.directory)))
+            _reply(Copied(directory=str(self._copies.directory), state=str(state_home())))
 
     def _probe(self, host: str, port: int, greeting: bytes) -> bool:
         if greeting:
@@ -207,6 +207,16 @@ class Agent:
         text = text.replace(HOME_DIRECTORY, os.getcwd())
         text = text.replace(STATE_DIRECTORY, str(state_home()))
         return text.replace(SERVER_HOST, self._server_host)
+
+
+def bundled_files(install: Install) -> dict[str, Path]:
+    """The experiment's files in this host's cache, by their names in the run's directory."""
+    files = {}
+    for bundle, folders in install.bundles.items():
+        for source in (cache_directory() / bundle).iterdir():
+            for folder in folders:
+                files[Path(folder, source.name).as_posix()] = source
+    return files
 
 
 async def _wait_for_failure(process: _subprocesses.Process, request: ProcessRequest) -> str | None:

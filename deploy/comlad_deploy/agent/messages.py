@@ -117,6 +117,7 @@ class Copied(Message, frozen=True):
     """The experiment's files are in the run's directory."""
 
     directory: str  # its path, only to be shown to the user
+    state: str  # the path of `STATE_DIRECTORY`, also only to be shown
 
 
 class Warned(Message, frozen=True):

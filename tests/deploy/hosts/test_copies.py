@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from comlad_deploy.agent._copies import Copies
+from comlad_deploy.agent.__main__ import bundled_files
 from comlad_deploy.agent.bootstrap import cache_directory
 from comlad_deploy.agent.messages import Install
+from comlad_deploy.copies import Copies
 
 
 @pytest.fixture
@@ -23,7 +24,7 @@ def connect(project: Path, **texts: str) -> Copies:
         (bundle / name).write_text(text)
 
     copies = Copies(project.parent)
-    copies.create(Install(bundles={bundle.name: [project.name]}, folders=[]))
+    copies.create([], bundled_files(Install(bundles={bundle.name: [project.name]}, folders=[])))
     return copies
 
 

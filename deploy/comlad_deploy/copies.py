@@ -1,22 +1,22 @@
-"""Copy the experiment's files from the host's cache to the directory of one run.
+"""Copy an experiment's files to the directory in which scripts run, on a host or in a container.
 
-Scripts write next to their code, and may overwrite their inputs. With links into the cache, these
-changes would appear in later runs. The directory outlives the run, with only the scripts' output.
+Scripts write next to their code, and may overwrite their inputs. With links into a host's cache,
+these changes would appear in later runs. The directory outlives the run, with the scripts' output.
 
 A reconnection or a resume keeps a copy that a script has changed. If the user has changed that file
 too, the user's version takes its place, and the script's version gets the suffix "~".
 """
 
 import filecmp
+import os
 import shutil
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from comlad.system.files import replacing
-from comlad_deploy.agent.bootstrap import cache_directory
-from comlad_deploy.agent.messages import Install
 
 _RECORDS_FILE = ".copies.json"
 
@@ -49,18 +49,28 @@ class Copies:
             text = (directory / _RECORDS_FILE).read_bytes()
             self._records = msgspec.json.decode(text, type=dict[str, _Record])
 
-    def create(self, files: Install) -> None:
-        """Copy the files, and create the folders; raises OSError."""
-        self.remove_unchanged()  # an agent that was killed has left its copies
+    def create(
+        self, folders: Iterable[str], files: Mapping[str, Path], links: Mapping[str, Path] = {}
+    ) -> None:
+        """Fill the directory; raises OSError. All names are relative to it.
+
+        Args:
+            folders: The folders to create, even if they stay empty.
+            files: The source of each copy, by name.
+            links: The target of each symbolic link, by name.
+        """
+        self.remove_unchanged()  # a process that was killed has left its copies
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for folder in files.folders:
+        for folder in folders:
             (self.directory / folder).mkdir(parents=True, exist_ok=True)
 
-        for bundle, folders in files.bundles.items():
-            for source in (cache_directory() / bundle).iterdir():
-                for folder in folders:
-                    self._copy(source, name=Path(folder, source.name).as_posix())
-        self._save_records()
+        try:
+            for name, source in files.items():
+                self._add(source, name, place=shutil.copy)
+            for name, source in links.items():
+                self._add(source, name, place=os.symlink)
+        finally:
+            self._save_records()
 
     def remove_unchanged(self) -> None:
         """Delete the copies that no script has changed."""
@@ -82,7 +92,7 @@ class Copies:
             with suppress(OSError):  # it is a file, or is not empty
                 path.rmdir()
 
-    def _copy(self, source: Path, name: str) -> None:
+    def _add(self, source: Path, name: str, *, place: Callable[[Path, Path], object]) -> None:
         target = self.directory / name
         target.parent.mkdir(parents=True, exist_ok=True)
         if target.is_symlink() or target.exists():  # a script has written it
@@ -92,7 +102,7 @@ class Copies:
             target.replace(f"{target}~")
 
         try:
-            shutil.copy(source, target)
+            place(source, target)
         except OSError:
             target.unlink(missing_ok=True)  # a full disk leaves a part of the file
             raise
