@@ -7,7 +7,7 @@ each part of a pod's memory that comlad cannot estimate.
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -178,7 +178,8 @@ def _prepare_here(experiment: Experiment, local_copies: Path | None) -> Prepared
 
     tables = write_experiment(experiment)
     tables.pop("network", None)  # as in the pods
-    return prepare(read_experiment(localized(tables)))
+    local = read_experiment(localized(tables))
+    return prepare(replace(local, script_model=experiment.script_model))
 
 
 def _unknown_model_warnings(

@@ -14,6 +14,7 @@ from typing import Literal
 from comlad.config import format_ids, split_address
 from comlad.experiment import Experiment, ExternalAttack
 from comlad.rounds import process_groups
+from comlad.system.files import FILES_HOME
 from comlad_device.launcher.launcher import identity_variables
 
 Program = Literal["comlad-device", "comlad-byzantine"]
@@ -38,6 +39,7 @@ class Placement:
         reports: Whether honest devices hold out a part of `data`, and report metrics on it.
         cache: The directory for downloaded datasets, "none", or None for the default.
         state_home: The directory for the state that a run needs to keep, or None for the default.
+        files_home: The directory that contains `run.directory`, or None for the state's directory.
         options: Further options of comlad's own programs, such as the log format.
         script_wrapper: The words that precede the command of a training script.
     """
@@ -51,6 +53,7 @@ class Placement:
     reports: bool = False
     cache: str | None = None
     state_home: str | None = None
+    files_home: str | None = None
     options: Sequence[str] = ()
     script_wrapper: Sequence[str] = ()
 
@@ -180,4 +183,6 @@ def _variables_of(placement: Placement) -> dict[str, str]:
         variables["COMLAD_CACHE"] = placement.cache
     if placement.state_home is not None:
         variables["XDG_STATE_HOME"] = placement.state_home
+    if placement.files_home is not None:
+        variables[FILES_HOME] = placement.files_home
     return variables

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import cast
 
 from comlad.algorithms.estimators import Vector
@@ -27,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 # Scripts print to this file descriptor, because standard output is reserved for the results.
 STDERR = 2
-_JOIN_WARNING_S = 60.0
+JOIN_WARNING_S = 60.0
 
 
 class ScriptFailures:
@@ -88,6 +89,7 @@ def running_scripts(
     strict: bool = False,
     run: RunInfo | None = None,
     state: Path | None = None,
+    files_home: Path | None = None,
 ) -> Iterator[None]:
     """Start the script of each device, if the experiment has one, and end them all afterwards.
 
@@ -96,6 +98,7 @@ def running_scripts(
         strict: End the run if a script fails, even if enough devices remain.
         run: The run that the scripts join, with the facts of its last period (default: a new run).
         state: The directory for the values that the scripts never undo (default: not saved).
+        files_home: The directory that contains each `run.directory` (default: a temporary one).
 
     Raises:
         ScriptError: A script failed before the first round, or an honest script after the last
@@ -113,6 +116,8 @@ def running_scripts(
     failures = ScriptFailures(experiment, strict=strict)
     scripts: dict[int, _Script] = {}
     with ExitStack() as stack:
+        if files_home is None:
+            files_home = Path(stack.enter_context(TemporaryDirectory(prefix="comlad-")))
         watchdog_variables = stack.enter_context(watchdog())
         for device in experiment.devices.members:
             script = _Script(prepared, device, failures, check_signals, watchdog_variables)
@@ -129,6 +134,7 @@ def running_scripts(
                     key,
                     facts,
                     notes=ScriptNotes(state, run.id, device),
+                    files_home=files_home,
                     evaluation_every=experiment.evaluation.every or 1,
                     signs=prepared.script_signs,
                 )
@@ -187,7 +193,7 @@ class _Script(ScriptProcess):
         watchdog_variables: dict[str, str],
     ) -> None:
         self._check_signals = check_signals
-        self._warn_at = time.monotonic() + _JOIN_WARNING_S
+        self._warn_at = time.monotonic() + JOIN_WARNING_S
         self._device = device
         self._failures = failures
         devices = prepared.experiment.devices
@@ -204,7 +210,7 @@ class _Script(ScriptProcess):
     def _still_waiting(self) -> None:
         self._check_signals()
         if self._channel is None and time.monotonic() > self._warn_at:
-            self._warn_at = time.monotonic() + _JOIN_WARNING_S
+            self._warn_at = time.monotonic() + JOIN_WARNING_S
             text = f"still waiting for device {self._device} to call comlad.join"
             log_notice(logger, not_joined_notice(text, devices=(self._device,)))
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from subprocess import PIPE
 from tempfile import TemporaryDirectory
 
-from comlad.config import RESOLVED_FILE
+from comlad.config import INITIAL_FILE, RESOLVED_FILE
 from comlad.errors import ComladError
 from comlad.experiment import Experiment
 from comlad_deploy import _subprocesses
@@ -75,6 +75,8 @@ class ServerProcess:
         """
         with TemporaryDirectory(prefix="comlad-") as scratch:
             write_experiment_file(Path(scratch), self._experiment)
+            if self._experiment.script_model is not None:  # the server copies it to its results
+                Path(scratch, INITIAL_FILE).symlink_to(self._experiment.script_model)
             file = Path(scratch, RESOLVED_FILE)
             self._process = process = await _subprocesses.start(
                 server_command(file, self.directory, options),

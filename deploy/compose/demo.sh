@@ -4,7 +4,7 @@
 # On a terminal, the dashboard then stays up until Ctrl-C.
 #
 # The host needs no Python, so the decisions are made in the image, by lab/comlad_lab/cluster.
-# Only the report and the image are kept. The exit status is 2 if the image refuses the settings. It is
+# Only the results and the image are kept. The exit status is 2 if the image refuses the settings. It is
 # 1 for any other failure: of Docker, the run, the attack or the replay, or after LIMIT seconds.
 set -euo pipefail
 
@@ -31,6 +31,7 @@ main() {
 
   run_status=0
   [[ $(docker wait "$report") = 0 ]] || run_status=1
+  copy_device_files
   [[ ! -e $OUT/dashboard.html ]] || say "the results are in $OUT; open dashboard.html or report.txt"
   [[ -z $KEEP_DASHBOARD ]] || keep_dashboard
   exit "$run_status"
@@ -227,6 +228,33 @@ container() {
   docker ps --all --quiet --filter "$project" --filter "label=com.docker.compose.service=$1"
 }
 
+# The report has created a folder for the run.directory of each honest script. Fill these folders once
+# the scripts have saved their files.
+copy_device_files() {
+  local folder device
+  for folder in "$OUT"/run/files/*/device-*; do
+    [[ -d $folder ]] || continue
+    device=$(container "${folder##*/}")
+    wait_for_exit "$device" || say "${folder##*/} is still running, so its files may be incomplete; increase LIMIT"
+    if ! docker cp "$device:/state/comlad/${folder#"$OUT"/run/}/." "$folder" >"$scratch/log" 2>&1; then
+      # The source does not exist if the script has never used run.directory.
+      grep -qiE "could not find|no such" "$scratch/log" && continue
+      trap 'rm -rf "$scratch"' EXIT
+      fail "cannot copy the files of ${folder##*/}, so its container is kept ($(tail -n 1 "$scratch/log"))"
+    fi
+  done
+}
+
+# Wait until a container has exited or restarted; fail at the deadline.
+wait_for_exit() {
+  local format='{{.State.Status}} {{.RestartCount}}' state
+  state=$(docker inspect --format "$format" "$1")
+  while [[ $state = running* && $(docker inspect --format "$format" "$1") = "$state" ]]; do
+    ((SECONDS < deadline)) || return 1
+    sleep 1
+  done
+}
+
 show_dashboard() {
   local address
   if address=$(docker port "$server" 8080 2>/dev/null); then
@@ -247,7 +275,8 @@ keep_dashboard() {
 
 # Show the progress and the report, and react to containers that exit, until the report has ended.
 follow_run() {
-  local containers states deadline=$((SECONDS + LIMIT))
+  local containers states
+  deadline=$((SECONDS + LIMIT))
   local format='{{index .Config.Labels "com.docker.compose.service"}} {{.State.Status}}'
   format+=' {{if .State.OOMKilled}}out-of-memory{{else}}{{.State.ExitCode}}{{end}} {{.State.FinishedAt}}'
   containers=$(docker ps --all --quiet --filter "$project")

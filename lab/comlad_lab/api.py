@@ -26,10 +26,10 @@ from comlad.experiment import (
     override_warnings,
     read_experiment,
     read_experiment_file,
-    with_saved_defaults,
 )
 from comlad.problems.model_files import BEST
 from comlad.system.threads import restoring_torch_threads
+from comlad_deploy.script_model import with_script_model
 from comlad_lab.engines.run import Engine, RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.output.progress import progress as shown_progress
@@ -43,6 +43,7 @@ from comlad_server.events import Event
 from comlad_server.events.training import RoundProgress
 from comlad_server.records import RunReader, Verdict, metrics_from_json
 from comlad_server.setup import PreparedRun, describe_data, prepare
+from comlad_server.storage.output_directory import resumed_experiment
 from comlad_server.storage.run_file import read_start_facts
 
 if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
@@ -143,9 +144,10 @@ def run(
             experiment = objects.replaced(experiment)
             resolved = _read(experiment, objects.replaced(changes), is_inprocess=is_inprocess)
             if resume:
-                resolved = with_saved_defaults(resolved, directory)
-            prepared = prepare(resolved)
-            return _train(prepared, directory, settings, progress=progress, on_round=on_round)
+                resolved = resumed_experiment(resolved, directory)
+            with with_script_model(resolved) as complete:
+                prepared = prepare(complete)
+                return _train(prepared, directory, settings, progress=progress, on_round=on_round)
 
 
 def _train(

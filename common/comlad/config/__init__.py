@@ -76,6 +76,7 @@ from comlad.config._removed import without_removed_keys
 from comlad.config._reuse import is_plugin
 from comlad.config._saved import (
     CHOSEN_HEADER,
+    INITIAL_FILE,
     OUTDATED,
     RESOLVED_FILE,
     is_record,
@@ -90,6 +91,7 @@ from comlad.config._toml import inline_toml, read_toml
 __all__ = [
     "CHOSEN_HEADER",
     "DEVICE_ID",
+    "INITIAL_FILE",
     "NOT_A_KEY",
     "OUTDATED",
     "RESOLVED_FILE",

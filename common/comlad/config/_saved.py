@@ -16,6 +16,8 @@ from comlad.config._toml import read_toml
 from comlad.errors import ConfigError
 
 RESOLVED_FILE = "resolved.toml"
+# If a record lacks `problem.initial`, this file next to it has the model of the training script.
+INITIAL_FILE = "initial.safetensors"
 # The first line of a saved experiment.toml. It tells the file apart from one with all settings.
 CHOSEN_HEADER = f"# The settings that you chose. {RESOLVED_FILE} also records the derived ones.\n"
 # The end of the error about a run or a checkpoint that is too old. It follows the path.

@@ -83,4 +83,4 @@ def _load_all_data(experiment: Experiment, data_file: Path | None) -> Objective:
         raise ConfigError(message, key="attack", code="conflict")
     with error_context("[problem]"):
         data = experiment.load_data() if data_file is None else read_training_data(data_file)
-        return experiment.problem.objective(Data(data.train, encoding=data.encoding))
+        return experiment.loadable_problem.objective(Data(data.train, encoding=data.encoding))

@@ -19,7 +19,7 @@ from comlad.arrays.tensors import (
     total_size,
     views,
 )
-from comlad.config import Validated, error_context, is_reference, loaded_function, require
+from comlad.config import Validated, error_context, is_reference, loaded_function
 from comlad.errors import ConfigError, describe_exception
 from comlad.problems._interface import (
     Indices,
@@ -40,8 +40,9 @@ class ScriptProblem(Validated):
     With the mean as aggregator, a server learning rate of 1 therefore averages the local models.
 
     Args:
-        initial: The safetensors file with the initial model; see `comlad.save_initial`. For a
-            sharded model, name its model.safetensors.index.json, or the directory with that file.
+        initial: The safetensors file with the initial model (default: the model that
+            `devices.command` passes to `comlad.join`); see `comlad.save_initial`. For a sharded
+            model, name its model.safetensors.index.json, or the directory with that file.
         evaluate: "FILE.py:FUNCTION", which the server calls with the model as a dict of numpy
             arrays, and which returns numbers by name (default: only devices evaluate the model).
         validation: "FILE.py:FUNCTION", which the server calls like `evaluate`, and which returns
@@ -79,7 +80,10 @@ class ScriptProblem(Validated):
         This is the only data that the devices receive.
         """
         hint = 'write the file with comlad.save_initial(model, "initial.safetensors")'
-        require(bool(self.initial), "initial", self.initial, "must be set", hint, code="missing")
+        if not self.initial:
+            problem = "initial must be set, unless comlad run starts the script in devices.command"
+            fix = f'{hint}, and set problem.initial = "initial.safetensors"'
+            raise ConfigError(f"{problem}; {fix}", key="initial", code="missing")
         with error_context("initial:"):
             if not Path(self.initial).exists():
                 raise ConfigError(f"{self.initial} does not exist; {hint}", code="unreadable")

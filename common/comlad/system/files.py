@@ -7,13 +7,19 @@ import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from pathlib import Path
-from typing import Any, BinaryIO
+from pathlib import Path, PurePath
+from typing import Any, BinaryIO, TypeVar
 
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.portability import if_supported, sync_directory, sync_file
 
 logger = logging.getLogger(__name__)
+
+# A launcher sets this variable to choose the `home` of `device_directory`.
+FILES_HOME = "COMLAD_FILES_HOME"
+RUN_ID_DIGITS = 12  # in the name of a directory
+
+PathT = TypeVar("PathT", bound=PurePath)
 
 
 @contextmanager
@@ -112,6 +118,11 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
 def state_home() -> Path:
     """The user's directory for files that outlive a run; raises RuntimeError if there is none."""
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
+
+
+def device_directory(home: PathT, run_id: str, device: int) -> PathT:
+    """The `run.directory` of a device's script, in a results directory or a state directory."""
+    return home / "files" / run_id[:RUN_ID_DIGITS] / f"device-{device}"
 
 
 def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:

@@ -13,11 +13,12 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from comlad.config import format_ids
 from comlad.errors import Notice, describe_exception, log_notice
 from comlad.experiment import ExternalAttack
+from comlad.system.files import RUN_ID_DIGITS, device_directory
 from comlad.system.printable import printable
 from comlad_deploy._subprocesses import GRACE_S
 from comlad_deploy.agent import messages
@@ -42,7 +43,6 @@ _MAX_LOG_BYTES = 2**25
 _MAX_REASON_LENGTH = 600
 # An honest agent sends far fewer.
 _MAX_REPORTS_PER_PROCESS = 500
-_RUN_ID_DIGITS = 12  # in the name of a run's directory
 _STOP_S = GRACE_S + 5  # longer than the agent waits for its processes
 _IDLE_STOP_S = 2.0
 _FIRST_RETRY_S = 1.0
@@ -87,6 +87,7 @@ class Host:
     Attributes:
         warnings: The first warning about each set of devices that a lost connection has cost.
         unrecorded_bytes: The bytes that `connect` has sent, and that hosts.json does not have yet.
+        device_directories: The `run.directory` of each script, as HOST:PATH.
     """
 
     def __init__(self, setup: HostSetup, shared: SharedResources) -> None:
@@ -94,10 +95,12 @@ class Host:
         self.name = setup.plan.destination.name
         self.warnings: dict[tuple[int, ...], Notice] = {}
         self.unrecorded_bytes = 0
+        self.device_directories: dict[int, str] = {}
         self._setup = setup
         self._shared = shared
         self._log = LogFile(_MAX_LOG_BYTES)
         self._directory: Path | None = None  # the output directory, once the server has set it up
+        self._run_id = ""
         self._run_name = ""  # of the run's directory on the host
         self._has_directory = asyncio.Event()
         self._setup_state = SetupState.PENDING
@@ -107,7 +110,6 @@ class Host:
         self._has_processes = False
         self._processes = HostProcesses(self.plan.processes)
         self._shown_count = 0
-        self._has_shown_directory = False
 
         if names := sorted(self.plan.files.by_name()):
             self._log.write(f"{_now()} this host gets these files:", *names)
@@ -179,8 +181,9 @@ class Host:
     def begin(self, directory: Path, run_id: str) -> None:
         """Let the processes start. The server is listening, and has set up the output directory."""
         self._directory = directory
+        self._run_id = run_id
         # Hosts may share a home directory, so the name includes the host's.
-        self._run_name = re.sub(r"[^\w.-]", "-", f"{run_id[:_RUN_ID_DIGITS]}-{self.name}")
+        self._run_name = re.sub(r"[^\w.-]", "-", f"{run_id[:RUN_ID_DIGITS]}-{self.name}")
         self._log.save_in(log_path(directory, self.name))
         with suppress(OSError):  # the server reports a full disk
             self._record(has_tunnel=False)
@@ -284,8 +287,8 @@ class Host:
 
         for _ in range(_MAX_REPORTS_PER_PROCESS * len(self.plan.processes)):
             match await self._connection.receive_report():
-                case messages.Copied(directory=directory):
-                    self._show_script_directory(directory)
+                case messages.Copied() as copied:
+                    self._note_directories(copied)
                 case messages.Warned(process=index, code=code, text=text):
                     origin = self._origin(self._running_process(index))
                     self._shared.reports.add_warning(origin, code, text, time.monotonic())
@@ -308,11 +311,15 @@ class Host:
             raise invalid_reply()
         return self.plan.processes[index]
 
-    def _show_script_directory(self, run_directory: str) -> None:
-        if self._has_shown_directory or not self.plan.experiment.uses_scripts:
+    def _note_directories(self, copied: messages.Copied) -> None:
+        if self.device_directories or not self.plan.experiment.uses_scripts:
             return
-        self._has_shown_directory = True
-        path = f"{run_directory}/{self.plan.script_folder}"
+        state = PurePosixPath(printable(copied.state, _MAX_REASON_LENGTH))
+        for device in self.plan.devices:
+            folder = device_directory(state, self._run_id, device)
+            self.device_directories[device] = f"{self.name}:{folder}"
+
+        path = f"{copied.directory}/{self.plan.script_folder}"
         line = f"{self.name}: the script's own output files stay in {quoted(path)}"
         self._log.write(f"{_now()} {line}")
         print(line, file=sys.stderr, flush=True)

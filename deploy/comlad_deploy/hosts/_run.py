@@ -261,7 +261,7 @@ async def _running(
         if server.has_started:  # otherwise the run's error shows the failures
             cluster.handle_failures(may_restart=False)
         _show(cluster.reports.take_remaining())
-        _add_warnings_to_summary(cluster, server.directory)
+        _complete_summary(cluster, server.directory)
 
 
 def _show(notices: Sequence[Notice]) -> None:
@@ -269,14 +269,18 @@ def _show(notices: Sequence[Notice]) -> None:
         log_notice(logger, notice)
 
 
-def _add_warnings_to_summary(cluster: _Cluster, directory: Path) -> None:
+def _complete_summary(cluster: _Cluster, directory: Path) -> None:
+    """Add the warnings about the hosts, and the folders of their scripts."""
     cluster.handle_failures(may_restart=False)
     warnings = [warning for host in cluster.hosts for warning in host.warnings.values()]
     warnings += cluster.reports.notices
+    folders: dict[int, str] = {}
+    for host in cluster.hosts:
+        folders |= host.device_directories
 
     summary = read_summary(directory)
-    if warnings and summary is not None:
-        write_summary(directory, summary.with_warnings(warnings))
+    if summary is not None and (warnings or folders):
+        write_summary(directory, summary.with_warnings(warnings).with_device_directories(folders))
 
 
 async def _follow(

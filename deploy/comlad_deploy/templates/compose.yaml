@@ -144,6 +144,10 @@ services:
     cap_add: [SETUID, SETGID]
     network_mode: none
     mem_limit: ${SERVER_MEMORY:-{{ memory.report }}m}
+    {% if is_checked %}
+    environment:
+      OUT:
+    {% endif %}
     volumes:
       - *experiment
       - experiment-copy:/copies/experiment:ro

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import asdict
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import Any, cast
@@ -29,6 +30,7 @@ from comlad.rounds.stages import (
     Signs,
     TrainedModel,
 )
+from comlad.system.files import device_directory
 from comlad.system.watchdog import kill_descendants
 from comlad_device.script import (
     INVITATION,
@@ -157,6 +159,7 @@ class ScriptProcess:
         facts: ScriptFacts,
         *,
         notes: ScriptNotes,
+        files_home: Path | None,
         evaluation_every: int = 1,
         signs: Signs | None = None,
     ) -> None:
@@ -164,6 +167,7 @@ class ScriptProcess:
 
         Args:
             notes: The notes of earlier scripts in this run. The script adds its own to them.
+            files_home: The directory that contains `run.directory`; None if there is none.
             evaluation_every: The rounds between two calls of the script's `evaluate`.
             signs: Set if the run keeps only the signs of the updates.
 
@@ -197,8 +201,16 @@ class ScriptProcess:
         if self._channel is not None and self._can_pass_files:
             with suppress(OSError):  # `_read` notices that the script has left
                 self._channel.share(objective.dimension, objective.layout.dtype)
+        directory = None
+        if files_home is not None:
+            directory = str(device_directory(files_home.absolute(), facts.id, device))
         self._send_with_facts(
-            "welcome", *self.notes.vectors(), **fields, device=device, signs=signs and asdict(signs)
+            "welcome",
+            *self.notes.vectors(),
+            **fields,
+            device=device,
+            directory=directory,
+            signs=signs and asdict(signs),
         )
         ready = self._expect()
         self.initial = ready.vectors[0]

@@ -5,6 +5,7 @@ import os
 from collections.abc import Iterable, Mapping, MutableMapping
 from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, NoReturn, Self
 
 import numpy as np
@@ -14,8 +15,9 @@ from comlad.arrays.blocks import blocks
 from comlad.arrays.exact import bits_differ
 from comlad.arrays.tensors import Array, Layout, views
 from comlad.config import require
-from comlad.errors import ComladError, Notice, log_notice
+from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.rounds.stages import Failure, FailureReason, Signs
+from comlad.system.files import writing
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, Readings, RunConfig, ScriptFacts
 from comlad_device.script._failures import failure_of_error, is_clean_exit
@@ -201,6 +203,7 @@ class Run:
             self.id: str = self._facts.facts.id
             self.config: Mapping[str, Any] = RunConfig(self._facts)
             self.seed: int = welcome["seed"]
+            self._directory: str | None = welcome["directory"]
             self._layout = Layout.from_json(welcome["layout"])
             self._is_weighted = welcome["weighs"]
             self._subsets = SubsetReader(self._communicator, is_coded=welcome["is_coded"])
@@ -214,8 +217,26 @@ class Run:
 
     @property
     def name(self) -> str:
-        """The experiment's name. The server chooses it, so do not use it as a path; use `id`."""
+        """The experiment's name. The server chooses it, so use `directory` for paths instead."""
         return self._facts.facts.name
+
+    @property
+    def directory(self) -> Path:
+        """This device's own folder for this run, in which the script can save its files.
+
+        It is created on first use, and is the same after a restart or a resume. All ranks of a
+        device get the same path.
+
+        Raises:
+            ConfigError: The folder cannot be created.
+        """
+        if self._directory is None:
+            problem = "run.directory needs a home directory, but this user has none"
+            raise ConfigError(f"{problem}; set XDG_STATE_HOME", key="--state", code="missing")
+        path = Path(self._directory)
+        with writing(path, key="--state"):
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return path
 
     @property
     def rounds(self) -> int:

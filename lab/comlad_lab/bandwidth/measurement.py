@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from comlad.config import Override, error_context, require
@@ -21,6 +22,7 @@ from comlad_lab.study import (
     Cells,
     Changes,
     RunOptions,
+    ScriptModels,
     Study,
     StudyResults,
     TableOptions,
@@ -45,7 +47,9 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
     """Run the study that `bandwidth_study` builds from the options, and print its report."""
     study = bandwidth_study(**options)
     if options["files"]:
-        _check_methods(study, needs_accuracy=options["accuracy"] is not None)
+        with TemporaryDirectory(prefix="comlad-") as scratch:
+            script_models = ScriptModels(Path(scratch))
+            _check_methods(study, script_models, needs_accuracy=options["accuracy"] is not None)
 
     # Real links change over time, so an earlier measurement cannot stand in for a new one.
     run_options = RunOptions(hidden=as_json, use_cache=not study.hosts)
@@ -162,7 +166,7 @@ def _label_of(hosts: Sequence[str]) -> str:
     return f"{len(hosts)} hosts" if len(hosts) > 1 else "1 host"
 
 
-def _check_methods(study: Study, *, needs_accuracy: bool) -> None:
+def _check_methods(study: Study, script_models: ScriptModels, *, needs_accuracy: bool) -> None:
     """Raise ConfigError if a method cannot run, so that no other method is trained in vain."""
     # One link per method suffices.
     variants = {variant.labels["method"]: variant for variant in study.variants()}
@@ -170,6 +174,8 @@ def _check_methods(study: Study, *, needs_accuracy: bool) -> None:
         tables, data = study.run_of(variant, study.seeds[0])
         with error_context(f"{method}:"):
             experiment = read_experiment(tables, study.directory)
+            if experiment.needs_script_model:
+                experiment = replace(experiment, script_model=script_models.file_for(experiment))
             _check_method(experiment, data, is_local=not study.hosts, needs_accuracy=needs_accuracy)
 
 

@@ -4,6 +4,6 @@ The command takes the place of the server and of the device, and talks to the sc
 channel. Read `_command.py` first.
 """
 
-from comlad_lab.check._command import check_script, save_initial_model
+from comlad_lab.check._command import check_script
 
-__all__ = ["check_script", "save_initial_model"]
+__all__ = ["check_script"]

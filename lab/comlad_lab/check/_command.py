@@ -11,7 +11,6 @@ from comlad.config import Override
 from comlad.errors import ComladError
 from comlad_lab.check._rehearsal import Rehearsal
 from comlad_lab.check._report import CheckReport, counted
-from comlad_lab.check._session import started_script
 from comlad_lab.check._setup import Setup, read_setup
 from comlad_lab.check._traffic import estimate_traffic
 from comlad_lab.check._verdicts import CheckVerdict, judge
@@ -56,7 +55,10 @@ def check_script(
 
     with interrupt_on_signals(), TemporaryDirectory(prefix="comlad-check-") as directory:
         initial = setup.initial or Path(directory, "initial.safetensors")
-        observations = Rehearsal(setup, initial, verbose=verbose, announce=_announce).run()
+        rehearsal = Rehearsal(
+            setup, initial, scratch=Path(directory), verbose=verbose, announce=_announce
+        )
+        observations = rehearsal.run()
         traffic = []
         if observations.update is not None:
             traffic = estimate_traffic(setup, initial, observations.changing_buffers)
@@ -75,17 +77,6 @@ def check_script(
         raise ComladError(conclusion)
     if not as_json:
         print(conclusion)
-
-
-def save_initial_model(script: Sequence[str], path: Path) -> None:
-    """Run a script until it calls `comlad.join`, and save the model that it passes.
-
-    Raises:
-        ScriptError: The script has failed, or has ended without joining.
-    """
-    setup = read_setup(script, path=None, overrides=(), device=0, device_count=None)
-    with interrupt_on_signals(), started_script(setup, verbose=False) as process:
-        process.inspect(path.absolute())
 
 
 def _describe_setup(setup: Setup) -> str:

@@ -100,15 +100,23 @@ class Rehearsal:
     Args:
         setup: The script and its experiment.
         initial: The initial file. The script writes it, unless it is the experiment's file.
+        scratch: A temporary directory, which contains the script's `run.directory`.
         verbose: Whether the script's output is shown.
         announce: Called with a description of each step.
     """
 
     def __init__(
-        self, setup: Setup, initial: Path, *, verbose: bool, announce: Callable[[str], None]
+        self,
+        setup: Setup,
+        initial: Path,
+        *,
+        scratch: Path,
+        verbose: bool,
+        announce: Callable[[str], None],
     ) -> None:
         self._setup = setup
         self._initial = initial
+        self._scratch = scratch
         self._verbose = verbose
         self._announce = announce
         experiment = setup.experiment
@@ -137,9 +145,9 @@ class Rehearsal:
         observations = self._observations
         self._announce("starting the script")
         with started_script(self._setup, verbose=self._verbose) as script:
-            script.inspect(self._initial if self._setup.initial is None else None)
+            script.describe_model(self._initial if self._setup.initial is None else None)
             prepared = self._prepare()
-            script.admit(prepared, self._facts, ScriptNotes())
+            script.admit(prepared, self._facts, ScriptNotes(), self._scratch)
             self._train_without_interruption(script, prepared)
         observations.tensors = script.tensors
         observations.has_unsent_summary = read_layout(self._initial).unsent is not None
@@ -259,8 +267,8 @@ class Rehearsal:
         changes = []
         state = self._saved_state
         with started_script(self._setup, verbose=self._verbose) as script:
-            script.inspect(None)
-            script.admit(prepared, self._facts, self._saved_notes.in_memory())
+            script.describe_model(None)
+            script.admit(prepared, self._facts, self._saved_notes.in_memory(), self._scratch)
             for task in self._repeated_inputs:
                 result = script.train(task, state, varied)
                 changes.append(result.change)

@@ -16,6 +16,7 @@ from comlad.algorithms.attacks import runs_program
 from comlad.config import DEVICE_ID, RESOLVED_FILE, Override
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, read_experiment_file
+from comlad.system.files import device_directory
 from comlad_lab.cluster._baselines import obstacle_to_simulation, simulate_baselines
 from comlad_lab.cluster._cli import run_comlad
 from comlad_lab.cluster._server import ABSENCE_LIMIT_S
@@ -33,10 +34,12 @@ from comlad_server.dashboard import (
     write_dashboard,
 )
 from comlad_server.records import RunReader, read_summary
+from comlad_server.storage.result_files import write_summary
 from comlad_server.storage.run_file import RUN_FILE
 
 _POLL_S = 0.5
 _LINE_WIDTH = 80
+_STATE = Path("/state/comlad")  # the state directory of a device's container
 _RESULT_PATTERNS = (
     "summary.json",
     "rounds.jsonl",
@@ -50,7 +53,7 @@ _RESULT_PATTERNS = (
 )
 
 
-def report_run(volumes: Volumes, _variables: Variables) -> None:
+def report_run(volumes: Volumes, variables: Variables) -> None:
     """Write the results to /out as its owner, and print the outcome and the comparison.
 
     Raises:
@@ -67,6 +70,8 @@ def report_run(volumes: Volumes, _variables: Variables) -> None:
 
     experiment = read_experiment_file(volumes.plan / "experiment.toml")
     _copy_results(volumes)
+    if experiment.uses_scripts:
+        _name_device_directories(volumes.out / "run", experiment, host_out=variables.get("OUT"))
     obstacle = obstacle_to_simulation(experiment, settings["has_attacker_image"])
     if failure:
         replay: ReplayOutcome = "not replayed: the run has failed"
@@ -183,6 +188,28 @@ def _copy_results(volumes: Volumes) -> None:
     _copy_run(volumes.results, out / "run")
     for summary in volumes.comparison.glob("*/summary.json"):
         _copy_run(summary.parent, out / "comparison" / summary.parent.name)
+
+
+def _name_device_directories(run: Path, experiment: Experiment, *, host_out: str | None) -> None:
+    """Add each honest device's `run.directory` to the summary in `run`.
+
+    Args:
+        host_out: The path of /out on the host, if demo.sh will fill these folders before it deletes
+            the volumes. Otherwise, the summary names the paths in the containers.
+    """
+    summary = read_summary(run)
+    assert summary is not None
+    run_id = summary.run_id or ""
+    honest = set(experiment.devices.members) - set(experiment.byzantine)
+
+    folders = {}
+    for device in honest:
+        if host_out is None:
+            folders[device] = f"device-{device}:{device_directory(_STATE, run_id, device)}"
+        else:
+            device_directory(run, run_id, device).mkdir(parents=True)
+            folders[device] = str(device_directory(Path(host_out, run.name), run_id, device))
+    write_summary(run, summary.with_device_directories(folders))
 
 
 def _copy_run(source: Path, target: Path) -> None:

@@ -10,8 +10,9 @@ from typing import Any
 
 from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.experiment import describe_surprises, read_experiment_file, with_saved_defaults
+from comlad.experiment import Experiment, describe_surprises, read_experiment_file
 from comlad.problems import NeuralNetwork
+from comlad_deploy.script_model import with_script_model
 from comlad_lab.commands.dashboard import open_browser
 from comlad_lab.commands.track import Kind, check_installed, tracked
 from comlad_lab.engines.replay import (
@@ -28,9 +29,15 @@ from comlad_server.events import Event
 from comlad_server.events.startup import DashboardServed
 from comlad_server.records import Summary
 from comlad_server.setup import PreparedRun, describe_run, prepare, with_earlier_scales
-from comlad_server.storage.output_directory import default_directory
+from comlad_server.storage.output_directory import (
+    default_directory,
+    has_script_model,
+    resumed_experiment,
+)
 
 logger = logging.getLogger(__name__)
+
+_SHARED_DIRECTORY_NOTE = "scripts: all share one working directory, so save files in run.directory"
 
 
 def run_file(
@@ -55,11 +62,6 @@ def run_file(
         track: The experiment tracker to log to, if any.
         as_json: Whether to print only the summary, as JSON.
         options: Fields of `RunSettings`.
-
-    Warns:
-        replay-decodes-differently: The replay and the original run failed to decode the gradient
-            code in different rounds.
-            Fix: Replay with the settings and the attack of the original run.
     """
     settings = RunSettings(**options)
     if hosts is not None:
@@ -73,13 +75,38 @@ def run_file(
         check_installed(track, "--track")
 
     experiment = read_experiment_file(path, overrides)
+    out = out or default_directory(
+        experiment.name, resume=settings.resume, overwrite=settings.overwrite
+    )
+    if settings.resume:
+        experiment = resumed_experiment(experiment, out)
+    if replay is not None and has_script_model(replay.parent):
+        experiment = experiment.with_model_kept_in(replay.parent)
+
+    with with_script_model(experiment) as complete:
+        _run(complete, path, settings, out=out, replay=replay, track=track, as_json=as_json)
+
+
+def _run(
+    experiment: Experiment,
+    path: Path,
+    settings: RunSettings,
+    *,
+    out: Path,
+    replay: Path | None,
+    track: Kind | None,
+    as_json: bool,
+) -> None:
+    """Run an experiment that has its initial model; see `run_file` for the arguments.
+
+    Warns:
+        replay-decodes-differently: The replay and the original run failed to decode the gradient
+            code in different rounds.
+            Fix: Replay with the settings and the attack of the original run.
+    """
     saved_settings = experiment.recorded
     name = experiment.name
     rounds = experiment.rounds
-    out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
-    if settings.resume:
-        experiment = with_saved_defaults(experiment, out)
-
     if replay is not None:
         check_replayable(experiment)
         with error_context("--replay"):
@@ -96,6 +123,8 @@ def run_file(
         prepared = with_earlier_scales(prepared, saved_settings["problem"])
     prepared, start_notices = ready_to_run(prepared, out, settings)
     _print_description(prepared, as_json=as_json)
+    if experiment.uses_scripts and experiment.devices.count > 1 and not (settings.hosts or as_json):
+        print(_SHARED_DIRECTORY_NOTE, flush=True)
 
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts

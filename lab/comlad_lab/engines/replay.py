@@ -141,6 +141,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
         log_notice(logger, Notice("experiment-edited", text))
     with error_context(f"the settings of {run.directory}:"):
         experiment = read_experiment(read_rerun_tables(run.directory), run.directory.absolute())
+        experiment = experiment.with_model_kept_in(run.directory)
         check_replayable(experiment)
         prepared = prepare(with_former_members(experiment, participation))
     if experiment.uses_scripts and experiment.devices.command is None:

@@ -3,7 +3,7 @@
 import logging
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -14,6 +14,7 @@ from threadpoolctl import threadpool_limits
 from comlad.algorithms.attacks import closing_attack
 from comlad.errors import Notice, RoundError, log_notice
 from comlad.rounds import process_groups
+from comlad.system.files import device_directory
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.local import check_per_process
 from comlad_deploy.processes import run_processes
@@ -65,8 +66,8 @@ from comlad_server.storage.checkpoints import (
     find_checkpoint,
     with_checkpoint_scales,
 )
-from comlad_server.storage.output_directory import check_no_results, finished_summary
-from comlad_server.storage.result_files import ResultFiles, identify_run
+from comlad_server.storage.output_directory import check_no_results, finished_summary, summary_in
+from comlad_server.storage.result_files import ResultFiles, identify_run, write_summary
 from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
@@ -190,6 +191,38 @@ def run_prepared(
     if settings.dashboard:
         Dashboard.check_platform()  # before anything is written
 
+    try:
+        summary = _start_or_resume(prepared, directory, settings, watch, start_notices)
+    except BaseException:
+        if saved := summary_in(directory):
+            with suppress(OSError):  # it must not hide the run's own error
+                _name_device_directories(saved, directory)
+        raise
+    return _name_device_directories(summary, directory)
+
+
+def _name_device_directories(summary: Summary, directory: Path) -> Summary:
+    """Add the folders that local scripts have used to the summary, after the scripts have ended."""
+    folders = {}
+    for device in range(summary.experiment["devices"]["count"]):
+        path = device_directory(directory.absolute(), summary.run_id or "", device)
+        if path.is_dir():
+            folders[device] = str(path)
+    if folders.items() <= summary.device_directories.items():
+        return summary
+
+    named = summary.with_device_directories(folders)
+    write_summary(directory, named)
+    return named
+
+
+def _start_or_resume(
+    prepared: PreparedRun,
+    directory: Path,
+    settings: RunSettings,
+    watch: Observer,
+    start_notices: Sequence[Notice],
+) -> Summary:
     if settings.resume and settings.resume_from is None:
         summary = finished_summary(directory, prepared)
         if summary:
@@ -337,7 +370,9 @@ def _run_simulated(
     with (
         ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
         defer_interrupts() as check,  # raises if a signal has arrived
-        running_scripts(prepared, check, strict=settings.strict, run=run, state=state),
+        running_scripts(
+            prepared, check, strict=settings.strict, run=run, state=state, files_home=out
+        ),
         closing_attack(experiment.attack),
         ResultFiles(
             out,

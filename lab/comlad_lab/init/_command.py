@@ -1,21 +1,21 @@
 """The function behind `comlad init`. It never replaces a file."""
 
 import shlex
+import tomllib
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from comlad.config import inline_toml, read_file, read_toml, require_packages
+from comlad.config import inline_toml, read_file, require_packages
 from comlad.errors import ConfigError, join_names
+from comlad.experiment import read_experiment
 from comlad.problems.datasets import is_table_file
 from comlad.system.files import write_file
-from comlad_lab.check import save_initial_model
+from comlad_deploy.script_model import inspect_script
 from comlad_lab.init._table import plan_table
 
 _EXPERIMENT = Path("experiment.toml")
-_INITIAL = Path("initial.safetensors")
 _TEMPLATES = Path(__file__).with_name("templates")
 
 _WRAPPED_LOOP = """
@@ -85,13 +85,7 @@ def _init_table(path: Path, label: str | None) -> Iterator[str]:
 
 
 def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:
-    # A user who has changed the model deletes the initial file, and keeps the experiment.
-    command = ["python", str(script), *arguments]
-    keeps_experiment = _is_experiment_for(command)
-    if not keeps_experiment:
-        _refuse_existing(_EXPERIMENT)
-    _refuse_existing(_INITIAL)
-
+    _refuse_existing(_EXPERIMENT)
     if script.exists():
         _check_uses_comlad(script)
     else:
@@ -99,21 +93,13 @@ def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:
         write_file(script, _render("train.py.in"))
         yield f"Wrote {script}: an example. Replace its data, model and optimizer with yours."
 
-    save_initial_model(command, _INITIAL)
-    yield f"Wrote {_INITIAL}: the model that {script} passes to comlad.join."
+    command = ["python", str(script), *arguments]
+    text = _render("script.toml.in", name=script.stem, command=command)
+    experiment = read_experiment(tomllib.loads(text), Path.cwd())
+    inspect_script(experiment, model_file=None)  # fails if the script does not reach comlad.join
 
-    if not keeps_experiment:
-        write_file(_EXPERIMENT, _render("script.toml.in", name=script.stem, command=command))
-        yield f"Wrote {_EXPERIMENT}: four devices run {script}."
-
-
-def _is_experiment_for(command: Sequence[str]) -> bool:
-    """Return True if the experiment exists, and runs this command from the initial file."""
-    with suppress(ConfigError):
-        match read_toml(_EXPERIMENT):
-            case {"devices": {"command": saved}, "problem": {"initial": _INITIAL.name}}:
-                return bool(saved == command)
-    return False
+    write_file(_EXPERIMENT, text)
+    yield f"Wrote {_EXPERIMENT}: four devices run {script}."
 
 
 def _check_uses_comlad(script: Path) -> None:

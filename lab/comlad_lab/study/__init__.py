@@ -22,6 +22,7 @@ from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import Best, TableOptions
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
+from comlad_lab.study._script_models import ScriptModels
 
 # Importing a report imports matplotlib, which would delay the start of every worker process.
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ __all__ = [
     "RunOptions",
     "RunResult",
     "Runner",
+    "ScriptModels",
     "Study",
     "StudyReport",
     "StudyResults",

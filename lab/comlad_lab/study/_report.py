@@ -464,7 +464,7 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
         if any("problem" in overrides for overrides in labels.values()):
             problem_axes.append(axis)
 
-    panels = {}
+    panels: dict[str, ClassCounts | None] = {}
     for variant in study.variants():
         problem_labels = [variant.labels[axis] for axis in problem_axes]
         title = ", ".join([*problem_labels, f"seed {seed}"])
@@ -481,6 +481,9 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
             engine=study.engine,
             data=data,
         )
+        if job.experiment().uses_scripts:  # only the scripts know their data
+            panels[title] = None
+            continue
         prepared = job.prepare()
         panels[title] = count_classes(prepared.experiment, prepared.all_data)
     return panels

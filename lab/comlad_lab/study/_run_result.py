@@ -433,7 +433,7 @@ def result_key(
     if on_federation:
         content["on_sites"] = True
     elif experiment.devices.command is not None:
-        content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
+        content["scripts"] = [digest_of(path) for path in script_files(experiment.devices)]
     if report:
         content["report"] = True
     if data is not None:
@@ -458,7 +458,7 @@ def _listed_digests(devices: Devices, digest_of: Callable[[Path], str]) -> list[
     return [[path.name, digest_of(path)] for path in paths if path.is_file()]
 
 
-def _script_files(devices: Devices) -> list[Path]:
+def script_files(devices: Devices) -> list[Path]:
     """Return the files in `[devices] command`, the scripts in its directory, and their imports."""
     directory = Path(devices.directory or "")
     candidates = [directory / word for word in devices.command or ()]

@@ -34,6 +34,7 @@ from comlad_lab.study._file import (
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warning
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
+from comlad_lab.study._script_models import ScriptModels
 from comlad_lab.study._splits import split_warnings
 from comlad_lab.study._warnings import Occurrence, log_doubts, log_warnings, once_per_code
 from comlad_lab.study._workers import (
@@ -117,6 +118,7 @@ class Runner:
         self._study = study
         self._options = options
         self._cache_directory = out / "runs"
+        self._script_models = ScriptModels(self._cache_directory)
         self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
         self._warnings = confounds(study, self._variants.values())
         self._experiment_warnings: list[Occurrence] = []
@@ -227,6 +229,10 @@ class Runner:
         experiment = read_experiment(tables, study.directory)
         if study.federation is None:
             _check_own_devices(experiment, study, data)
+        if experiment.needs_script_model:
+            initial = str(self._script_models.file_for(experiment))
+            tables = {**tables, "problem": {**tables["problem"], "initial": initial}}
+            experiment = read_experiment(tables, study.directory)
         if not (experiment.uses_scripts or is_on_devices(experiment.problem)):
             self._has_server_data = True
 

@@ -65,6 +65,10 @@ def closing_lines(summary: Summary, directory: Path, *, shown_as: str | None = N
     lines += outcome_lines(summary, read_outcome(summary, directory))
     lines += map(str, _incidents(summary))
 
+    if folders := list(summary.device_directories.values()):
+        others = f" and {len(folders) - 1} more, listed in summary.json" if folders[1:] else ""
+        lines.append(str(_Entry("files", printable(folders[0], _MAX_TEXT_LENGTH) + others)))
+
     path = shown_as or str(directory)
     if (directory / "dashboard.html").exists() and shown_as is None:
         lines.append(str(_Entry("dashboard", str(directory / "dashboard.html"))))

@@ -85,7 +85,8 @@ def prepare(experiment: Experiment) -> PreparedRun:
             problem, data, server_data = load_data(experiment)
             if isinstance(problem, SampleData) and problem.validation is not None:
                 data = with_validation_samples(problem, data)
-            objective = problem.objective(server_data)
+            loadable_problem = experiment.loadable_problem if experiment.uses_scripts else problem
+            objective = loadable_problem.objective(server_data)
             experiment = _without_unusable_batch_size(experiment, objective)
             if data.train:
                 objective.check_batches(experiment.sampling.batch_size)

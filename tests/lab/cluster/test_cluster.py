@@ -77,6 +77,12 @@ def write(volumes: Volumes, text: str, name: str = "experiment.toml", mode: int 
     (volumes.experiment / name).chmod(mode)
 
 
+def with_model(plan: Plan) -> Plan:
+    """Give a plan with scripts an initial file, without starting its script."""
+    (plan.file.parent / "initial.safetensors").touch()
+    return replace(plan, experiment=plan.experiment.with_model_kept_in(plan.file.parent))
+
+
 def image(
     command: list[str], *, has_comlad: bool = False, is_filter: bool = False
 ) -> dict[str, str]:
@@ -371,7 +377,7 @@ class TestStartScripts:
     @pytest.mark.parametrize("device", [0, 4])
     def test_pass_on_the_words_of_a_training_script(self, volumes: Volumes, device: int) -> None:
         shutil.copy(ROOT / "examples/scikit-learn/experiment.toml", volumes.experiment)
-        plan = read_plan(volumes, {"BYZANTINE": "4"})
+        plan = with_model(read_plan(volumes, {"BYZANTINE": "4"}))
         script = ("python", "my train.py", "--name=it's $HOME *", "")
         devices = replace(plan.experiment.devices, command=script)
 
@@ -383,7 +389,7 @@ class TestStartScripts:
 
 class TestBaselines:
     def planned(self, volumes: Volumes, variables: dict[str, str]) -> list[str]:
-        _write_plan(read_plan(volumes, variables), volumes)
+        _write_plan(with_model(read_plan(volumes, variables)), volumes)
         return [Path(run.path).name for run in Baselines.read(volumes.results).runs]
 
     def test_follow_the_variables(self, volumes: Volumes) -> None:

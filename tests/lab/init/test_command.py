@@ -130,7 +130,6 @@ def test_writes_nothing_if_a_label_is_missing() -> None:
         (None, "experiment.toml"),
         ("table.csv", "experiment.toml"),
         ("train.py", "experiment.toml"),
-        ("train.py", "initial.safetensors"),
     ],
 )
 def test_replaces_no_file(source: str | None, existing: str) -> None:
@@ -161,19 +160,14 @@ def test_shows_the_error_of_a_script() -> None:
 
 
 @pytest.mark.long
-def test_saves_the_model_of_a_script_again_after_it_has_changed() -> None:
+def test_a_run_takes_the_model_of_a_script_that_has_changed_since() -> None:
     Path("train.py").write_text(NUMPY_SCRIPT.replace("int(", "1 + int("))
     init("train.py", "3")
-    experiment = Path("experiment.toml")
-    experiment.write_text(experiment.read_text().replace("rounds = 20", "rounds = 2"))
     Path("train.py").write_text(NUMPY_SCRIPT)
-    Path("initial.safetensors").unlink()
 
-    with raises("exists"):  # the experiment would still pass 3
-        init("train.py", "5")
-    init("train.py", "3")
-    run = comlad.run(experiment, progress=False)
+    run = comlad.run("experiment.toml", {"rounds": 2}, progress=False)
 
+    assert not Path("initial.safetensors").exists()
     assert run.model.tolist() == [2, 2, 2]  # each of the user's two rounds adds 1
 
 

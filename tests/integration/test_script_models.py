@@ -1,0 +1,271 @@
+"""Experiments without `problem.initial`, and the folders in which their scripts save files."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+from support.cluster import devices, run_comlad, serving, summary_in
+
+import comlad
+from comlad.errors import ComladError, ConfigError
+from comlad_lab.cli import main
+from comlad_lab.cluster import _setup
+from comlad_lab.cluster._volumes import Volumes
+
+pytestmark = pytest.mark.integration
+
+# Every round adds 1 to each weight. "random" is not seeded, like a new head on a pretrained body.
+SCRIPT = """
+import os
+from pathlib import Path
+
+import numpy as np
+
+import comlad
+
+with open("starts.txt", "a") as starts:
+    starts.write(os.environ["COMLAD_DEVICE"])
+model = {"pretrained": np.loadtxt("pretrained.txt"), "random": np.random.default_rng().random(2)}
+with comlad.join(model) as run:
+    for round in run:
+        with (run.directory / "rounds.txt").open("a") as file:
+            file.write(f"{run.device}:{round.number} ")
+        for weights in model.values():
+            weights += 1
+        round.report({"first": model["pretrained"][0], "random": model["random"][0]})
+        round.send(samples=1)
+"""
+EXPERIMENT = """
+name = "tuning"
+rounds = 2
+preset = "fedavg"
+problem = { kind = "script" }
+devices = { count = 2, command = ["python", "train.py"] }
+"""
+STUDY = """
+seeds = 1
+experiment = { from = "experiment.toml" }
+axis.precision = { single = { compressor.dtype = "float32" }, double = {} }
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(SCRIPT)
+    Path("experiment.toml").write_text(EXPERIMENT)
+    pretrain(10)
+
+
+def pretrain(value: float) -> None:
+    np.savetxt("pretrained.txt", [value, value])
+
+
+def run(*options: str, out: str = "out") -> None:
+    main(["run", "experiment.toml", "--engine=inprocess", f"--out={out}", *options])
+
+
+def weight_in(file: str) -> float:
+    return float(load_file(file)["pretrained"][0])
+
+
+ENGINES = ["inprocess", pytest.param("processes", marks=pytest.mark.long)]
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(engine: str) -> None:
+    run(f"--engine={engine}")
+    first = summary_in(Path("out"))["device_directories"]
+    pretrain(100)
+    Path("starts.txt").unlink()
+
+    run(f"--engine={engine}", "--resume", "--set=rounds=3")
+
+    assert sorted(Path("starts.txt").read_text()) == ["0", "1"]  # only as devices
+    assert weight_in("out/initial.safetensors") == 10
+    assert weight_in("out/model.safetensors") == 10 + 3
+    assert summary_in(Path("out"))["device_directories"] == first
+    assert Path(first["1"], "rounds.txt").read_text() == "1:0 1:1 1:2 "
+
+    run(f"--engine={engine}", "--overwrite")
+
+    second = summary_in(Path("out"))["device_directories"]
+    assert weight_in("out/initial.safetensors") == 100
+    assert weight_in("out/model.safetensors") == 100 + 2
+    assert Path(second["1"], "rounds.txt").read_text() == "1:0 1:1 "
+    assert Path(first["1"], "rounds.txt").exists()
+
+
+def test_the_output_names_the_folders_and_the_shared_directory_once(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    run()
+
+    printed = capsys.readouterr().out
+    assert f"files     {summary_in(Path('out'))['device_directories']['0']} and 1 more" in printed
+    assert printed.count("share one working directory") == 1
+
+
+@pytest.mark.long
+def test_a_moved_run_can_be_resumed_replayed_and_repeated() -> None:
+    run()
+    shutil.move("out", "moved")
+    pretrain(100)
+
+    run("--resume", "--set=rounds=3", out="moved")
+    main(["report", "moved", "--replay"])
+    run("--set=rounds=3", "--replay=moved/rounds.jsonl", out="replayed")
+    comlad.run("moved/resolved.toml", out="repeated", progress=False)
+
+    original = summary_in(Path("moved"))
+    assert json.loads(Path("moved/report.json").read_text())["replay"]["equal"]
+    for name in ("replayed", "repeated"):
+        assert summary_in(Path(name))["model_sha256"] == original["model_sha256"]
+    assert Path(original["device_directories"]["0"], "rounds.txt").read_text() == "0:0 0:1 0:2 "
+
+
+@pytest.mark.long
+def test_a_resume_without_the_kept_model_is_refused() -> None:
+    run()
+    Path("out/initial.safetensors").unlink()
+
+    with pytest.raises(ConfigError, match="cannot be resumed without its initial model"):
+        comlad.run("experiment.toml", {"rounds": 3}, out="out", resume=True)
+
+    assert not Path("out/initial.safetensors").exists()
+
+
+@pytest.mark.long
+def test_a_run_that_failed_before_its_first_round_keeps_no_stale_model() -> None:
+    fails_on_one_device = SCRIPT.replace(
+        "with comlad", "assert not int(os.environ['COMLAD_DEVICE'])\nwith comlad"
+    )
+    Path("train.py").write_text(fails_on_one_device)
+    assert run_comlad("run", "experiment.toml", "--out=out", "--resume").returncode == 1
+    assert weight_in("out/initial.safetensors") == 10
+    Path("train.py").write_text(SCRIPT)
+    pretrain(100)
+
+    run("--resume")
+
+    assert weight_in("out/model.safetensors") == 100 + 2
+
+
+@pytest.mark.long
+def test_a_refused_run_leaves_the_kept_model_alone() -> None:
+    run()
+    pretrain(100)
+
+    with pytest.raises(ConfigError, match="already contains results"):
+        comlad.run("experiment.toml", out="out")
+
+    assert weight_in("out/initial.safetensors") == 10
+
+
+@pytest.mark.long
+def test_a_file_of_the_user_is_neither_used_nor_lost() -> None:
+    Path("out").mkdir()
+    Path("out/initial.safetensors").write_text("mine")
+
+    run()
+
+    assert weight_in("out/model.safetensors") == 10 + 2
+    assert Path("out/initial.safetensors.orig-1").read_text() == "mine"
+
+
+@pytest.mark.long
+def test_the_model_never_comes_from_the_script_of_an_attacker() -> None:
+    attack = ["devices.count=3", "devices.byzantine=[0]", "attack.kind=sign-flip", "rounds=1"]
+    attack.append("aggregator.kind=median")
+
+    run(*(f"--set={setting}" for setting in attack))
+
+    assert Path("starts.txt").read_text()[0] == "1"  # the first honest device
+
+
+def test_a_script_that_cannot_run_here_shows_its_error_and_writes_nothing() -> None:
+    Path("pretrained.txt").unlink()
+
+    with pytest.raises(ComladError, match=r"(?s)set problem\.initial.*pretrained\.txt not found"):
+        comlad.run("experiment.toml", out="out")
+
+    assert not Path("out").exists()
+
+
+@pytest.mark.long
+def test_a_server_that_is_started_by_hand_says_how_to_get_the_file(tmp_path: Path) -> None:
+    tables: dict[str, Any] = {"name": "tuning", "rounds": 2, "preset": "fedavg"}
+    tables |= {"devices": {"count": 1}, "problem": {"kind": "script"}}
+    with serving(tables, tmp_path) as server:
+        status, errors = server.end()
+    assert status == 2
+    assert 'comlad.save_initial(model, "initial.safetensors"), and set problem.initial' in errors
+
+    comlad.save_initial({"pretrained": np.ones(2), "random": np.ones(2)}, "initial.safetensors")
+    tables["problem"]["initial"] = "initial.safetensors"
+    script = ["--state=state", "--device=0", "--", "env", "COMLAD_DEVICE=0", "python", "train.py"]
+    with serving(tables, tmp_path) as server, devices(server.address, None, options=script):
+        run_id = server.finish()["run_id"]
+
+    assert weight_in("out/model.safetensors") == 1 + 2
+    assert Path(f"state/files/{run_id[:12]}/device-0/rounds.txt").read_text() == "0:0 0:1 "
+
+
+@pytest.mark.long
+def test_a_check_gives_the_script_a_folder_that_it_deletes() -> None:
+    main(["check", "--experiment=experiment.toml"])
+
+    assert not list(Path().rglob("rounds.txt"))
+
+
+@pytest.mark.long
+def test_a_study_shares_one_model_and_takes_it_again_only_if_it_has_changed() -> None:
+    Path("study.toml").write_text(STUDY)
+
+    def study() -> dict[str, set[float]]:
+        main(["study", "study.toml", "--out=study", "--jobs=1"])
+        runs = json.loads(Path("study/results.json").read_text())["runs"]
+        names = ("first", "random")
+        return {name: {run["metrics"][f"site_local/{name}"][-1] for run in runs} for name in names}
+
+    first = study()
+    Path("starts.txt").unlink()
+    repeated = study()
+    starts = Path("starts.txt").read_text()
+    pretrain(100)
+    changed = study()
+
+    assert first["first"] == {10 + 2}
+    assert len(first["random"]) == 1
+    assert repeated == first
+    assert "1" not in starts  # no run was computed again
+    assert changed["first"] == {100 + 2}
+
+
+@pytest.mark.long
+def test_compose_takes_the_model_in_a_mirror_and_keeps_it_for_a_resume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volumes = Volumes(tmp_path)
+    for directory in (volumes.experiment, volumes.results, volumes.keys):
+        directory.mkdir()
+    for name in ("train.py", "experiment.toml", "pretrained.txt"):
+        shutil.copy(name, volumes.experiment)
+    # These steps need the image and root.
+    monkeypatch.setattr(_setup, "share_metrics_settings", lambda volumes: None)
+    monkeypatch.setattr(_setup, "run_comlad", lambda *arguments: None)
+
+    _setup.set_up(volumes, {}, "2")
+    assert not (volumes.experiment / "starts.txt").exists()
+    comlad.run(volumes.experiment / "experiment.toml", out=volumes.results, progress=False)
+    (volumes.results / "summary.json").unlink()  # as after a crash
+    np.savetxt(volumes.experiment / "pretrained.txt", [100, 100])
+    _setup.set_up(volumes, {}, "2")
+
+    kept = (volumes.results / "initial.safetensors").read_bytes()
+    assert (volumes.plan / "initial.safetensors").read_bytes() == kept
+    assert weight_in("plan/initial.safetensors") == 10
