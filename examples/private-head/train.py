@@ -51,7 +51,7 @@ def main():
         for round in run:  # comlad
             train_one_epoch(model, loader, optimizer)
             round.send(samples=len(train_set))  # comlad
-        torch.save(model.state_dict(), f"site-{run.device}.pt")  # comlad
+        torch.save(model.state_dict(), run.directory / "model.pt")  # comlad
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Write the model that the server starts from."""
+"""Write the initial model for a server that you start by hand. `comlad run` does not need it."""
 
 from train import build_model, weights
 

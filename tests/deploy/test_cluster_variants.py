@@ -6,7 +6,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -67,7 +66,6 @@ def test_the_low_bandwidth_preset_gives_the_in_process_model(tmp_path: Path) -> 
 
 def test_containers_run_a_training_script(tmp_path: Path) -> None:
     example = shutil.copytree(ROOT / "examples" / "scikit-learn", tmp_path / "example")
-    subprocess.run([sys.executable, "initial.py"], cwd=example, check=True)
     with (example / "train.py").open("a") as script:
         script.write("    import humanize\n    open('saved-by-the-script', 'w').close()\n")
     write_compose(5, False, example / "compose.yaml")

@@ -86,7 +86,6 @@ def test_uv_and_conda_python_train_over_an_emulated_link(shell: Shell, conda_pyt
     # A training script talks to its device through `multiprocessing`, which changes with Python.
     shell.run(
         """cd examples/scikit-learn
-        uv run python initial.py
         uv run comlad run experiment.toml --engine inprocess --set rounds=2"""
     )
 

@@ -15,7 +15,7 @@ from comlad.errors import Notice
 from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run
-from comlad_server.setup import prepare
+from comlad_server.setup import PreparedRun, prepare
 
 PAGE = read_page("docs/guides/audits.md")
 VALIDATED, FLTRUST = (tomllib.loads(block) for block in code_blocks(PAGE, "toml"))
@@ -31,7 +31,11 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def warnings_of(tables: dict[str, Any]) -> list[Notice]:
-    return before_run(prepare(read_experiment(tables, Path.cwd())))
+    return before_run(prepared_from(tables))
+
+
+def prepared_from(tables: dict[str, Any]) -> PreparedRun:
+    return prepare(read_experiment(tables, Path.cwd()).with_model_kept_in(Path.cwd()))
 
 
 @pytest.mark.long
@@ -65,7 +69,7 @@ def test_the_loss_function_accepts_a_network_with_buffers() -> None:
     [function] = code_blocks(PAGE, "python")
     Path("validation.py").write_text(network + function)
 
-    prepared = prepare(read_experiment(VALIDATED, Path.cwd()))
+    prepared = prepared_from(VALIDATED)
 
     assert prepared.validation_loss is not None
     assert prepared.validation_loss(prepared.initial_model(), prepared.initial_buffers()) > 0

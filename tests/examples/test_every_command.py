@@ -150,8 +150,10 @@ def copy_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Example], Cop
             program.write_text(ATTACKER)
         if "filter" in example.traits:
             subprocess.run(["cc", "-o", "flip", "flip.c"], cwd=directory, check=True)
-        if (directory / "initial.py").exists():
+        if "no command" in example.traits:
             subprocess.run([sys.executable, "initial.py"], cwd=directory, check=True)
+        if folder == "shards":
+            subprocess.run([sys.executable, "write_shards.py"], cwd=directory, check=True)
         if folder in SPLITS:
             with chdir(directory):
                 call(f"comlad split {SPLITS[folder]}")

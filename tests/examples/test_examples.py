@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
-from support.cluster import run_comlad
+from support.cluster import run_comlad, summary_in
 
 import comlad
 
@@ -50,10 +50,9 @@ def train(name: str, directory: Path, *settings: str) -> dict[str, float]:
     shutil.copytree(EXAMPLES / name, directory, dirs_exist_ok=True)
     run = [str(Path(sys.executable).with_name("comlad")), "run", "experiment.toml", "--json"]
     run += ["--out=result", *(f"--set={setting}" for setting in settings)]
-    for command in ([sys.executable, "initial.py"], run):
-        done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-        assert [line for line in done.stderr.splitlines() if not PROGRESS.match(line)] == []
+    done = subprocess.run(run, cwd=directory, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert [line for line in done.stderr.splitlines() if not PROGRESS.match(line)] == []
     summary = json.loads(done.stdout)
     assert summary["sites"]["rounds"] == summary["rounds"]
     metrics: dict[str, float] = summary["sites"]["metrics"]
@@ -96,7 +95,8 @@ def test_private_heads_stay_on_their_sites(tmp_path: Path) -> None:
 
     assert train("private-head", tmp_path, "rounds=8")["accuracy"] > 0.8
 
-    sites = [torch.load(tmp_path / f"site-{site}.pt") for site in range(3)]
+    folders = summary_in(tmp_path / "result")["device_directories"]
+    sites = [torch.load(Path(folders[str(site)], "model.pt")) for site in range(3)]
     assert [len(site["head.bias"]) for site in sites] == [10, 2, 3]
     assert all(site["body.0.weight"].equal(sites[0]["body.0.weight"]) for site in sites)
     assert shared_tensors(tmp_path) == {name for name in sites[0] if name.startswith("body.")}
@@ -158,6 +158,7 @@ def test_opacus_noise_and_batches_stay_secret_if_the_script_uses_the_seed(tmp_pa
     initial = {"weight": np.zeros((10, 64), np.float32), "bias": np.zeros(10, np.float32)}
     comlad.save_initial(initial, tmp_path / "initial.safetensors")
     options = ["--set=rounds=1", "--set=devices.count=1", "--engine=inprocess", "--overwrite"]
+    options.append("--set=problem.initial=initial.safetensors")
     noises = []
     batches = []
 
@@ -178,8 +179,8 @@ def test_comlad_check_finds_no_problem(name: str, tmp_path: Path) -> None:
     shutil.copytree(EXAMPLES / name, tmp_path, dirs_exist_ok=True)
     command = [str(Path(sys.executable).with_name("comlad")), "check", "--strict"]
     command += ["--experiment=experiment.toml", "--set=rounds=2"]
-    if name == "shards":  # the script reads the files that initial.py writes
-        subprocess.run([sys.executable, "initial.py"], cwd=tmp_path, check=True)
+    if name == "shards":  # the script reads the files that write_shards.py writes
+        subprocess.run([sys.executable, "write_shards.py"], cwd=tmp_path, check=True)
     if name == "resnet":
         command += ["--", "python", "train.py", "--samples=500"]
     if name == "federation":  # its experiment names no command, because the sites start it

@@ -17,12 +17,10 @@ pytestmark = pytest.mark.integration
 
 
 def enter_example(name: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    """Copy an example, write its initial model, and return the definitions of its script."""
+    """Copy an example, and return the definitions of its script."""
     shutil.copytree(EXAMPLES / name, directory, dirs_exist_ok=True)
     monkeypatch.chdir(directory)
-    script = runpy.run_path("train.py")
-    script["comlad"].save_initial(script["build_model"](), "initial.safetensors")
-    return script
+    return runpy.run_path("train.py")
 
 
 def run(*options: str) -> dict[str, Any]:
@@ -80,7 +78,7 @@ def test_coding_on_shards_of_one_class_withstands_three_attackers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = enter_example("shards", tmp_path, monkeypatch)
-    subprocess.run([sys.executable, "initial.py"], check=True)
+    subprocess.run([sys.executable, "write_shards.py"], check=True)
 
     assert script["evaluate"](run())["accuracy"] > 0.9
 
@@ -90,7 +88,7 @@ def test_the_shards_train_with_the_low_bandwidth_preset(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = enter_example("shards", tmp_path, monkeypatch)
-    subprocess.run([sys.executable, "initial.py"], check=True)
+    subprocess.run([sys.executable, "write_shards.py"], check=True)
     options = ["--set=preset=low-bandwidth", "--set=coding={}", "--set=aggregator={}"]
 
     checked = run_comlad("check", "--experiment=experiment.toml", *options)

@@ -100,6 +100,9 @@ def example_with(code: str, directory: Path) -> Path:
     (folder / "train.py").write_text(script.replace(send, inserted + send), "utf-8")
     initial = {"weight": np.zeros((10, 64), np.float32), "bias": np.zeros(10, np.float32)}
     comlad.save_initial(initial, folder / "initial.safetensors")
+    experiment = folder / "experiment.toml"
+    with_initial = 'kind = "script", initial = "initial.safetensors"'
+    experiment.write_text(experiment.read_text().replace('kind = "script"', with_initial))
     return folder
 
 

@@ -121,7 +121,7 @@ def test_a_program_with_state_gives_the_same_model_everywhere(tmp_path: Path) ->
 
 def test_attacks_the_updates_of_a_script(tmp_path: Path) -> None:
     directory = copy_examples(tmp_path, rounds=2) / "shards"
-    subprocess.run([sys.executable, "initial.py"], cwd=directory, check=True)
+    subprocess.run([sys.executable, "write_shards.py"], cwd=directory, check=True)
     file = directory / "experiment.toml"
     few = {"devices.count": 3, "devices.byzantine": 1, "coding.load": 1, "aggregator": MEAN}
 

@@ -119,7 +119,7 @@ def test_the_exported_classifier_is_the_model_of_the_run(bed: Bed, project: Path
 
 
 def test_the_measurement_prints_the_payloads_of_the_guide(bed: Bed, project: Path) -> None:
-    run_script(f"{DOWNLOAD_MINILM}\npython initial.py", project)
+    run_script(DOWNLOAD_MINILM, project)
 
     printed = run_on_hosts(bed, MEASURE, project)
 

@@ -1,13 +1,10 @@
-"""Write the model that the server starts from, ten shards of digits, and a test set."""
+"""Write ten shards of digits, and a test set."""
 
 import argparse
 from pathlib import Path
 
 import numpy as np
 from sklearn.datasets import load_digits
-from train import build_model
-
-import comlad
 
 SHARD_COUNT = 10  # must equal devices.count
 TEST_SAMPLES = 450
@@ -32,4 +29,3 @@ Path("data").mkdir(exist_ok=True)
 np.save("data/test.npy", test)
 for k, shard in enumerate(shards):
     np.save(f"data/shard-{k}.npy", shard)
-comlad.save_initial(build_model(), "initial.safetensors")

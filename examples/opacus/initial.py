@@ -1,7 +1,0 @@
-"""Write the model that the server starts from."""
-
-from train import build_model
-
-import comlad
-
-comlad.save_initial(build_model(), "initial.safetensors")
