@@ -128,7 +128,7 @@ install-dev: $(VENV)/.dev
 compose-test: $(VENV)/.dev
 	$(BIN)/pytest -m docker tests/deploy/test_cluster_demo.py
 
-cluster-test: $(VENV)/.dev
+cluster-test: $(VENV)/.torch
 	$(BIN)/pytest -m docker tests/deploy \
 	  --ignore=tests/deploy/test_cluster_demo.py --ignore=tests/deploy/test_kubernetes_cluster.py
 
