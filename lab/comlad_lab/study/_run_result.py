@@ -210,6 +210,8 @@ class RunResult:
         # The compression ratio compared with float32, as the papers define it.
         saving = 32 / sent_bits if sent_bits else math.nan
         up = self.per_round("up", "payload")
+        if attached := self._attached("up"):  # the uncompressed update has these bytes too
+            saving += attached / up
         down = self.per_round("down", "payload")
         return {
             "uplink_bytes": self.uplink[-1] if self.uplink else 0,
@@ -227,12 +229,17 @@ class RunResult:
 
     @property
     def float32_bytes(self) -> float:
-        """The size of two float32 copies of the model: an uncompressed round of one device."""
+        """The payload of one device in an uncompressed round, in both directions."""
         sent_bits = self.bits[0] if self.bits else math.nan
         if not sent_bits:
             return math.nan
         parameter_count = 8 * self.per_round("up", "payload") / sent_bits
-        return float32_round_bytes(parameter_count)
+        return float32_round_bytes(parameter_count, self._attached("up") + self._attached("down"))
+
+    def _attached(self, direction: str) -> float:
+        """The median bytes of buffers and sample counts per round and device."""
+        payload = self.round_bytes.get(direction, {}).get("payload")
+        return 0.0 if payload is None else payload.attached
 
     def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
         """Return the values of a metric in a part of the run. NaN is replaced by infinity.

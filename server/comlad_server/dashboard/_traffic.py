@@ -47,6 +47,7 @@ def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | Non
     if setup_figures and _two_way(setup_figures, setup_layer):
         setup = _two_way(setup_figures, setup_layer)
         float32_setup = setup - _two_way(setup_figures, "payload")
+        float32_setup += _buffers_sent_once(setup_figures, per_round)
         saving_with_setup = finite(two_way_saving(float32 + float32_setup, up + down + setup))
 
     return {
@@ -72,6 +73,11 @@ def _payload_of_rounds(traffic: TrafficSummary, direction: str, rounds: float) -
     if setup and setup[direction]["message"].median:
         rounds -= 1
     return rounds * traffic.per_round[direction]["payload"].median
+
+
+def _buffers_sent_once(setup: Figures, per_round: Figures) -> float:
+    """The bytes by which the buffers of the first model exceed those of a later round."""
+    return max(setup["down"]["payload"].attached - per_round["down"]["payload"].attached, 0)
 
 
 def _has_layer(figures: Figures, layer: str) -> bool:

@@ -16,6 +16,7 @@ Only a networked server imports `traffic_counter` and `interfaces`, which use so
 """
 
 from comlad_server.ledger._accounts import (
+    ATTACHED,
     DIRECTIONS,
     LAYERS,
     Account,
@@ -54,6 +55,7 @@ from comlad_server.ledger._figures import (
 from comlad_server.ledger._ledger import Ledger, TrafficSummary
 
 __all__ = [
+    "ATTACHED",
     "DIRECTIONS",
     "LAYERS",
     "Account",

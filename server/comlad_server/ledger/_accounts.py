@@ -42,6 +42,9 @@ class Purpose(StrEnum):
 # The keys of the directions and the layers in result files.
 DIRECTIONS = tuple(direction.name.lower() for direction in Direction)
 LAYERS = tuple(layer.name.lower() for layer in Layer)
+# In `Account.devices`, the key of the payload that no method compresses: buffers and sample counts.
+# It is not a layer, and is absent without such bytes. Each receiver of a download has all of them.
+ATTACHED = "attached"
 
 # By direction and layer: a total, or a number for each device id.
 Bytes = Mapping[str, Mapping[str, int]]

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from comlad_server.coordinator import Process
 from comlad_server.ledger._accounts import (
+    ATTACHED,
     DIRECTIONS,
     LAYERS,
     Account,
@@ -56,6 +57,7 @@ class MessagePart(NamedTuple):
     slot: int
     payload_bytes: int
     bytes: int
+    attached_bytes: int = 0  # the buffers and the sample count, even if devices share them
 
 
 class MessageCounter(Protocol):
@@ -130,7 +132,10 @@ class ByteCount:
 
         A reply is counted while it arrives, which is before the server can reject it.
         """
-        negated = [MessagePart(part.slot, -part.payload_bytes, -part.bytes) for part in parts]
+        negated = [
+            MessagePart(part.slot, -part.payload_bytes, -part.bytes, -part.attached_bytes)
+            for part in parts
+        ]
         self._counts[old].add_message(Direction.UP, [stream], -size, 0, negated)
         self._counts[new].add_message(Direction.UP, [stream], size, 0, parts)
 
@@ -189,6 +194,7 @@ class _Counts:
 
     def __init__(self, devices: int) -> None:
         self._by_device = np.zeros((*_SHAPE, devices), np.int64)
+        self._attached = np.zeros((len(DIRECTIONS), devices), np.int64)
         self._by_stream: dict[Process, NDArray[np.int64]] = defaultdict(
             lambda: np.zeros(_SHAPE, np.int64)
         )
@@ -208,6 +214,11 @@ class _Counts:
         payload: int,
         parts: Sequence[MessagePart],
     ) -> None:
+        for part in parts:
+            if part.attached_bytes:
+                devices = [stream[part.slot] for stream in streams]
+                self._attached[direction, devices] += part.attached_bytes
+
         # Updating a single element is faster through a memoryview than through numpy.
         # Plain integers are also faster indices than enums.
         counts = self._by_device[int(direction)]
@@ -244,11 +255,11 @@ class _Counts:
         if not sums.any():
             return None
 
-        return Account(
-            bytes=_measured_layers(sums.tolist()),
-            devices=_by_name(self._by_device[:, :own_layers].tolist()),
-            streams=streams,
-        )
+        by_device = _by_name(self._by_device[:, :own_layers].tolist())
+        for direction, attached in zip(DIRECTIONS, self._attached, strict=True):
+            if attached.any():
+                by_device[direction][ATTACHED] = attached.tolist()
+        return Account(bytes=_measured_layers(sums.tolist()), devices=by_device, streams=streams)
 
 
 def group_by_message_size(

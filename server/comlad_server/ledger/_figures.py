@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from comlad.rounds import Devices, byzantine_devices
 from comlad_server.ledger._accounts import (
+    ATTACHED,
     DIRECTIONS,
     LAYERS,
     Account,
@@ -29,6 +30,8 @@ from comlad_server.ledger._accounts import (
 
 # Numbers by direction, layer and device id, with shape (2, 4, N).
 _Table = NDArray[np.float64]
+# Attached bytes by direction and device id, with shape (2, N).
+_Attached = NDArray[np.float64]
 _Mask = NDArray[np.bool_]
 
 _PAYLOAD = int(Layer.PAYLOAD)
@@ -47,6 +50,7 @@ class Figure(Struct, frozen=True, omit_defaults=True):
     high: float
     is_estimate: bool = False  # the median device has an equal part of bytes that it shares
     includes_setup: bool = False  # the median device has had no regular round
+    attached: float = 0.0  # of a payload, the median bytes of buffers and sample counts
 
 
 # By direction and layer. A layer is absent unless most devices have a count for it.
@@ -61,9 +65,13 @@ def medians(figures: Figures) -> dict[str, dict[str, float]]:
     }
 
 
-def float32_round_bytes(parameters: float) -> float:
-    """The payload of one device in an uncompressed round: the model down, and an update up."""
-    return 2 * _FLOAT32_BYTES * parameters
+def float32_round_bytes(parameters: float, attached: float) -> float:
+    """The payload of one device in an uncompressed round: the model down, and an update up.
+
+    No method compresses buffers or sample counts, so that round has the same `attached` bytes as
+    the measured round. Counting all buffers instead would make constant buffers look like a saving.
+    """
+    return 2 * _FLOAT32_BYTES * parameters + attached
 
 
 def two_way_saving(float32_bytes: float, real_bytes: float) -> float:
@@ -105,6 +113,8 @@ class _Sums:
     regular_rounds: _Table
     accepted_bytes: _Table  # in the accepted rounds, including setup and recovery
     shared_bytes: _Table  # the estimated part of `accepted_bytes`
+    regular_attached: _Attached
+    accepted_attached: _Attached
     all_bytes: _Table  # of all rounds and purposes
     asked_rounds: NDArray[np.float64]
     accepted_rounds: NDArray[np.float64]
@@ -125,6 +135,8 @@ class DeviceCosts:
             regular_rounds=np.zeros(shape),
             accepted_bytes=np.zeros(shape),
             shared_bytes=np.zeros(shape),
+            regular_attached=np.zeros((len(DIRECTIONS), devices)),
+            accepted_attached=np.zeros((len(DIRECTIONS), devices)),
             all_bytes=np.zeros(shape),
             asked_rounds=np.zeros(devices),
             accepted_rounds=np.zeros(devices),
@@ -144,17 +156,20 @@ class DeviceCosts:
         self._planned_updates += max(len(roles.asked), roles.planned)
 
         counts = {}
+        attached = {}
         for purpose, account in accounts.items():
-            counts[purpose], shared = _by_device(account, is_asked)
+            counts[purpose], shared, attached[purpose] = _by_device(account, is_asked)
             sums.all_bytes += counts[purpose] * is_honest
             if purpose is Purpose.ROUNDS or purpose in _IRREGULAR:
                 sums.accepted_bytes += counts[purpose] * is_accepted
                 sums.shared_bytes += shared * is_accepted
+                sums.accepted_attached += attached[purpose] * is_accepted
 
         if Purpose.ROUNDS in counts:
             is_regular = _is_regular(counts) & is_accepted
             sums.regular_rounds += is_regular
             sums.regular_bytes += counts[Purpose.ROUNDS] * is_regular
+            sums.regular_attached += attached[Purpose.ROUNDS] * is_regular[:, _PAYLOAD]
 
     def per_round(self) -> Figures:
         """The bytes per round and device: the median of each device's mean over regular rounds.
@@ -169,13 +184,16 @@ class DeviceCosts:
         means = sizes / np.maximum(rounds, 1)
         kernel_means = means[:, _TCP:]
         kernel_means[kernel_means == 0] = np.inf  # the layer was not measured for this device
-        return self._figures(means, sums.shared_bytes, ~has_regular)
+
+        attached = np.where(has_regular[:, _PAYLOAD], sums.regular_attached, sums.accepted_attached)
+        mean_attached = attached / np.maximum(rounds[:, _PAYLOAD], 1)
+        return self._figures(means, sums.shared_bytes, mean_attached, ~has_regular)
 
     def per_device(self, account: Account) -> Figures:
         """The median device's bytes in an account, such as that of the setup."""
         everyone = np.ones(len(self._sums.asked_rounds), bool)
-        counts, shared = _by_device(account, everyone)
-        figures = self._figures(counts, shared, np.zeros(counts.shape, bool))
+        counts, shared, attached = _by_device(account, everyone)
+        figures = self._figures(counts, shared, attached, np.zeros(counts.shape, bool))
         return {
             direction: {layer: layers[layer] for layer in account.bytes[direction]}
             for direction, layers in figures.items()
@@ -231,6 +249,9 @@ class DeviceCosts:
     def from_json(cls, table: Mapping[str, Any], devices: int) -> Self:
         """The inverse of `to_json`; raises ValueError if a sum has the wrong shape."""
         costs = cls(devices)
+        # The checkpoints of version 0.5 lack these sums.
+        unknown = np.zeros((len(DIRECTIONS), devices))
+        table = {"regular_attached": unknown, "accepted_attached": unknown, **table}
         sums = {
             name: np.array(table.get(name, ()), float).reshape(zeros.shape)
             for name, zeros in asdict(costs._sums).items()
@@ -239,7 +260,9 @@ class DeviceCosts:
         costs._planned_updates = int(table["planned_updates"])
         return costs
 
-    def _figures(self, counts: _Table, shared: _Table, includes_setup: _Mask) -> Figures:
+    def _figures(
+        self, counts: _Table, shared: _Table, attached: _Attached, includes_setup: _Mask
+    ) -> Figures:
         """Summarize the devices' counts, in which infinity stands for an unknown count."""
         devices = np.flatnonzero(self._sums.accepted_rounds)
         if not len(devices):
@@ -259,6 +282,7 @@ class DeviceCosts:
                 high=float(row[ranked[-1]]),
                 is_estimate=bool(shared[direction, layer, middle].any()),
                 includes_setup=bool(includes_setup[direction, layer, middle].any()),
+                attached=float(np.median(attached[direction, known])) if layer == _PAYLOAD else 0.0,
             )
         return figures
 
@@ -271,15 +295,19 @@ class DeviceCosts:
         return mask
 
 
-def _by_device(account: Account, is_asked: _Mask) -> tuple[_Table, _Table]:
-    """Return each device's bytes, and the part of them that it shares with other devices.
+def _by_device(account: Account, is_asked: _Mask) -> tuple[_Table, _Table, _Attached]:
+    """Return each device's bytes, the part that it shares with others, and the attached part.
 
     Shared bytes are divided equally among the devices that were asked to reply.
     """
     own = np.zeros((len(DIRECTIONS), len(LAYERS), len(is_asked)))
+    attached = np.zeros((len(DIRECTIONS), len(is_asked)))
     for direction, name in enumerate(DIRECTIONS):
-        for layer, row in account.devices.get(name, {}).items():
-            own[direction, LAYERS.index(layer), : len(row)] = row
+        for key, row in account.devices.get(name, {}).items():
+            if key == ATTACHED:
+                attached[direction, : len(row)] = row
+            else:
+                own[direction, LAYERS.index(key), : len(row)] = row
 
     shared = np.zeros(own.shape)
     for stream in account.streams:
@@ -288,7 +316,7 @@ def _by_device(account: Account, is_asked: _Mask) -> tuple[_Table, _Table]:
             directions = (stream["up"], stream["down"])
             counts = np.array([[each.get(layer, 0) for layer in LAYERS] for each in directions])
             shared[:, :, members] += counts[:, :, np.newaxis] / len(members)
-    return own + shared, shared
+    return own + shared, shared, attached
 
 
 def _is_regular(counts: Mapping[Purpose, _Table]) -> _Mask:

@@ -66,7 +66,8 @@ class Saving:
     Attributes:
         up: The bytes that the device sends.
         down: The bytes that it receives.
-        float32: The bytes of the baseline: one float32 model and one float32 update.
+        float32: The bytes of the baseline: one float32 model, one float32 update, and the same
+            buffers and sample count as in the run.
         has_shared_downloads: The devices of a process share a download, which adds to the saving.
         includes_setup: The median device had no round without setup or recovery messages.
     """
@@ -87,7 +88,7 @@ class Saving:
         return cls(
             up=up.median,
             down=down.median,
-            float32=float32_round_bytes(parameters),
+            float32=float32_round_bytes(parameters, attached=up.attached + down.attached),
             has_shared_downloads=down.is_estimate,
             includes_setup=up.includes_setup or down.includes_setup,
         )

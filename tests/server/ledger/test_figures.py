@@ -4,7 +4,16 @@ from collections.abc import Collection, Sequence
 
 import pytest
 
-from comlad_server.ledger import ByteCount, Direction, Figure, Layer, Ledger, Purpose, RoundRoles
+from comlad_server.ledger import (
+    ByteCount,
+    Direction,
+    Figure,
+    Layer,
+    Ledger,
+    MessagePart,
+    Purpose,
+    RoundRoles,
+)
 
 
 def downloads(sizes: Sequence[int], purpose: Purpose = Purpose.ROUNDS) -> ByteCount:
@@ -142,3 +151,28 @@ def test_a_short_draw_does_not_make_a_run_cheaper() -> None:
     ledger.add_round(downloads([100, 100, 0]).accounts(), {}, roles)
 
     assert ledger.whole_run()["down"]["message"] == 3 * 100
+
+
+def uploads(attached: Sequence[int]) -> ByteCount:
+    """A round in which each device sends an update of 40 bytes, and this many bytes of buffers."""
+    count = ByteCount(len(attached))
+    for device, size in enumerate(attached):
+        part = MessagePart(0, payload_bytes=40 + size, bytes=50 + size, attached_bytes=size)
+        count.add_message(Direction.UP, [(device,)], part.bytes, parts=[part])
+    return count
+
+
+def test_one_of_three_devices_cannot_inflate_the_attached_bytes() -> None:
+    ledger = ledger_of(uploads([8, 0, 10**9]), uploads([0, 8, 10**9]))
+
+    # Each honest device has sent 8 bytes of buffers in two rounds.
+    payload = ledger.summary().per_round["up"]["payload"]
+    assert (payload.median, payload.attached) == (44, 4)
+
+
+def test_reads_a_checkpoint_without_attached_bytes() -> None:
+    ledger = ledger_of(downloads([100, 100, 100]))
+    saved = ledger.to_json()
+    del saved["costs"]["regular_attached"], saved["costs"]["accepted_attached"]
+
+    assert Ledger.from_json(saved) == ledger
