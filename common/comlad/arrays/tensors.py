@@ -6,6 +6,7 @@ statistics, form a second vector of shape (B,). In each vector, the tensors are 
 
 import json
 import re
+import reprlib
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass
@@ -239,15 +240,30 @@ def _own_metadata(files: TensorFiles) -> dict[str, Any]:
 
 def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
     """Convert a user's metrics to floats; raises ConfigError unless they are named scalars."""
-    try:
-        numbers = {}
-        for name, value in metrics.items():
+    if not hasattr(metrics, "items"):
+        raise _metrics_error(f"the metrics are {_describe_value(metrics)}")
+
+    numbers = {}
+    for name, value in metrics.items():
+        if not isinstance(name, str):
+            raise _metrics_error(f"the metric name {name!r:.80} is not a string")
+        try:
             scalar = value.item() if hasattr(value, "item") else value
             numbers[name] = float(scalar)
-        return numbers
-    except (AttributeError, RuntimeError, TypeError, ValueError) as error:
-        message = f'metrics must be numbers by name, such as {{"accuracy": 0.9}} ({error})'
-        raise ConfigError(message, key="metrics", code="wrong-type") from error
+        except (OverflowError, RuntimeError, TypeError, ValueError) as error:
+            raise _metrics_error(f"the metric {name!r:.80} is {_describe_value(value)}") from error
+    return numbers
+
+
+def _describe_value(value: Any) -> str:
+    if shape := getattr(value, "shape", None):
+        return f"an array of shape {tuple(shape)}"
+    return reprlib.repr(value)
+
+
+def _metrics_error(problem: str) -> ConfigError:
+    fix = 'give each metric a name and a single number, as in {"accuracy": 0.9}'
+    return ConfigError(f"{problem}; {fix}", key="metrics", code="wrong-type")
 
 
 def is_torch(value: object) -> bool:

@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 
+from comlad.arrays.tensors import named_numbers
 from comlad.config import PositiveInt, install_advice, is_reference, loaded_function
 from comlad.errors import ConfigError, ErrorCode
 from comlad.problems._scores import HELD_OUT_LOSS
@@ -71,7 +72,7 @@ class NeuralNetwork(SampleData):
             if not isinstance(result, Mapping):
                 _, _, function_name = metric.rpartition(":")
                 result = {function_name: result}
-            numbers = {str(name): float(value) for name, value in result.items()}
+            numbers = named_numbers({str(name): value for name, value in result.items()})
 
         if reserved := {"loss", HELD_OUT_LOSS} & numbers.keys():
             problem = f"uses the name of the built-in metric {min(reserved)}; rename it"

@@ -155,9 +155,15 @@ class ScriptObjective(Objective):
             return {}
         try:
             evaluate = loaded_function(self.problem.evaluate)
-            return named_numbers(evaluate(self.named_arrays(model.copy())))  # it may modify them
+            metrics = evaluate(self.named_arrays(model.copy()))  # it may modify them
         except Exception as error:
             message = f"[problem] evaluate failed: {describe_exception(error)}"
+            raise ConfigError(message, key="problem.evaluate", code="failed") from error
+
+        try:
+            return named_numbers(metrics)
+        except ConfigError as error:
+            message = f"[problem] evaluate failed: {error}"
             raise ConfigError(message, key="problem.evaluate", code="failed") from error
 
     def validation_loss(self, model: Vector, buffers: Vector) -> float:
