@@ -42,6 +42,7 @@ class Guards:
         self._layout = layout
         self._fingerprints: dict[str, Fingerprint] | None = None
         self._has_checked_rounding = False
+        self._has_warned_of_no_change = False
         self._magnitudes: dict[str, Array] = {}  # a sample of each 16-bit tensor's start values
         self._changed_frozen: list[str] = []
         self._copies: FrozenCopies | None = None  # watched until the first update
@@ -154,7 +155,7 @@ class Guards:
         return fingerprints
 
     def update_warning(self, tensors: ModelTensors, change: Array) -> Notice | None:
-        """Warn if all or most values have not moved. Only the leader can tell.
+        """Warn once if all or most values have not moved. Only the leader can tell.
 
         Args:
             tensors: The trained model.
@@ -162,8 +163,8 @@ class Guards:
 
         Warns:
             weights-unchanged: No parameter has changed during a round.
-                Fix: Train the model that you passed to `comlad.join`, and keep its trainable
-                parameters in float32.
+                Fix: Check that the device has training data. Train the model that you passed to
+                `comlad.join`, and keep its trainable parameters in float32.
             steps-too-small: Most trained values did not move, because the optimizer's steps are too
                 small for 16-bit weights.
                 Fix: Keep the trainable parameters in float32, and compute under `torch.autocast`.
@@ -174,9 +175,15 @@ class Guards:
         shapes = self._layout.parameters
         half_precision = {name for name in shapes if is_half_precision(tensors.by_name[name])}
         if not any(change[block].any() for block in blocks(len(change))):
-            text = "no parameter has changed; train the model that you passed to comlad.join"
+            if self._has_warned_of_no_change:
+                return None
+            self._has_warned_of_no_change = True
+            text = (
+                "no parameter has changed (repeats are not logged); check that this device has "
+                "training data, and that the script trains the model that it passed to comlad.join"
+            )
             if half_precision:
-                text += f". If you did, its 16-bit values lost every step; {_AUTOCAST_HINT}"
+                text += f". If so, the 16-bit values lost every step; {_AUTOCAST_HINT}"
             return Notice("weights-unchanged", text)
         if self._has_checked_rounding or not self._magnitudes:
             return None

@@ -2,9 +2,11 @@
 
 import logging
 import os
+import re
 from collections.abc import Iterable, Mapping, MutableMapping
 from contextlib import ExitStack
 from dataclasses import replace
+from numbers import Integral
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
@@ -179,11 +181,12 @@ class Run:
         self._is_in_with_block = False
         self._is_over = False  # true once the metrics of the final model have been sent
         self._inspection: Inspection | None = None  # only under `comlad check`
+        self._logged_skips: set[str] = set()  # the reasons, without their numbers
 
         self._communicator = find_communicator(options)
         self._cleanup = ExitStack()
         try:
-            self._scores = Scores(model, keep_local, evaluate)
+            self._scores = Scores(model, keep_local, evaluate, warn=self._warn)
             tensors = ModelTensors(model, keep_local, buffers)
             self._state = StateKeeper(
                 self._communicator,
@@ -504,13 +507,17 @@ class Round:
         Args:
             samples: The size of the device's training set, which covers all of its ranks. It is
                 required with [problem] weights = "samples", where it sets the device's weight. It
-                may change between rounds.
+                may change between rounds. With 0, the device skips the round.
 
         Raises:
             ConfigError: The run uses [coding], but no rank has read the current `subsets`.
         """
         self._require_open("send")
-        skip_reason = "an earlier call of round.send() has failed" if self._start is None else None
+        skip_reason = None
+        if self._start is None:
+            skip_reason = "an earlier call of round.send() has failed"
+        elif isinstance(samples, Integral) and samples == 0:
+            skip_reason = "samples is 0; check how the script loads this device's training data"
         if not self._agree_to_end(skip_reason):
             return
 
@@ -554,7 +561,7 @@ class Round:
     def skip(self, reason: str = "") -> None:
         """End the round without an update; the server does not wait for one.
 
-        The `reason` is logged. The server learns it only with `share_errors`.
+        Each distinct `reason` is logged once. The server learns it only with `share_errors`.
         """
         self._require_open("skip")
         self._agree_to_end(skip_reason=reason)
@@ -580,10 +587,12 @@ class Round:
                 are not finite.
                 Fix: If this recurs, check the device's data and the learning rate.
         """
-        if failure.text:
-            self._warn(
-                Notice("update-skipped", f"{failure.text}; the run continues without this update")
-            )
+        # A reason that differs only in a number, such as that of the round, is not a new reason.
+        reason = re.sub(r"\d+", "", failure.text)
+        if failure.text and reason not in self._run._logged_skips:
+            self._run._logged_skips.add(reason)
+            text = f"{failure.text}; the run continues without this update (repeats are not logged)"
+            self._warn(Notice("update-skipped", text))
         self._run._state.round_failed()
         self._reply(failure=failure)
 

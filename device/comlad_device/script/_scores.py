@@ -33,12 +33,20 @@ class Scores:
         model: The script's model.
         keep_local: The patterns of the model's local tensors.
         evaluate: The script's evaluation function, if it has one.
+        warn: Logs a warning about this device.
 
     Raises:
         ConfigError: `evaluate` is not a function.
     """
 
-    def __init__(self, model: Any, keep_local: Iterable[str], evaluate: Evaluate | None) -> None:
+    def __init__(
+        self,
+        model: Any,
+        keep_local: Iterable[str],
+        evaluate: Evaluate | None,
+        *,
+        warn: Callable[[Notice], None],
+    ) -> None:
         if evaluate is not None and not callable(evaluate):
             problem = f"evaluate must be a function, but is a {type(evaluate).__name__}"
             fix = "pass the function without calling it, as in evaluate=evaluate"
@@ -47,11 +55,13 @@ class Scores:
         self._model = model
         self._keep_local = keep_local
         self._evaluate = evaluate
+        self._warn = warn
         self._metrics: dict[str, float] = {}
         # The checksums of the global model as it was loaded; None if reports cannot be scores.
         self._global_checksums: dict[str, int] | None = None
         self._sharded_tensors: ModelTensors | None = None  # as they were loaded
         self._has_warned = False
+        self._not_finite: set[str] = set()  # the metrics that a warning has named
 
     @property
     def has_function(self) -> bool:
@@ -113,12 +123,14 @@ class Scores:
         merged = self._metrics | numbers
         check_metrics(merged)
         for name, value in numbers.items():
-            if not math.isfinite(value):
+            if not math.isfinite(value) and name not in self._not_finite:
+                self._not_finite.add(name)
                 notice = Notice(
                     "metric-not-finite",
-                    f"comlad: the metric {name!r} is {value}, and is left out of the mean",
+                    f"the metric {name!r} is {value}, and is left out of the mean; check how it is "
+                    "computed, and that this device has data for it (repeats are not logged)",
                 )
-                log_notice(logger, notice)
+                self._warn(notice)
         self._metrics = merged
 
     def _holds_global_model(self) -> bool:
