@@ -18,6 +18,18 @@ torch = pytest.importorskip("torch")
 SCRIPT = (EXAMPLES / "pytorch/train.py").read_text("utf-8")
 PAGE = read_page("docs/guides/own-loop.md")
 (COMMANDS,) = [block for block in code_blocks(PAGE, "sh") if "examples/pytorch" in block]
+# `comlad check` runs fewer rounds if they are slow, as they are on a busy machine. This shell
+# function replaces `comlad` by the same program, for which every round counts as short.
+WITHOUT_TIME_LIMIT = """
+comlad() {
+    python -c '
+import math, sys, unittest.mock
+from comlad_lab.cli import main
+with unittest.mock.patch("comlad_lab.check._rehearsal._SHORT_ROUND_S", math.inf):
+    sys.exit(main())
+' "$@"
+}
+"""
 
 
 def test_init_writes_a_script_that_trains(tmp_path: Path) -> None:
@@ -74,7 +86,7 @@ def test_the_check_prints_the_sample_output(tmp_path: Path) -> None:
     example = copy_examples(tmp_path) / "pytorch"
     _, _, section = PAGE.partition("\n## Check your script\n")
 
-    printed = run_script(code_blocks(section, "sh")[0], example)
+    printed = run_script(WITHOUT_TIME_LIMIT + code_blocks(section, "sh")[0], example)
 
     assert printed.endswith(code_blocks(section, "text")[0])
 
