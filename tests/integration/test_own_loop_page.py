@@ -19,10 +19,11 @@ SCRIPT = (EXAMPLES / "pytorch/train.py").read_text("utf-8")
 PAGE = read_page("docs/guides/own-loop.md")
 (COMMANDS,) = [block for block in code_blocks(PAGE, "sh") if "examples/pytorch" in block]
 # `comlad check` runs fewer rounds if they are slow, as they are on a busy machine. This shell
-# function replaces `comlad` by the same program, for which every round counts as short.
+# function replaces `comlad` by the same program, for which every round counts as short. It also
+# fixes the width of the report, because the workers of pytest-xdist inherit 80 columns.
 WITHOUT_TIME_LIMIT = """
 comlad() {
-    python -c '
+    COLUMNS=100 python -c '
 import math, sys, unittest.mock
 from comlad_lab.cli import main
 with unittest.mock.patch("comlad_lab.check._rehearsal._SHORT_ROUND_S", math.inf):

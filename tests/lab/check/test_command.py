@@ -81,6 +81,7 @@ def check(
     for name in ("HOME", "XDG_STATE_HOME"):
         monkeypatch.setenv(name, str(tmp_path))
     monkeypatch.setenv("COMLAD_SERVER", "192.0.2.1:2")
+    monkeypatch.setenv("COLUMNS", "100")  # the report wraps its lines
     monkeypatch.setattr(SHORT_ROUND_S, math.inf)  # all rounds are short, even on a busy machine
     return Check(capfd)
 
