@@ -27,7 +27,7 @@ def save_initial(
     must call this function.
 
     Args:
-        model: A PyTorch module, or a dict of numpy arrays.
+        model: A PyTorch module, or a dict of modules, tensors and numpy arrays.
         path: The file to write.
         keep_local: Patterns such as "head.*" for the names of the tensors that stay on each device.
             Pass the same patterns to `comlad.join`.

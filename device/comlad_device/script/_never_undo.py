@@ -16,6 +16,7 @@ from comlad_device.script._anchors import (
     is_data_loader,
     is_random_generator,
 )
+from comlad_device.script.model import modules_by_prefix
 
 _MISMATCH_FIX = "undo the change to the script, or begin a new run"
 _PRIVACY_FIX = (
@@ -118,5 +119,5 @@ def _contains_accountant(anchor: Any) -> bool:
 
 def _is_trained_by_opacus(model: Any) -> bool:
     """Opacus's optimizers add the attribute `summed_grad` to the parameters that they train."""
-    parameters = model.parameters() if hasattr(model, "parameters") else ()
-    return any(hasattr(parameter, "summed_grad") for parameter in parameters)
+    modules = modules_by_prefix(model).values()
+    return any(hasattr(each, "summed_grad") for module in modules for each in module.parameters())

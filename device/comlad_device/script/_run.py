@@ -73,8 +73,9 @@ def join(
     the same arguments, and run the same loop. The model may use DDP or FSDP2.
 
     Args:
-        model: A PyTorch module on any accelerator, or a dict of numpy arrays. It is updated in
-            place. Frozen parameters are never sent, and tied weights are sent once.
+        model: A PyTorch module on any accelerator, or a dict of modules, tensors and numpy arrays.
+            It is updated in place. Frozen parameters are never sent, and tied weights are sent
+            once.
         evaluate: A function that takes `model` and returns numbers by name. comlad calls it while
             the model holds the global weights: every `evaluation.every` rounds, and for the final
             model. A module is in evaluation mode during the call. Afterwards, comlad restores its

@@ -107,8 +107,9 @@ class ScriptState:
         if not self._keep_local:
             return {}
         tensors = ModelTensors(self._model, self._keep_local)
-        source = self._model if isinstance(self._model, Mapping) else tensors.by_name
-        return {name: source[name] for name in sorted(tensors.local)}
+        # `by_name` has converted a dict's own entries to numpy.
+        entries = self._model if isinstance(self._model, Mapping) else {}
+        return {name: entries.get(name, tensors.by_name[name]) for name in sorted(tensors.local)}
 
     def _restore_local_tensors(self, saved: Mapping[str, Any]) -> None:
         tensors = self._local_tensors()
@@ -116,7 +117,9 @@ class ScriptState:
             tensor = tensors.get(name)
             if is_writable_array(tensor) and format_of(shard_of(tensor)) == format_of(values):
                 set_contents(tensor, values)
-            elif isinstance(self._model, MutableMapping):
+            elif isinstance(self._model, MutableMapping) and (
+                tensor is None or name in self._model
+            ):
                 self._model[name] = values
             else:
                 problem = f"the local tensor {name!r} has changed its shape or type in the loop"

@@ -3,6 +3,7 @@
 Read `_tensors.py` first.
 """
 
+from comlad_device.script.model._classification import is_module, modules_by_prefix
 from comlad_device.script.model._frozen_copies import FrozenCopies
 from comlad_device.script.model._sharded import full_value, is_sharded, local_shard, shard_position
 from comlad_device.script.model._side_effects import without_side_effects
@@ -14,8 +15,10 @@ __all__ = [
     "ModelTensors",
     "Reader",
     "full_value",
+    "is_module",
     "is_sharded",
     "local_shard",
+    "modules_by_prefix",
     "plain_parts",
     "shard_position",
     "summarize_unsent",

@@ -2,13 +2,15 @@
 
 A module's tensors are named as in its `state_dict`, but are classified by identity. Wrappers such
 as `checkpoint_wrapper` give one tensor different names in `state_dict` and `named_parameters`. The
-entries of a dict are classified by their names and dtypes.
+arrays of a dict are classified by their names and dtypes. A module in a dict is classified as
+usual, and its key becomes the prefix of its names, as in `nn.ModuleDict`.
 """
 
 import sys
 from collections.abc import Hashable, Iterable, Mapping, MutableMapping
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -31,30 +33,58 @@ def classify(model: Any, buffers: Iterable[str] | None) -> ClassifiedTensors:
     """Collect a model's tensors, and identify its buffers and frozen parameters.
 
     Args:
-        model: A PyTorch module, or a dict of arrays.
+        model: A PyTorch module, or a dict of modules and arrays.
         buffers: Patterns for the names of a dict's floating-point buffers. None selects the usual
             names of normalization statistics.
 
     Raises:
         ConfigError: The model is unsupported, or `buffers` does not fit it.
     """
-    if isinstance(model, MutableMapping):
-        return _classify_dict(model, buffers)
-    if not hasattr(model, "named_parameters"):
-        type_name = type(model).__name__
-        message = f"model must be a PyTorch module or a dict of numpy arrays, but is a {type_name}"
+    is_dict = isinstance(model, MutableMapping)
+    if not (is_dict or is_module(model)):
+        expected = "a PyTorch module or a dict of modules or arrays"
+        message = f"model must be {expected}, but is a {type(model).__name__}"
         raise ConfigError(message, key="model", code="wrong-type")
-    if buffers is not None:
-        message = "buffers= applies only to a dict; a module declares them with register_buffer"
+
+    modules = modules_by_prefix(model)
+    entries = model.items() if is_dict else ()
+    arrays = {name: value for name, value in entries if not is_module(value)}
+    if buffers is not None and not arrays:
+        problem = "buffers= applies only to a dict of arrays"
+        message = f"{problem}; a module declares them with register_buffer"
         raise ConfigError(message, key="buffers", code="conflict")
-    return _classify_module(model)
+
+    of_modules = _classify_modules(modules) if modules else _unclassified({})
+    of_arrays = _classify_arrays(arrays, buffers)
+    return of_modules._replace(
+        by_name=of_modules.by_name | of_arrays.by_name,
+        buffer_names=of_modules.buffer_names | of_arrays.buffer_names,
+    )
 
 
-def _classify_module(model: Any) -> ClassifiedTensors:
-    wrapped = _wrapped_module_paths(model)
-    # `state_dict` comes first, because it makes FSDP2 replace gathered parameters with the shards.
-    saved = _tensors_by_name(model.state_dict(keep_vars=True).items(), wrapped)
-    parameters = _tensors_by_name(model.named_parameters(remove_duplicate=False), wrapped)
+def is_module(value: Any) -> bool:
+    """Return True for a PyTorch module."""
+    return hasattr(value, "named_parameters")
+
+
+def modules_by_prefix(model: Any) -> dict[str, Any]:
+    """The outermost PyTorch modules of a model, by the prefix of their tensors' names."""
+    if not isinstance(model, Mapping):
+        return {"": model}
+    return {f"{name}.": value for name, value in model.items() if is_module(value)}
+
+
+def _classify_modules(modules: Mapping[str, Any]) -> ClassifiedTensors:
+    saved: dict[str, Any] = {}
+    parameters: dict[str, Any] = {}
+    buffers: dict[str, Any] = {}
+    for prefix, module in modules.items():
+        named = partial(_tensors_by_name, prefix=prefix, wrapped=_wrapped_module_paths(module))
+        # `state_dict` comes first, because it makes FSDP2 replace gathered parameters with shards.
+        saved |= named(module.state_dict(keep_vars=True).items())
+        parameters |= named(module.named_parameters(remove_duplicate=False))
+        buffers |= named(module.named_buffers(remove_duplicate=False))
+
     parameters_by_identity = {_identity(tensor): tensor for tensor in parameters.values()}
     parameter_ids = {id(tensor) for tensor in parameters.values()}
 
@@ -73,7 +103,6 @@ def _classify_module(model: Any) -> ClassifiedTensors:
             raise _dtype_error(name, tensor)
 
     _require_saved(parameters, classified.by_name)
-    buffers = _tensors_by_name(model.named_buffers(remove_duplicate=False), wrapped)
     return classified._replace(
         omitted_parameters=_omitted(parameters, classified.by_name),
         omitted_buffers=_omitted(buffers, classified.by_name),
@@ -119,7 +148,7 @@ def _require_saved(parameters: Mapping[str, Any], saved: Mapping[str, Any]) -> N
             raise ConfigError(message, key="model", code="missing")
 
 
-def _classify_dict(model: Mapping[str, Any], buffers: Iterable[str] | None) -> ClassifiedTensors:
+def _classify_arrays(model: Mapping[str, Any], buffers: Iterable[str] | None) -> ClassifiedTensors:
     tensors = {name: _to_real_tensor(name, value) for name, value in model.items()}
     if buffers is None:
         buffer_names = {name for name, tensor in tensors.items() if is_buffer(name, tensor)}
@@ -153,9 +182,13 @@ def is_ddp(module: Any) -> bool:
     return isinstance(module, ddp_type)
 
 
-def _tensors_by_name(entries: Iterable[tuple[str, Any]], wrapped: list[str]) -> dict[str, Any]:
+def _tensors_by_name(
+    entries: Iterable[tuple[str, Any]], prefix: str, wrapped: list[str]
+) -> dict[str, Any]:
     """Keep the entries that are tensors, under the names that they have in the plain model."""
-    return {_plain_name(name, wrapped): value for name, value in entries if is_torch(value)}
+    return {
+        prefix + _plain_name(name, wrapped): value for name, value in entries if is_torch(value)
+    }
 
 
 def _plain_name(name: str, wrapped: list[str]) -> str:

@@ -2,7 +2,7 @@
 
 import random
 import sys
-from collections.abc import Iterable, Iterator, MutableMapping
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -10,7 +10,7 @@ import numpy as np
 
 from comlad.arrays.tensors import is_torch
 from comlad.arrays.torch_internals import without_broadcasts
-from comlad_device.script.model._classification import is_ddp
+from comlad_device.script.model._classification import is_ddp, modules_by_prefix
 from comlad_device.script.model._tensors import ModelTensors
 
 
@@ -24,10 +24,10 @@ def without_side_effects(model: Any, keep_local: Iterable[str]) -> Iterator[None
     with ExitStack() as stack:
         _restore_generators_later(stack)
         stack.enter_context(_restoring_local_tensors(model, keep_local))
-        if not isinstance(model, MutableMapping):
-            stack.enter_context(_evaluation_mode(model))
-            stack.enter_context(_without_gradients(model))
-            for wrapper in filter(is_ddp, model.modules()):
+        for module in modules_by_prefix(model).values():
+            stack.enter_context(_evaluation_mode(module))
+            stack.enter_context(_without_gradients(module))
+            for wrapper in filter(is_ddp, module.modules()):
                 stack.enter_context(without_broadcasts(wrapper))
         yield
 

@@ -1,12 +1,12 @@
 """Copy weights between a user's model and the flat vectors of a run.
 
-A model is a PyTorch module, or a dict of numpy arrays or PyTorch tensors. Its tensors are looked up
-on every use, because moving a module to an accelerator replaces its buffers. PyTorch is never
+A model is a PyTorch module, or a dict of modules, tensors and numpy arrays. Its tensors are looked
+up on every use, because moving a module to an accelerator replaces its buffers. PyTorch is never
 imported here. Reading a sharded tensor is a collective, in which all ranks must take part.
 """
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -15,7 +15,7 @@ from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, Shapes, is_floating, is_torch, to_numpy, views
 from comlad.arrays.torch_internals import inner_tensors
 from comlad.errors import ConfigError
-from comlad_device.script.model._classification import classify, matching_names
+from comlad_device.script.model._classification import classify, matching_names, modules_by_prefix
 from comlad_device.script.model._sharded import assign, full_value
 
 _RECREATE_HINT = (
@@ -35,7 +35,7 @@ class ModelTensors:
         by_name: The tensors of a dict, or of a module's `state_dict`. A tied tensor appears under
             each of its names.
         names: The names in `by_name`, and those of the tensors that `state_dict` omits.
-        is_module: Whether the model is a PyTorch module.
+        modules: The model if it is a PyTorch module, and otherwise the modules in the dict.
         buffers: The names of the buffers, such as BatchNorm statistics.
         frozen: The names of the parameters that do not require gradients.
         non_persistent: The names of the buffers that `state_dict` omits.
@@ -53,7 +53,7 @@ class ModelTensors:
         self.buffers = classified.buffer_names
         self.frozen = classified.frozen_names
         self.non_persistent = set(classified.omitted_buffers)
-        self.is_module = not isinstance(model, Mapping)
+        self.modules = list(modules_by_prefix(model).values())
 
         all_tensors = self.by_name | classified.omitted_parameters | classified.omitted_buffers
         self.names = all_tensors.keys()
@@ -83,7 +83,8 @@ class ModelTensors:
         script_module = sys.modules["torch"].jit.ScriptModule
         return [
             module
-            for module in self._model.modules()
+            for outermost in self.modules
+            for module in outermost.modules()
             if not isinstance(module, script_module)
             and any(each is parameter for each in module.parameters(recurse=False))
         ]

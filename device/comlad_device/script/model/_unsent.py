@@ -39,8 +39,8 @@ class _TensorSummary(NamedTuple):
 
 
 def summarize_unsent(tensors: ModelTensors) -> str | None:
-    """Summarize the tensors that are never sent; None for a dict, which does not show them."""
-    if not tensors.is_module:
+    """Summarize the tensors that are never sent; None for arrays, which do not show them."""
+    if not tensors.modules:
         return None
 
     parts_by_id: dict[int, list[Any]] = {}  # a tied tensor is read once
