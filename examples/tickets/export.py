@@ -10,7 +10,7 @@ ADAPTER = "out/classifier/adapter"
 model = build_model().eval()
 weights = load_file("out/classifier/model.safetensors")
 
-# The file omits the frozen weights. On its own, strict=False would accept any file.
+# The file omits a large frozen base. On its own, strict=False would accept any file.
 unexpected = model.load_state_dict(weights, strict=False).unexpected_keys
 trainable = {name for name, weight in model.named_parameters() if weight.requires_grad}
 mismatched = sorted(trainable - weights.keys()) + unexpected

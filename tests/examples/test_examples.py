@@ -14,6 +14,7 @@ from safetensors.numpy import load_file
 from support.cluster import run_comlad, summary_in
 
 import comlad
+from comlad.arrays.tensors import read_layout
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NAMES = sorted(path.parent.name for path in EXAMPLES.glob("*/train.py"))
@@ -127,7 +128,8 @@ def test_trainer_lowers_the_loss_and_sends_only_the_adapter(tmp_path: Path) -> N
 
     before = by_round(tmp_path, "loss")
     assert metrics["loss"] < before[1] < before[0] - 0.1
-    assert all("lora_" in name for name in shared_tensors(tmp_path))
+    layout = read_layout(tmp_path / "result" / "model.safetensors")
+    assert all("lora_" in name for name in (*layout.parameters, *layout.buffers))
 
 
 @pytest.mark.examples

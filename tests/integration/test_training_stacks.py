@@ -105,3 +105,57 @@ def test_the_guides_master_weights_match_fedavg_by_hand(monkeypatch: pytest.Monk
 
     for name, tensor in expected.items():
         np.testing.assert_allclose(model[name], tensor, atol=1e-6, err_msg=name)
+
+
+TIED_SETUP = """
+import torch, comlad
+torch.manual_seed(0)
+embedding = torch.nn.Embedding(50, 8)
+output = torch.nn.Linear(8, 50, bias=False)
+output.weight = embedding.weight
+hidden = torch.nn.Linear(8, 8).requires_grad_(False)
+model = {"embedding": embedding, "hidden": hidden, "output": output}
+"""
+TIED_LOOP = """
+optimizer = torch.optim.Adam(embedding.parameters())
+def loss(model):
+    tokens = torch.arange(50)
+    scores = model["output"](model["hidden"](model["embedding"](tokens)))
+    return torch.nn.functional.cross_entropy(scores, tokens.roll(1))
+def evaluate(model):
+    return {"loss": loss(model)}
+with comlad.join(model, evaluate=evaluate, state={"optimizer": optimizer}) as run:
+    for round in run:
+        optimizer.zero_grad()
+        loss(model).backward()
+        optimizer.step()
+        round.send(samples=1)
+"""
+PLAIN_SCRIPT = """
+import numpy as np, comlad
+model = {"w": np.zeros((50, 8), np.float32)}
+with comlad.join(model) as run:
+    for round in run:
+        model["w"] += 1
+        round.send(samples=1)
+"""
+
+
+@pytest.mark.torch
+def test_tied_and_frozen_tensors_are_in_the_files_but_cost_no_bytes() -> None:
+    torch = pytest.importorskip("torch")
+    comlad.save_initial({"w": np.zeros((50, 8), np.float32)}, "initial.safetensors")
+    run(PLAIN_SCRIPT, "fedavg", "plain")
+    site: dict[str, Any] = {}
+    exec(TIED_SETUP, site)
+    comlad.save_initial(site["model"], "initial.safetensors")
+
+    run(TIED_SETUP + TIED_LOOP, "fedavg", "tied", "evaluation.minimize=site_loss")
+
+    for file in ("tied/model.safetensors", "tied/best/model.safetensors"):
+        tensors = {name: torch.tensor(array) for name, array in load_file(file).items()}
+        torch.nn.ModuleDict(site["model"]).load_state_dict(tensors, strict=True)
+    # Both models have 400 trained values. The frozen layer alone would add 18%.
+    for direction in ("up", "down"):
+        plain, tied = (summary_in(Path(out))["bytes"][direction] for out in ("plain", "tied"))
+        assert tied["message"] == pytest.approx(plain["message"], rel=0.05)

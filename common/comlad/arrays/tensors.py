@@ -2,6 +2,9 @@
 
 The parameters form one flat vector of shape (Q,). The buffers, such as BatchNorm's running
 statistics, form a second vector of shape (B,). In each vector, the tensors are ordered by name.
+
+A model's file may also contain frozen parameters, and further names of tied tensors, so that it is
+a complete `state_dict`. Its metadata lists both, and neither is part of the vectors.
 """
 
 import json
@@ -9,7 +12,7 @@ import re
 import reprlib
 import sys
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -30,6 +33,8 @@ BUFFERS = (
 )
 # `save_tensors` stores its own metadata under this key of a safetensors file's metadata.
 _METADATA_KEY = "comlad"
+# Ties enlarge a model's file by at most this factor, so that a server cannot fill a device's disk.
+_MAX_TIED_FACTOR = 100
 _KEEP_LOCAL_HINT = (
     "if it is a constant, list it in keep_local of comlad.save_initial and comlad.join"
 )
@@ -52,6 +57,7 @@ class Layout:
         half_precision: Whether the user's model stores most of its parameters in 16 bits.
         unsent: A summary of the tensors that are never sent, which only training scripts decode.
             It is None if the initial file has none.
+        tied: Maps each further name of a tied tensor to its name in `parameters` or `buffers`.
     """
 
     parameters: Shapes
@@ -61,12 +67,31 @@ class Layout:
     frozen: int | None = None
     half_precision: bool = False
     unsent: str | None = None
+    tied: Mapping[str, str] = field(default_factory=dict)
 
     def to_json(self) -> str:
         table = asdict(self)
         if self.unsent is None:  # a resume requires the same text as at the start of the run
             del table["unsent"]
+        if not self.tied:
+            del table["tied"]
         return json.dumps(table)
+
+    def to_metadata(self, frozen: Collection[str]) -> dict[str, str]:
+        """The metadata from which `read_layout` restores this layout, as `save_tensors` writes it.
+
+        Args:
+            frozen: The names of the frozen parameters in the file.
+        """
+        metadata = {
+            "buffers": list(self.buffers),
+            "unsent": self.unsent,
+            "half_precision": list(self.parameters) if self.half_precision else [],
+            "tied": self.tied,
+            "frozen_names": list(frozen),
+        }
+        # Some loaders refuse a file that has metadata, but no "format".
+        return {"format": "pt", _METADATA_KEY: json.dumps(metadata)}
 
     @classmethod
     def from_json(cls, text: str | bytes) -> "Layout":
@@ -90,6 +115,7 @@ class Layout:
                 frozen=table["frozen"],
                 half_precision=bool(table.get("half_precision")),
                 unsent=table.get("unsent"),
+                tied=_parse_ties(table.get("tied", {}), {**parameters, **buffers}),
             )
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             raise ConfigError(f"the list of the model's tensors is malformed: {error}") from error
@@ -97,6 +123,16 @@ class Layout:
 
 def _parse_shapes(table: Mapping[str, Any]) -> Shapes:
     return {name: tuple(int(size) for size in shape) for name, shape in table.items()}
+
+
+def _parse_ties(table: Mapping[str, str], shapes: Shapes) -> dict[str, str]:
+    """Check `Layout.tied`, and drop all ties if they would make a file unreasonably large."""
+    tied_shapes = {alias: shapes[name] for alias, name in table.items()}
+    if not shapes.keys().isdisjoint(tied_shapes):
+        raise ValueError("a tensor is listed twice")
+    if total_size(tied_shapes) > _MAX_TIED_FACTOR * total_size(shapes):
+        return {}
+    return dict(table)
 
 
 def total_size(shapes: Shapes) -> int:
@@ -132,20 +168,32 @@ def is_buffer(name: str, array: Any, pattern: str = BUFFERS) -> bool:
 
 
 def save_tensors(
-    path: Path, tensors: Mapping[str, Any], buffers: Collection[str], unsent: str | None
+    path: Path,
+    tensors: Mapping[str, Any],
+    buffers: Collection[str],
+    unsent: str | None,
+    *,
+    tied: Mapping[str, str],
+    frozen: Collection[str],
 ) -> None:
     """Write a safetensors file from which `read_tensors` can restore the `Layout`.
 
     Args:
         path: The file to write.
-        tensors: The parameters and the buffers by name, as arrays or PyTorch tensors.
+        tensors: All tensors by name, as arrays or PyTorch tensors.
         buffers: The names of the tensors that are buffers.
         unsent: The summary of the tensors that are never sent, if any.
+        tied: The value of `Layout.tied`.
+        frozen: The names of the tensors that are frozen parameters.
     """
     metadata: dict[str, Any] = {"buffers": sorted(buffers), "unsent": unsent}
     half_precision = sorted(name for name, tensor in tensors.items() if is_half_precision(tensor))
     if half_precision:  # the file itself has float32 instead of bfloat16
         metadata["half_precision"] = half_precision
+    if tied:
+        metadata["tied"] = tied
+    if frozen:
+        metadata["frozen_names"] = sorted(frozen)
     write_tensors(path, _Converted(tensors), {_METADATA_KEY: json.dumps(metadata)})
 
 
@@ -174,8 +222,8 @@ def read_tensors(path: Path) -> tuple[Layout, TensorFiles]:
     """
     arrays = TensorFiles(path)
     layout = _layout_of(arrays, path)
-    for name, array in arrays.items():
-        _require_finite(name, array)
+    for name in (*layout.parameters, *layout.buffers):
+        _require_finite(name, arrays[name])
 
     dtype = layout.dtype
     for name, integer_dtype in layout.integers.items():
@@ -198,13 +246,16 @@ def read_layout(path: Path) -> Layout:
 
 
 def _layout_of(files: TensorFiles, path: Path) -> Layout:
-    stored = files.stored
-    default_buffers = [name for name, tensor in stored.items() if is_buffer(name, tensor)]
+    default_buffers = [name for name, tensor in files.stored.items() if is_buffer(name, tensor)]
     try:
         metadata = _own_metadata(files)
         buffer_names = set(metadata.get("buffers", default_buffers))
         half_precision = set(metadata["half_precision"])
-    except (RecursionError, TypeError, ValueError) as error:
+        ties = metadata.get("tied", {})
+        not_sent = {*ties, *metadata.get("frozen_names", ())}
+        stored = {name: tensor for name, tensor in files.stored.items() if name not in not_sent}
+        tied = _parse_ties(ties, {name: tensor.shape for name, tensor in stored.items()})
+    except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         message = f"{path} has malformed metadata; save the model again with comlad.save_initial"
         raise ConfigError(message, code="unreadable") from error
 
@@ -224,7 +275,14 @@ def _layout_of(files: TensorFiles, path: Path) -> Layout:
         frozen=metadata.get("frozen"),
         half_precision=2 * half_precision_size > total_size(parameters),
         unsent=metadata.get("unsent"),
+        tied=tied,
     )
+
+
+def read_frozen(files: TensorFiles) -> dict[str, Array]:
+    """Read the frozen parameters from files that `read_tensors` has checked."""
+    names = set(_own_metadata(files).get("frozen_names", ()))
+    return {name: files[name] for name in files if name in names}
 
 
 def _own_metadata(files: TensorFiles) -> dict[str, Any]:

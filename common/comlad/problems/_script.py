@@ -15,6 +15,7 @@ from comlad.arrays.tensors import (
     Shapes,
     flatten,
     named_numbers,
+    read_frozen,
     read_tensors,
     total_size,
     views,
@@ -101,11 +102,17 @@ class ScriptProblem(Validated):
         if self.initial:
             arrays = TensorFiles(Path(self.initial))
             buffers = flatten(layout.buffers, arrays, layout.dtype)
+            frozen = read_frozen(arrays)  # now, because the file may change during a long run
         else:
             # A device receives the buffers from the server, so allocate no memory for them.
             buffers = np.broadcast_to(np.zeros(1, layout.dtype), total_size(layout.buffers))
+            frozen = {}
         return ScriptObjective(
-            problem=self, layout=layout, buffers=buffers, dtype=np.dtype(layout.dtype)
+            problem=self,
+            layout=layout,
+            buffers=buffers,
+            frozen=frozen,
+            dtype=np.dtype(layout.dtype),
         )
 
 
@@ -119,6 +126,7 @@ class ScriptObjective(Objective):
     problem: ScriptProblem
     layout: Layout
     buffers: Vector
+    frozen: Arrays  # the frozen parameters of the initial file; empty on a device
     dtype: np.dtype[Any]
 
     capabilities = ObjectiveCapabilities(runs_scripts=True)
@@ -155,7 +163,7 @@ class ScriptObjective(Objective):
             return {}
         try:
             evaluate = loaded_function(self.problem.evaluate)
-            metrics = evaluate(self.named_arrays(model.copy()))  # it may modify them
+            metrics = evaluate(self._copied_arrays(model))
         except Exception as error:
             message = f"[problem] evaluate failed: {describe_exception(error)}"
             raise ConfigError(message, key="problem.evaluate", code="failed") from error
@@ -171,7 +179,7 @@ class ScriptObjective(Objective):
         assert self.problem.validation is not None
         if "torch" in sys.modules:
             use_torch_threads(1)  # the thread count affects rounding, and thereby the next model
-        arrays = self.with_buffers(buffers).named_arrays(model.copy())  # it may modify them
+        arrays = self.with_buffers(buffers)._copied_arrays(model)
         try:
             loss = loaded_function(self.problem.validation)(arrays)
         except Exception as error:
@@ -191,7 +199,23 @@ class ScriptObjective(Objective):
         arrays.update(views(layout.buffers, self.buffers.copy()))
         for name, integer_dtype in layout.integers.items():
             arrays[name] = np.array(np.rint(arrays[name]), integer_dtype)
-        return arrays
+        for alias, name in layout.tied.items():
+            arrays[alias] = arrays[name]
+        return {**arrays, **self.frozen}
+
+    def file_metadata(self) -> Mapping[str, str]:
+        return self.layout.to_metadata(self.frozen)
+
+    def _copied_arrays(self, model: Vector) -> Arrays:
+        """The argument for a function of the user, which may modify it."""
+        return {name: array.copy() for name, array in self.named_arrays(model).items()}
+
+    @property
+    def extra_bytes(self) -> int:
+        """The size of the frozen parameters, and of the repetitions of tied tensors in a file."""
+        shapes = {**self.layout.parameters, **self.layout.buffers}
+        repeated = total_size({alias: shapes[name] for alias, name in self.layout.tied.items()})
+        return repeated * self.dtype.itemsize + sum(array.nbytes for array in self.frozen.values())
 
 
 def runs_scripts(problem: object) -> TypeGuard[ScriptProblem]:

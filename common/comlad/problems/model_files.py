@@ -77,4 +77,4 @@ def write_network(export: Path, objective: Objective, model: NDArray[Any], mode_
             with if_supported():
                 shutil.copymode(mode_of, weights)
     elif arrays := objective.named_arrays(model):
-        write_tensors(export.with_name("model.safetensors"), arrays)
+        write_tensors(export.with_name("model.safetensors"), arrays, objective.file_metadata())

@@ -13,6 +13,7 @@ from comlad.algorithms.compression import (
     sent_count,
 )
 from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
+from comlad.problems import ScriptObjective
 from comlad.rounds.stages import MAX_UPDATES
 from comlad_server.setup._prepared import PreparedRun
 from comlad_server.stages import MAX_NONZERO_FRACTION, Method
@@ -74,7 +75,14 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
         replies = max(replies - _optimizer_vectors(experiment.step) * model, 0)
 
     # The results are model.npy and model.safetensors.
-    return ServerNeeds(memory=memory, replies=replies, checkpoint=state, results=2 * model)
+    results = 2 * model
+    if isinstance(prepared.objective, ScriptObjective):
+        extra = prepared.objective.extra_bytes
+        results += extra
+        memory += extra
+        if prepared.evaluates_on_server or experiment.aggregator.uses_validation:
+            memory += extra  # the user's function receives a copy
+    return ServerNeeds(memory=memory, replies=replies, checkpoint=state, results=results)
 
 
 def _step_bytes(prepared: PreparedRun, state: int) -> int:

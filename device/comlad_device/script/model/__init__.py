@@ -7,7 +7,7 @@ from comlad_device.script.model._classification import is_module, modules_by_pre
 from comlad_device.script.model._frozen_copies import FrozenCopies
 from comlad_device.script.model._sharded import full_value, is_sharded, local_shard, shard_position
 from comlad_device.script.model._side_effects import without_side_effects
-from comlad_device.script.model._tensors import ModelTensors, Reader, plain_parts
+from comlad_device.script.model._tensors import ModelTensors, Reader, is_plain, plain_parts
 from comlad_device.script.model._unsent import summarize_unsent, unsent_differences
 
 __all__ = [
@@ -16,6 +16,7 @@ __all__ = [
     "Reader",
     "full_value",
     "is_module",
+    "is_plain",
     "is_sharded",
     "local_shard",
     "modules_by_prefix",
