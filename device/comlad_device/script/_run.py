@@ -115,7 +115,8 @@ def join(
 
     Raises:
         ConfigError: The model does not match the server's, a pattern matches no tensor, or
-            `state` contains an unsupported value or a privacy accountant.
+            `state` contains an unsupported value, a privacy accountant, or an optimizer that
+            trains a tensor outside the model.
         ComladError: The server cannot be reached or refuses the device. Iterating over the run and
             `Round.send` raise this too.
     """

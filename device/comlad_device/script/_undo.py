@@ -27,6 +27,7 @@ from comlad_device.script._failed_rounds import (
 )
 from comlad_device.script._never_undo import NeverUndone, refuse_privacy_in
 from comlad_device.script._notes import NEVER_UNDO, NoteSender
+from comlad_device.script._optimizers import require_trained_in_model
 from comlad_device.script._settings import AcceptedChanges, replaced_setting_warnings
 from comlad_device.script._state import ScriptState
 
@@ -44,7 +45,8 @@ class StateKeeper:
             follows.
 
     Raises:
-        ConfigError: An argument contains a value that cannot be saved, or must not be undone.
+        ConfigError: An argument contains a value that cannot be saved or must not be undone, or an
+            optimizer that trains a tensor outside the model.
     """
 
     def __init__(
@@ -62,11 +64,13 @@ class StateKeeper:
             state = {}  # an update must wait for the end of the loop body, as it does with a state
         self._communicator = communicator
         self._model = model
+        self._keep_local = keep_local
         self._warn = warn
         self._state = ScriptState(model, keep_local, state)
         self._never_undone = NeverUndone(never_undo)
         self._accepted = AcceptedChanges(accept_changes)
         self._refuse_privacy_in_state()
+        self._check_optimizers()
 
         self._has_never_undo = never_undo is not None  # on any rank, after `welcome`
         self._signature = ""  # of all ranks; empty if none has a state
@@ -108,6 +112,7 @@ class StateKeeper:
                 self._never_undone.restore(saved)
                 self._is_restored = True
         self._refuse_privacy_in_state()
+        self._check_optimizers()  # the script may have added one since `comlad.join`
 
     def next_task(self) -> Message:
         """End the previous round, and return the device's next message once the state fits it."""
@@ -232,6 +237,10 @@ class StateKeeper:
 
     def _refuse_privacy_in_state(self) -> None:
         refuse_privacy_in(self._state.anchors, self._model, self._never_undone.anchors)
+
+    def _check_optimizers(self) -> None:
+        anchors = self._state.anchors.by_path | self._never_undone.anchors.by_path
+        require_trained_in_model(anchors, self._model, self._keep_local)
 
     def _save_never_undo(self) -> None:
         if self._has_never_undo:
