@@ -5,6 +5,10 @@ variables. The containers, arrays and objects that an argument holds when the lo
 keep their identity, and only their contents are restored. We call them *anchors*. Anything that the
 script stores in them later is saved by value.
 
+A *tree* is an instance of a custom pytree class of JAX, such as an Equinox module in the state of
+an optax optimizer. A script replaces a tree instead of changing it. Only its leaves are saved,
+because its structure may contain functions that pickle does not support.
+
 Saved values are pickles. They stay on the site, and never come from the network.
 """
 
@@ -20,8 +24,9 @@ from collections.abc import (
     MutableSequence,
     MutableSet,
 )
+from dataclasses import fields, is_dataclass
 from numbers import Number
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -30,6 +35,12 @@ from comlad.errors import ConfigError, describe_exception
 
 _CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
 _CONSTANTS = (Number, str, bytes, np.generic, type(None))
+
+
+class _Tree(NamedTuple):
+    value: Any
+    leaves: list[Any]
+    structure: Any
 
 
 class Anchors:
@@ -42,6 +53,7 @@ class Anchors:
 
     Attributes:
         by_path: The anchors, by paths such as "state['optimizer']".
+        trees: The trees by path, as they were before the loop.
     """
 
     def __init__(self, name: str, root: Any, *, mismatch_fix: str) -> None:
@@ -51,19 +63,26 @@ class Anchors:
         if root is not None and not (_is_anchor(root) or isinstance(root, tuple)):
             problem = f"{name} must be a dict, but is a {type(root).__name__}"
             raise self.error(f"{problem}; pass {name}={{'name': value}}")
-        self.by_path = _find_anchors(name, root)
+        self.by_path, self.trees = _find_anchors(name, root)
 
     def refresh(self) -> None:
         """Include the values that the script has added between `comlad.join` and its loop."""
-        self.by_path = _find_anchors(self._name, self._root)
+        self.by_path, self.trees = _find_anchors(self._name, self._root)
 
     def require_no_new_objects(self) -> None:
-        """Refuse an object that the script has added inside its loop."""
+        """Refuse an object that the script has added inside its loop, or a changed tree."""
         anchor_ids = {id(anchor) for anchor in self.by_path.values()}
-        for path, value in _find_anchors(self._name, self._root).items():
+        anchors, _ = _find_anchors(self._name, self._root)
+        for path, value in anchors.items():
             if is_object(value) and id(value) not in anchor_ids:
                 problem = f"{path} was created inside the loop, so a restart cannot restore it"
                 raise self.error(f"{problem}; create it before the loop, or leave it out")
+
+        for path, tree in self.trees.items():
+            if list(map(id, _flatten(tree.value).leaves)) != list(map(id, tree.leaves)):
+                problem = f"{path} was changed in place, so a restart cannot restore it"
+                fix = "store a new value in each round, or give it state_dict and load_state_dict"
+                raise self.error(f"{problem}; {fix}")
 
     def contents(self) -> dict[str, Any]:
         """The contents of each anchor. They may share memory with it until they are pickled."""
@@ -83,7 +102,7 @@ class Anchors:
         """Pickle a value, which may refer to the anchors."""
         file = io.BytesIO()
         try:
-            _Pickler(file, self.by_path).dump(value)
+            _Pickler(file, self).dump(value)
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             problem = f"cannot save {self._name} ({describe_exception(error)})"
             fix = "state_dict() must return values that pickle supports"
@@ -93,7 +112,7 @@ class Anchors:
     def unpickled(self, data: bytes) -> Any:
         """Read a result of `pickled`, which may come from an earlier process."""
         try:
-            return _Unpickler(data, self.by_path).load()
+            return _Unpickler(data, self).load()
         except Exception as error:
             problem = f"cannot read the saved {self._name} ({describe_exception(error)})"
             raise self.error(f"{problem}; {self._mismatch_fix}") from error
@@ -104,30 +123,40 @@ class Anchors:
 
 
 class _Pickler(pickle.Pickler):
-    """Writes an anchor's path in place of the anchor."""
+    """Writes an anchor's path in place of the anchor, and a path and leaves in place of a tree."""
 
-    def __init__(self, file: io.BytesIO, anchors: Mapping[str, Any]) -> None:
+    def __init__(self, file: io.BytesIO, anchors: Anchors) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self._paths = {id(anchor): path for path, anchor in anchors.items()}
+        self._paths = {id(anchor): path for path, anchor in anchors.by_path.items()}
+        self._trees = anchors.trees
 
-    def persistent_id(self, value: Any) -> str | None:
+    def persistent_id(self, value: Any) -> str | tuple[str, list[Any]] | None:
+        for path, original in self._trees.items():
+            if type(value) is type(original.value):
+                tree = _flatten(value)
+                if tree.structure == original.structure:
+                    return path, tree.leaves
         return self._paths.get(id(value))
 
 
 class _Unpickler(pickle.Unpickler):
     """Replaces each path that `_Pickler` has written by this process's anchor."""
 
-    def __init__(self, data: bytes, anchors: Mapping[str, Any]) -> None:
+    def __init__(self, data: bytes, anchors: Anchors) -> None:
         super().__init__(io.BytesIO(data))
         self._anchors = anchors
 
-    def persistent_load(self, path: str) -> Any:
-        return self._anchors[path]
+    def persistent_load(self, key: str | tuple[str, list[Any]]) -> Any:
+        if isinstance(key, str):
+            return self._anchors.by_path[key]
+        path, leaves = key
+        return self._anchors.trees[path].structure.unflatten(leaves)
 
 
-def _find_anchors(name: str, root: Any) -> dict[str, Any]:
-    """The mutable parts of a state by path; raises ConfigError for an unsupported value."""
+def _find_anchors(name: str, root: Any) -> tuple[dict[str, Any], dict[str, _Tree]]:
+    """A state's mutable parts and trees by path; raises ConfigError for an unsupported value."""
     anchors: dict[str, Any] = {}
+    trees: dict[str, _Tree] = {}
     seen: set[int] = set()
 
     def visit(path: str, value: Any) -> None:
@@ -139,13 +168,30 @@ def _find_anchors(name: str, root: Any) -> dict[str, Any]:
         if is_object(value) or is_array(value):
             return
 
-        if not isinstance(value, (*_CONTAINERS, Mapping, tuple)):
+        if isinstance(value, (*_CONTAINERS, Mapping, tuple)):
+            children = value
+        elif _is_tree(value):
+            trees[path] = _flatten(value)
+            children = trees[path].leaves
+        elif is_dataclass(value) and type(value).__dataclass_params__.frozen:  # type: ignore[union-attr]
+            children = {field.name: getattr(value, field.name) for field in fields(value)}
+        else:
             raise _unsupported(name, path, value)
-        for child_path, child in _children(path, value):
+        for child_path, child in _children(path, children):
             visit(child_path, child)
 
     visit(name, root)
-    return anchors
+    return anchors, trees
+
+
+def _is_tree(value: Any) -> bool:
+    tree_util = sys.modules.get("jax.tree_util")
+    return tree_util is not None and not tree_util.all_leaves([value])
+
+
+def _flatten(value: Any) -> _Tree:
+    leaves, structure = sys.modules["jax.tree_util"].tree_flatten(value)
+    return _Tree(value, leaves, structure)
 
 
 def _children(path: str, container: Any) -> Iterator[tuple[str, Any]]:
@@ -162,10 +208,10 @@ def contents_of(anchor: Any) -> Any:
         return anchor.bit_generator.state
     if isinstance(anchor, random.Random):
         return anchor.getstate()
+    if is_array(anchor) or is_variable(anchor):
+        return copy_of(anchor)
     if is_object(anchor):
         return anchor.get_state()
-    if is_array(anchor):
-        return copy_of(anchor)
     return dict(anchor) if isinstance(anchor, Mapping) else list(anchor)
 
 
@@ -176,6 +222,8 @@ def set_contents(anchor: Any, contents: Any) -> None:
         anchor.bit_generator.state = contents
     elif isinstance(anchor, random.Random):
         anchor.setstate(contents)
+    elif is_variable(anchor):
+        anchor.assign(contents)
     elif is_object(anchor):
         anchor.set_state(contents)
     elif is_torch(anchor):
@@ -203,6 +251,8 @@ def copy_of(array: Any) -> Any:
     """A copy in main memory of an array, or of this rank's part of a tensor."""
     if is_torch(array):
         return shard_of(array).to("cpu", copy=True)
+    if is_variable(array):
+        return np.asarray(array.numpy()).copy()
     return array.copy() if isinstance(array, np.ndarray) else array
 
 
@@ -215,7 +265,7 @@ def shard_of(array: Any) -> Any:
 
 
 def format_of(value: Any) -> str:
-    if is_array(value):
+    if is_array(value) or is_variable(value):
         return f"{value.dtype} {tuple(value.shape)}"
     return type(value).__name__
 
@@ -232,7 +282,12 @@ def is_object(value: Any) -> bool:
     """Return True for a value that provides its own state, such as an optimizer or a generator."""
     has_accessors = hasattr(value, "get_state") and hasattr(value, "set_state")
     is_generator = has_accessors or isinstance(value, np.random.Generator | random.Random)
-    return is_generator or has_state_dict(value)
+    return is_generator or has_state_dict(value) or is_variable(value)
+
+
+def is_variable(value: Any) -> bool:
+    """Return True for an array that is changed through `assign`, as in Keras and TensorFlow."""
+    return hasattr(type(value), "assign") and hasattr(type(value), "numpy")
 
 
 def is_from_module(value: Any, *prefixes: str) -> bool:
@@ -269,6 +324,8 @@ def _unsupported(name: str, path: str, value: Any) -> ConfigError:
         "use arrays, numbers, dicts and lists, or give it the methods state_dict and "
         "load_state_dict"
     )
+    if hasattr(type(value), "variables"):
+        fix = "build it, and then pass its attribute `variables` instead"
     if kind == "PrivacyEngine":
         fix = 'pass only its accountant, as never_undo={"accountant": engine.accountant}'
     message = f"{path} is a {kind}, which comlad cannot restore; {fix}"

@@ -86,11 +86,12 @@ def join(
             normalization statistics. Integer arrays are always buffers.
         state: Everything else that the script carries from round to round, such as {"optimizer":
             optimizer, "steps": 0}. It may contain objects with `state_dict` and `load_state_dict`,
-            random generators, arrays, numbers, and dicts and lists of these. comlad saves it and
-            the `keep_local` tensors on this site. Each round starts from their values at the end
-            of the last round whose update the server has accepted, even after a restart; see
-            `Round.restored`. Only random generators and data loaders move on after a round that
-            has failed, so that they do not draw the same batch again.
+            random generators, arrays, Keras variables, numbers, and containers of these, including
+            JAX pytrees. comlad saves it and the `keep_local` tensors on this site. Each round
+            starts from their values at the end of the last round whose update the server has
+            accepted, even after a restart; see `Round.restored`. Only random generators and data
+            loaders move on after a round that has failed, so that they do not draw the same batch
+            again.
         never_undo: A dict like `state` for the values that must never return to an earlier round,
             such as a privacy accountant and the generator of its noise. comlad saves them before
             an update leaves, and restores them only when a restarted script begins its loop.

@@ -12,6 +12,7 @@ from comlad_device.script._anchors import (
     Anchors,
     copy_of,
     format_of,
+    is_variable,
     is_writable_array,
     set_contents,
     shard_of,
@@ -115,7 +116,8 @@ class ScriptState:
         tensors = self._local_tensors()
         for name, values in saved.items():
             tensor = tensors.get(name)
-            if is_writable_array(tensor) and format_of(shard_of(tensor)) == format_of(values):
+            is_writable = is_writable_array(tensor) or is_variable(tensor)
+            if is_writable and format_of(shard_of(tensor)) == format_of(values):
                 set_contents(tensor, values)
             elif isinstance(self._model, MutableMapping) and (
                 tensor is None or name in self._model
@@ -128,4 +130,6 @@ class ScriptState:
     def _compute_signature(self) -> str:
         parts = {**self.anchors.by_path, **self._local_tensors()}
         formats = {path: format_of(value) for path, value in parts.items()}
+        for path, tree in self.anchors.trees.items():
+            formats[path] = repr([format_of(leaf) for leaf in tree.leaves])
         return sha256(repr(sorted(formats.items())).encode()).hexdigest()[:16]
