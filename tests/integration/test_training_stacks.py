@@ -159,3 +159,13 @@ def test_tied_and_frozen_tensors_are_in_the_files_but_cost_no_bytes() -> None:
     for direction in ("up", "down"):
         plain, tied = (summary_in(Path(out))["bytes"][direction] for out in ("plain", "tied"))
         assert tied["message"] == pytest.approx(plain["message"], rel=0.05)
+
+
+@pytest.mark.parametrize("command", [["init", "train.py"], ["check", "--", "python", "train.py"]])
+def test_a_command_names_the_reason_why_join_has_refused(command: list[str]) -> None:
+    script = "import numpy, comlad\ncomlad.join({'w': numpy.ones(2)}, state={'x': object()})"
+    Path("train.py").write_text(script)
+
+    done = run_comlad(*command)
+
+    assert "comlad: the script raised ConfigError: state['x'] is a object" in done.stderr

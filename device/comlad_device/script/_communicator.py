@@ -85,8 +85,11 @@ class Communicator:
         Raises:
             ComladError: The `error` only results from an earlier failure of a different rank.
         """
-        if self._channel is not None:
-            with suppress(OSError):
+        with suppress(OSError, ComladError), ExitStack() as cleanup:
+            # If `comlad.join` has refused its arguments, the launcher still needs the reason.
+            if self._channel is None and self.is_leader and INVITATION in os.environ:
+                self._channel = _connect(cleanup)
+            if self._channel is not None:
                 self._channel.send(event, **fields)
 
     def initial_vector(self, shapes: Shapes, dtype: str) -> Array:
