@@ -71,8 +71,7 @@ def test_refuses_a_result_whose_names_differ(classifier: Any) -> None:
 
 def test_refuses_a_result_without_the_head(classifier: Any) -> None:
     model = classifier.build_model()
-    model.classifier.requires_grad_(False)
-    save_result(model)
+    comlad.save_initial(model, "out/classifier/model.safetensors", keep_local=["*.classifier.*"])
 
     with pytest.raises(SystemExit, match=r"classifier\S* is not in both models"):
         runpy.run_path("export.py")
