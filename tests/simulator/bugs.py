@@ -214,6 +214,10 @@ def _script_enters_next_run() -> _Patch:
     return patch.object(ScriptProcess, "welcome", welcome)
 
 
+def _runs_share_a_directory() -> _Patch:
+    return patch("comlad.system.files.RUN_ID_DIGITS", 0)
+
+
 def _first_count_stays() -> _Patch:
     def set_samples(roster: MutableRoster, samples: Any) -> None:
         roster._samples = {**samples, **roster.samples}
@@ -314,6 +318,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "unconfirmed-ban": _unconfirmed_ban,
     "acquittal-keeps-steps": _acquittal_keeps_steps,
     "unlimited-alarms": _unlimited_alarms,
+    "runs-share-a-directory": _runs_share_a_directory,
     "uncapped-counts": _uncapped_counts,
     "unnoticed-skips": _unnoticed_skips,
     "count-in-ready": _count_in_ready,

@@ -188,7 +188,12 @@ def _wrong_account(name: str, account: Json) -> Iterator[str]:
     """Describe negative counts, and totals that are not the sum of the devices and streams."""
     sums = Counter[tuple[str, str]]()
     for key, count in add_up([account]).items():
-        sums[key.direction, key.layer] += count
+        if key.layer == "attached":  # this is a part of the payload, so it has no total
+            payload = account["bytes"][key.direction]["payload"]
+            if count > payload:
+                yield f"{name} has {count} bytes for {key}, but only {payload} bytes of payload"
+        else:
+            sums[key.direction, key.layer] += count
         if count < 0:
             yield f"{name} has {count} bytes for {key}"
 

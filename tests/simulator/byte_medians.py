@@ -72,6 +72,10 @@ class HonestCounts:
         for direction, layer, figure in _items(traffic["per_round"]):
             counts = self._means_of_regular_rounds(direction, layer)
             yield from self._check_figure(f"{direction} {layer} per round", figure, counts)
+            if layer == "payload":  # the baseline of a saving includes these bytes
+                counts = self._means_of_regular_rounds(direction, layer, part="attached")
+                honest = [counts[device] for device in counts.keys() - self._attackers]
+                yield from _outside(f"the attached {direction}", figure.get("attached", 0), honest)
 
         for purpose, figures in traffic["per_device"].items():
             shares = _shares(self._files.total(purpose))
@@ -101,11 +105,14 @@ class HonestCounts:
         yield from _outside(f"the lowest {name}", figure["low"], unlisted)
         yield from _outside(f"the highest {name}", figure["high"], unlisted)
 
-    def _means_of_regular_rounds(self, direction: str, layer: str) -> dict[int, float]:
+    def _means_of_regular_rounds(
+        self, direction: str, layer: str, part: str = ""
+    ) -> dict[int, float]:
+        """Each device's mean bytes in a layer, or in a `part` of that layer."""
         means = {}
         for device in self._accepted:
-            key = (device, direction, layer)
-            regular = [round for round in self._rounds if round.is_regular(*key)]
+            key = (device, direction, part or layer)
+            regular = [each for each in self._rounds if each.is_regular(device, direction, layer)]
             if regular:
                 means[device] = fmean(round.count("rounds", *key) for round in regular)
             else:

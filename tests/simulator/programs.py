@@ -515,6 +515,10 @@ class _Script(ScriptProcess):
             self._reader = FactReader(ScriptFacts(**fields["facts"]))
             shift = RunConfig(self._reader)["shift"] if site.reads_early else 0
             self.known_facts = Facts(self._reader.facts.id, shift)
+            if site.is_honest:
+                # Only this part can stay the same, because `crash` renames the state directory.
+                _, folder = fields["directory"].rsplit("/files/", maxsplit=1)
+                self._oracles.subsets.joined(self._reader.facts.id, site.devices[0], folder)
             self._spent_rounds = int(vectors[0].tobytes() or 0)
             signature = "digest" if site.keeps_state else ""
             ready = {"has_local_tensors": False, "evaluates": False, "state_signature": signature}

@@ -1,6 +1,7 @@
 """The promise about a script's tasks: it trains on the subsets that the server has assigned.
 
 Its seed must also be the same whenever a round is repeated, and differ between rounds and devices.
+Likewise, its `run.directory` is the same after a restart, and differs between runs and devices.
 """
 
 from collections import defaultdict
@@ -31,9 +32,16 @@ class TaskOracle:
         self._assigned: dict[int, list[list[int]]] = {}  # by round, with one row per device
         self._used = defaultdict[tuple[int, bytes], set[Task]](set)  # by device id and update
         self._seeds: dict[tuple[int, int], int] = {}  # by device id and round
+        self._directories: dict[tuple[str, int], str] = {}  # by run id and device id
 
     def opened(self, plan: RoundPlan, coding: Coding) -> None:
         self._assigned[plan.round] = plan.task_subsets(coding).tolist()
+
+    def joined(self, run_id: str, device: int, directory: str) -> None:
+        if self._directories.setdefault((run_id, device), directory) != directory:
+            self._violate(f"device {device} has a different directory when it joins again")
+        if len(set(self._directories.values())) < len(self._directories):
+            self._violate(f"the directory of device {device} was used before")
 
     def trained(self, device: int, update: bytes, task: Task) -> None:
         self._used[device, update].add(task)
