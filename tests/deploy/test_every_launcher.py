@@ -52,7 +52,7 @@ def test_a_script_keeps_its_weights_and_its_files(bed: Bed, tmp_path: Path) -> N
     options = ["--hosts", hosts, "--out", project / "out/hosts"]
     done = bed.laptop.comlad("run", project / "experiment.toml", *options)
     assert done.returncode == 0, done.stderr
-    check_results(project, project / "out/hosts")
+    check_results(project, project / "out/hosts", hosts=bed)
 
     log_before = (project / "logs/train.log").read_text()
     out = tmp_path / "compose"
@@ -76,7 +76,7 @@ def create_project(project: Path) -> None:
     torch.save(TiedModel().state_dict(), project / "pretrained.pt")
 
 
-def check_results(project: Path, out: Path) -> None:
+def check_results(project: Path, out: Path, hosts: Bed | None = None) -> None:
     import torch
     from safetensors.torch import load_file
     from scripts.pretrained_script import CRASH_ROUND, TiedModel
@@ -85,13 +85,19 @@ def check_results(project: Path, out: Path) -> None:
     model.load_state_dict(load_file(out / "model.safetensors"), strict=True)
     torch.testing.assert_close(model.state_dict(), fedavg_by_hand(project))
 
-    # The hosts of the test bed share this machine's file system.
     named = summary_in(out)["device_directories"]
-    folders = [Path(named[str(device)].rpartition(":")[2]) for device in range(DEVICES)]
+    folders = [local_path(named[str(device)], hosts) for device in range(DEVICES)]
     for device, folder in enumerate(folders):
         assert torch.load(folder / "checkpoint.pt") == {"device": device, "round": ROUNDS - 1}
         torch.testing.assert_close(torch.load(folder / "last.pt"), model.state_dict())
     assert (folders[0] / "crashed").read_text() == f"after round {CRASH_ROUND - 1}"
+
+
+def local_path(name: str, hosts: Bed | None) -> Path:
+    if hosts is None:
+        return Path(name)
+    host, _, path = name.partition(":/")
+    return hosts[host].directory / path
 
 
 def fedavg_by_hand(project: Path) -> dict[str, object]:

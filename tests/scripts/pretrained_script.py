@@ -12,7 +12,7 @@ TOKENS = 12
 CRASH_ROUND = 2
 
 
-class TiedModel(nn.Module):
+class TiedModel(nn.Module):  # type: ignore[misc]
     def __init__(self) -> None:
         super().__init__()
         self.embedding = nn.Embedding(TOKENS, 4)

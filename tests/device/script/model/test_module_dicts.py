@@ -63,7 +63,7 @@ def test_evaluates_the_dict_itself_in_evaluation_mode_and_restores_each_mode() -
     def evaluate(given: dict[str, Any]) -> dict[str, bool]:
         return {"is_own": given is model, "trains": given["G"].training or given["D"].training}
 
-    scores = Scores(model, [], evaluate)
+    scores = Scores(model, [], evaluate, warn=print)
     scores.evaluate(is_leader=True)
 
     assert scores.take() == {"is_own": 1, "trains": 0}
