@@ -10,7 +10,7 @@ import numpy as np
 
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
-from comlad.errors import Notice
+from comlad.errors import ConfigError, Notice
 from comlad_device.script._communicator import Communicator
 from comlad_device.script.model import FrozenCopies, ModelTensors, plain_parts, unsent_differences
 
@@ -142,6 +142,18 @@ class Guards:
         self._changed_frozen += changed
         return _describe_changed_frozen(changed) if changed else None
 
+    def require_initial_frozen_values(self, tensors: ModelTensors) -> None:
+        """Raise ConfigError if the script has changed a frozen tensor by more than rounding.
+
+        The model files would contain its initial value, and a restart would reset it.
+        """
+        if not self._changed_frozen:
+            return
+        differences = unsent_differences(tensors, self._layout)
+        by_rank = self._communicator.exchange(differences.keys() & self._changed_frozen)
+        if stale := sorted(set().union(*by_rank)):
+            raise ConfigError(_describe_changed_frozen(stale).text, key="model", code="conflict")
+
     def _frozen_fingerprints(self, tensors: ModelTensors) -> dict[str, Fingerprint]:
         # A tensor that the server has is overwritten in every round, even if it is frozen here.
         ignored = {*self._layout.parameters, *tensors.local, *self._changed_frozen}
@@ -209,7 +221,8 @@ def _describe_changed_frozen(names: list[str]) -> Notice:
     """Name the frozen tensors that have changed.
 
     Warns:
-        frozen-tensors-changed: The script has changed a frozen tensor, which is never sent.
+        frozen-tensors-changed: The script has changed a frozen tensor, which is never sent. A
+            change by more than rounding ends the script.
             Fix: To share it, keep `requires_grad=True` or make it a buffer. Otherwise, add it to
             `keep_local`.
     """

@@ -514,6 +514,7 @@ class Round:
 
         Raises:
             ConfigError: The run uses [coding], but no rank has read the current `subsets`.
+                Or the script has changed a frozen parameter that is not local.
         """
         self._require_open("send")
         skip_reason = None
@@ -554,8 +555,11 @@ class Round:
             self._warn(warning)
         if warning := run._guards.used_copy_warning():
             self._warn(warning, frozen_logger)
-        if warning := run._guards.frozen_warning(tensors):
-            self._warn(warning, frozen_logger)
+        frozen_warning = run._guards.frozen_warning(tensors)
+        if run._inspection is None:  # `comlad check` reports it with its other findings
+            run._guards.require_initial_frozen_values(tensors)
+        if frozen_warning:
+            self._warn(frozen_warning, frozen_logger)
         for warning in run._sign_guard.end_round(tensors, change):
             self._warn(warning)
         self._reply(change, buffers, samples=count)

@@ -10,7 +10,7 @@ from support.notices import codes
 
 import comlad
 from comlad.arrays.tensors import read_tensors, total_size
-from comlad.errors import Notice
+from comlad.errors import ConfigError, Notice
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._guards import Guards
 from comlad_device.script.model._tensors import ModelTensors
@@ -36,6 +36,9 @@ class Rounds:
         update_warning = self._guards.update_warning(self._tensors(), start - self._weights())
         frozen_warning = self._guards.frozen_warning(self._tensors())
         return [warning for warning in (update_warning, frozen_warning) if warning]
+
+    def require_initial_frozen_values(self) -> None:
+        self._guards.require_initial_frozen_values(self._tensors())
 
     def _weights(self) -> Any:
         shapes = self._layout.parameters
@@ -71,6 +74,18 @@ class TestFrozenTensors:
         assert warning.code == "frozen-tensors-changed"
         assert "'teacher.weight'" in warning.text
         assert rounds.warnings(train_both) == []
+
+    def test_refuses_a_moving_average_once_it_exceeds_rounding(
+        self, model: Any, tmp_path: Path
+    ) -> None:
+        rounds = Rounds(model, tmp_path)
+
+        rounds.warnings(lambda: model.teacher.weight.mul_(1 + 1e-7))
+        rounds.require_initial_frozen_values()  # merging an adapter and undoing that also rounds
+        rounds.warnings(lambda: model.teacher.weight.mul_(0.5))
+
+        with pytest.raises(ConfigError, match=r"'teacher\.weight' has changed.*keep_local"):
+            rounds.require_initial_frozen_values()
 
     def test_notices_a_change_in_a_quantized_weight(self, model: Any, tmp_path: Path) -> None:
         from support.quantized_weights import quantize

@@ -19,7 +19,8 @@ from comlad_device.script.model._classification import classify, matching_names,
 from comlad_device.script.model._sharded import assign, full_value
 
 _RECREATE_HINT = (
-    "create the server's initial file with comlad.save_initial(model, path, keep_local=...)"
+    "use the model with which the run began; if the experiment names problem.initial, create that "
+    "file with comlad.save_initial(model, path, keep_local=...)"
 )
 # A tensor is read in blocks of this many values. Smaller transfers from an accelerator are slow.
 _BLOCK_VALUES = 2**20
@@ -97,7 +98,10 @@ class ModelTensors:
         for names in self.sent_names:
             on_server = [name for name in names if name in shapes]
             if not on_server:
-                fix = f"add it to keep_local, or {_RECREATE_HINT}"
+                fix = (
+                    "to unfreeze a tensor later, pass it to comlad.join as trainable, and freeze "
+                    f"it afterward. Otherwise, add it to keep_local, or {_RECREATE_HINT}"
+                )
                 raise _mismatch_error(f"the server's model lacks the tensor {names[0]!r}", fix)
             name = on_server[0]
             if len(on_server) > 1:
