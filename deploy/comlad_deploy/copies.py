@@ -8,6 +8,7 @@ too, the user's version takes its place, and the script's version gets the suffi
 """
 
 import filecmp
+import json
 import os
 import shutil
 from collections.abc import Callable, Iterable, Mapping
@@ -47,7 +48,7 @@ class Copies:
         self._records: dict[str, _Record] = {}  # by the path of the copy within the directory
         with suppress(OSError, ValueError):
             text = (directory / _RECORDS_FILE).read_bytes()
-            self._records = msgspec.json.decode(text, type=dict[str, _Record])
+            self._records = msgspec.convert(json.loads(text), dict[str, _Record])
 
     def create(
         self, folders: Iterable[str], files: Mapping[str, Path], links: Mapping[str, Path] = {}
@@ -83,6 +84,12 @@ class Copies:
         with suppress(OSError):
             self._save_records()
 
+    def keep_only_output(self) -> None:
+        """Delete everything that no script has written. The directory cannot be resumed then."""
+        self.remove_unchanged()
+        (self.directory / _RECORDS_FILE).unlink(missing_ok=True)
+        self.remove_empty_directories()
+
     def remove_empty_directories(self) -> None:
         """Delete the directories that contain no output, possibly including the run's own."""
         # In this order, a directory comes after its contents.
@@ -99,7 +106,10 @@ class Copies:
             record = self._records.get(name)
             if record is not None and record.has_contents_of(source):
                 return
-            target.replace(f"{target}~")
+            if record is None and _is_same(target, source):  # a killed process has placed it
+                target.unlink()
+            else:
+                target.replace(f"{target}~")
 
         try:
             place(source, target)
@@ -113,6 +123,14 @@ class Copies:
         file = self.directory / _RECORDS_FILE
         if self._records:
             with replacing(file) as draft:
-                draft.write(msgspec.json.encode(self._records))
+                # Unlike msgspec, json accepts a file name that is not valid UTF-8.
+                draft.write(json.dumps(msgspec.to_builtins(self._records)).encode())
         else:
             file.unlink(missing_ok=True)
+
+
+def _is_same(target: Path, source: Path) -> bool:
+    """Return True for a link to the source, or a file with its contents."""
+    with suppress(OSError):
+        return target.samefile(source) or filecmp.cmp(target, source, shallow=False)
+    return False

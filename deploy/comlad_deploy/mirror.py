@@ -4,8 +4,8 @@ An unprivileged container cannot mount an overlay file system. The mirror theref
 project's folders, copies of its code and its earlier output, and links to its datasets. A script
 can create files in any of these folders, and can change any copy.
 
-Only sizes tell a dataset from output. The files of one top-level folder that share a suffix form a
-group, and the smallest groups are copied until a budget is used up.
+Only sizes tell a dataset from output. The files of one top-level folder that share a suffix and a
+size class form a group, and the smallest groups are copied until a budget is used up.
 
 Usage: python -m comlad_deploy.mirror PROJECT DIRECTORY, which prints the working directory.
 """
@@ -13,7 +13,7 @@ Usage: python -m comlad_deploy.mirror PROJECT DIRECTORY, which prints the workin
 import os
 import sys
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,6 +24,7 @@ MODEL_BYTES = "COMLAD_MODEL_BYTES"
 
 _BASE_BUDGET_BYTES = 16 * 2**20
 _BUDGET_IN_MODELS = 6  # the last and the best checkpoint, each with Adam's two moments
+_BITS_PER_SIZE_CLASS = 5  # sizes in a class differ by less than a factor of 32
 # A top-level folder gets at most this many entries. Any further subfolder is a single link.
 _MAX_ENTRIES = 10_000
 
@@ -53,10 +54,16 @@ def mirror_project(project: Path, directory: Path, model_bytes: int = 0) -> Path
     def name_of(path: Path) -> str:
         return path.relative_to(path.anchor).as_posix()
 
+    links = {name_of(path): path for path in linked}
+    for path in filter(os.path.isdir, linked):
+        target = path.resolve()
+        if target != path and target.is_relative_to(project):  # the project's own link to a folder
+            links[name_of(path)] = directory.absolute() / name_of(target)
+
     Copies(directory).create(
         folders=[name_of(folder) for folder in folders],
         files={name_of(path): path for path in copied},
-        links={name_of(path): path for path in linked},
+        links=links,
     )
     return directory / name_of(project)
 
@@ -82,14 +89,15 @@ def _expand(top: Path) -> tuple[list[Path], list[Path]]:
 
 
 def _files_to_copy(project: Path, paths: Iterable[Path], budget: int) -> set[Path]:
-    groups: defaultdict[tuple[tuple[str, ...], str], dict[Path, int]] = defaultdict(dict)
+    groups: defaultdict[Hashable, dict[Path, int]] = defaultdict(dict)
     for path in paths:
         if not (os.path.isfile(path) and os.access(path, os.R_OK)):
             continue
         size = path.stat().st_size
         if size <= budget:
             top_folder = path.parent.relative_to(project).parts[:1]
-            groups[top_folder, path.suffix][path] = size
+            size_class = size.bit_length() // _BITS_PER_SIZE_CLASS
+            groups[top_folder, path.suffix, size_class][path] = size
 
     copied: set[Path] = set()
     for sizes in sorted(groups.values(), key=lambda sizes: sum(sizes.values())):

@@ -229,19 +229,26 @@ container() {
 }
 
 # The report has created a folder for the run.directory of each honest script. Fill these folders once
-# the scripts have saved their files.
+# the scripts have saved their files, and add what they have written to their working directories.
 copy_device_files() {
   local folder device
   for folder in "$OUT"/run/files/*/device-*; do
     [[ -d $folder ]] || continue
     device=$(container "${folder##*/}")
-    wait_for_exit "$device" || say "${folder##*/} is still running, so its files may be incomplete; increase LIMIT"
-    if ! docker cp "$device:/state/comlad/${folder#"$OUT"/run/}/." "$folder" >"$scratch/log" 2>&1; then
-      # The source does not exist if the script has never used run.directory.
-      grep -qiE "could not find|no such" "$scratch/log" && continue
-      trap 'rm -rf "$scratch"' EXIT
-      fail "cannot copy the files of ${folder##*/}, so its container is kept ($(tail -n 1 "$scratch/log"))"
+    if ! wait_for_exit "$device"; then
+      say "${folder##*/} is still running, so its files may be incomplete; increase LIMIT" >&2
+      run_status=1
+    elif has_failed_after_run "$device"; then
+      docker logs --tail 10 "$device" >&2
+      say "the script of ${folder##*/} has failed after the run, so its files may be incomplete" >&2
+      run_status=1
     fi
+
+    docker stop --time 0 "$device" >/dev/null
+    docker run --rm --network none --volumes-from "$device" "$COMLAD_IMAGE" cluster keep-output
+    copy_folder "$device:/state/comlad/${folder#"$OUT"/run/}" "$folder"
+    copy_folder "$device:/state/work" "$folder-workdir"
+    [[ ! -d $folder-workdir ]] || say "the files that ${folder##*/} wrote elsewhere are in $folder-workdir"
   done
 }
 
@@ -250,9 +257,23 @@ wait_for_exit() {
   local format='{{.State.Status}} {{.RestartCount}}' state
   state=$(docker inspect --format "$format" "$1")
   while [[ $state = running* && $(docker inspect --format "$format" "$1") = "$state" ]]; do
+    ! has_failed_after_run "$1" || return 0 # Docker has already restarted it
     ((SECONDS < deadline)) || return 1
     sleep 1
   done
+}
+
+# An exit status cannot tell this failure from that of a device which has missed the end of the run.
+has_failed_after_run() {
+  [[ $(docker logs "$1" 2>&1) =~ the\ script\ [^$'\n']*\ after\ the\ run ]]
+}
+
+# Usage: copy_folder CONTAINER:PATH TARGET. A folder does not exist if the script has not used it.
+copy_folder() {
+  if ! docker cp "$1/." "$2" >"$scratch/log" 2>&1 && ! grep -qiE "could not find|no such" "$scratch/log"; then
+    trap 'rm -rf "$scratch"' EXIT
+    fail "cannot copy $1, so the containers are kept ($(tail -n 1 "$scratch/log"))"
+  fi
 }
 
 show_dashboard() {

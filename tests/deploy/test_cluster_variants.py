@@ -88,6 +88,19 @@ def test_containers_run_a_training_script(tmp_path: Path) -> None:
     assert (example / "out" / "run" / "model.safetensors").exists()
 
 
+def test_a_script_that_fails_while_it_saves_fails_the_demo(tmp_path: Path) -> None:
+    example = shutil.copytree(ROOT / "examples" / "scikit-learn", tmp_path / "example")
+    with (example / "train.py").open("a") as script:
+        script.write("    open('saved', 'w').close()\n    raise OSError('the disk is full')\n")
+    out = tmp_path / "out"
+    out.mkdir()
+
+    output = run_demo(out, 1, EXPERIMENT=str(example / "experiment.toml"), ROUNDS="2")
+
+    assert output.count("has failed after the run") == 4  # the fifth device is Byzantine
+    assert len(list(out.glob("run/files/*/device-*-workdir/experiment/saved"))) == 4
+
+
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [

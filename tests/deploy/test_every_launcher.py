@@ -62,6 +62,8 @@ def test_a_script_keeps_its_weights_and_its_files(bed: Bed, tmp_path: Path) -> N
         run_demo(out, EXPERIMENT=experiment, PACKAGES=packages, COMLAD_IMAGE=f"{IMAGE}-torch")
     check_results(project, out / "run")
     assert (project / "logs/train.log").read_text() == log_before
+    (restarted_log,) = out.glob("run/files/*/device-0-workdir/**/train.log")
+    assert restarted_log.read_text() == log_before + 2 * "started\n"
 
 
 def create_project(project: Path) -> None:

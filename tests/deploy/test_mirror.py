@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from comlad_deploy import mirror
+from comlad_deploy.copies import Copies
 from comlad_deploy.mirror import MODEL_BYTES, mirror_project
 
 MEBIBYTE = 2**20
@@ -86,6 +87,57 @@ def test_a_dataset_is_readable_but_not_copied(project: Path, pattern: str, count
 
     assert sum((work / name).stat().st_size for name in names) == 64 * MEBIBYTE
     assert copied_bytes(work) == len("first version") + len("local\n") + len("small")
+
+
+def test_small_output_is_writable_next_to_a_dataset_with_the_same_suffix(project: Path) -> None:
+    write(project / "train.npy", size=10 * MEBIBYTE)
+    write(project / "test.npy", size=8 * MEBIBYTE)
+    write(project / "last.npy", "local")
+
+    (start(project) / "last.npy").write_text("replaced")
+
+    assert (project / "last.npy").read_text() == "local"
+
+
+def test_a_link_to_a_folder_of_the_project_leads_into_the_mirror(project: Path) -> None:
+    (project / "latest").symlink_to("runs/one")
+
+    work = start(project)
+    (work / "latest/log.txt").write_text("container\n")
+
+    assert (work / "runs/one/log.txt").read_text() == "container\n"
+    assert (project / "runs/one/log.txt").read_text() == "local\n"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse such a name")
+def test_a_file_name_need_not_be_valid_text(project: Path) -> None:
+    name = os.fsdecode(b"caf\xe9.txt")
+    write(project / name, "first")
+    start(project)
+    write(project / name, "second")
+
+    assert [file.read_text() for file in start(project).glob("caf*")] == ["second"]
+
+
+def test_a_start_that_was_killed_leaves_no_duplicates(project: Path) -> None:
+    write(project / "samples.npy", size=64 * MEBIBYTE)
+    work = start(project)
+    (project.parents[1] / "state/.copies.json").unlink()  # the records are written last
+
+    start(project)
+
+    assert not list(work.rglob("*~"))
+
+
+def test_only_the_output_of_the_script_is_kept(project: Path) -> None:
+    write(project / "samples.npy", size=64 * MEBIBYTE)
+    work = start(project)
+    (work / "runs/one/log.txt").write_text("container\n")
+    state = project.parents[1] / "state"
+
+    Copies(state).keep_only_output()
+
+    assert contents(state) == {work / "runs/one/log.txt": b"container\n"}
 
 
 def test_the_data_of_many_sites_shares_one_budget(project: Path) -> None:

@@ -1,7 +1,7 @@
 """Usage: cluster COMMAND.
 
-The commands are plan, check-attack, setup DEVICES, server, wait, report, and explain-exit DEVICE
-STATUS.
+The commands are plan, check-attack, setup DEVICES, server, wait, report, keep-output, and
+explain-exit DEVICE STATUS.
 """
 
 import logging
@@ -20,6 +20,7 @@ _COMMANDS = {
     "server": "_server:run_server",
     "wait": "_server:wait_for_server",
     "report": "_report:report_run",
+    "keep-output": "_exits:keep_output",
     "explain-exit": "_exits:explain_exit",
 }
 _NEEDS_PARENT_STATUS = 3  # demo.sh then mounts the parent directory, and tries again

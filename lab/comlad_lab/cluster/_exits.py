@@ -3,6 +3,7 @@
 from comlad.config import read_fields, read_saved_tables
 from comlad.errors import ComladError
 from comlad.rounds import Devices, process_groups
+from comlad_deploy.copies import Copies
 from comlad_lab.cluster._volumes import Variables, Volumes
 from comlad_server.records import read_summary
 from comlad_server.storage.audit_files import read_findings
@@ -12,6 +13,11 @@ _FILTER_HINT = (
     'if its program is a filter, set attack.kind = "filter", or give ATTACKER_IMAGE the line '
     "LABEL comlad.attack=filter"
 )
+
+
+def keep_output(volumes: Volumes, _variables: Variables) -> None:
+    """Reduce the mirror of a device that has exited to the files that its script has written."""
+    Copies(volumes.root / "state/work").keep_only_output()
 
 
 def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status: str) -> None:
