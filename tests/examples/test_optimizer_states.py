@@ -15,7 +15,11 @@ import keras, numpy as np, comlad
 keras.utils.set_random_seed(0)
 features = np.random.normal(size=(64, 20)).astype("float32")
 labels = features[:, :10]
-model = keras.Sequential([keras.Input([20]), keras.layers.Dense(30), keras.layers.Dense(10)])
+def tower():
+    inputs = keras.Input([20])
+    return keras.Model(inputs, keras.layers.Dense(10, name="projection")(inputs))
+inputs = keras.Input([20])
+model = keras.Model(inputs, tower()(inputs) + tower()(inputs))  # the towers' paths are equal
 model.compile(optimizer="adam", loss="mse")
 """
 OPTAX_SCRIPT = """
@@ -61,7 +65,9 @@ def test_the_guides_keras_snippet_survives_a_restart(
     monkeypatch.setenv("KERAS_BACKEND", backend)
     monkeypatch.setenv("KERAS_HOME", str(tmp_path))
 
-    assert restart_verdict(KERAS_SETUP + snippet, tmp_path, monkeypatch) == "ok"
+    script = KERAS_SETUP + snippet.replace("with comlad", "assert len(weights) == 4\nwith comlad")
+
+    assert restart_verdict(script, tmp_path, monkeypatch) == "ok"
 
 
 def test_optax_survives_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -56,11 +56,18 @@ def require_trained_in_model(anchors: Mapping[str, Any], model: Any, keep_local:
 
 
 def _optimized_tensors(anchor: Any) -> Iterator[Any]:
-    """Yield the tensors of an optimizer, or of one that a scheduler or a wrapper holds."""
+    """Yield the tensors of an optimizer, or of those that a scheduler or a wrapper holds."""
     if "torch" not in sys.modules or not has_state_dict(anchor):
         return
     optimizer_type = sys.modules["torch"].optim.Optimizer
-    attributes = getattr(anchor, "__dict__", {}).values()
+    attributes = []
+    for value in getattr(anchor, "__dict__", {}).values():
+        if isinstance(value, dict):
+            attributes += value.values()
+        elif isinstance(value, list | tuple):
+            attributes += value
+        else:
+            attributes.append(value)
     wrapped = [value for value in attributes if isinstance(value, optimizer_type)]
     for optimizer in (anchor, *wrapped):
         for group in getattr(optimizer, "param_groups", ()):
@@ -82,7 +89,7 @@ def _without_working_copies(outside: list[Any], originals: Collection[Any]) -> l
 
     # Copies of all originals may have any shapes, such as one flat vector.
     original_size = sum(prod(tensor.shape) for tensor in originals)
-    if sum(prod(tensor.size()) for tensor in outside) == original_size:
+    if originals and sum(prod(tensor.size()) for tensor in outside) == original_size:
         return []
 
     shapes = Counter(tuple(tensor.shape) for tensor in originals if _needs_copy(tensor))

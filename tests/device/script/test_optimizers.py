@@ -33,6 +33,17 @@ def masters_of(module: Any) -> list[Any]:
     return [torch.nn.Parameter(each.detach().float().clone()) for each in module.parameters()]
 
 
+class Trainer:
+    def __init__(self, optimizers: Any) -> None:
+        self.optimizers = optimizers
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        pass
+
+
 def assert_refused(model: Any, state: Any) -> None:
     with raises("missing", "state"):
         Script(state, model=model)
@@ -60,6 +71,8 @@ def test_accepts_the_fixes_that_the_error_names(keep_local: list[str]) -> None:
     [
         lambda optimizer: {"optimizers": [(optimizer,)]},
         lambda optimizer: {"scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1)},
+        lambda optimizer: {"trainer": Trainer([optimizer])},
+        lambda optimizer: {"trainer": Trainer({"main": optimizer})},
     ],
 )
 def test_finds_a_nested_optimizer(wrap: Callable[[Any], Any]) -> None:
@@ -84,6 +97,12 @@ def test_master_weights_stand_in_for_their_model_but_not_for_a_head() -> None:
     Script({"optimizer": adam(masters_of(model[0]), model[1])}, model=model)
     Script({"optimizer": adam([flat])}, model=model)
     assert_refused(model, {"optimizer": adam(masters_of(model), layer())})
+
+
+def test_refuses_a_lazy_head_although_it_has_no_values_yet() -> None:
+    encoder = layer()
+
+    assert_refused(encoder, {"optimizer": adam(encoder, torch.nn.LazyLinear(2))})
 
 
 def test_refuses_the_optimizer_of_a_model_that_was_copied() -> None:
