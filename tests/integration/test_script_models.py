@@ -12,9 +12,11 @@ from support.cluster import devices, run_comlad, serving, summary_in
 
 import comlad
 from comlad.errors import ComladError, ConfigError
+from comlad.experiment import read_experiment_file
 from comlad_lab.cli import main
 from comlad_lab.cluster import _setup
 from comlad_lab.cluster._volumes import Volumes
+from comlad_lab.study import ScriptModels
 
 pytestmark = pytest.mark.integration
 
@@ -244,6 +246,41 @@ def test_a_study_shares_one_model_and_takes_it_again_only_if_it_has_changed() ->
     assert repeated == first
     assert "1" not in starts  # no run was computed again
     assert changed["first"] == {100 + 2}
+    assert len(list(Path("study").rglob("device-1/rounds.txt"))) == 2 * 2  # models × variants
+
+
+@pytest.mark.long
+def test_a_study_notices_new_pretrained_values_in_a_partly_random_tensor(tmp_path: Path) -> None:
+    extended = 'np.append(np.loadtxt("pretrained.txt"), np.random.default_rng().random())'
+    Path("train.py").write_text(SCRIPT.replace('np.loadtxt("pretrained.txt")', extended))
+    experiment = read_experiment_file(Path("experiment.toml"))
+    ScriptModels(tmp_path).file_for(experiment)
+    pretrain(100)
+
+    assert weight_in(str(ScriptModels(tmp_path).file_for(experiment))) == 100
+
+
+@pytest.mark.long
+def test_a_bandwidth_measurement_keeps_the_files_of_its_scripts() -> None:
+    main(["bandwidth", "experiment.toml", "--loopback", "--out=measured"])
+
+    (file,) = Path("measured").rglob("device-1/rounds.txt")
+    assert file.read_text() == "1:0 1:1 "
+
+
+@pytest.mark.long
+def test_kubernetes_keeps_a_model_that_is_too_large_for_its_manifests(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    Path("train.py").write_text(SCRIPT.replace("random(2)", "random(200_000)"))
+    command = ["kubernetes", "--experiment=experiment.toml", "--out=manifests"]
+
+    with pytest.raises(SystemExit):
+        main(command)
+    assert "manifests/initial.safetensors does not fit" in capsys.readouterr().err
+    main([*command, "--set=problem.initial=/data/initial.safetensors"])  # as the error says
+
+    assert weight_in("manifests/initial.safetensors") == 10
 
 
 @pytest.mark.long

@@ -17,6 +17,7 @@ logger = logging.getLogger(__name__)
 
 # A launcher sets this variable to choose the `home` of `device_directory`.
 FILES_HOME = "COMLAD_FILES_HOME"
+FILES_FOLDER = "files"
 RUN_ID_DIGITS = 12  # in the name of a directory
 
 PathT = TypeVar("PathT", bound=PurePath)
@@ -122,7 +123,7 @@ def state_home() -> Path:
 
 def device_directory(home: PathT, run_id: str, device: int) -> PathT:
     """The `run.directory` of a device's script, in a results directory or a state directory."""
-    return home / "files" / run_id[:RUN_ID_DIGITS] / f"device-{device}"
+    return home / FILES_FOLDER / run_id[:RUN_ID_DIGITS] / f"device-{device}"
 
 
 def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:

@@ -259,6 +259,7 @@ class Runner:
             engine=study.engine,
             data=data,
             out=self._cache_directory / key if keeps_files else None,
+            files_home=self._cache_directory / key,
             report=study.report,
             federation=study.federation,
             hosts=study.hosts,

@@ -25,6 +25,8 @@ from comlad_device.launcher.process import ScriptError
 from comlad_lab.study._run_result import script_files, sha256_of
 
 _NAME_HEX_DIGITS = 16
+# Two random draws agree in at most this share of their values, even in 16 bits.
+_CHANCE_AGREEMENT = 0.05
 
 
 class ScriptModels:
@@ -71,7 +73,8 @@ def _has_changed(kept: Path, first: Path, second: Path) -> bool:
     kept_tensors = TensorFiles(kept)
     second_tensors = TensorFiles(second)
     for name, tensor in TensorFiles(first).items():
-        is_repeatable = np.array_equal(tensor, second_tensors[name])
-        if is_repeatable and not np.array_equal(tensor, kept_tensors[name]):
+        is_new = tensor != kept_tensors[name]
+        is_repeated = is_new & (tensor == second_tensors[name])
+        if np.count_nonzero(is_repeated) > _CHANCE_AGREEMENT * np.count_nonzero(is_new):
             return True
     return False

@@ -5,6 +5,7 @@ import logging
 import math
 import multiprocessing
 import os
+import shutil
 import signal
 import sys
 import time
@@ -35,6 +36,7 @@ from comlad.errors import (
 )
 from comlad.experiment import Experiment, describe_default_defense, read_experiment
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
+from comlad.system.files import FILES_FOLDER
 from comlad.system.threads import usable_cores
 from comlad.system.watchdog import watchdog
 from comlad_deploy.fork_server import ForkServer, libraries_of
@@ -73,6 +75,7 @@ class RunJob:
         engine: "inprocess" or "processes".
         data: The devices' local data, if any. With `hosts`, it is a path on the hosts.
         out: The directory in which a networked run keeps its files; None discards them.
+        files_home: The directory that keeps the `run.directory` of local scripts.
         report: Whether honest devices report metrics on held-out local data.
         federation: The real federation that computes the run; None if the job starts its own
             devices.
@@ -86,6 +89,7 @@ class RunJob:
     engine: str
     data: str | None = None
     out: Path | None = None
+    files_home: Path | None = None
     report: bool = False
     federation: WaitingDevices | None = None
     hosts: tuple[str, ...] = ()
@@ -179,7 +183,7 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     if job.engine == "processes":
         result = _run_networked(prepared, job, fork_server)
     else:
-        result = _run_in_process(prepared)
+        result = _run_in_process(prepared, job)
 
     shown_when_planned = experiment_warnings(prepared.experiment)
     notices = [notice for notice in before_run(prepared) if notice not in shown_when_planned]
@@ -213,7 +217,7 @@ def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]
     return sent_bits / dimension, bound_bits / dimension
 
 
-def _run_in_process(prepared: PreparedRun) -> RunResult:
+def _run_in_process(prepared: PreparedRun, job: RunJob) -> RunResult:
     # If the worker is terminated, it must stop its scripts first, so turn SIGTERM into an
     # exception.
     signal_handling = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
@@ -221,7 +225,7 @@ def _run_in_process(prepared: PreparedRun) -> RunResult:
     with (
         signal_handling,
         threadpool_limits(1),
-        running_scripts(prepared, strict=True),
+        running_scripts(prepared, strict=True, files_home=job.files_home),
         closing_attack(prepared.experiment.attack),
     ):
         return _simulate(prepared)
@@ -264,6 +268,9 @@ def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer |
             run_prepared(prepared, directory, settings)
         else:
             run_until_signal(run_server(prepared.experiment, directory, job.federation.options()))
+        files = Path(scratch, FILES_FOLDER)
+        if job.files_home is not None and files.exists():
+            shutil.copytree(files, job.files_home / FILES_FOLDER, symlinks=True, dirs_exist_ok=True)
         _, result = read_run(directory)
         return result
 
