@@ -60,7 +60,7 @@ def _optimized_tensors(anchor: Any) -> Iterator[Any]:
     if "torch" not in sys.modules or not has_state_dict(anchor):
         return
     optimizer_type = sys.modules["torch"].optim.Optimizer
-    attributes = []
+    attributes: list[Any] = []
     for value in getattr(anchor, "__dict__", {}).values():
         if isinstance(value, dict):
             attributes += value.values()
