@@ -1,6 +1,7 @@
 """The script and the experiment of docs/guides/own-loop.md, compared with FedAvg by hand."""
 
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 
 import numpy as np
@@ -40,6 +41,24 @@ def test_init_writes_a_script_that_trains(tmp_path: Path) -> None:
 
     assert summary_in(tmp_path / "out/train")["sites"]["metrics"]["accuracy"] > 0.85
     assert "0.weight" in load_file(tmp_path / "out/train/model.safetensors")
+    assert len(list(tmp_path.glob("out/train/files/*/device-*/last.pt"))) == 4
+
+
+def test_each_device_saves_the_last_and_the_best_model(tmp_path: Path) -> None:
+    example = copy_examples(tmp_path, rounds=2) / "pytorch"
+    (snippet,) = [block for block in code_blocks(PAGE, "python") if "load_best" in block]
+    (example / "train.py").write_text(SCRIPT + indent(snippet, " " * 8))
+    changes = "devices.count=3", "evaluation.maximize=site_accuracy"
+
+    done = run_comlad("run", "experiment.toml", *(f"--set={each}" for each in changes), cwd=example)
+
+    assert done.returncode == 0, done.stderr
+    out = example / "out/pytorch"
+    for folder in summary_in(out)["device_directories"].values():
+        for own, servers in (("last.pt", out), ("best.pt", out / "best")):
+            expected = load_file(servers / "model.safetensors")["0.weight"]
+            np.testing.assert_array_equal(torch.load(Path(folder, own))["0.weight"], expected)
+    assert len(summary_in(out)["device_directories"]) == 3
 
 
 def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:

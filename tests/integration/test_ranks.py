@@ -417,7 +417,7 @@ def _end_rounds_differently(rank: int) -> list[int]:
                 round.skip("no data")
             elif (rank, round.number) != (1, 2):
                 if (rank, round.number) == (1, 3):
-                    model.first.bias.to_local()[-1] += 1
+                    model.first.bias.to_local().view(torch.int32)[-1] += 1  # only its last bit
                 round.send(samples=24)
     return numbers
 
@@ -433,6 +433,25 @@ def test_all_ranks_skip_a_round_if_one_of_them_has_no_update() -> None:
     assert "round 2: rank 1 has skipped the round: round.send() was not called" in leader.log[2]
     assert "round 3: the frozen tensor 'first.bias' has changed" in leader.log[3]
     assert [bool(line.get("skipped")) for line in read_rounds(Path("out"))] == [1, 1, 1, 0]
+
+
+def _change_a_frozen_shard(rank: int) -> None:
+    init_process_group()
+    model = wrap(Network(), "fsdp")
+    with comlad.join(model, keep_local=KEEP_LOCAL) as run:
+        for round in run:
+            if rank == 1:
+                model.first.bias.to_local()[-1] += 1
+            round.send(samples=24)
+
+
+def test_all_ranks_refuse_a_frozen_tensor_that_one_of_them_has_changed() -> None:
+    with server_for(rounds=1) as server:
+        variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
+        outcomes = run_ranks(_change_a_frozen_shard, variables=variables)
+
+    for outcome in outcomes:
+        assert "the frozen tensor 'first.bias' has changed" in str(outcome.error)
 
 
 def _load_a_different_base(rank: int) -> None:
