@@ -66,6 +66,7 @@ class Example:
             "script": has_script,
             "built-in problem": "problem" in tables and not has_script,
             "no command": has_script and "command" not in tables["devices"],
+            "no initial file": has_script and "initial" not in problem,
             "device data": problem.get("data") == "devices",
             "custom attack": "./" in json.dumps(attack),
             "external attack": "command" in attack and "kind" not in attack,
@@ -269,7 +270,10 @@ MODES = {
         LOCAL_RUN | {"external attack": "sign-flip"},
         check_manifests,
     ),
-    "server": Mode(f"comlad-server --experiment={FILE} --listen=127.0.0.1:0 {{out}}", NO_STUDY),
+    "server": Mode(
+        f"comlad-server --experiment={FILE} --listen=127.0.0.1:0 {{out}}",
+        NO_STUDY | {"no initial file": "comlad.save_initial"},
+    ),
 }
 # The modes for a script whose imports take seconds. The faster scripts cover the other modes.
 SLOW_SCRIPT_MODES = ("bandwidth-loopback", "study-of-runs", "kubernetes", "server")
