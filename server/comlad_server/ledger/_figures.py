@@ -50,7 +50,9 @@ class Figure(Struct, frozen=True, omit_defaults=True):
     high: float
     is_estimate: bool = False  # the median device has an equal part of bytes that it shares
     includes_setup: bool = False  # the median device has had no regular round
-    attached: float = 0.0  # of a payload, the median bytes of buffers and sample counts
+    # Of a payload, the median bytes of buffers and sample counts. If there are none, it must be the
+    # integer 0, because msgspec omits a default only if the value is the same object.
+    attached: float = 0
 
 
 # By direction and layer. A layer is absent unless most devices have a count for it.
@@ -276,13 +278,14 @@ class DeviceCosts:
                 continue
             ranked = known[np.argsort(row[known], kind="stable")]
             middle = ranked[list(_middle(len(ranked)))]
+            median_attached = float(np.median(attached[direction, known]))
             figures[DIRECTIONS[direction]][LAYERS[layer]] = Figure(
                 median=float(row[middle].mean()),
                 low=float(row[ranked[0]]),
                 high=float(row[ranked[-1]]),
                 is_estimate=bool(shared[direction, layer, middle].any()),
                 includes_setup=bool(includes_setup[direction, layer, middle].any()),
-                attached=float(np.median(attached[direction, known])) if layer == _PAYLOAD else 0.0,
+                attached=median_attached if layer == _PAYLOAD and median_attached else 0,
             )
         return figures
 
