@@ -169,3 +169,17 @@ def test_a_command_names_the_reason_why_join_has_refused(command: list[str]) -> 
     done = run_comlad(*command)
 
     assert "comlad: the script raised ConfigError: state['x'] is a object" in done.stderr
+
+
+def test_a_script_can_join_after_it_has_caught_a_refusal() -> None:
+    script = """
+import contextlib, numpy, comlad
+with contextlib.suppress(comlad.errors.ConfigError):
+    comlad.join({'w': numpy.ones(2)}, state={'x': object()})
+comlad.join({'w': numpy.ones(2)})
+"""
+    Path("train.py").write_text(script)
+
+    done = run_comlad("init", "train.py")
+
+    assert done.returncode == 0, done.stderr

@@ -85,12 +85,12 @@ class Communicator:
         Raises:
             ComladError: The `error` only results from an earlier failure of a different rank.
         """
-        with suppress(OSError, ComladError), ExitStack() as cleanup:
-            # If `comlad.join` has refused its arguments, the launcher still needs the reason.
-            if self._channel is None and self.is_leader and INVITATION in os.environ:
-                self._channel = _connect(cleanup)
-            if self._channel is not None:
+        if self._channel is not None:
+            with suppress(OSError):
                 self._channel.send(event, **fields)
+        elif self.is_leader:
+            # `comlad.join` has refused its arguments. The script may catch that, and join again.
+            atexit.register(_send_unless_joined, event, fields)
 
     def initial_vector(self, shapes: Shapes, dtype: str) -> Array:
         """A flat vector of zeros for the script's own weights: the shared vector, if any."""
@@ -134,6 +134,13 @@ class Communicator:
         if message.event == "error":
             raise ComladError(message.fields["reason"])
         return message
+
+
+def _send_unless_joined(event: str, fields: dict[str, Any]) -> None:
+    """Tell the process that has started this script why the script has never joined."""
+    if INVITATION in os.environ:
+        with suppress(OSError, ComladError), ExitStack() as cleanup:
+            _connect(cleanup).send(event, **fields)
 
 
 def _connect(cleanup: ExitStack) -> ScriptChannel:
