@@ -15,11 +15,13 @@ import keras, numpy as np, comlad
 keras.utils.set_random_seed(0)
 features = np.random.normal(size=(64, 20)).astype("float32")
 labels = features[:, :10]
+# Keras's torch backend never resets the gradients of a layer whose path repeats; see findings/.
+name = "projection" if keras.backend.backend() == "jax" else None
 def tower():
     inputs = keras.Input([20])
-    return keras.Model(inputs, keras.layers.Dense(10, name="projection")(inputs))
+    return keras.Model(inputs, keras.layers.Dense(10, name=name)(inputs))
 inputs = keras.Input([20])
-model = keras.Model(inputs, tower()(inputs) + tower()(inputs))  # the towers' paths are equal
+model = keras.Model(inputs, tower()(inputs) + tower()(inputs))  # with a name, their paths are equal
 model.compile(optimizer="adam", loss="mse")
 """
 OPTAX_SCRIPT = """
