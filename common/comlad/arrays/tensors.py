@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.arrays.blocks import blocks
 from comlad.arrays.tensor_files import TensorFiles, write_tensors
 from comlad.errors import ConfigError
 
@@ -35,6 +36,8 @@ BUFFERS = (
 _METADATA_KEY = "comlad"
 # Ties enlarge a model's file by at most this factor, so that a server cannot fill a device's disk.
 _MAX_TIED_FACTOR = 100
+_BFLOAT16_SPACING = 2.0**-7  # relative to the value
+_FLOAT16_SPACING = 2.0**-24  # of subnormal values
 _KEEP_LOCAL_HINT = (
     "if it is a constant, list it in keep_local of comlad.save_initial and comlad.join"
 )
@@ -350,6 +353,24 @@ def to_numpy(value: Any) -> Array:
     if value.is_floating_point() and value.element_size() < 4:
         value = value.float()  # numpy has no bfloat16
     return np.asarray(value.numpy(force=True))
+
+
+def equal_up_to_rounding(first: Array, second: Array) -> bool:
+    """Return True if two arrays have one shape, and a cast to 16 bits explains any difference."""
+    if first.shape != second.shape:
+        return False
+    flat_first = first.reshape(-1)
+    flat_second = second.reshape(-1)
+    return all(
+        np.allclose(
+            flat_first[block],
+            flat_second[block],
+            rtol=_BFLOAT16_SPACING,
+            atol=_FLOAT16_SPACING,
+            equal_nan=True,
+        )
+        for block in blocks(first.size)
+    )
 
 
 def to_array(name: str, values: Any) -> NDArray[np.floating]:

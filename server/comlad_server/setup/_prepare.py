@@ -68,7 +68,7 @@ from comlad_server.setup._features.device_data import load_data
 from comlad_server.setup._features.validation import check_initial_loss
 from comlad_server.setup._loaded import LoadedRun
 from comlad_server.setup._prepared import PreparedRun
-from comlad_server.setup._start import read_start
+from comlad_server.setup._start import check_start
 from comlad_server.stages import Method
 
 
@@ -108,7 +108,7 @@ def prepare(experiment: Experiment) -> PreparedRun:
     _check_custom_components(experiment, objective)
     if experiment.start_from is not None:
         # Only validate the model here. It may be large, so it is read again when needed.
-        read_start(experiment.start_from, objective.dimension)
+        check_start(experiment.start_from, objective)
 
     prepared = PreparedRun(experiment, data, objective, evaluation_objective)
     check_features(prepared)

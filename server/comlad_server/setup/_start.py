@@ -9,8 +9,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from comlad.arrays.tensor_files import TensorFiles
+from comlad.arrays.tensors import equal_up_to_rounding, views
 from comlad.config import read_saved_tables, refuse_outdated_run
 from comlad.errors import ConfigError
+from comlad.problems import Objective, ScriptObjective
 from comlad.problems.datasets import SCALE_KEYS
 
 
@@ -39,6 +42,47 @@ def read_start(
         message = f"the model in {start_from} contains NaN or infinite values"
         raise ConfigError(message, key="start_from", code="not-finite")
     return model
+
+
+def check_start(start_from: str, objective: Objective) -> None:
+    """Raise ConfigError unless a run can start from this model.
+
+    model.npy has neither names nor frozen parameters. For a script, it is therefore compared with
+    the model.safetensors of its run, if there is one.
+    """
+    model = read_start(start_from, objective.dimension)
+    path = model_file(start_from)
+    named_path = path.with_name("model.safetensors")
+    has_names = path.name == "model.npy" and named_path.exists()
+    if not (has_names and isinstance(objective, ScriptObjective)):
+        return
+
+    if name := _first_unrestored(objective, model, saved=TensorFiles(named_path)):
+        problem = (
+            f"start_from cannot restore {name!r}, because the run in {path.parent} had different "
+            "trainable or frozen tensors"
+        )
+        fix = f"remove start_from, and load {named_path} in the script before comlad.join"
+        raise ConfigError(f"{problem}; {fix}", key="start_from", code="mismatch")
+
+
+def _first_unrestored(
+    objective: ScriptObjective, model: NDArray[Any], saved: TensorFiles
+) -> str | None:
+    """The name of a parameter that would not start from its `saved` values, if any."""
+    for name, values in views(objective.layout.parameters, model):
+        if name not in saved.stored or not equal_up_to_rounding(values, saved[name]):
+            return name
+
+    initial = TensorFiles(Path(objective.problem.initial))
+    for name, values in objective.frozen.items():
+        if name not in saved.stored or equal_up_to_rounding(values, saved[name]):
+            continue
+        # An adapter library may keep an unused, frozen copy of a randomly initialized head.
+        trainable = (initial[other] for other in objective.layout.parameters)
+        if not any(np.array_equal(values, other) for other in trainable):
+            return name
+    return None
 
 
 def read_start_buffers(start_from: str, like: NDArray[Any]) -> NDArray[Any]:

@@ -15,6 +15,7 @@ from comlad.problems import ScriptObjective, ScriptProblem
 from comlad.problems.model_files import write_network
 from comlad_device.script import _initial
 from comlad_lab.python_objects import function_reference
+from comlad_server.setup._start import check_start
 
 
 @pytest.fixture
@@ -127,3 +128,48 @@ def test_refuses_malformed_ties_from_a_server(tied: Any) -> None:
 
 def test_ignores_ties_that_would_fill_the_disk_of_a_device() -> None:
     assert not layout_with({f"copy{number}": "w" for number in range(1000)}).tied
+
+
+@pytest.mark.torch
+class TestStartFrom:
+    """All layers have the same size, so the length of model.npy always fits."""
+
+    @pytest.fixture
+    def model(self, torch: Any, tmp_path: Path) -> Any:
+        """The model of a finished run in `tmp_path`, which has trained only the head."""
+        torch.manual_seed(0)
+        model = torch.nn.ModuleDict({name: torch.nn.Linear(2, 2) for name in ("body", "head")})
+        model.body.requires_grad_(False)
+        comlad.save_initial(model, tmp_path / "first")
+        objective = objective_of(tmp_path / "first")
+        write_final(objective, tmp_path)
+        np.save(tmp_path / "model.npy", np.full(objective.dimension, 7, np.float32))
+        return model
+
+    @staticmethod
+    def start(model: Any, directory: Path) -> None:
+        comlad.save_initial(model, directory / "second")
+        check_start(str(directory), objective_of(directory / "second"))
+
+    def test_refuses_to_put_the_head_into_the_body(self, model: Any, tmp_path: Path) -> None:
+        model.body.requires_grad_(True)
+        model.head.requires_grad_(False)
+
+        with pytest.raises(ConfigError, match=r"cannot restore 'body\.bias'"):
+            self.start(model, tmp_path)
+
+    def test_refuses_a_different_frozen_body(self, model: Any, tmp_path: Path) -> None:
+        model.body.weight.neg_()
+
+        with pytest.raises(ConfigError, match=r"cannot restore 'body\.weight'"):
+            self.start(model, tmp_path)
+
+    def test_accepts_a_new_head_and_a_cast(self, model: Any, tmp_path: Path) -> None:
+        model.head.reset_parameters()
+
+        self.start(model.bfloat16(), tmp_path)
+
+    def test_accepts_a_frozen_copy_of_the_head(self, model: Any, tmp_path: Path) -> None:
+        model.body.load_state_dict(model.head.state_dict())
+
+        self.start(model, tmp_path)
