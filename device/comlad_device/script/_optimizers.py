@@ -55,6 +55,12 @@ def require_trained_in_model(anchors: Mapping[str, Any], model: Any, keep_local:
         raise ConfigError(f"{problem}; {_FIX}", key="state", code="missing")
 
 
+def trained_ids(anchors: Iterable[Any]) -> set[int]:
+    """The identities of the tensors that the optimizers among the anchors currently train."""
+    tensors = (tensor for anchor in anchors for tensor in _optimized_tensors(anchor))
+    return {id(tensor) for tensor in tensors if tensor.requires_grad}
+
+
 def _optimized_tensors(anchor: Any) -> Iterator[Any]:
     """Yield the tensors of an optimizer, or of those that a scheduler or a wrapper holds."""
     if "torch" not in sys.modules or not has_state_dict(anchor):

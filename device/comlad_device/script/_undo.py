@@ -27,7 +27,7 @@ from comlad_device.script._failed_rounds import (
 )
 from comlad_device.script._never_undo import NeverUndone, refuse_privacy_in
 from comlad_device.script._notes import NEVER_UNDO, NoteSender
-from comlad_device.script._optimizers import require_trained_in_model
+from comlad_device.script._optimizers import require_trained_in_model, trained_ids
 from comlad_device.script._settings import AcceptedChanges, replaced_setting_warnings
 from comlad_device.script._state import ScriptState
 
@@ -69,6 +69,7 @@ class StateKeeper:
         self._state = ScriptState(model, keep_local, state)
         self._never_undone = NeverUndone(never_undo)
         self._accepted = AcceptedChanges(accept_changes)
+        self._checked_ids: set[int] = set()  # of the tensors that the optimizers train
         self._refuse_privacy_in_state()
         self._check_optimizers()
 
@@ -160,6 +161,8 @@ class StateKeeper:
 
         self._save_never_undo()
         self._refuse_privacy_in_state()  # the loop may have set Opacus up
+        if not trained_ids(self._all_anchors().values()) <= self._checked_ids:
+            self._check_optimizers()  # the loop has unfrozen or added a tensor
         if is_snapshot_due:
             snapshot = self._state.capture(self._round, self._never_undone.saves)
             snapshots = self._communicator.gather(snapshot)
@@ -239,8 +242,12 @@ class StateKeeper:
         refuse_privacy_in(self._state.anchors, self._model, self._never_undone.anchors)
 
     def _check_optimizers(self) -> None:
-        anchors = self._state.anchors.by_path | self._never_undone.anchors.by_path
+        anchors = self._all_anchors()
         require_trained_in_model(anchors, self._model, self._keep_local)
+        self._checked_ids = trained_ids(anchors.values())
+
+    def _all_anchors(self) -> dict[str, Any]:
+        return self._state.anchors.by_path | self._never_undone.anchors.by_path
 
     def _save_never_undo(self) -> None:
         if self._has_never_undo:

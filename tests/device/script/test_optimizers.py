@@ -127,3 +127,19 @@ def test_accepts_tensors_that_are_frozen_or_in_the_state() -> None:
     optimizer = adam(encoder, head, [temperature], layer().requires_grad_(False))
 
     Script({"optimizer": optimizer, "head": head, "temperature": temperature}, model=encoder)
+
+
+@pytest.mark.parametrize("is_added", [True, False])
+def test_refuses_a_head_that_starts_training_inside_the_loop(is_added: bool) -> None:
+    encoder = layer()
+    head = layer().requires_grad_(False)
+    optimizer = adam(encoder) if is_added else adam(encoder, head)
+    script = Script({"optimizer": optimizer}, model=encoder)
+    script.begin(0)
+
+    head.requires_grad_(True)
+    if is_added:
+        optimizer.add_param_group({"params": head.parameters()})
+
+    with raises("missing", "state"):
+        script.update()
