@@ -27,6 +27,7 @@ _BUDGET_IN_MODELS = 6  # the last and the best checkpoint, each with Adam's two 
 _BITS_PER_SIZE_CLASS = 5  # sizes in a class differ by less than a factor of 32
 # A top-level folder gets at most this many entries. Any further subfolder is a single link.
 _MAX_ENTRIES = 10_000
+_OMITTED_NAMES = (".git", ".venv")
 
 
 def mirror_project(project: Path, directory: Path, model_bytes: int = 0) -> Path:
@@ -99,12 +100,18 @@ def _files_to_copy(project: Path, paths: Iterable[Path], budget: int) -> set[Pat
             size_class = size.bit_length() // _BITS_PER_SIZE_CLASS
             groups[top_folder, path.suffix, size_class][path] = size
 
+    def priority(sizes: dict[Path, int]) -> tuple[bool, int]:
+        # Hidden folders come last, because most of them are the caches of tools.
+        folders = next(iter(sizes)).parent.relative_to(project).parts
+        is_hidden = bool(folders) and folders[0].startswith(".")
+        return is_hidden, sum(sizes.values())
+
     copied: set[Path] = set()
-    for sizes in sorted(groups.values(), key=lambda sizes: sum(sizes.values())):
-        budget -= sum(sizes.values())
-        if budget < 0:
-            break
-        copied.update(sizes)
+    for sizes in sorted(groups.values(), key=priority):
+        total = sum(sizes.values())
+        if total <= budget:
+            budget -= total
+            copied.update(sizes)
     return copied
 
 
@@ -116,10 +123,9 @@ def _neighbors(project: Path) -> list[Path]:
 
 
 def _entries(directory: Path) -> list[Path]:
-    """The entries of a directory, except for hidden folders such as .git and .venv."""
     with suppress(PermissionError):
         entries = sorted(directory.iterdir())
-        return [path for path in entries if not (path.name[0] == "." and os.path.isdir(path))]
+        return [path for path in entries if path.name not in _OMITTED_NAMES]
     return []
 
 

@@ -185,3 +185,14 @@ def test_the_start_script_runs_its_command_in_the_mirror(project: Path, tmp_path
 
     assert (project / "out/last.pt").stat().st_size == 20 * MEBIBYTE
     assert [file.read_text() for file in tmp_path.glob("volume/**/last.pt")] == ["new"]
+
+
+def test_hidden_folders_are_mirrored_but_do_not_displace_a_checkpoint(project: Path) -> None:
+    write(project / ".weights/pretrained.pt", "weights")
+    write(project / ".mypy_cache/cache.db", size=8 * MEBIBYTE)
+    write(project / "last.pt", size=10 * MEBIBYTE)  # only one of these two fits the budget
+
+    work = start(project)
+
+    assert (work / ".weights/pretrained.pt").read_text() == "weights"
+    assert not (work / "last.pt").is_symlink()
