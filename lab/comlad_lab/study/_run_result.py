@@ -135,6 +135,7 @@ class RunResult:
         tunneled_hosts: The hosts whose TCP bytes omit the overhead of an SSH tunnel.
         absences: The honest devices that have missed rounds of a networked run, as a sentence. It
             is empty if there are none.
+        files: The folder with the `run.directory` of each local script; empty if none has used it.
     """
 
     rounds: Sequence[int] = ()
@@ -169,6 +170,7 @@ class RunResult:
     hosts: Mapping[str, Sequence[int]] = field(default_factory=dict)
     tunneled_hosts: Sequence[str] = field(default_factory=list)
     absences: str = ""
+    files: str = ""
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":

@@ -184,6 +184,8 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
         result = _run_networked(prepared, job, fork_server)
     else:
         result = _run_in_process(prepared, job)
+    if job.files_home is not None and (job.files_home / FILES_FOLDER).exists():
+        result = replace(result, files=str(job.files_home.absolute() / FILES_FOLDER))
 
     shown_when_planned = experiment_warnings(prepared.experiment)
     notices = [notice for notice in before_run(prepared) if notice not in shown_when_planned]
