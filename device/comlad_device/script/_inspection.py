@@ -8,9 +8,11 @@ device that is connected to a server does. The script answers "inventory", and f
 import logging
 import pickle
 import random
+import signal
 import sys
 import zlib
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from math import prod
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -59,6 +61,7 @@ class Inspection:
 
     def send_inventory(self, tensors: ModelTensors, path: str | None) -> None:
         """Write the initial file to `path`, unless that is None, and then list the tensors."""
+        self._remove_sigterm_handlers()
         if path is not None:
             write_initial(tensors, Path(path), is_writer=self._communicator.is_leader)
         self._communicator.send(
@@ -86,6 +89,7 @@ class Inspection:
 
     def end_round(self) -> None:
         """Send what all ranks have observed since the last round."""
+        self._remove_sigterm_handlers()  # a trainer may install its own after the join
         warnings = []
         for rank_warnings in self._communicator.exchange(self._recorder.take()):
             warnings += rank_warnings
@@ -95,6 +99,12 @@ class Inspection:
             generators=self._communicator.exchange(_generator_checksums()),
             first_generators=self._first_checksums,
         )
+
+    def _remove_sigterm_handlers(self) -> None:
+        """SIGTERM ends an inspection. A handler could save these weights over a real checkpoint."""
+        with suppress(ValueError):  # this is not the main thread
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        self._communicator.exchange(None)  # wait for all ranks
 
 
 def _generator_checksums() -> dict[str, int]:
