@@ -18,7 +18,6 @@ import tomli_w
 
 from comlad.config import (
     CHOSEN_HEADER,
-    INITIAL_FILE,
     RESOLVED_FILE,
     Override,
     error_context,
@@ -56,9 +55,7 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
             if without_removed_keys(tables["chosen"]) != tables["chosen"]:
                 read_experiment(tables["chosen"], directory)  # raises the error about the key
             experiment = read_experiment(rerun_tables(tables, directory), directory)
-        if (directory / INITIAL_FILE).exists():
-            experiment = experiment.with_model_kept_in(directory)
-        return replace(experiment, chosen=tables["chosen"])
+        return replace(experiment.with_model_kept_in(directory), chosen=tables["chosen"])
 
     changed = changed_tables(tables, overrides, directory)
     with error_context(f"{path}:"):
