@@ -41,6 +41,18 @@ with comlad.join(model) as run:
         round.report({"first": model["pretrained"][0], "random": model["random"][0]})
         round.send(samples=1)
 """
+LATE_FROZEN_SCRIPT = """
+import torch
+
+import comlad
+
+model = torch.nn.LayerNorm(2)
+model.bias.requires_grad = False
+for round in comlad.join(model):
+    model.weight.data += 1
+    round.send(samples=1)
+    model.bias.data += 1
+"""
 EXPERIMENT = """
 name = "tuning"
 rounds = 2
@@ -137,6 +149,8 @@ def test_a_resume_without_the_kept_model_is_refused() -> None:
 
     with pytest.raises(ConfigError, match="cannot be resumed without its initial model"):
         comlad.run("experiment.toml", {"rounds": 3}, out="out", resume=True)
+    with pytest.raises(ConfigError, match=r"initial\.safetensors does not exist"):
+        comlad.run("out/resolved.toml")
 
     assert not Path("out/initial.safetensors").exists()
 
@@ -231,6 +245,7 @@ def test_a_study_shares_one_model_and_takes_it_again_only_if_it_has_changed() ->
     def study() -> dict[str, set[float]]:
         main(["study", "study.toml", "--out=study", "--jobs=1"])
         runs = json.loads(Path("study/results.json").read_text())["runs"]
+        assert all(list(Path(run["files"]).glob("*/device-1/rounds.txt")) for run in runs)
         names = ("first", "random")
         return {name: {run["metrics"][f"site_local/{name}"][-1] for run in runs} for name in names}
 
@@ -306,3 +321,57 @@ def test_compose_takes_the_model_in_a_mirror_and_keeps_it_for_a_resume(
     kept = (volumes.results / "initial.safetensors").read_bytes()
     assert (volumes.plan / "initial.safetensors").read_bytes() == kept
     assert weight_in("plan/initial.safetensors") == 10
+
+
+def insert_before(anchor: str, lines: str) -> None:
+    Path("train.py").write_text(SCRIPT.replace(anchor, f"{lines}\n{anchor}"))
+
+
+@pytest.mark.long
+def test_an_inspection_does_not_trigger_a_handler_that_saves_on_preemption() -> None:
+    handler = 'signal.signal(signal.SIGTERM, lambda *_: Path("last.pt").write_text("untrained"))'
+    insert_before("with comlad.join", f"import signal\n{handler}")
+
+    run()
+    main(["check", "--experiment=experiment.toml"])
+    insert_before("    for round", f"    import signal\n    {handler}")
+    main(["check", "--experiment=experiment.toml"])
+
+    assert not Path("last.pt").exists()
+
+
+@pytest.mark.long
+def test_weights_that_are_loaded_after_the_join_are_refused() -> None:
+    insert_before("    for round", '    print(run.directory)\n    model["pretrained"][:] = 50')
+
+    for options in ([], ["--resume"]):  # starting again does not hide the mistake
+        done = run_comlad("run", "experiment.toml", *options, cwd=Path.cwd())
+
+        assert done.returncode == 1
+        assert "changed 'pretrained' between comlad.join and its loop" in done.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("crash_round", [0, 2])
+def test_a_restarted_script_may_load_its_checkpoint_after_the_join(crash_round: int) -> None:
+    insert_before("        round.send", f"        assert round.number < {crash_round}")
+    with pytest.raises(SystemExit):
+        run("--set=rounds=3", "--checkpoint-every=1")
+    if crash_round > 0:  # the checkpoint need not be in run.directory then
+        shutil.rmtree("out/files")
+    insert_before("    for round", '    model["pretrained"][:] = 50')
+
+    run("--set=rounds=3", "--resume")
+
+    assert weight_in("out/model.safetensors") == 10 + 3
+
+
+@pytest.mark.long
+@pytest.mark.torch
+def test_a_frozen_tensor_that_changes_after_the_last_update_is_named() -> None:
+    Path("train.py").write_text(LATE_FROZEN_SCRIPT)
+
+    done = run_comlad("run", "experiment.toml", "--set=rounds=1", cwd=Path.cwd())
+
+    assert done.returncode == 0
+    assert "the frozen tensor 'bias' has changed" in done.stderr

@@ -78,10 +78,10 @@ def _frozen_names_to_store(tensors: ModelTensors) -> list[str]:
     }
     if sum(tensor.numel() for tensor in frozen.values()) > _MAX_FROZEN_VALUES:
         return []
-    return [name for name, tensor in frozen.items() if _is_storable(tensor)]
+    return [name for name, tensor in frozen.items() if is_storable(tensor)]
 
 
-def _is_storable(tensor: Any) -> bool:
+def is_storable(tensor: Any) -> bool:
     """Return False for a tensor that safetensors cannot represent, or that is offloaded."""
     is_dense = str(tensor.layout) == "torch.strided"
     is_special = tensor.is_quantized or tensor.is_complex() or tensor.is_meta

@@ -25,6 +25,7 @@ from comlad_device.script._facts import FactReader, Readings, RunConfig, ScriptF
 from comlad_device.script._failures import failure_of_error, is_clean_exit
 from comlad_device.script._guards import FROZEN_LOGGER, Guards
 from comlad_device.script._inspection import Inspection
+from comlad_device.script._late_weights import LateWeights
 from comlad_device.script._launch import check_all_ranks_joined, find_communicator
 from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._signs import SignGuard
@@ -216,7 +217,9 @@ class Run:
             self._guards = Guards(self._communicator, self._layout)
             signs = welcome["signs"] and Signs(**welcome["signs"])
             self._sign_guard = SignGuard(signs, self._layout.parameters, self._cleanup)
+            self._is_restart = self._communicator.decide(self._has_saved_files)
             self._send_ready(tensors, state_signature=self._state.welcome(message))
+            self._late_weights = LateWeights(self._communicator, self._layout, tensors)
         except BaseException as error:
             self._close(error)
             raise
@@ -254,6 +257,11 @@ class Run:
         """The number of devices in the run, which is also the number of data subsets."""
         return self._facts.read("run.device_count").device_count
 
+    def _has_saved_files(self) -> bool:
+        if self._directory is None or not os.access(self._directory, os.R_OK):
+            return False
+        return any(path.is_file() for path in Path(self._directory).rglob("*"))
+
     def _receive_welcome(self, tensors: ModelTensors) -> Message:
         message = self._communicator.receive()
         if message.event == "inspect":
@@ -290,12 +298,19 @@ class Run:
         return self
 
     def __next__(self) -> "Round":
-        """Wait for the next round, and load its global weights into the model."""
+        """Wait for the next round, and load its global weights into the model.
+
+        Raises:
+            ConfigError: The script has loaded weights since `comlad.join`, which would be lost.
+        """
         if self._round is not None and self._round.is_open:
             self._round.skip("round.send() was not called")
         if self._has_final_model:
             raise StopIteration
 
+        is_first_task = self._round is None and not self._is_restart
+        if is_first_task:
+            self._late_weights.begin_loop(self._tensors())
         self._state.begin_loop(self._facts.seen_before_loop)
         earlier_facts = self._facts.facts
         message = self._state.next_task()
@@ -327,6 +342,8 @@ class Run:
         self._scores.loaded(is_global=is_global)
         if self._has_final_model:
             self._end_loop()
+        if is_first_task and message.fields["number"] == 0:
+            self._late_weights.require_none_lost(tensors, weights)
 
         # Read the weights back, because a half-precision model has rounded them. The update is
         # measured from the rounded weights, so that the rounding error is not part of it.
@@ -371,6 +388,9 @@ class Run:
 
     def _end_loop(self) -> NoReturn:
         self._has_final_model = True
+        # An error would keep the script from saving a tensor that it changed after its last update.
+        if warning := self._guards.frozen_warning(self._tensors()):
+            self._warn(warning, frozen_logger)
         if not self._is_in_with_block:  # nothing else would confirm the model
             self._close(None)
         raise StopIteration
