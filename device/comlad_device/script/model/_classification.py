@@ -150,13 +150,6 @@ def _require_saved(parameters: Mapping[str, Any], saved: Mapping[str, Any]) -> N
 
 def _classify_arrays(model: Mapping[str, Any], buffers: Iterable[str] | None) -> ClassifiedTensors:
     tensors = {name: _to_real_tensor(name, value) for name, value in model.items()}
-
-    # `state_dict` returns a separate alias for each name of a tied tensor.
-    first_aliases: dict[Hashable, Any] = {}
-    for name, tensor in tensors.items():
-        if is_torch(tensor) and not tensor.requires_grad:
-            tensors[name] = first_aliases.setdefault(_identity(tensor), tensor)
-
     if buffers is None:
         buffer_names = {name for name, tensor in tensors.items() if is_buffer(name, tensor)}
     else:

@@ -82,9 +82,3 @@ def test_restores_the_local_tensors_of_a_member() -> None:
 def test_refuses_buffer_patterns_without_arrays() -> None:
     with raises("conflict", "buffers"):
         ModelTensors(gan(), [], buffers=["G.*"])
-
-
-def test_a_tied_tensor_of_a_state_dict_is_sent_once() -> None:
-    state_dict = torch.nn.ModuleDict(gan()).state_dict()
-
-    assert ["G.0.weight", "D.0.weight"] in ModelTensors(state_dict, []).sent_names
