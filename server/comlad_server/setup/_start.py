@@ -80,7 +80,7 @@ def _first_unrestored(
             continue
         # An adapter library may keep an unused, frozen copy of a randomly initialized head.
         trainable = (initial[other] for other in objective.layout.parameters)
-        if not any(np.array_equal(values, other) for other in trainable):
+        if not any(equal_up_to_rounding(values, other) for other in trainable):
             return name
     return None
 

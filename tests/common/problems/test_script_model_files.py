@@ -171,5 +171,6 @@ class TestStartFrom:
 
     def test_accepts_a_frozen_copy_of_the_head(self, model: Any, tmp_path: Path) -> None:
         model.body.load_state_dict(model.head.state_dict())
+        model.body.bfloat16()
 
         self.start(model, tmp_path)
