@@ -476,6 +476,22 @@ def test_compares_every_shard_with_the_initial_model() -> None:
     assert "'first.bias' has different values (the first of 2)" in warning
 
 
+def _shard_after_joining(rank: int) -> None:
+    init_process_group()
+    network = Network()
+    network.first.weight.data += rank  # as without a seed
+
+    with comlad.join(network, keep_local=KEEP_LOCAL) as run:
+        model = wrap(network, "fsdp")
+        for round in run:
+            train(model, new_optimizer(model), run.device)
+            round.send(samples=24)
+
+
+def test_sharding_different_weights_after_the_join_is_not_a_late_load() -> None:
+    assert not any(errors_of(run_one_device(_shard_after_joining, rounds=1)))
+
+
 def _forget_ddp(rank: int) -> None:
     init_process_group()
     network = Network()

@@ -342,9 +342,11 @@ def test_an_inspection_does_not_trigger_a_handler_that_saves_on_preemption() -> 
 
 @pytest.mark.long
 def test_weights_that_are_loaded_after_the_join_are_refused() -> None:
-    insert_before("    for round", '    print(run.directory)\n    model["pretrained"][:] = 50')
+    lines = '    (run.directory / "log").touch()\n    model["pretrained"][:] = 50'
+    insert_before("    for round", lines)
 
-    for options in ([], ["--resume"]):  # starting again does not hide the mistake
+    # The second start has files, but no checkpoint. The third would score the wrong model.
+    for options in ([], ["--resume"], ["--set=rounds=0", "--out=scores"]):
         done = run_comlad("run", "experiment.toml", *options, cwd=Path.cwd())
 
         assert done.returncode == 1

@@ -10,6 +10,7 @@ from comlad.arrays.tensors import Array
 from comlad.errors import Notice
 from comlad_device.script import Message, Readings, ScriptFacts, ScriptNotes, SnapshotVersions
 from comlad_device.script._communicator import Communicator
+from comlad_device.script._notes import NoteSender
 from comlad_device.script._undo import StateKeeper
 
 FACTS = ScriptFacts("0" * 32, "run", rounds=10, device_count=2, config={"rate": 1})
@@ -57,7 +58,7 @@ class Script(Communicator):
             accept_changes=options.get("accept_changes", ()),
             warn=self.warnings.append,
         )
-        signature = self.keeper.welcome(Message("welcome", {}, self.notes.vectors()))
+        signature = self.keeper.welcome(NoteSender(self, self.notes.vectors()))
         self._versions = SnapshotVersions(signature)
         self.keeper.begin_loop(seen or {})
 

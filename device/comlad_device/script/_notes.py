@@ -1,9 +1,11 @@
 """Notes: the values that a device saves for its script, and never rolls back.
 
-There are two notes: the script's `never_undo` argument, and the list of its failed rounds. The
-script sends a note whenever it has changed, and receives the latest ones when it joins. The device
-writes a note to disk before it reads the script's next message. An update waits for its snapshot,
-so a note that precedes the snapshot is on disk before the update leaves.
+There are three notes: the script's `never_undo` argument, the list of its failed rounds, and the
+refusal of weights that it loaded too late.
+
+The script sends a note whenever it has changed, and receives the latest ones when it joins. The
+device writes a note to disk before it reads the script's next message. An update waits for its
+snapshot, so a note that precedes the snapshot is on disk before the update leaves.
 """
 
 import os
@@ -24,7 +26,9 @@ from comlad_device.script._communicator import Communicator
 
 NEVER_UNDO = "never-undo"
 FAILED_ROUNDS = "failed-rounds"
-_NAMES = (NEVER_UNDO, FAILED_ROUNDS)  # in the order of the vectors of the "welcome" message
+LATE_WEIGHTS = "late-weights"
+# In the order of the vectors of the "welcome" message.
+_NAMES = (NEVER_UNDO, FAILED_ROUNDS, LATE_WEIGHTS)
 
 
 class ScriptNotes:

@@ -27,6 +27,7 @@ from comlad_device.script._guards import FROZEN_LOGGER, Guards
 from comlad_device.script._inspection import Inspection
 from comlad_device.script._late_weights import LateWeights
 from comlad_device.script._launch import check_all_ranks_joined, find_communicator
+from comlad_device.script._notes import NoteSender
 from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._signs import SignGuard
 from comlad_device.script._subsets import SubsetReader
@@ -217,9 +218,11 @@ class Run:
             self._guards = Guards(self._communicator, self._layout)
             signs = welcome["signs"] and Signs(**welcome["signs"])
             self._sign_guard = SignGuard(signs, self._layout.parameters, self._cleanup)
-            self._is_restart = self._communicator.decide(self._has_saved_files)
-            self._send_ready(tensors, state_signature=self._state.welcome(message))
-            self._late_weights = LateWeights(self._communicator, self._layout, tensors)
+            notes = NoteSender(self._communicator, message.vectors)
+            self._send_ready(tensors, state_signature=self._state.welcome(notes))
+            self._late_weights = LateWeights(
+                self._communicator, self._layout, tensors, notes=notes, directory=self._directory
+            )
         except BaseException as error:
             self._close(error)
             raise
@@ -256,11 +259,6 @@ class Run:
     def device_count(self) -> int:
         """The number of devices in the run, which is also the number of data subsets."""
         return self._facts.read("run.device_count").device_count
-
-    def _has_saved_files(self) -> bool:
-        if self._directory is None or not os.access(self._directory, os.R_OK):
-            return False
-        return any(path.is_file() for path in Path(self._directory).rglob("*"))
 
     def _receive_welcome(self, tensors: ModelTensors) -> Message:
         message = self._communicator.receive()
@@ -308,8 +306,7 @@ class Run:
         if self._has_final_model:
             raise StopIteration
 
-        is_first_task = self._round is None and not self._is_restart
-        if is_first_task:
+        if self._round is None:
             self._late_weights.begin_loop(self._tensors())
         self._state.begin_loop(self._facts.seen_before_loop)
         earlier_facts = self._facts.facts
@@ -333,6 +330,10 @@ class Run:
             is_restored = self._state.begin_round(message.fields["number"], self._facts.facts)
 
         weights, buffers = message.vectors
+        if self._round is None:
+            is_initial = message.fields.get("number") == 0 or self._facts.facts.rounds == 0
+            self._late_weights.require_none_lost(self._tensors(), weights, is_initial=is_initial)
+
         is_global = message.fields["is_global"]
         self._has_final_model = message.event == "final"
         if message.fields["evaluate"]:
@@ -342,8 +343,6 @@ class Run:
         self._scores.loaded(is_global=is_global)
         if self._has_final_model:
             self._end_loop()
-        if is_first_task and message.fields["number"] == 0:
-            self._late_weights.require_none_lost(tensors, weights)
 
         # Read the weights back, because a half-precision model has rounded them. The update is
         # measured from the rounded weights, so that the rounding error is not part of it.

@@ -84,7 +84,7 @@ class StateKeeper:
         self._undone_counters: list[str] = []  # by the latest restoration, after a failure
         self.is_snapshot_due = False
 
-    def welcome(self, message: Message) -> str:
+    def welcome(self, notes: NoteSender) -> str:
         """Take the saved notes, and return the signature of the state; empty if there is none."""
         ranks = self._communicator.exchange((self._state.signature, self._has_never_undo))
         signatures = [signature for signature, _ in ranks]
@@ -92,7 +92,7 @@ class StateKeeper:
         if any(signatures):
             self._signature = sha256(repr(signatures).encode()).hexdigest()[:16]
 
-        self._notes = NoteSender(self._communicator, message.vectors)
+        self._notes = notes
         self._failures = FailedRounds(self._state, self._notes, self._signature)
         return self._signature
 

@@ -6,12 +6,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.script_state import Script
 
 import comlad
 from comlad.arrays.tensors import flatten, read_tensors
 from comlad.errors import ConfigError
-from comlad_device.script._communicator import Communicator
 from comlad_device.script._late_weights import LateWeights
+from comlad_device.script._notes import NoteSender
 from comlad_device.script.model import ModelTensors
 
 torch = pytest.importorskip("torch")
@@ -30,12 +31,16 @@ def begin_round_0(model: Any, change: Callable[[Any], object], directory: Path) 
     """Join a run that starts from the model of seed 0, and change the model before the loop."""
     comlad.save_initial(new_model(seed=0), directory / "initial", keep_local=KEEP_LOCAL)
     layout, arrays = read_tensors(directory / "initial")
-    late_weights = LateWeights(Communicator(), layout, ModelTensors(model, KEEP_LOCAL))
+    script = Script(None)
+    notes = NoteSender(script, script.notes.vectors())
+    joined = ModelTensors(model, KEEP_LOCAL)
+    late_weights = LateWeights(script, layout, joined, notes=notes, directory=None)
 
     change(model)
     tensors = ModelTensors(model, KEEP_LOCAL)
     late_weights.begin_loop(tensors)
-    late_weights.require_none_lost(tensors, flatten(layout.parameters, arrays, layout.dtype))
+    weights = flatten(layout.parameters, arrays, layout.dtype)
+    late_weights.require_none_lost(tensors, weights, is_initial=True)
 
 
 @pytest.mark.parametrize("layer", ["frozen", "trained"])
@@ -46,6 +51,13 @@ def test_refuses_slightly_fine_tuned_weights_despite_a_cast(layer: str, tmp_path
 
     with pytest.raises(ConfigError, match=rf"'{layer}\.weight'.*before comlad\.join"):
         begin_round_0(new_model(seed=0), load, tmp_path)
+
+
+def test_refuses_a_change_in_the_last_row(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"'trained\.weight'"):
+        begin_round_0(
+            new_model(0), lambda model: model.trained.weight.data[-1, -2].add_(1), tmp_path
+        )
 
 
 HARMLESS: dict[str, Callable[[Any], object]] = {
