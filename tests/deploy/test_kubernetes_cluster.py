@@ -62,13 +62,9 @@ SCRIPT_EXPERIMENT = """\
 rounds = 5
 preset = "fedavg"
 devices = { count = 5, byzantine = [1], command = ["python", "train.py"] }
-problem = { kind = "script", initial = "initial.safetensors" }
+problem = { kind = "script" }
 aggregator = { kind = "trimmed-mean" }
 attack = { kind = "sign-flip" }
-"""
-INITIAL = """\
-import comlad, numpy
-comlad.save_initial({"mean": numpy.zeros(2)}, "initial.safetensors")
 """
 
 
@@ -185,7 +181,6 @@ def test_a_script_that_picks_its_data_trains_the_model_of_a_local_run(directory:
     site = directory / "shards"
     site.mkdir()
     (site / "train.py").write_text(TRAINING_SCRIPT)
-    (site / "initial.py").write_text(INITIAL)
     (site / "experiment.toml").write_text(SCRIPT_EXPERIMENT)
 
     run(SCRIPT.replace("--namespace script", "--namespace shards --limit device=300Mi"), site)
