@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -223,7 +224,8 @@ def test_a_server_that_is_started_by_hand_says_how_to_get_the_file(tmp_path: Pat
 
     comlad.save_initial({"pretrained": np.ones(2), "random": np.ones(2)}, "initial.safetensors")
     tables["problem"]["initial"] = "initial.safetensors"
-    script = ["--state=state", "--device=0", "--", "env", "COMLAD_DEVICE=0", "python", "train.py"]
+    command = ["env", "COMLAD_DEVICE=0", sys.executable, "train.py"]
+    script = ["--state=state", "--device=0", "--", *command]
     with serving(tables, tmp_path) as server, devices(server.address, None, options=script):
         run_id = server.finish()["run_id"]
 
