@@ -5,6 +5,7 @@ is kept next to the cached results, and its digest is part of their keys.
 
 Each time the study starts, it takes the model again. If that has changed, for example because the
 script loads different pretrained weights, it replaces the file. New random values are not a change.
+To tell which values are random, the model of a second start is kept too.
 """
 
 import filecmp
@@ -54,27 +55,34 @@ class ScriptModels:
     def _update(self, path: Path, experiment: Experiment) -> None:
         with writing(self._directory):
             self._directory.mkdir(parents=True, exist_ok=True)
+        kept_second = path.with_stem(f"{path.stem}-second")
+        is_kept = path.exists() and kept_second.exists()
+
         with TemporaryDirectory(dir=self._directory) as scratch:
             first = Path(scratch, "first.safetensors")
             save_script_model(experiment, first)
-            if not path.exists():
-                first.replace(path)
-            elif not filecmp.cmp(first, path, shallow=False):
-                second = Path(scratch, "second.safetensors")
-                save_script_model(experiment, second)
-                if _has_changed(path, first, second):
-                    first.replace(path)
+            if is_kept and filecmp.cmp(first, path, shallow=False):
+                return
+
+            second = Path(scratch, "second.safetensors")
+            save_script_model(experiment, second)
+            if is_kept and _fits(path, first, second) and _fits(first, path, kept_second):
+                return
+
+            path.unlink(missing_ok=True)  # an interruption must not leave a mixed pair
+            second.replace(kept_second)
+            first.replace(path)
 
 
-def _has_changed(kept: Path, first: Path, second: Path) -> bool:
-    """Return True if two starts of a script agree on something that differs in the kept file."""
-    if read_layout(first) != read_layout(kept):
-        return True
-    kept_tensors = TensorFiles(kept)
+def _fits(model: Path, first: Path, second: Path) -> bool:
+    """Return True if a model has the values on which two starts of a script agree."""
+    if read_layout(first) != read_layout(model):
+        return False
+    model_tensors = TensorFiles(model)
     second_tensors = TensorFiles(second)
     for name, tensor in TensorFiles(first).items():
-        is_new = tensor != kept_tensors[name]
+        is_new = tensor != model_tensors[name]
         is_repeated = is_new & (tensor == second_tensors[name])
         if np.count_nonzero(is_repeated) > _CHANCE_AGREEMENT * np.count_nonzero(is_new):
-            return True
-    return False
+            return False
+    return True
