@@ -37,7 +37,7 @@ _METADATA_KEY = "comlad"
 # Ties enlarge a model's file by at most this factor, so that a server cannot fill a device's disk.
 _MAX_TIED_FACTOR = 100
 _BFLOAT16_SPACING = 2.0**-7  # relative to the value
-_FLOAT16_SPACING = 2.0**-24  # of subnormal values
+FLOAT16_SPACING = 2.0**-24  # of subnormal values, whose rounding error is absolute
 _KEEP_LOCAL_HINT = (
     "if it is a constant, list it in keep_local of comlad.save_initial and comlad.join"
 )
@@ -366,7 +366,7 @@ def equal_up_to_rounding(first: Array, second: Array) -> bool:
             flat_first[block],
             flat_second[block],
             rtol=_BFLOAT16_SPACING,
-            atol=_FLOAT16_SPACING,
+            atol=FLOAT16_SPACING,
             equal_nan=True,
         )
         for block in blocks(first.size)

@@ -3,6 +3,7 @@
 The initial model is fixed at the join. Round 0 would overwrite late values of a trainable tensor,
 and the model files would lack those of a frozen one. A restarted script may load its own
 checkpoint there, so only round 0 is checked, and only if `run.directory` did not exist yet.
+After a refusal, every start is checked until one passes.
 """
 
 import os

@@ -21,7 +21,7 @@ import numpy as np
 from xxhash import xxh3_64
 
 from comlad.arrays.blocks import blocks
-from comlad.arrays.tensors import Array, to_numpy
+from comlad.arrays.tensors import FLOAT16_SPACING, Array, to_numpy
 
 # `python -m bench.frozen` measures the distances in these comments, on all-MiniLM-L6-v2.
 _WEIGHT_TOLERANCE = 5e-5  # a different SVD routine gives 1e-5, and one Adam step gives 9e-4
@@ -32,7 +32,6 @@ _COARSE_TOLERANCE = 2e-2  # the last bit of every bfloat16 value may differ, whi
 
 _HALF_TYPES = ("bfloat16", "float16")
 _FLOAT16_MIN = -65504.0
-_FLOAT16_SPACING = 2.0**-24  # of subnormal values, whose rounding error is absolute
 _LARGEST = 1e15  # the squares of a block of larger values would overflow
 _SMALLEST_NORM = 1e-12
 
@@ -140,7 +139,7 @@ class ValueSummary:
     def _has_same_tail(self, values: Any) -> bool:
         if self.tail is None:
             return True
-        underflow = _FLOAT16_SPACING * sqrt(_ROW_VALUES) / self.tail.norm
+        underflow = FLOAT16_SPACING * sqrt(_ROW_VALUES) / self.tail.norm
         return self.tail.distance(values[-_ROW_VALUES:]) <= _COARSE_TOLERANCE + underflow
 
     def _tolerance(self, values: Any, *, is_buffer: bool) -> float:
