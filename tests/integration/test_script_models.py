@@ -379,3 +379,30 @@ def test_a_frozen_tensor_that_changes_after_the_last_update_is_named() -> None:
 
     assert done.returncode == 0
     assert "the frozen tensor 'bias' has changed" in done.stderr
+
+
+@pytest.mark.long
+def test_a_corrected_script_is_no_longer_refused_after_a_restart() -> None:
+    late_load = '    model["pretrained"][:] = 50'
+    insert_before("    for round", late_load)
+    with pytest.raises(SystemExit):
+        run()
+    Path("train.py").write_text(SCRIPT)
+    run("--resume")
+    insert_before("    for round", late_load)  # this now stands for a checkpoint
+
+    run("--resume", "--set=rounds=3")
+
+    assert weight_in("out/model.safetensors") == 10 + 3
+
+
+@pytest.mark.long
+def test_a_study_notices_that_pretrained_values_have_become_random(tmp_path: Path) -> None:
+    load = 'np.loadtxt("pretrained.txt")'
+    optional_load = f'{load} if os.path.exists("pretrained.txt") else np.random.rand(2)'
+    Path("train.py").write_text(SCRIPT.replace(load, optional_load))
+    experiment = read_experiment_file(Path("experiment.toml"))
+    ScriptModels(tmp_path).file_for(experiment)
+    Path("pretrained.txt").unlink()
+
+    assert weight_in(str(ScriptModels(tmp_path).file_for(experiment))) < 1

@@ -174,3 +174,10 @@ class TestStartFrom:
         model.body.bfloat16()
 
         self.start(model, tmp_path)
+
+    @pytest.mark.usefixtures("model")
+    def test_accepts_a_different_vector_next_to_the_results(self, tmp_path: Path) -> None:
+        objective = objective_of(tmp_path / "first")
+        np.save(tmp_path / "pruned.npy", np.zeros(objective.dimension))
+
+        check_start(str(tmp_path / "pruned.npy"), objective)

@@ -143,3 +143,14 @@ def test_refuses_a_head_that_starts_training_inside_the_loop(is_added: bool) -> 
 
     with raises("missing", "state"):
         script.update()
+
+
+def test_master_weights_stay_valid_while_their_model_is_frozen() -> None:
+    model = layer().bfloat16()
+    script = Script({"optimizer": adam(masters_of(model))}, model=model)
+    script.begin(0)
+
+    model.requires_grad_(False)  # as a GAN does with its discriminator
+    script.update()
+
+    assert script.accepted
