@@ -25,7 +25,7 @@ _INTRODUCTION = (
     "Three devices attack: they send −2 times their update."
 )
 _CAPTION = (
-    "Test accuracy after {rounds} rounds, seed {seed}. *: best. Bytes: payload per round and\n"
+    "Test accuracy after {rounds} rounds, seed {seed}. Bytes: payload per round and\n"
     "device. Saving: compared with float32, without the one-time setup bytes.\n"
     "This attack is weak, and can even help Com-LAD. The README also has the results\n"
     "without attackers and under stronger attacks."
@@ -57,7 +57,13 @@ def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> N
 
         results = _train_com_lad_last(study, out, options)
         caption = _CAPTION.format(rounds=rounds, seed=seed)
-        report_results(results, out, as_json=as_json, command="comlad demo", brief_caption=caption)
+        report_results(
+            results,
+            out,
+            as_json=as_json,
+            command="comlad demo",
+            show=lambda report: report.print_briefly(caption),
+        )
     if as_json:
         return
 

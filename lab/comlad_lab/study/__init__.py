@@ -19,6 +19,7 @@ from comlad_lab.study._command import (
 )
 from comlad_lab.study._file import Study, find_study, read_study, study_file
 from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._marks import TUNNELED, explain_marks, explain_tunnel, marks_of, with_marks
 from comlad_lab.study._options import Best, TableOptions
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
@@ -38,6 +39,7 @@ else:
 
 
 __all__ = [
+    "TUNNELED",
     "Best",
     "Cells",
     "Changes",
@@ -52,9 +54,13 @@ __all__ = [
     "StudyResults",
     "TableOptions",
     "complete_study",
+    "explain_marks",
+    "explain_tunnel",
     "find_study",
+    "marks_of",
     "read_study",
     "report_results",
     "run_studies",
     "study_file",
+    "with_marks",
 ]

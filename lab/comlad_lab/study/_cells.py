@@ -16,7 +16,7 @@ from comlad.config import require
 from comlad.rounds import SITE_PREFIX
 from comlad.wire import BYTE_UNITS
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._marks import describe_failures, marks_of
+from comlad_lab.study._marks import TUNNELED, describe_failures, marks_of
 from comlad_lab.study._options import Axis, TableOptions
 from comlad_lab.study._run_result import ACCURACIES, RunResult, is_higher_better, measure
 
@@ -50,7 +50,6 @@ class Cell:
         shortfall: Why the cell has no mean, such as "1 of 4 failed". It is empty if the cell has a
             mean, or if all of its runs have finished without a value.
         marks: The marks of the runs from which the cell was computed; see `marks_of`.
-        is_tunneled: Whether the value depends on TCP bytes that omit an SSH tunnel's overhead.
     """
 
     values: NDArray[np.float64]
@@ -59,8 +58,7 @@ class Cell:
     worst: str = ""
     failed_runs: int = 0
     shortfall: str = ""
-    marks: str = ""
-    is_tunneled: bool = False
+    marks: Sequence[str] = ()
 
     @property
     def mean(self) -> float:
@@ -142,7 +140,7 @@ class Cells:
         values: The names of the metrics, totals or functions that the table shows.
         at: The unit in which the progress of a run is measured, such as "rounds" or "bytes".
         limit: The progress, in the unit `at`, at which the runs are compared.
-        target: If set, each cell shows the progress that a run needs until its metric reaches this
+        target: If set, each cell shows the progress that a run needs until its metric stays at this
             value. If None, each cell shows the metric itself.
         rows: The axes whose labels identify a row.
         across: The axis whose labels are the columns, or None if each column shows one of `values`.
@@ -174,9 +172,10 @@ class Cells:
             self._mark_best(column)
 
     @property
-    def marks(self) -> str:
+    def marks(self) -> list[str]:
         """The marks of all cells, with repetitions."""
-        return "".join(cell.marks for row in self.table.values() for cell in row.values())
+        cells = [cell for row in self.table.values() for cell in row.values()]
+        return [mark for cell in cells for mark in cell.marks]
 
     def value_of(self, column: str) -> str:
         """The metric, total or function that a column shows."""
@@ -296,20 +295,20 @@ class Cells:
         return min(ends, default=0.0)
 
     def _common_target(self) -> float:
-        """The best value that all runs reach, ignoring runs that never improve."""
+        """The worst final value of the runs that have improved; NaN if there are none.
+
+        A run that has lost its progress would give a target that says nothing about the others.
+        """
         metric = self.values[0]
-        curves = []
+        sign = 1 if self._is_higher_better(metric) else -1
+        finals = []
         for run in self.results.finished:
             # Site metrics have no value before the first round.
             curve = [value for value in run.metrics.get(metric, ()) if not math.isnan(value)]
-            if curve:
-                curves.append(curve)
-
-        if self._is_higher_better(metric):
-            maxima = [max(curve) for curve in curves if max(curve) > curve[0]]
-            return min(maxima, default=math.nan)
-        minima = [min(curve) for curve in curves if min(curve) < curve[0]]
-        return max(minima, default=math.nan)
+            has_improved = bool(curve) and sign * curve[-1] > sign * curve[0]
+            if has_improved and run.verdict not in ("not-improved", "worse"):
+                finals.append(curve[-1])
+        return min(finals, key=lambda final: sign * final, default=math.nan)
 
     def _is_metric(self, value: str) -> bool:
         """Return True for a metric of the runs, or if no run has finished."""
@@ -345,7 +344,6 @@ class Cells:
         also has a `worst` axis, the label with the worst mean over the seeds is then selected.
         """
         value = self.value_of(column)
-        uses_tcp_bytes = self.at == "traffic" or value == "setup_bytes"
         candidates = []
         compared_runs = []
         for label, variants in self._variants_by_worst_label(row, column).items():
@@ -359,7 +357,6 @@ class Cells:
                 worst=label,
                 failed_runs=sum(run.failure is not None for run in runs),
                 shortfall=self._describe_shortfall(value, values, runs, baselines),
-                is_tunneled=uses_tcp_bytes and any(run.tunneled_hosts for run in runs),
             )
             candidates.append(cell)
 
@@ -372,6 +369,9 @@ class Cells:
         limit = self.limit if is_read_at_limit else math.inf
         # An attack that did not arrive might have been the worst one, so all candidates count.
         marks = marks_of(compared_runs, self.at, limit)
+        uses_tcp_bytes = self.at == "traffic" or value == "setup_bytes"
+        if uses_tcp_bytes and any(run.tunneled_hosts for run in compared_runs):
+            marks.append(TUNNELED)
         return replace(max(candidates, key=badness), marks=marks)
 
     def _describe_shortfall(

@@ -78,6 +78,8 @@ class Claim:
 
     Attributes:
         text: The statement, as the report prints it.
+        summary: The statement without its conditions. A terminal shows each summary once, even if
+            several claims check it under different conditions.
         comparisons: The comparisons that decide the claim.
         earlier: Maps a number of rounds to whether the claim held after that many rounds. The
             study's setting `claims_after` lists these numbers.
@@ -86,6 +88,7 @@ class Claim:
 
     def __init__(self, text: str, *comparisons: Comparison) -> None:
         self.text = text
+        self.summary = text
         self.comparisons = comparisons
         self.earlier: dict[int, bool] = {}
         self.uses_flawed_runs = False

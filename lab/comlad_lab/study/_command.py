@@ -5,7 +5,7 @@ import logging
 import re
 import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -207,24 +207,24 @@ def report_results(
     *,
     as_json: bool,
     command: str,
-    brief_caption: str = "",
-    traffic_first: bool = False,
+    show: Callable[["StudyReport"], None] | None = None,
 ) -> None:
-    """Write and print the report of a study; `StudyReport` describes the remaining arguments.
+    """Write and print the report of a study.
 
     Args:
         out: The directory for the report.
         as_json: Whether to print JSON instead of tables.
         command: The command line that the report quotes for reproducing it.
+        show: Prints something shorter than all tables, unless every run has failed.
 
     Raises:
         RoundError: Every run failed.
     """
     from comlad_lab.study._report import StudyReport
 
-    report = StudyReport(results, command, traffic_first=traffic_first)
+    report = StudyReport(results, command)
     _warn_of_dropped_runs(report, out)
-    _write_and_print(report, out, as_json, brief_caption)
+    _write_and_print(report, out, as_json, show)
 
 
 def complete_study(
@@ -444,14 +444,17 @@ def _warn_of_dropped_runs(report: "StudyReport", out: Path) -> None:
 
 
 def _write_and_print(
-    report: "StudyReport", out: Path, as_json: bool, brief_caption: str = ""
+    report: "StudyReport",
+    out: Path,
+    as_json: bool,
+    show: Callable[["StudyReport"], None] | None = None,
 ) -> None:
     """Write and print the results; raises RoundError if every run failed."""
     report.write(out)
     if as_json:
         print(json.dumps(report.to_json(curves=False), indent=2))
-    elif brief_caption:
-        report.print_briefly(brief_caption)
+    elif show is not None and report.results.finished:
+        show(report)
     else:
         report.print(out)
 

@@ -211,7 +211,7 @@ def _draw_row(
                 axes.plot(x, values.mean(axis=0), color=color, linestyle=dashes)
 
         final = math.nan if shortfall else float(np.mean([run.final[metric] for run in runs]))
-        remark = f"{shortfall} {marks_of(runs)}".strip()
+        remark = ", ".join(filter(None, [shortfall, *marks_of(runs)]))
         ends.append(_CurveEnd(final, label, remark, color, dashes))
 
     for unit, axes in panels.items():

@@ -7,15 +7,17 @@ import numpy as np
 
 from comlad_lab.study._run_result import RunResult
 
-LOST_ATTACK = "§"
-IDLE_ATTACK = "‖"
-MOSTLY_SKIPPED = "¶"
-MISSING_REPLIES = "◊"
+LOST_ATTACK = "attack lost"
+IDLE_ATTACK = "attack idle"
+MOSTLY_SKIPPED = "rounds skipped"
+MISSING_REPLIES = "replies missing"
+# Only for counts of TCP bytes. A caption explains this mark, because it names the hosts.
+TUNNELED = "tunneled"
 _MEANINGS = {
     LOST_ATTACK: "the attack's updates did not all arrive",
     IDLE_ATTACK: "the attack had not changed any update",
     MOSTLY_SKIPPED: "most rounds were skipped",
-    MISSING_REPLIES: "replies of honest devices are missing",
+    MISSING_REPLIES: "honest devices have missed rounds",
 }
 
 
@@ -25,21 +27,21 @@ def lost_attack_warning(run: RunResult) -> str | None:
     return next(texts, None)
 
 
-def marks_of(runs: Iterable[RunResult], at: str = "rounds", limit: float = math.inf) -> str:
-    """The marks that apply to any finished run among these, such as "§"; may be empty.
+def marks_of(runs: Iterable[RunResult], at: str = "rounds", limit: float = math.inf) -> list[str]:
+    """The marks that apply to any finished run among these, such as "attack lost".
 
     The runs are read after the progress `limit`, in the unit `at`; see `RunResult.value`.
     """
     finished = [run for run in runs if run.failure is None]
-    marks = ""
+    marks = []
     if any(map(lost_attack_warning, finished)):
-        marks += LOST_ATTACK
+        marks.append(LOST_ATTACK)
     if any(_is_attack_idle(run, at, limit) for run in finished):
-        marks += IDLE_ATTACK
+        marks.append(IDLE_ATTACK)
     if any(2 * run.skipped > run.closed for run in finished):
-        marks += MOSTLY_SKIPPED
+        marks.append(MOSTLY_SKIPPED)
     if any(run.absences for run in finished):
-        marks += MISSING_REPLIES
+        marks.append(MISSING_REPLIES)
     return marks
 
 
@@ -52,9 +54,19 @@ def _is_attack_idle(run: RunResult, at: str, limit: float) -> bool:
     return bool(np.interp(limit, run.axis(at), run.rounds) <= run.attack_start)
 
 
-def explain_marks(marks: str) -> list[str]:
+def with_marks(text: str, marks: Sequence[str]) -> str:
+    """Append any marks in parentheses, as in "0.93 (attack lost)"."""
+    return f"{text} ({', '.join(marks)})" if marks else text
+
+
+def explain_marks(marks: Sequence[str]) -> list[str]:
     """One sentence for each distinct mark."""
-    return [f"{mark}: {meaning}." for mark, meaning in _MEANINGS.items() if mark in marks]
+    return [f"{mark.capitalize()}: {text}." for mark, text in _MEANINGS.items() if mark in marks]
+
+
+def explain_tunnel(hosts: Iterable[str]) -> str:
+    """The sentence for the mark `TUNNELED`."""
+    return f"Tunneled: the bytes omit the overhead of the SSH tunnel to {', '.join(hosts)}."
 
 
 def describe_failures(runs: Sequence[RunResult]) -> str:

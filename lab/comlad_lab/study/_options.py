@@ -7,7 +7,7 @@ from comlad.config import is_reference, require
 from comlad.errors import ConfigError
 
 # The units in which the progress of a run can be measured. "bytes" counts only the uplink, and
-# "traffic" counts both directions.
+# "traffic" counts both directions and the setup.
 Axis = Literal["rounds", "bytes", "traffic", "seconds"]
 Best = Literal["largest", "smallest"]
 
@@ -26,8 +26,8 @@ class TableOptions:
         mean: Each cell shows the mean over the labels of this axis.
         at: Runs are compared after the same progress in this unit (default: rounds, or bytes if
             there is a target).
-        target: If set, cells show the progress that a run needs to reach this value of the metric.
-            "common" selects the best value that all runs reach.
+        target: If set, cells show the progress that a run needs to reach this value of the metric
+            and keep it. "common" selects the worst final value of the runs that have improved.
         relative_to: The label of a baseline. `target` is then added to the baseline's final value.
         last: If positive, the metric is averaged over this final fraction of the rounds.
         best: Which value is best (default: "largest" for accuracy, F1, AUC, R² and savings).

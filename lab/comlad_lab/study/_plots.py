@@ -25,7 +25,7 @@ from comlad_lab.output.figures import (
 from comlad_lab.output.labels import figure_text, visible_length
 from comlad_lab.study._cells import Cell, Cells
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._marks import MISSING_REPLIES, describe_failures
+from comlad_lab.study._marks import MISSING_REPLIES, describe_failures, with_marks
 from comlad_lab.study._result_tables import mean_parts, value_name
 from comlad_lab.study._run_result import ACCURACIES, RunResult
 from comlad_server.ledger import outermost
@@ -124,14 +124,14 @@ def _write_means(
 ) -> None:
     """Write each mean into its cell of a heat map."""
     formats = {column: cells.format(column) for column in cells.columns}
-    font_size = 7 if is_dense else None
     for y, row in enumerate(rows):
         for x, (column, cell) in enumerate(row.items()):
             text = figure_text(cell.shortfall, 8) or formats[column](cell.mean)
             if is_dense and text.startswith("0."):
                 text = text.removeprefix("0")
-            text += cell.marks
+            text = "\n".join([text, *cell.marks])
             color = "#FFFFFF" if shades[y, x] > 0.6 else _TEXT_COLOR
+            font_size = 7 if is_dense or cell.marks else None
             axes.text(x, y, text, ha="center", va="center", color=color, fontsize=font_size)
 
 
@@ -187,7 +187,7 @@ def draw_points(cells: Cells, *, for_paper: bool = False) -> StyledFigure:
 def _write_remark(axes: Axes, y: int, cell: Cell) -> None:
     """Write a cell's marks, and the reason why it has no mean, at the start of its row."""
     shortfall = cell.shortfall or ("–" if np.isnan(cell.mean) else "")
-    if remark := f"{shortfall} {cell.marks}".strip():
+    if remark := with_marks(shortfall, cell.marks).strip():
         axes.text(
             0.01, y, remark, va="center", color="#D55E00", transform=axes.get_yaxis_transform()
         )
@@ -219,7 +219,7 @@ def draw_traffic(results: StudyResults, *, for_paper: bool = False) -> StyledFig
         if failures := describe_failures(runs):
             name += f" ({failures})"
         if any(run.absences for run in runs):
-            name += f" {MISSING_REPLIES}"
+            name += f" ({MISSING_REPLIES})"
         bars[name] = [run for run in runs if run.failure is None]
 
     def means(value_of: Callable[[RunResult], float]) -> np.ndarray:
@@ -230,16 +230,15 @@ def draw_traffic(results: StudyResults, *, for_paper: bool = False) -> StyledFig
     down = means(lambda run: run.per_round("down", "payload"))
     per_round = means(_bytes_per_round)
     float32 = means(lambda run: run.float32_bytes)
-    rounds = means(lambda run: run.traffic[-1] / run.members)
-    setup = means(lambda run: run.setup("tcp"))
-    first_model = means(lambda run: run.setup("message"))  # both `rounds` and `setup` contain it
+    rounds = means(lambda run: run.axis("traffic")[-1] / run.members)
+    setup = means(lambda run: run.setup(run.layer) if run.setup("tcp") > 0 else np.nan)
 
     round_parts = {"upload": up, "download": down, "protocol overhead": per_round - up - down}
     round_texts = list(map(_describe_payload, up + down, float32))
     run_parts = {"all rounds": rounds}
     run_texts = list(map(readable_bytes, rounds))
     if np.isfinite(setup[np.isfinite(rounds)]).all():
-        rounds = rounds - first_model
+        rounds = rounds - setup
         run_parts = {"all rounds": rounds, "setup (once)": setup}
         run_texts = [
             f"{readable_bytes(a)} + {readable_bytes(b)}" for a, b in zip(rounds, setup, strict=True)
@@ -333,7 +332,8 @@ def draw_times(cells: Cells, *, for_paper: bool = False) -> StyledFigure:
                 text = cell.shortfall or "not reached"
                 if np.isfinite(cell.mean):
                     text = f"{cell.mean:,.1f} s"
-                axes.text(end, y, f" {text}{cell.marks}", va="center", color=_TEXT_COLOR)
+                text = with_marks(text, cell.marks)
+                axes.text(end, y, f" {text}", va="center", color=_TEXT_COLOR)
 
             right_limit = 1.3 * ends.max() if ends.any() else 1
             axes.set(xlim=(0, right_limit), title=figure_text(column) if cells.across else "")

@@ -18,7 +18,7 @@ from comlad_lab.output.tables import Table
 from comlad_lab.study import _plots as plots
 from comlad_lab.study import _result_tables as tables
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._claims import judge
+from comlad_lab.study._claims import Claim, judge
 from comlad_lab.study._curves import MAX_CURVES, draw_curves
 from comlad_lab.study._file import Study, require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
@@ -59,20 +59,16 @@ class StudyReport:
     Args:
         results: The results of the study.
         command: The command line that reproduces the study. The report quotes it.
-        traffic_first: Print the bytes by protocol layer before the other tables.
 
     Raises:
         ConfigError: A table names an unknown value, or the study's claims function fails.
     """
 
-    def __init__(
-        self, results: StudyResults, command: str = "", *, traffic_first: bool = False
-    ) -> None:
+    def __init__(self, results: StudyResults, command: str = "") -> None:
         require_free_axis_names(results.study.axes, results.metrics)
         self.results = results
         self.claims = judge(results)
         self._command = command
-        self._traffic_first = traffic_first
         self._choices = None if results.tuning is None else Choices(results.tuning)
 
         self._tables = [
@@ -173,7 +169,7 @@ class StudyReport:
                 caption += " They omit the overhead of SSH tunnels."
             notes = ["Failed runs are not included."] if has_failures else []
             if any(run.absences for run in results.finished):
-                notes += explain_marks(MISSING_REPLIES)
+                notes += explain_marks([MISSING_REPLIES])
             figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results), notes)
         if results.study.histogram and results.finished:
             caption = "Training samples of each device, by class."
@@ -232,42 +228,38 @@ class StudyReport:
         return "\n\n".join(block for block in blocks if block)
 
     def print(self, out: Path) -> None:
-        """Print the tables, failures and claims, and name the output directory."""
+        """Print the tables, failures and claims, and name the report and its figures."""
         console = Console(highlight=False, markup=False)
         plain_tables = [cells for cells in self._tables if cells.options.form != "heat map"]
         captioned_tables = [
-            (tables.study_table(cells, _starred), tables.caption(cells, "*"))
+            (_terminal_table(cells), tables.caption(cells, has_bold=False))
             for cells in plain_tables or self._tables[:1]
         ]
         captioned_tables += self._extra_tables(emphasize=str)
-        if self._traffic_first:
-            captioned_tables = self._traffic_tables() + captioned_tables
-        else:
-            captioned_tables += self._traffic_tables()
+        captioned_tables += self._traffic_tables()
         self._print_tables(console, captioned_tables)
 
-        for claim in self.claims:
-            remark = f" ({tables.FLAWED_CLAIM})" if claim.uses_flawed_runs else ""
-            if claim.holds:
-                console.print(f"holds  {claim.text}{remark}")
-            else:
-                console.print(f"FAILS  {claim.text}{remark}")
-                for text in (claim.measured, *claim.reasons):
-                    console.print(f"       {text}")
+        for claims in self._claims_by_summary().values():
+            _print_claims(console, claims)
         if self.claims:
             print(f"{self._claims_summary()}\n")
-        print(f"results in {out}")
+        files = [f"{self.results.study.name}.md", *(f"{name}.png" for name in self.figures)]
+        print(f"results in {out}: {', '.join(files)}")
 
     def print_briefly(self, caption: str) -> None:
         """Print only the first table, with the given caption, and any failures."""
-        table = tables.study_table(self._tables[0], _starred)
+        table = _terminal_table(self._tables[0])
         self._print_tables(Console(highlight=False, markup=False), [(table, caption)])
 
     def _print_tables(self, console: Console, captioned: Iterable[tuple[Table, str]]) -> None:
         for table, caption in captioned:
             table.print(console)
             console.print(f"\n{caption}\n", style="dim")
+        self.print_caveats()
 
+    def print_caveats(self) -> None:
+        """List the runs that have failed, or whose numbers are not comparable."""
+        console = Console(highlight=False, markup=False)
         for heading, lines in self._caveats():
             console.print(heading, *lines, "", sep="\n")
 
@@ -313,9 +305,16 @@ class StudyReport:
             runs = [f"{name} (seed {', '.join(seeds)})".strip() for name, seeds in variants.items()]
             yield f"- {'; '.join(runs)}: {message}"
 
+    def _claims_by_summary(self) -> dict[str, list[Claim]]:
+        groups: dict[str, list[Claim]] = {}
+        for claim in self.claims:
+            groups.setdefault(claim.summary, []).append(claim)
+        return groups
+
     def _claims_summary(self) -> str:
-        holding = [claim for claim in self.claims if claim.holds]
-        return f"{len(holding)} of {len(self.claims)} claims hold."
+        groups = self._claims_by_summary().values()
+        holding = [claims for claims in groups if all(claim.holds for claim in claims)]
+        return f"{len(holding)} of {len(groups)} claims hold."
 
     def _claim_blocks(self) -> Iterator[str]:
         if self.claims:
@@ -489,8 +488,25 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
     return panels
 
 
-def _starred(text: str) -> str:
-    return f"* {text}"
+def _terminal_table(cells: Cells) -> Table:
+    """The words precede the numbers, which thus stay aligned."""
+    return tables.study_table(cells, "best {}".format, tied="tied {}")
+
+
+def _print_claims(console: Console, claims: Sequence[Claim]) -> None:
+    """Print the summary that these claims share, and the conditions under which it fails."""
+    summary = claims[0].summary
+    failing = [claim for claim in claims if not claim.holds]
+    is_flawed = any(claim.uses_flawed_runs for claim in claims)
+    remark = f" ({tables.FLAWED_CLAIM})" if is_flawed else ""
+    console.print(f"{'FAILS' if failing else 'holds'}  {summary}{remark}")
+
+    details = []
+    for claim in failing:
+        conditions = claim.text.removeprefix(summary)
+        details += [f"{conditions} {claim.measured}".strip(), *claim.reasons]
+    for text in dict.fromkeys(details):
+        console.print(f"       {text}")
 
 
 def _bold(text: str) -> str:

@@ -13,19 +13,20 @@ from comlad.wire import readable_bytes
 from comlad_lab.output.figures import ROUND_PARTS
 from comlad_lab.output.labels import latex_text
 from comlad_lab.output.tables import Table
-from comlad_lab.output.traffic import (
-    TUNNEL_MARK,
-    TUNNELED_LAYERS,
-    explain_figure_marks,
-    explain_tunnel_mark,
-    figure_marks,
-    format_range,
-)
+from comlad_lab.output.traffic import explain_figure_marks, figure_marks, format_range
 from comlad_lab.study._cells import ROUND_BYTES, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
 from comlad_lab.study._file import Study, Tables, leaves
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._marks import MISSING_REPLIES, describe_failures, explain_marks, marks_of
+from comlad_lab.study._marks import (
+    MISSING_REPLIES,
+    TUNNELED,
+    describe_failures,
+    explain_marks,
+    explain_tunnel,
+    marks_of,
+    with_marks,
+)
 from comlad_lab.study._run_result import SAVINGS, RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_server.ledger import LAYERS, Figure, Figures
@@ -56,9 +57,18 @@ FLAWED_CLAIM = "uses failed or marked runs"
 
 
 def study_table(
-    cells: Cells, emphasize: Callable[[str], str] = str, escape: Callable[[str], str] = str
+    cells: Cells,
+    emphasize: Callable[[str], str] = str,
+    escape: Callable[[str], str] = str,
+    tied: str = "{} (tied)",
 ) -> Table:
-    """Format the cells as a table. `escape` converts each text, and `emphasize` marks the best."""
+    """Format the cells as a table.
+
+    Args:
+        emphasize: Marks the text of a best cell.
+        escape: Converts each text.
+        tied: The template of a cell that is not significantly worse than the best one.
+    """
     if cells.across:
         headings = list(cells.columns)
     else:
@@ -69,16 +79,12 @@ def study_table(
 
     def cell_text(column: str, cell: Cell) -> str:
         text = escape(cell.shortfall or formats[column](cell.mean, cells.error(cell)))
-        suffix = ""
+        if cell.is_best:
+            text = emphasize(text)
         if cell.is_within_noise:
-            suffix += " †"
-        if cell.is_tunneled:
-            suffix += f" {TUNNEL_MARK}"
-        if cell.marks:
-            suffix += f" {cell.marks}"
-        if cell.worst:
-            suffix += f" ({cell.worst})"
-        return (emphasize(text) if cell.is_best else text) + escape(suffix)
+            text = tied.format(text)
+        text = with_marks(text, cell.marks)
+        return f"{text} ({escape(cell.worst)})" if cell.worst else text
 
     rows = []
     for labels, row in cells.table.items():
@@ -165,26 +171,24 @@ def _described_settings(tables: Tables) -> dict[str, Any]:
     return settings
 
 
-def caption(cells: Cells, mark: str = "Bold") -> str:
-    """Return the caption of a table. `mark` says how the best cells look, such as "Bold" or "*"."""
+def caption(cells: Cells, *, has_bold: bool = True) -> str:
+    """Return the caption of a table, whose best cells are bold unless a word marks them."""
     text = measured(cells)
     is_comparison = len(cells.table) > 1
-    if is_comparison:
-        text += f" {mark}: best in its column."
+    if is_comparison and has_bold:
+        text += " Bold: best in its column."
     if is_comparison and len(cells.results.study.seeds) >= TESTED_SEEDS:
-        text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
+        text += " Tied: not significantly different from the best (paired t-test, p ≥ 0.05)."
     if is_comparison and any(map(cells.is_measured_time, cells.columns)):
         text += " A measured time is marked only if it wins significantly over several seeds."
     text = " ".join([text, *cell_notes(cells)])
 
     if cells.options.target == "common":
-        text += " The target is the best value that every run reaches in some round."
+        text += " The target is the worst final value of the runs that have improved."
     text += _byte_definitions(cells)
-    if setup := _setup_caption(cells):
+    if setup := _traffic_caption(cells) + _setup_caption(cells):
         text += setup + _upload_caption(cells.results)
     text += _payload_caveats(cells)
-    if any(cell.is_tunneled for row in cells.table.values() for cell in row.values()):
-        text += f" {explain_tunnel_mark(cells.results.tunneled_hosts)}."
     if "seconds" in cells.values and cells.results.seconds_name != "seconds":
         text += " Seconds are simulated."
 
@@ -199,6 +203,8 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
 def cell_notes(cells: Cells) -> list[str]:
     """The sentences that explain the marks and the dashes in a table or in its figure."""
     notes = explain_marks(cells.marks)
+    if TUNNELED in cells.marks:
+        notes.append(explain_tunnel(cells.results.tunneled_hosts))
     all_cells = [cell for row in cells.table.values() for cell in row.values()]
     if any(math.isnan(cell.mean) and not cell.shortfall for cell in all_cells):
         notes.append("–: no value." if cells.target is None else "–: not reached.")
@@ -219,6 +225,17 @@ def _byte_definitions(cells: Cells) -> str:
     if "two_way_saving" in cells.values:
         text += " Two-way saving: compared with uncompressed float32 in both directions."
     return text
+
+
+def _traffic_caption(cells: Cells) -> str:
+    """Say which bytes a table counts if it compares runs by their traffic."""
+    runs = cells.results.finished
+    if cells.at != "traffic" or not runs:
+        return ""
+    text = f" The traffic is that of the {runs[0].layer} layer, and"
+    if all(run.setup("tcp") > 0 for run in runs):
+        return f"{text} includes the setup, such as the dataset and the first model."
+    return f"{text} omits the setup of joins and datasets, which was not measured."
 
 
 def _setup_caption(cells: Cells) -> str:
@@ -275,7 +292,7 @@ def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Tab
         for label, score in choice.scores.items():
             runs = choices.runs_of(method, label)
             text = describe_failures(runs) or number_format(score)
-            texts[label] = f"{text} {marks_of(runs)}".strip()
+            texts[label] = with_marks(text, marks_of(runs))
         texts[choice.label] = emphasize(texts[choice.label])
         chosen = f"{choice.label} (end of the grid)" if choice.is_at_end else choice.label
         if not math.isfinite(choice.scores[choice.label]):
@@ -350,7 +367,7 @@ def _lengths(cells: Cells) -> str:
 
 
 def _cost_of_target(cells: Cells, target: float) -> str:
-    """A phrase such as "Rounds until the accuracy reaches 0.9"."""
+    """A phrase such as "Rounds until the accuracy reaches and keeps 0.9"."""
     units = {
         "rounds": "Rounds",
         "bytes": "Uplink bytes",
@@ -363,7 +380,7 @@ def _cost_of_target(cells: Cells, target: float) -> str:
     else:
         sign = "−" if target < 0 else "+"
         goal = f'the final value of "{baseline}" {sign} {abs(target):.6g}'
-    return f"{units[cells.at]} until the {value_name(cells.values[0])} reaches {goal}"
+    return f"{units[cells.at]} until the {value_name(cells.values[0])} reaches and keeps {goal}"
 
 
 def _describe_value(value: str) -> str:
@@ -422,11 +439,16 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
         if not finished:
             rows.append([*labels, failures, *["–"] * len(headings)])
             continue
-        mark = f" {MISSING_REPLIES}" if any(run.absences for run in finished) else ""
-        rows.append([*labels, f"up{mark}", *_traffic_cells(finished, "up", layers)])
-        rows.append([*no_labels, f"down{mark}", *_traffic_cells(finished, "down", layers)])
-        if failures:
-            rows.append([*no_labels, failures, *[""] * len(headings)])
+        rows.append([*labels, "up", *_traffic_cells(finished, "up", layers)])
+        rows.append([*no_labels, "down", *_traffic_cells(finished, "down", layers)])
+
+        remarks = [failures] if failures else []
+        if any(run.absences for run in finished):
+            remarks.append(MISSING_REPLIES)
+        if any(run.tunneled_hosts for run in finished):
+            remarks.append(TUNNELED)
+        if remarks:
+            rows.append([*no_labels, ", ".join(remarks), *[""] * len(headings)])
 
     axes = list(results.study.axes)
     text = "Bytes per round and device: the median of the devices, without configured attackers."
@@ -438,15 +460,14 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
     for note in explain_figure_marks(cell for row in rows for cell in row[len(axes) :]):
         text += f" {note}."
     if results.tunneled_hosts:
-        text += f" {explain_tunnel_mark(results.tunneled_hosts)}."
+        text += f" {explain_tunnel(results.tunneled_hosts)}"
     if any(run.absences for run in results.finished):
-        text = " ".join([text, *explain_marks(MISSING_REPLIES)])
+        text = " ".join([text, *explain_marks([MISSING_REPLIES])])
     return Table([*axes, "", *headings], rows, text_columns=len(axes) + 1), text
 
 
 def _traffic_cells(runs: Sequence[RunResult], direction: str, layers: Sequence[str]) -> list[str]:
     """The numbers in one row of `traffic_table`. A median is averaged over the seeds."""
-    tunnel_mark = f" {TUNNEL_MARK}" if any(run.tunneled_hosts for run in runs) else ""
 
     def figures_in(tables: Sequence[Figures], layer: str) -> list[Figure]:
         is_complete = all(layer in table.get(direction, ()) for table in tables)
@@ -456,8 +477,7 @@ def _traffic_cells(runs: Sequence[RunResult], direction: str, layers: Sequence[s
         figures = figures_in(tables, layer)
         if not figures:
             return "–"
-        text = figure_marks(*figures) + formatted(fmean(figure.median for figure in figures))
-        return text + tunnel_mark if layer in TUNNELED_LAYERS else text
+        return figure_marks(*figures) + formatted(fmean(figure.median for figure in figures))
 
     per_round = [run.round_bytes for run in runs]
     cells = [cell(per_round, layer, _format_round_bytes) for layer in layers]

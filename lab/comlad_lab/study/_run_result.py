@@ -33,6 +33,7 @@ from comlad.system.files import write_file
 from comlad_lab.output.text import member_count
 from comlad_lab.study._absences import describe_absences
 from comlad_server.ledger import (
+    LAYERS,
     Bytes,
     Figure,
     Figures,
@@ -269,15 +270,33 @@ class RunResult:
         """The median device's one-time bytes in both directions; NaN if they are unknown."""
         return _median(self.setup_bytes, "up", layer) + _median(self.setup_bytes, "down", layer)
 
+    @property
+    def layer(self) -> str:
+        """The outermost protocol layer that was measured, which is that of `traffic`."""
+        return max(self.round_bytes.get("up", ()), key=LAYERS.index, default="message")
+
     def axis(self, name: str) -> Sequence[float]:
-        """The "rounds", uplink "bytes", two-way "traffic" or "seconds" at each evaluation."""
+        """The "rounds", uplink "bytes", "traffic" or "seconds" at each evaluation.
+
+        The traffic covers all devices and both directions, and includes the whole setup.
+        """
         axes: dict[str, Sequence[float]] = {
             "rounds": self.rounds,
             "bytes": self.uplink,
-            "traffic": self.traffic,
+            "traffic": [count + self._setup_outside_rounds for count in self.traffic],
             "seconds": self.seconds,
         }
         return axes[name]
+
+    @property
+    def _setup_outside_rounds(self) -> float:
+        """The setup bytes of all devices that `traffic` lacks; 0 if they were not measured."""
+        tcp = self.setup("tcp")
+        if not tcp > 0:
+            return 0.0
+        # `traffic` has the setup's messages, such as the first model, with their packet headers.
+        headers_factor = self.setup(self.layer) / tcp
+        return self.members * (tcp - self.setup("message")) * headers_factor
 
     def value(self, metric: str, axis: str = "rounds", limit: float = math.inf) -> float:
         """Return a metric at the end of the run, or interpolated at an earlier point.
@@ -301,7 +320,9 @@ class RunResult:
         return float(np.interp(limit, self.axis(axis), values))
 
     def reached(self, metric: str, target: float, axis: str, largest: bool) -> float:
-        """The rounds, bytes or seconds until a metric reaches a target; NaN if it never does.
+        """The rounds, bytes or seconds until a metric reaches a target for the rest of the run.
+
+        A passing peak does not count, so the result is NaN if the run ends short of the target.
 
         Args:
             metric: The name of the metric.
@@ -309,11 +330,16 @@ class RunResult:
             axis: The unit of the result; see the method `axis`.
             largest: Whether the metric must rise to the target, rather than fall to it.
         """
-        for value, cost in zip(self.metrics.get(metric, ()), self.axis(axis), strict=False):
+        points = list(zip(self.metrics.get(metric, ()), self.axis(axis), strict=False))
+        earliest = math.nan
+        for value, cost in reversed(points):
+            if math.isnan(value):  # the metric was not measured in this round
+                continue
             is_reached = value >= target if largest else value <= target
-            if is_reached:
-                return cost
-        return math.nan
+            if not is_reached:
+                break
+            earliest = cost
+        return earliest
 
     def until(self, rounds: float) -> "RunResult":
         """The curves up to a number of rounds. The other fields still describe the whole run."""

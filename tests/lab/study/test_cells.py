@@ -97,7 +97,7 @@ def test_joins_the_docstrings_of_functions_into_one_caption(tmp_path: Path) -> N
 def test_explains_a_target_that_it_chose(target: str, is_explained: bool, tmp_path: Path) -> None:
     cells = cells_of(tmp_path, f"target = {target}", [1, 2, 3, 4])
 
-    assert ("best value that every run reaches" in caption(cells)) == is_explained
+    assert ("worst final value" in caption(cells)) == is_explained
 
 
 def test_the_largest_accuracy_and_the_smallest_loss_are_the_best(tmp_path: Path) -> None:
@@ -197,16 +197,30 @@ class TestComparison:
         assert (first, math.isnan(second)) == (300, True)  # 3 rounds of 100 bytes
 
 
+@pytest.mark.parametrize(
+    ("accuracy", "rounds"),
+    [
+        ([0.1, 0.9, 0.5, 0.8, 0.9], 3),  # the peak in round 1 has passed
+        ([0.1, 0.9, 0.9, 0.9, 0.7], math.nan),
+        ([0.1, 0.8, math.nan, 0.9, math.nan], 1),  # site metrics may have gaps
+    ],
+)
+def test_a_target_is_reached_once_a_run_keeps_it(accuracy: list[float], rounds: float) -> None:
+    reached = result(accuracy=accuracy).reached("accuracy", 0.8, "rounds", largest=True)
+
+    assert reached == pytest.approx(rounds, nan_ok=True)
+
+
 class TestCommonTarget:
-    def test_is_the_best_value_that_all_reach(self, tmp_path: Path) -> None:
+    def test_is_the_largest_final_loss(self, tmp_path: Path) -> None:
         runs = {"mean": result(loss=[9, 5, 3, 1]), "median": result(loss=[9, 7, 4])}
 
         assert rules(tmp_path, 'target = "common"', **runs).target == 4
 
-    def test_is_the_smallest_of_the_largest_accuracies(self, tmp_path: Path) -> None:
+    def test_is_the_smallest_final_accuracy_and_no_passing_peak(self, tmp_path: Path) -> None:
         runs = {"mean": result(accuracy=[0.1, 0.9]), "median": result(accuracy=[0.1, 0.8, 0.7])}
 
-        assert rules(tmp_path, 'target = "common"', **runs).target == 0.8
+        assert rules(tmp_path, 'target = "common"', **runs).target == 0.7
 
     def test_ignores_runs_that_never_improve(self, tmp_path: Path) -> None:
         runs = {"mean": result(loss=[9, 5, 3]), "median": result(loss=[9, 10, 12])}

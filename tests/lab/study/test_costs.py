@@ -71,6 +71,25 @@ def test_a_table_of_savings_states_the_setup_bytes(
     assert text in caption(cells_of(results_with(tmp_path, value, has_setup=has_setup)))
 
 
+@pytest.mark.parametrize(
+    ("has_setup", "totals", "text"),
+    [
+        # Two rounds of all devices take 16,400 B and 1,200 B. Ten setups take about 700,000 B.
+        (True, [721_400, 701_200], "includes the setup"),
+        (False, [16_400, 1200], "omits the setup"),
+    ],
+)
+def test_the_traffic_until_a_target_includes_the_setup(
+    tmp_path: Path, has_setup: bool, totals: list[int], text: str
+) -> None:
+    table = '"loss"\ntarget = 1.0\nat = "traffic"'
+
+    cells = cells_of(results_with(tmp_path, table, has_setup=has_setup))
+
+    assert [row["loss"].mean for row in cells.table.values()] == totals
+    assert f"tcp layer, and {text}" in caption(cells)
+
+
 def test_the_traffic_table_has_the_setup_bytes(tmp_path: Path) -> None:
     table, _ = traffic_table(results_with(tmp_path, '"loss"'))
 

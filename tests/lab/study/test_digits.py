@@ -79,4 +79,4 @@ def test_are_ascii_in_latex(tmp_path: Path) -> None:
     latex = to_latex(cells_of(tmp_path, "", "loss", [1, 2, 3, 4, 6], [5, 4, 3, 2, 1]))
 
     # The first row has a sample variance of 3.7, so its standard error is √(3.7 / 5).
-    assert r"$\gamma$ = 0 & 3.20 $\pm$ 0.86 $^\dagger$ \\" in latex
+    assert r"$\gamma$ = 0 & 3.20 $\pm$ 0.86 (tied) \\" in latex

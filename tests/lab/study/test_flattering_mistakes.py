@@ -91,7 +91,7 @@ def test_an_attack_that_sends_honest_updates_marks_its_cell(tmp_path: Path) -> N
 
     latex = StudyReport(made_up(study_of(tmp_path), lambda seed: idle)).latex()
 
-    assert latex.count(r"$\|$") == 2  # in the cell and in the note
+    assert latex.lower().count("attack idle") == 2  # in the cell and in the note
 
 
 @pytest.mark.parametrize(
@@ -120,14 +120,14 @@ def test_an_attack_without_attackers_must_be_a_control(
 @pytest.mark.parametrize(
     ("schedule", "table", "marks"),
     [
-        ({"first": 2}, {}, "‖"),  # the table shows the model after the rounds 0 and 1
-        ({"rounds": [2, 3]}, {"at": "bytes"}, "‖"),
-        ({"first": 1}, {}, ""),
-        ({"first": 2}, {"last": 0.2}, ""),
+        ({"first": 2}, {}, ["attack idle"]),  # the table shows the model after the rounds 0 and 1
+        ({"rounds": [2, 3]}, {"at": "bytes"}, ["attack idle"]),
+        ({"first": 1}, {}, []),
+        ({"first": 2}, {"last": 0.2}, []),
     ],
 )
 def test_a_cell_from_before_the_attack_is_marked(
-    schedule: dict[str, Any], table: dict[str, Any], marks: str, tmp_path: Path
+    schedule: dict[str, Any], table: dict[str, Any], marks: list[str], tmp_path: Path
 ) -> None:
     labels = {"short": {"rounds": 2}, "sleeper": {"attack": {"schedule": schedule}}}
     study = read_study(
@@ -137,7 +137,7 @@ def test_a_cell_from_before_the_attack_is_marked(
     results = complete_study(study, tmp_path, RunOptions(jobs=1, hidden=True))
 
     cells = Cells(results, study.tables[0])
-    assert [row["loss"].marks for row in cells.table.values()] == ["", marks]
+    assert [row["loss"].marks for row in cells.table.values()] == [[], marks]
 
 
 def test_a_mean_over_the_last_rounds_names_unequal_lengths(tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_a_mean_over_the_last_rounds_names_unequal_lengths(tmp_path: Path) -> No
 
     cells = Cells(made_up(study, lambda label, seed: runs[label]), study.tables[0])
 
-    assert "each run's own 2 to 4 rounds" in caption(cells, "*")
+    assert "each run's own 2 to 4 rounds" in caption(cells)
 
 
 @pytest.mark.parametrize(("seeds", "is_biased"), [([0, 5], True), ([5], False), (1, False)])
@@ -203,7 +203,7 @@ def test_compared_directories_keep_their_warnings(
     compare_runs([tmp_path / "a"], tmp_path / "out")
 
     assert "attack-schedule-empty" in codes(caplog)
-    assert "‖" in (tmp_path / "out" / "table.md").read_text("utf-8")
+    assert "(attack idle)" in (tmp_path / "out" / "table.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("second_factor", [1, 0.5])

@@ -99,9 +99,9 @@ def test_a_gap_in_a_metric_is_not_the_best_value(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("run", "mark", "meaning"),
     [
-        (UNHARMED, "§", "did not all arrive"),
-        (replace(HEALTHY, skipped=2), "¶", "most rounds were skipped"),
-        (replace(HEALTHY, absences="device 3"), "◊", "replies of honest devices are missing"),
+        (UNHARMED, "(attack lost)", "did not all arrive"),
+        (replace(HEALTHY, skipped=2), "(rounds skipped)", "most rounds were skipped"),
+        (replace(HEALTHY, absences="device 3"), "(replies missing)", "have missed rounds"),
     ],
 )
 @pytest.mark.parametrize("table", ["", 'worst = "attack"'])
@@ -180,7 +180,7 @@ def test_every_figure_marks_a_lost_attack(
 
     texts = texts_in(report.figure(name, for_paper=for_paper))
 
-    assert texts.count("§") == 2  # the mark and its explanation
+    assert texts.count("(attack lost)") == 2  # the mark and its explanation
     assert "§: the attack's updates did not all arrive" in texts
 
 

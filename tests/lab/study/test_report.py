@@ -202,11 +202,12 @@ def test_prints_tables_and_claims(
     StudyReport(results).print(out)
 
     lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
-    assert any("* 0.755 ± 0.005" in line for line in lines)
+    assert any("best 0.755 ± 0.005" in line for line in lines)
     assert lines[lines.index("FAILS  No") + 1 :][:3] == [
         *("b: 2.000 ± 0.000 (0 of 2 seeds)", "Because.", "1 of 2 claims hold.")
     ]
-    assert lines[-1] == f"results in {out}"
+    assert lines[-1].startswith(f"results in {out}: ")
+    assert "curves.png" in lines[-1]
 
 
 def test_escapes_names_for_latex(tmp_path: Path) -> None:
@@ -341,13 +342,8 @@ def test_marks_only_the_tcp_bytes_of_tunneled_runs(tmp_path: Path) -> None:
     report = StudyReport(made_up(study_of(tmp_path, tables, engine="processes"), routed))
 
     lines = report.page().splitlines()
-    marked = [line.replace(" ", "") for line in lines if line.startswith("|") and "‡" in line]
-    # Each of the ten devices sends 5 bytes of payload, 10 of messages and 20 of TCP per round.
-    assert marked == [
-        "|tunnel|400±0B‡|",
-        "|tunnel|up|5.0|10.0|20.0‡||–|",
-        "||down|5.0|10.0|20.0‡||–|",
-    ]
-    assert report.page().count("‡ omits the overhead of the SSH tunnel to b.") == 2
+    marked = [line.replace(" ", "") for line in lines if "|" in line and "tunneled" in line]
+    assert marked == ["|tunnel|400±0B(tunneled)|", "||tunneled||||||"]
+    assert report.page().count("bytes omit the overhead of the SSH tunnel to b.") == 2
     assert "4 runs on a, b;" in report.page()
     assert [row["tunneled_hosts"] for row in report.run_rows()] == ["", "", "b", "b"]

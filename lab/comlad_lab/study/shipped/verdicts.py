@@ -99,6 +99,7 @@ class CheckedStatement(Claim):
     ) -> None:
         text = f"{statement} [{reading}]" if reading else str(statement)
         super().__init__(text, *comparisons)
+        self.summary = str(statement)
         self.statement = statement
         self.evidence = evidence
         self.reading = reading

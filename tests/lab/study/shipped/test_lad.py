@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from support.study_samples import made_up, result, study_of
 
-from comlad_lab.study import Claim, RunResult, read_study, study_file
+from comlad_lab.study import Claim, RunResult, StudyReport, read_study, study_file
 from comlad_lab.study._claims import judge
 from comlad_lab.study.shipped.lad import Reductions
 from comlad_lab.study.shipped.verdicts import PaperFinding, findings_of
@@ -173,3 +173,20 @@ def test_fails_if_the_reference_did_not_improve(tmp_path: Path, loss: float) -> 
 
     assert np.isnan(share.mean)
     assert not Claim("text", share).holds
+
+
+def test_the_terminal_shows_a_claim_once_for_both_readings(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def outcome(trimming: str, method: str, seed: int) -> RunResult:
+        is_worse = (trimming, method) == ("5 at each end", "LAD-CWTM, d = 10")
+        return reduced_by(55 if is_worse else FIGURE_4[method])
+
+    StudyReport(made_up(read_study(study_file("fig4")), outcome)).print(tmp_path)
+
+    # With d = 10 below d = 5, one of the figure's twelve claims fails, and only under one reading.
+    output = capsys.readouterr().out
+    assert output.count("LAD-CWTM beats CWTM\n") == 1
+    assert "FAILS  The gain of LAD-CWTM grows with d\n       [5 at each end] " in output
+    assert "[10 at each end]" not in output
+    assert "11 of 12 claims hold." in output
