@@ -120,8 +120,8 @@ def test_bandwidth_measures_again_and_marks_a_tunnel(installed: Bed, tmp_path: P
         tunneled = installed.laptop.comlad(*command)
 
     assert (direct.returncode, tunneled.returncode) == (0, 0), direct.stderr + tunneled.stderr
-    assert "‡" not in direct.stdout
-    assert "‡ omits the overhead of the SSH tunnel to host-b." in " ".join(tunneled.stdout.split())
+    assert "tunneled" not in direct.stdout
+    assert "omit the overhead of the SSH tunnel to host-b." in " ".join(tunneled.stdout.split())
 
 
 def test_a_study_varies_the_attack(installed: Bed, tmp_path: Path) -> None:

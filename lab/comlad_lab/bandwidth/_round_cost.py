@@ -29,6 +29,8 @@ class RoundCost(NamedTuple):
         sizes: The message bytes of one device.
         device_s: The processing time of a device.
         server_s: The processing time of the server.
+        sends_changes: Whether rounds send only the changes of the model or of its buffers. The
+            first download then counts as setup, as in the ledger.
         is_guess: Whether the times include a custom compressor, whose speed is unknown.
         saved_if_same_coordinates_s: The processing time that the shortest download saves.
     """
@@ -36,6 +38,7 @@ class RoundCost(NamedTuple):
     sizes: MessageSizes
     device_s: float
     server_s: float
+    sends_changes: bool = False
     is_guess: bool = False
     saved_if_same_coordinates_s: float = 0.0
 
@@ -48,13 +51,29 @@ class RoundCost(NamedTuple):
             optimizer=experiment.local.optimizer, has_script=experiment.uses_scripts
         )
         device = device_seconds(method, state)
+        downlink = method.downlink.settings
+        has_buffers = len(method.initial_buffers) > 0
         return cls(
             sizes=expected_message_sizes(method, federation.changing_buffers),
             device_s=device.total,
             server_s=server_seconds(method),
+            sends_changes=downlink.delta or downlink.bits is not None or has_buffers,
             is_guess=not has_measured_cost(method.compressor),
             saved_if_same_coordinates_s=seconds_saved_by_same_coordinates(method),
         )
+
+    @property
+    def round_bytes(self) -> int:
+        return self.sizes.up + self.sizes.down
+
+    @property
+    def setup_bytes(self) -> int:
+        return self.sizes.final + (self.sizes.first if self.sends_changes else 0)
+
+    def total_bytes(self, rounds: int) -> int:
+        """A device's bytes in a whole run, from the first download to the final model."""
+        sizes = self.sizes
+        return sizes.first + rounds * sizes.up + (rounds - 1) * sizes.down + sizes.final
 
     @property
     def processing_s(self) -> float:

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
-from textwrap import fill
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,9 +20,10 @@ from comlad.experiment.network import Network
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth._estimated_times import TransferTimes
 from comlad_lab.bandwidth._round_cost import RoundCost
+from comlad_lab.bandwidth._text import fewer_bytes, paragraph, readable_time, time_headings
 from comlad_lab.bandwidth.expected_sizes import usually_changing_buffers
 from comlad_lab.bandwidth.links import network_table
-from comlad_lab.bandwidth.traffic import RANGE_NOTE, Federation, readable_download, readable_range
+from comlad_lab.bandwidth.traffic import RANGE_NOTE, Federation
 from comlad_lab.engines.processing import REFERENCE_MACHINE
 from comlad_lab.output.tables import Table
 from comlad_lab.subcommands import ESTIMATED_DEVICES
@@ -35,20 +35,18 @@ _MAX_DEVICES = 100_000
 _COUNT = re.compile(r"([0-9][0-9_]{0,30}(?:\.[0-9]{1,30})?(?:e\+?[0-9]{1,3})?)([kmbt]?)")
 _FACTORS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
 _MODEL_SUFFIXES = (".safetensors", ".json")
-_TIME_UNITS = {"s": 1, "min": 60, "h": 3600, "days": 86_400}
-_RATE_UNITS = {"kbit/s": 10**3, "Mbit/s": 10**6, "Gbit/s": 10**9}
 _UNCOMPRESSED_PRESET = "fedavg"
-_WIDTH = 100
+# The conclusion compares runs of this length, to show the weight of the setup.
+_COMPARED_ROUNDS = 100
 
 _ESTIMATE_NOTE = (
-    "This is an estimate, and it ignores convergence: a preset that sends fewer bytes per round "
-    "may need more rounds. Bytes are those of the message layer, if training changes every "
-    "parameter. Times exclude training and packet loss."
+    "This estimate ignores quality: a method that sends less may need more rounds. The setup is "
+    "the final model, and the first one if rounds send only changes. Times exclude training."
 )
 _PROCESSING_NOTE = (
     f"Processing is compressing, saving state, decoding and averaging on {REFERENCE_MACHINE}; "
-    "robust aggregators take longer. Fewer bits gain little once processing exceeds the transfer. "
-    "Both rates assume symmetric links and an unlimited server; otherwise, read the speedup."
+    "robust aggregators take longer. The two rates in bit/s assume symmetric links and an "
+    "unlimited server. Training is assumed to change every parameter, and no packet is lost."
 )
 _EXPERIMENTS_NOTE = (
     "The given model replaces each experiment's model, and --link replaces its [network]. Every "
@@ -71,6 +69,7 @@ class Seconds(NamedTuple):
     round_if_same_coordinates: float
     first: float
     final: float
+    setup: float
 
     @classmethod
     def of(cls, cost: RoundCost, times: TransferTimes) -> "Seconds":
@@ -79,12 +78,15 @@ class Seconds(NamedTuple):
         shortest_transfer_s = times.round(sizes.down_if_same_coordinates, sizes.up)
         shortest_processing_s = cost.processing_s - cost.saved_if_same_coordinates_s
         offer_and_request_s = times.round(down_bytes=0, up_bytes=0)
+        first_s = times.download(sizes.first, is_new_connection=True)
+        final_s = offer_and_request_s + times.download(sizes.final)
         return cls(
             transfer=transfer_s,
             round=transfer_s + cost.processing_s,
             round_if_same_coordinates=shortest_transfer_s + shortest_processing_s,
-            first=times.download(sizes.first, is_new_connection=True),
-            final=offer_and_request_s + times.download(sizes.final),
+            first=first_s,
+            final=final_s,
+            setup=first_s + final_s if cost.sends_changes else final_s,
         )
 
 
@@ -96,7 +98,7 @@ def estimate_bandwidth(
     files: Sequence[Path] = (),
     as_json: bool = False,
 ) -> str:
-    """Return the report of an estimate.
+    """Return the table and the conclusion of an estimate, or all its figures as JSON.
 
     Args:
         model: A number of float32 parameters, such as "1e9" or "7B", or the path of a model. A
@@ -204,6 +206,7 @@ class _Report:
             break_even = cost.break_even_rate(self.uncompressed)
             methods[method] = {
                 "bytes": sizes._asdict(),
+                "setup_bytes": cost.setup_bytes,
                 "server_bytes": {name: devices * size for name, size in sizes._asdict().items()},
                 "seconds": {
                     link: Seconds.of(cost, times)._asdict() for link, times in self.times.items()
@@ -214,7 +217,7 @@ class _Report:
                 "break_even_bits_per_s": None if break_even == math.inf else break_even,
             }
         return {
-            "note": f"{_ESTIMATE_NOTE} {_PROCESSING_NOTE}",
+            "note": " ".join(self._assumptions()),
             "parameters": total_size(layout.parameters),
             "buffers": total_size(layout.buffers),
             "changing_buffers": self.federation.changing_buffers,
@@ -225,11 +228,14 @@ class _Report:
         }
 
     def to_text(self) -> str:
-        notes = [fill(f"- {note}", _WIDTH, subsequent_indent="  ") for note in self._notes()]
-        tables = [self._bytes_table(), self._processing_table()]
-        tables += [self._time_table(link) for link in self.times]
-        texts = [table.to_text() for table in tables]
-        return "\n\n".join([self._title(), "\n".join(notes), *texts])
+        notes = [_ESTIMATE_NOTE]
+        if any(cost.sizes.is_range for cost in self.costs.values()):
+            notes.append("≤ is smaller if the devices send the same coordinates.")
+        notes.append("--json lists all figures and assumptions.")
+
+        title = paragraph([self._title()])
+        conclusion = paragraph([self._conclusion()])
+        return "\n\n".join([title, self._table().to_text(), paragraph(notes), conclusion])
 
     def _title(self) -> str:
         layout = self.federation.layout
@@ -237,49 +243,55 @@ class _Report:
         if buffers := total_size(layout.buffers):
             model += f", {buffers:,} buffer values"
         devices = self.federation.devices
-        return f"Estimate for {model} and {devices:,} device{'s' if devices > 1 else ''}"
+        place = f" on {next(iter(self.times))}" if len(self.times) == 1 else ""
+        return (
+            f"Estimate for {model} and {devices:,} device{'s' if devices > 1 else ''}{place}, in "
+            "message bytes per device"
+        )
 
-    def _bytes_table(self) -> Table:
-        devices = self.federation.devices
+    def _table(self) -> Table:
+        has_one_link = len(self.times) == 1
         rows = []
         for method, cost in self.costs.items():
             sizes = cost.sizes
-            per_round = [readable_bytes(sizes.up), readable_download(sizes)]
-            once = [readable_bytes(sizes.first), readable_bytes(sizes.final)]
-            server = [readable_bytes(devices * sizes.up), readable_download(sizes, copies=devices)]
-            rows.append([method, *per_round, *once, *server])
+            bound = "≤" if sizes.is_range else ""
+            seconds = [Seconds.of(cost, times) for times in self.times.values()]
+            row = [self._label(method), readable_bytes(sizes.up)]
+            row += [bound + readable_bytes(sizes.down), readable_bytes(cost.setup_bytes)]
+            row += [bound + readable_time(each.round) for each in seconds]
+            if has_one_link:
+                row.append(readable_time(seconds[0].setup))
+            rows.append(row)
 
-        per_device = ["up\nper round", "down\nper round", "first\ndownload", "final\ndownload"]
-        in_total = ["server in\nper round", "server out\nper round"]
-        return Table(["Bytes per device", *per_device, *in_total], rows)
+        headings = ["method", "up per\nround", "down per\nround", "setup\nonce"]
+        if has_one_link:
+            return Table([*headings, "time per\nround", "time for\nsetup"], rows)
+        return Table([*headings, *time_headings("round", list(self.times))], rows)
 
-    def _processing_table(self) -> Table:
-        rows = []
-        for method, cost in self.costs.items():
-            times = [_readable_time(cost.device_s), _readable_time(cost.server_s)]
-            pays = _readable_break_even(cost.break_even_rate(self.uncompressed))
-            gains_little = f"above {_readable_rate(cost.processing_bound_rate)}"
-            rows.append([method, *times, pays, gains_little])
+    def _label(self, method: str) -> str:
+        """A preset's name, or an experiment file without its folder if that is unambiguous."""
+        stems = [Path(each).stem for each in self.costs]
+        return Path(method).stem if len(set(stems)) == len(stems) else method
 
-        rates = ["compression pays", "fewer bits gain little"]
-        return Table(["Processing per round", "device", "server", *rates], rows)
+    def _conclusion(self) -> str:
+        """Compare the method that is fastest on the first link with uncompressed training."""
+        link, times = next(iter(self.times.items()))
+        seconds = {method: Seconds.of(cost, times).round for method, cost in self.costs.items()}
+        fastest = min(seconds, key=lambda method: seconds[method])
+        cost = self.costs[fastest]
+        baseline = self.uncompressed
 
-    def _time_table(self, link: str) -> Table:
-        uncompressed = Seconds.of(self.uncompressed, self.times[link])
-        rows = []
-        for method, cost in self.costs.items():
-            seconds = Seconds.of(cost, self.times[link])
-            shortest = _readable_time(seconds.round_if_same_coordinates)
-            per_round = readable_range(shortest, _readable_time(seconds.round))
-            once = [_readable_time(seconds.first), _readable_time(seconds.final)]
-            speedup = uncompressed.round / seconds.round
-            rows.append([method, *once, per_round, f"{speedup:,.1f}×"])
+        per_round = fewer_bytes(baseline.round_bytes / cost.round_bytes)
+        in_total = baseline.total_bytes(_COMPARED_ROUNDS) / cost.total_bytes(_COMPARED_ROUNDS)
+        baseline_s = Seconds.of(baseline, times).round
+        return (
+            f"On {link}, a round is shortest with {self._label(fastest)}: compared with "
+            f"uncompressed {_UNCOMPRESSED_PRESET}, it takes {readable_time(seconds[fastest])} "
+            f"instead of {readable_time(baseline_s)} and needs {per_round}, or "
+            f"{fewer_bytes(in_total)} for {_COMPARED_ROUNDS} rounds including the setup."
+        )
 
-        downloads = ["first download", "final download"]
-        rounds = ["round", f"speedup over {_UNCOMPRESSED_PRESET}"]
-        return Table([f"Time on {link}", *downloads, *rounds], rows)
-
-    def _notes(self) -> Iterator[str]:
+    def _assumptions(self) -> Iterator[str]:
         yield _ESTIMATE_NOTE
         yield _PROCESSING_NOTE
         if any(cost.is_guess for cost in self.costs.values()):
@@ -288,7 +300,7 @@ class _Report:
         if self.has_experiments:
             yield _EXPERIMENTS_NOTE
         if any(cost.sizes.is_range for cost in self.costs.values()):
-            yield f"{RANGE_NOTE} The other columns use the upper end."
+            yield f"{RANGE_NOTE} All other figures use the upper end."
         if any(times.has_trace for times in self.times.values()):
             yield "A trace counts with its mean rate, so a short transfer may take much longer."
 
@@ -316,28 +328,3 @@ def _buffers_note(layout: Layout, changing: int) -> str:
         f"{note} The other {constant:,} values are assumed to be constant; otherwise they add up "
         f"to {size} per round in each direction. comlad check measures a script's changes."
     )
-
-
-def _readable_break_even(bits_per_s: float) -> str:
-    if bits_per_s == 0:
-        return "saves no bytes"
-    if bits_per_s == math.inf:
-        return "on any link"
-    return f"below {_readable_rate(bits_per_s)}"
-
-
-def _readable_rate(bits_per_s: float) -> str:
-    """Format a link's rate with two significant digits."""
-    rounded = float(f"{bits_per_s:.2g}")
-    fitting_units = [unit for unit, size in _RATE_UNITS.items() if rounded >= size]
-    unit = fitting_units[-1] if fitting_units else "kbit/s"
-    return f"{rounded / _RATE_UNITS[unit]:,g} {unit}"
-
-
-def _readable_time(seconds: float) -> str:
-    """Format a duration with three digits, in the largest unit of which it has at least two."""
-    fitting_units = [unit for unit, size in _TIME_UNITS.items() if seconds >= 2 * size]
-    unit = fitting_units[-1] if fitting_units else "s"
-    value = seconds / _TIME_UNITS[unit]
-    decimals = 2 - math.floor(math.log10(max(value, 0.1)))
-    return f"{value:,.{max(decimals, 0)}f} {unit}"

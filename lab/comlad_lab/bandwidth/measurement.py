@@ -1,6 +1,5 @@
 """`comlad bandwidth`: run time-to-accuracy.toml, optionally with custom experiments and links."""
 
-import logging
 import math
 import sys
 from collections.abc import Sequence
@@ -10,11 +9,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from comlad.config import Override, error_context, require
-from comlad.errors import ConfigError, Notice, log_notice
+from comlad.errors import ConfigError
 from comlad.experiment import Experiment, describe_overridden, read_experiment, read_experiment_file
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad_deploy.local import check_can_run
+from comlad_lab.bandwidth._comparison import Goal, print_comparison
 from comlad_lab.bandwidth.links import network_table, require_distinct_links
 from comlad_lab.engines.run import with_local_data
 from comlad_lab.study import (
@@ -24,6 +24,7 @@ from comlad_lab.study import (
     RunOptions,
     ScriptModels,
     Study,
+    StudyReport,
     StudyResults,
     TableOptions,
     complete_study,
@@ -31,8 +32,6 @@ from comlad_lab.study import (
     study_file,
 )
 from comlad_server.setup import check_device_data, check_weights, prepare, with_remote_data
-
-logger = logging.getLogger(__name__)
 
 # The metrics that the tables of bandwidth.toml name.
 _USUAL_METRICS = ("loss", "accuracy")
@@ -44,7 +43,7 @@ _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
 
 
 def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
-    """Run the study that `bandwidth_study` builds from the options, and print its report."""
+    """Run the study that `bandwidth_study` builds from the options, and print its answer."""
     study = bandwidth_study(**options)
     if options["files"]:
         with TemporaryDirectory(prefix="comlad-") as scratch:
@@ -55,14 +54,26 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
     run_options = RunOptions(hidden=as_json, use_cache=not study.hosts)
     # The tables are chosen after the runs, because only a run shows what a script reports.
     results = complete_study(replace(study, tables=()), out, run_options)
+    goal = _choose_goal(results, study.tables[0])
     tables = study.tables
-    if results.finished:
-        choose_tables = _byte_tables if options["loopback"] else _target_tables
-        tables = choose_tables(tables, results)
+    if options["loopback"]:
+        tables = _byte_tables(tables, results, goal)
+    elif goal.target is None:
+        tables = (_TOTALS,)
+    else:
+        tables = tuple(replace(table, value=goal.metric, best=goal.best) for table in tables)
+
+    if len(study.axes["method"]) == 1 and study.tables[0].target == "common":
+        goal = Goal(goal.metric, goal.best)  # its own final value is no target worth showing
+
+    def show(report: StudyReport) -> None:
+        print_comparison(results, goal)
+        report.print_caveats()
+        print(f"Full report: {out / study.name}.md")
 
     results = replace(results, study=replace(study, tables=tables))
     results.log_warnings(out)
-    report_results(results, out, as_json=as_json, command="comlad bandwidth", traffic_first=True)
+    report_results(results, out, as_json=as_json, command="comlad bandwidth", show=show)
 
 
 def bandwidth_study(
@@ -88,7 +99,7 @@ def bandwidth_study(
         loopback: Whether to compare only bytes, without emulated links.
         accuracy: The accuracy to reach, in (0, 1].
         target: The loss to reach. Without either goal, custom experiments are compared at the
-            best value that all of them reach.
+            worst of their final values.
         rounds: The number of rounds per method (default: as in the experiments).
         seed: The seed of all methods (default: as in the experiments).
 
@@ -96,7 +107,7 @@ def bandwidth_study(
         ConfigError: The options conflict, or the experiments differ in their seed or network.
     """
     require_distinct_links(links)
-    metric, goal = _goal(accuracy, loss=target)
+    metric, goal = _requested_goal(accuracy, loss=target)
     has_goal = goal is not None
     if loopback and (links or has_goal):
         message = "--loopback only compares bytes; it cannot be combined with links or a target"
@@ -205,103 +216,45 @@ def _check_method(
             raise ConfigError(message, key="--accuracy", code="conflict")
 
 
-def _byte_tables(tables: Sequence[TableOptions], results: StudyResults) -> tuple[TableOptions, ...]:
-    """Replace the loss and the accuracy in the tables of --loopback with the runs' own metrics."""
-    metrics = []
-    for usual in _USUAL_METRICS:
-        metrics += [name for name in (usual, SITE_PREFIX + usual) if name in results.metrics]
-
-    adapted = []
-    for table in tables:
-        totals = [name for name in table.value or () if name not in _USUAL_METRICS]
-        if metrics or totals:
-            adapted.append(replace(table, value=(*metrics, *totals)))
-
-    # A custom metric gets its own tables, because `best` applies to all columns of a table.
-    if results.metrics and not metrics:
-        ranked = _ranked_metrics(results)
-        custom = next(iter(ranked), results.default_metric)
-        has_one_method = len(results.runs) == 1  # then no cell is marked as the best
-        if ranked or has_one_method:
-            adapted += [replace(table, value=custom, best=ranked.get(custom)) for table in tables]
-    return tuple(adapted)
-
-
-def _target_tables(
-    tables: Sequence[TableOptions], results: StudyResults
-) -> tuple[TableOptions, ...]:
-    """Adapt the tables of the cost of a target to a metric that all finished runs have.
-
-    If there is no such metric, or no target to reach, one table shows the cost of all rounds.
-
-    Warns:
-        no-target-metric: `comlad bandwidth` shows the cost of all rounds, because the runs share no
-            metric for the target.
-            Fix: Make every run report the metric. Name a custom one in `evaluation.minimize` or
-            `evaluation.maximize`.
-        target-metric-not-improved: `comlad bandwidth` shows the cost of all rounds, because no run
-            has improved its metric.
-            Fix: Increase --rounds, or check the learning rate.
-    """
+def _choose_goal(results: StudyResults, table: TableOptions) -> Goal:
+    """Choose a metric that all finished runs have, and the target for the study's first table."""
     ranked = _ranked_metrics(results)
     shared = [name for name in ranked if all(name in run.metrics for run in results.finished)]
-    wanted = tables[0].value
-    if wanted is not None:
-        shared = [name for name in shared if name.removeprefix(SITE_PREFIX) == wanted]
+    usual_metric = next(iter(shared), results.default_metric if results.metrics else None)
+    whole_runs = Goal(usual_metric, ranked.get(usual_metric or ""))
+    if table.target is None:
+        return whole_runs
 
+    if table.value is not None:
+        shared = [name for name in shared if name.removeprefix(SITE_PREFIX) == table.value]
+    if not shared and table.value is not None:
+        return replace(whole_runs, remark=f"A target needs the {table.value} of every run.")
     if not shared:
-        if wanted is None:
-            reason = (
-                "the runs share no loss or accuracy; to use a different metric as the target, "
-                "name it in evaluation.minimize or evaluation.maximize"
-            )
-        else:
-            reason = f"the target cannot be used unless every run reports its {wanted}"
-        notice = Notice("no-target-metric", f"showing the cost of all rounds, because {reason}")
-        log_notice(logger, notice)
-        return (_TOTALS,)
+        fix = "To set a target, name a metric in evaluation.minimize or evaluation.maximize."
+        return replace(whole_runs, remark=fix)
 
     metric = shared[0]
-    adapted = tuple(replace(table, value=metric, best=ranked[metric]) for table in tables)
-    target = Cells(results, adapted[0]).target
-    if target is not None and math.isnan(target):
-        notice = Notice(
-            "target-metric-not-improved",
-            f"showing the cost of all rounds, because no run has improved its {metric}",
-        )
-        log_notice(logger, notice)
-        return (_TOTALS,)
-
-    if target is not None and adapted[0].target != "common":
-        _warn_about_missed_target(results, metric, target, best=ranked[metric])
-    return adapted
+    target = Cells(results, replace(table, value=metric, best=ranked[metric])).target
+    if target is None or math.isnan(target):
+        return replace(whole_runs, remark="There is no target, because no run has improved.")
+    remark = "That is the worst result of a trained model." if table.target == "common" else ""
+    return Goal(metric, ranked[metric], target, remark)
 
 
-def _warn_about_missed_target(
-    results: StudyResults, metric: str, target: float, *, best: Best
-) -> None:
-    """Explain the dashes in the tables, and say how close each such run came to the target.
+def _byte_tables(
+    tables: Sequence[TableOptions], results: StudyResults, goal: Goal
+) -> tuple[TableOptions, ...]:
+    """Adapt the tables of --loopback to runs whose metric is not the server's loss or accuracy."""
+    if goal.metric in _USUAL_METRICS:
+        return tuple(tables)
 
-    Warns:
-        target-not-reached: A run of `comlad bandwidth` never reached the target, so the table shows
-            a dash.
-            Fix: Choose an easier --accuracy or --target, or increase --rounds.
-    """
-    is_largest_best = best == "largest"
-    misses = []
-    for labels, _, run in results.all_runs():
-        values = [value for value in run.metrics.get(metric, ()) if not math.isnan(value)]
-        if run.failure is not None or not values:
-            continue
-        if math.isnan(run.reached(metric, target, "rounds", largest=is_largest_best)):
-            closest = max(values) if is_largest_best else min(values)
-            misses.append(f"{labels['method']} on {labels['link']} reached {closest:.6g}")
-    if not misses:
-        return
-
-    problem = f"a dash marks a run whose {metric} never reached {target:g} ({', '.join(misses)})"
-    fix = "choose an easier target, or increase --rounds"
-    log_notice(logger, Notice("target-not-reached", f"{problem}; {fix}"))
+    totals = tuple(name for name in tables[0].values if name not in _USUAL_METRICS)
+    adapted = [replace(tables[0], value=totals)]
+    # The metric gets its own tables, because `best` applies to all columns of a table.
+    has_one_method = len(results.runs) == 1  # then no cell is marked as the best
+    if goal.metric is not None and (goal.best is not None or has_one_method):
+        adapted += [replace(table, value=goal.metric, best=goal.best) for table in tables]
+    return tuple(adapted)
 
 
 def _ranked_metrics(results: StudyResults) -> dict[str, Best]:
@@ -324,7 +277,7 @@ def _ranked_metrics(results: StudyResults) -> dict[str, Best]:
     return {name: best for name, best in ranked.items() if name in results.metrics}
 
 
-def _goal(accuracy: float | None, loss: float | None) -> tuple[str | None, float | None]:
+def _requested_goal(accuracy: float | None, loss: float | None) -> tuple[str | None, float | None]:
     """The metric and the value that the runs should reach; both are None without a goal."""
     require(loss is None or math.isfinite(loss), "--target", loss, "must be a finite number")
     require(accuracy is None or 0 < accuracy <= 1, "--accuracy", accuracy, "must be in (0, 1]")

@@ -56,15 +56,10 @@ class Federation:
         return read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR}, directory)
 
 
-def readable_download(sizes: MessageSizes, copies: int = 1) -> str:
-    """Format the download of a round, as a range if it depends on the updates."""
-    low = readable_bytes(copies * sizes.down_if_same_coordinates)
-    high = readable_bytes(copies * sizes.down)
-    return readable_range(low, high)
-
-
-def readable_range(low: str, high: str) -> str:
-    """Join two quantities, such as "1.5 MB" and "9.0 MB", into "1.5–9.0 MB"."""
+def readable_download(sizes: MessageSizes) -> str:
+    """Format the download of a round, as a range such as "1.5–9.0 MB" if the updates matter."""
+    low = readable_bytes(sizes.down_if_same_coordinates)
+    high = readable_bytes(sizes.down)
     if low == high:
         return high
     number, _, unit = low.partition(" ")

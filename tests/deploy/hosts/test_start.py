@@ -91,9 +91,9 @@ def test_a_comparison_marks_the_replies_that_the_server_lacks(laptop: Laptop, fa
     done = laptop.run("bandwidth", QUORUM)
 
     assert done.returncode == 0, done.stderr
-    assert "up ◊" in done.stdout
+    assert "Replies missing" in " ".join(done.stdout.split())
     assert "replies of device 3 are missing from 2 of 2 rounds" in " ".join(done.stdout.split())
-    assert "◊" in (laptop.out / "table.md").read_text()
+    assert "(replies missing)" in (laptop.out / "table.md").read_text()
 
 
 @pytest.mark.long
@@ -105,5 +105,5 @@ def test_a_comparison_uses_a_complete_run_despite_a_reported_crash(laptop: Lapto
 
     assert done.returncode == 0, done.stderr
     assert 'c reports "it crashed"' in done.stderr
-    assert "◊" not in done.stdout
+    assert "missing" not in done.stdout
     assert "failed" not in (laptop.out / "table.md").read_text()

@@ -146,15 +146,49 @@ def test_charges_only_a_script_for_saving_its_momentum() -> None:
 def test_says_that_it_guesses_the_speed_of_a_custom_compressor() -> None:
     note = "A custom compressor is assumed"
 
-    assert note in estimate(f"{EXAMPLES}/plugins/experiment.toml --parameters 1e6")
-    assert note not in estimate("--parameters 1e6")
+    assert note in estimate_json(f"{EXAMPLES}/plugins/experiment.toml --parameters 1e6")["note"]
+    assert note not in estimate_json("--parameters 1e6")["note"]
 
 
 def test_says_what_it_ignores_and_which_bytes_it_counts() -> None:
     text = " ".join(estimate("--parameters 1e6").split())
 
-    assert "This is an estimate, and it ignores convergence" in text
-    assert "the message layer" in text
+    assert "This estimate ignores quality" in text
+    assert "in message bytes per device" in text
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--parameters 20M --link lte",
+        "--parameters 70B --devices 1000",
+        "--parameters 650 --link uplink=20mbit,downlink=100mbit,rtt_ms=30",
+        f"{EXAMPLES}/digits/digits.toml {EXAMPLES}/digits/byz-dm21.toml --parameters 1e9",
+    ],
+)
+def test_prints_one_table_on_one_screen(arguments: str) -> None:
+    lines = estimate(arguments).splitlines()
+
+    assert len(lines) <= 24
+    assert max(map(len, lines)) <= 80
+    assert sum(line.startswith("method") for line in lines) == 1
+
+
+def test_concludes_with_the_saving_per_round_and_with_the_setup() -> None:
+    text = " ".join(estimate("--parameters 20M --link lte").split())
+
+    # A round takes 2 × 390 kB instead of 2 × 80 MB. With the first and the final model, 100 rounds
+    # take 160 MB + 199 × 390 kB = 238 MB instead of 80 MB + 200 × 80 MB = 16,080 MB.
+    assert "a round is shortest with robust-fine-tuning" in text
+    assert text.endswith("205× fewer bytes, or 68× fewer bytes for 100 rounds including the setup.")
+
+
+def test_the_setup_has_the_first_model_only_if_rounds_send_changes() -> None:
+    presets = estimate_json("--parameters 1e6")["presets"]
+
+    # The ledger makes the same distinction. A model has 4 MB, and every run sends the final one.
+    assert presets["fedavg"]["setup_bytes"] == pytest.approx(4e6, rel=1e-4)
+    assert presets["sparseloco"]["setup_bytes"] == pytest.approx(8e6, rel=1e-4)
 
 
 def test_more_devices_enlarge_only_the_permutation_and_the_downlink_of_top_k() -> None:
@@ -223,7 +257,7 @@ def test_reads_a_sharded_model_with_16_bit_weights_and_buffers(option: str) -> N
     Path("model/model.safetensors.index.json").write_text(json.dumps({"weight_map": files}))
 
     report = estimate_json(f"{option} model")
-    text = estimate(f"{option} model/model.safetensors.index.json")
+    text = estimate_json(f"{option} model/model.safetensors.index.json")["note"]
 
     # The parameters are a and b (30,000 + 500). The buffers are running_var and steps (999 + 1).
     assert (report["parameters"], report["buffers"], report["dtype"]) == (30_500, 1000, "float32")
@@ -309,4 +343,4 @@ def test_the_documentation_shows_the_real_output() -> None:
 
     output = estimate(command.removeprefix("comlad bandwidth"))
 
-    assert set(shown.splitlines()) <= set(output.splitlines())
+    assert shown.strip() == output

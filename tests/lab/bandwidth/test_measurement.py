@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import SMALL, write_experiment_file
+from support.cluster import SMALL, summary_in, write_experiment_file
 
 from comlad.errors import ConfigError
 from comlad_deploy.namespaces import check_requirements
@@ -108,12 +108,21 @@ def test_gives_the_devices_their_own_data(
 
 @pytest.mark.integration
 @pytest.mark.long
-def test_prints_the_bytes_by_layer_first(
-    federated: Path, capsys: pytest.CaptureFixture[str]
+def test_prints_the_total_that_the_ledger_has(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    cli.main(["bandwidth", str(federated), "--data=own-{device}.csv", "--loopback"])
+    # With a compressed downlink, the first model is setup, but also a part of the first round.
+    problem = {"kind": "linear-regression", "dimension": 4000}
+    file = write_experiment_file(tmp_path, TINY | {"problem": problem, "downlink": {"bits": 4}})
 
-    assert capsys.readouterr().out.split()[:3] == ["method", "payload", "message"]
+    cli.main(["bandwidth", str(file), "--loopback", f"--out={tmp_path / 'measured'}"])
+    (row,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("tiny  ")]
+    cli.main(["run", str(file), f"--out={tmp_path / 'run'}"])
+
+    _up, _down, _setup, total_kb = map(float, re.findall(r"([\d.]+) kB", row))
+    ledger = summary_in(tmp_path / "run")["traffic"]["total"]["bytes"]
+    both_devices = ledger["up"]["tcp"] + ledger["down"]["tcp"]
+    assert 1000 * total_kb == pytest.approx(both_devices / 2, rel=0.01)
 
 
 def test_asks_for_the_data_of_the_devices(

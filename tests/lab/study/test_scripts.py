@@ -12,7 +12,6 @@ import tomli_w
 from scripts import training_script
 from support.cluster import summary_in
 from support.expected_errors import raises
-from support.notices import codes
 from support.study_samples import made_up, result, thread
 
 import comlad
@@ -74,7 +73,7 @@ def compare(
         lambda study, *_: made_up(study, outcome),
     )
     files = [write(method, **tables) for method in metrics_by_method]
-    cli.main(["bandwidth", *files, *options, "--out=out", "--json"])
+    cli.main(["bandwidth", *files, *options, "--out=out"])
     return read_cells()
 
 
@@ -98,7 +97,7 @@ def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.parametrize(
     ("metrics", "options", "values"),
     [
-        ({"site_accuracy": RISING}, ["--loopback"], ["site accuracy", *BYTES, "site accuracy"]),
+        ({"site_accuracy": RISING}, ["--loopback"], [*BYTES, "site accuracy", "site accuracy"]),
         ({}, ["--loopback"], BYTES),
         ({"site_loss": FALLING, "site_accuracy": RISING}, [LINK], ["site accuracy"] * 2),
         ({"site_accuracy": RISING}, [LINK, "--accuracy=0.5"], ["site accuracy"] * 2),
@@ -114,33 +113,32 @@ def test_bandwidth_shows_the_metrics_that_a_script_reports(
     options: list[str],
     values: list[str],
     monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     cells = compare(monkeypatch, {"script": metrics}, *options)
 
     assert [cell["value"] for cell in cells] == values
-    lacks_target = not {"no-target-metric", "target-metric-not-improved"}.isdisjoint(codes(caplog))
-    assert lacks_target == (values == TOTALS)
 
 
 @pytest.mark.parametrize(
-    ("slow", "fast", "option"),
+    ("metrics", "options", "reason"),
     [
-        ({"site_accuracy": [0.1, 0.4, 0.3]}, {"site_accuracy": RISING}, "--accuracy=0.5"),
-        ({"site_loss": [0.9, 0.4, 0.6]}, {"site_loss": FALLING}, "--target=0.2"),
+        ({"site_loss": FALLING}, ["--accuracy=0.5"], "A target needs the accuracy of every run."),
+        ({"site_loss": RISING}, [], "no run has improved"),
+        ({"site_dice": RISING}, [], "name a metric in evaluation.minimize or evaluation.maximize"),
     ],
 )
-def test_bandwidth_names_the_runs_that_miss_the_target(
-    slow: dict[str, Sequence[float]],
-    fast: dict[str, Sequence[float]],
-    option: str,
+def test_bandwidth_says_why_it_has_no_target(
+    metrics: dict[str, Sequence[float]],
+    options: list[str],
+    reason: str,
     monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    compare(monkeypatch, {"slow": slow, "fast": fast}, LINK, option)
+    compare(monkeypatch, {"first": metrics, "second": metrics}, LINK, *options)
 
-    assert "target-not-reached" in codes(caplog)
-    assert "(slow on lte reached 0.4)" in caplog.text
+    output = " ".join(capsys.readouterr().out.split())
+    assert "cover all 2 rounds" in output
+    assert reason in output
 
 
 @pytest.mark.parametrize("option", ["--loopback", LINK])

@@ -1,0 +1,232 @@
+"""The table and the conclusion that a measurement prints. The report has everything else.
+
+All bytes are those of the median honest device, at the outermost layer that was measured.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from rich.console import Console
+
+from comlad.wire import readable_bytes
+from comlad_lab.bandwidth._text import fewer_bytes, paragraph, readable_time, time_headings
+from comlad_lab.output.tables import Table
+from comlad_lab.output.traffic import explain_figure_marks, figure_marks
+from comlad_lab.study import (
+    TUNNELED,
+    Best,
+    RunResult,
+    StudyResults,
+    explain_marks,
+    explain_tunnel,
+    marks_of,
+    with_marks,
+)
+
+# The conclusion ignores smaller relative differences, since it rests on a single seed.
+_TIME_NOISE = 0.1
+_QUALITY_NOISE = 0.01
+
+_LAYER_NAMES = {
+    "message": "Message bytes",
+    "tcp": "TCP bytes",
+    "link": "Link bytes (TCP with packet headers)",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """The quality at which the methods are compared.
+
+    Attributes:
+        metric: The metric that shows the quality; None if the runs have none.
+        best: Which value of the metric is best; None if that is unknown.
+        target: The value that a run must reach and keep; None to compare whole runs.
+        remark: A sentence that says where the target comes from, or why there is none.
+    """
+
+    metric: str | None
+    best: Best | None = None
+    target: float | None = None
+    remark: str = ""
+
+    @property
+    def name(self) -> str:
+        return (self.metric or "quality").replace("_", " ")
+
+    def cost(self, run: RunResult, unit: str) -> float:
+        """The "traffic" or the "seconds" that a run needs; infinite if it misses the goal."""
+        if run.failure is not None:
+            return math.inf
+        if self.metric is None or self.target is None:
+            return run.axis(unit)[-1]
+        cost = run.reached(self.metric, self.target, unit, largest=self.best == "largest")
+        return math.inf if math.isnan(cost) else cost
+
+
+@dataclass(frozen=True, slots=True)
+class _Method:
+    """The runs of a method on all links.
+
+    Attributes:
+        run: The run with the most bytes, which the table shows.
+        total: A device's bytes in that run, with the setup; infinite if it misses the goal.
+        quality: The final metric of that run; NaN if it has none.
+    """
+
+    name: str
+    runs_by_link: Mapping[str, RunResult]
+    run: RunResult
+    total: float
+    quality: float
+    marks: Sequence[str]
+
+    @classmethod
+    def of(cls, name: str, runs_by_link: Mapping[str, RunResult], goal: Goal) -> "_Method":
+        runs = list(runs_by_link.values())
+        finished = [run for run in runs if run.failure is None]
+        run = max(finished, key=lambda run: goal.cost(run, "traffic"), default=runs[0])
+        marks = marks_of(runs)
+        if any(run.tunneled_hosts for run in finished):
+            marks.append(TUNNELED)
+        return cls(
+            name=name,
+            runs_by_link=runs_by_link,
+            run=run,
+            total=goal.cost(run, "traffic") / run.members,
+            quality=run.value(goal.metric or ""),
+            marks=marks,
+        )
+
+
+def print_comparison(results: StudyResults, goal: Goal) -> None:
+    """Print one row per method, the meaning of the columns, and the conclusion."""
+    runs: dict[str, dict[str, RunResult]] = {}
+    for labels, _, run in results.all_runs():
+        runs.setdefault(labels["method"], {})[labels.get("link", "loopback")] = run
+    methods = [_Method.of(name, runs_by_link, goal) for name, runs_by_link in runs.items()]
+    links = list(methods[0].runs_by_link)
+
+    layer = _LAYER_NAMES[results.finished[0].layer]
+    place = f" on {links[0]}" if len(links) == 1 else ""
+    print(paragraph([f"{layer} per device{place}, seed {results.study.seeds[0]}"]), end="\n\n")
+
+    headings = ["method", "up per\nround", "down per\nround", "setup\nonce", "total"]
+    headings += [*time_headings("time", links), f"final\n{goal.name}"]
+    rows = [_row(method, goal) for method in methods]
+    Table(headings, rows).print(Console(highlight=False, markup=False))
+
+    notes = list(_notes(results, methods, goal))
+    notes += [f"{note}." for note in explain_figure_marks(cell for row in rows for cell in row[1:])]
+    print(f"\n{paragraph(notes)}\n\n{paragraph([_conclusion(methods, goal)])}\n")
+
+
+def _row(method: _Method, goal: Goal) -> list[str]:
+    run = method.run
+    sizes = ["–"] * 4
+    if run.failure is None and run.round_bytes:
+        figures = [run.round_bytes[direction][run.layer] for direction in ("up", "down")]
+        sizes = [figure_marks(figure) + readable_bytes(figure.median) for figure in figures]
+        for size in (run.setup(run.layer), method.total):
+            sizes.append(readable_bytes(size) if math.isfinite(size) else "–")
+
+    times = []
+    for each in method.runs_by_link.values():
+        seconds = goal.cost(each, "seconds")
+        reason = "never" if each.failure is None else "failed"
+        times.append(readable_time(seconds) if math.isfinite(seconds) else reason)
+
+    quality = f"{method.quality:#.4g}".removesuffix(".") if math.isfinite(method.quality) else "–"
+    return [with_marks(method.name, method.marks), *sizes, *times, quality]
+
+
+def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Iterator[str]:
+    if goal.target is None:
+        lengths = sorted({run.rounds[-1] for run in results.finished})
+        extent = f"all {' or '.join(map(str, lengths))} rounds"
+    else:
+        extent = f"the rounds until the {goal.name} reaches and keeps {goal.target:.4g}"
+    yield f"The total and the time cover {extent}."
+    if goal.remark:
+        yield goal.remark
+
+    if results.finished[0].layer == "message":
+        yield "This system has no TCP counters, so joins and datasets are not counted."
+    else:
+        yield "The setup (joining, dataset, first and final model) is in the total, but not timed."
+    if results.uploaded_bytes:
+        size = readable_bytes(results.uploaded_bytes)
+        yield f"Installing on the hosts took another {size} in all, for any number of runs."
+    if len(methods[0].runs_by_link) > 1:
+        yield "Each row shows the link with the most bytes."
+
+    yield from explain_marks([mark for method in methods for mark in method.marks])
+    if results.tunneled_hosts:
+        yield explain_tunnel(results.tunneled_hosts)
+
+
+def _conclusion(methods: Sequence[_Method], goal: Goal) -> str:
+    """Name the method with the fewest bytes, its saving, and whatever speaks against it."""
+    successful = [method for method in methods if math.isfinite(method.total)]
+    if not successful:
+        return "No method reaches the target; choose an easier one, or increase --rounds."
+
+    cheapest, *others = sorted(successful, key=lambda method: method.total)
+    if others:
+        baseline = others[0].name if len(others) == 1 else f"the next best, {others[0].name}"
+        saving = f"{fewer_bytes(others[0].total / cheapest.total)} including the setup"
+    else:
+        baseline = "uncompressed float32"
+        saving = _saving_over_float32(cheapest)
+    sentence = f"with {baseline}, {cheapest.name} needs {saving}"
+
+    if drawbacks := list(_drawbacks(cheapest, others, goal)):
+        return f"Compared {sentence}, but {' and '.join(drawbacks)}."
+    if len(methods) == 1 or goal.best is None:
+        return f"Compared {sentence}."
+    if not others:
+        return f"Choose {cheapest.name}, since no other method succeeds: compared {sentence}."
+    return (
+        f"Choose {cheapest.name}: compared with {baseline}, it needs {saving}, and no method is "
+        f"clearly faster or ends with a clearly better {goal.name}."
+    )
+
+
+def _saving_over_float32(method: _Method) -> str:
+    """Compare a run with the same rounds and setup, if each payload were dense float32."""
+    run = method.run
+    per_round = sum(run.per_round(direction, run.layer) for direction in ("up", "down"))
+    payload = sum(run.per_round(direction, "payload") for direction in ("up", "down"))
+    ratio = (per_round - payload + run.float32_bytes) / per_round
+    if not math.isfinite(ratio):  # no honest update was accepted
+        return "an unknown number of bytes"
+
+    setup = run.setup(run.layer) if run.setup_bytes else 0
+    uncompressed_total = setup + ratio * (method.total - setup)
+    with_setup = fewer_bytes(uncompressed_total / method.total)
+    return f"{fewer_bytes(ratio)} per round, and {with_setup} including the setup"
+
+
+def _drawbacks(cheapest: _Method, others: Sequence[_Method], goal: Goal) -> Iterator[str]:
+    if cheapest.run.verdict in ("not-improved", "worse", "untrained", "skipped"):
+        yield f'its verdict is "{cheapest.run.verdict}"'
+    if any(mark != TUNNELED for method in (cheapest, *others) for mark in method.marks):
+        yield "the marked runs may mislead"
+    if not others:
+        return
+
+    links_by_winner: dict[str, list[str]] = {}
+    for link, run in cheapest.runs_by_link.items():
+        seconds = {other.name: goal.cost(other.runs_by_link[link], "seconds") for other in others}
+        fastest = min(seconds, key=lambda name: seconds[name])
+        if seconds[fastest] < (1 - _TIME_NOISE) * goal.cost(run, "seconds"):
+            links_by_winner.setdefault(fastest, []).append(link)
+    for name, links in links_by_winner.items():
+        yield f"{name} is faster on {', '.join(links)}"
+
+    if goal.best is not None:
+        sign = 1 if goal.best == "largest" else -1
+        best = max(others, key=lambda other: sign * other.quality)
+        if sign * (best.quality - cheapest.quality) > _QUALITY_NOISE * abs(cheapest.quality):
+            yield f"{best.name} ends with a better {goal.name}"
