@@ -74,7 +74,8 @@ def draw_heat_map(cells: Cells, *, for_paper: bool = False) -> StyledFigure:
 
     row_width = _PAPER_LABEL_CHARACTERS if for_paper else None
     row_names = [figure_text(name, row_width) for name in next(iter(panels.values()))]
-    is_dense = len(cells.columns) > 8  # many columns need small cells and vertical labels
+    # Many columns need small cells and vertical labels, but marks do not fit into small cells.
+    is_dense = len(cells.columns) > 8 and not cells.marks
     heading_width = 9 if for_paper and not is_dense else 16
     headings = [figure_text(column, heading_width) for column in cells.columns]
     if is_dense:

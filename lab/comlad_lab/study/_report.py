@@ -489,8 +489,7 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
 
 
 def _terminal_table(cells: Cells) -> Table:
-    """The words precede the numbers, which thus stay aligned."""
-    return tables.study_table(cells, "best {}".format, tied="tied {}")
+    return tables.study_table(cells, "best {}".format, for_terminal=True)
 
 
 def _print_claims(console: Console, claims: Sequence[Claim]) -> None:

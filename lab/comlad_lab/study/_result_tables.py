@@ -60,14 +60,13 @@ def study_table(
     cells: Cells,
     emphasize: Callable[[str], str] = str,
     escape: Callable[[str], str] = str,
-    tied: str = "{} (tied)",
+    *,
+    for_terminal: bool = False,
 ) -> Table:
-    """Format the cells as a table.
+    """Format the cells as a table. `escape` converts each text, and `emphasize` marks the best.
 
-    Args:
-        emphasize: Marks the text of a best cell.
-        escape: Converts each text.
-        tied: The template of a cell that is not significantly worse than the best one.
+    In a terminal, the word "tied" precedes a number and the marks stand above it, which keeps
+    the columns aligned and narrow.
     """
     if cells.across:
         headings = list(cells.columns)
@@ -82,9 +81,10 @@ def study_table(
         if cell.is_best:
             text = emphasize(text)
         if cell.is_within_noise:
-            text = tied.format(text)
-        text = with_marks(text, cell.marks)
-        return f"{text} ({escape(cell.worst)})" if cell.worst else text
+            text = f"tied {text}" if for_terminal else f"{text} (tied)"
+        if cell.worst:
+            text += f" ({escape(cell.worst)})"
+        return "\n".join([*cell.marks, text]) if for_terminal else with_marks(text, cell.marks)
 
     rows = []
     for labels, row in cells.table.items():
