@@ -81,7 +81,7 @@ def test_a_silent_attacker_is_a_fault_but_saves_no_bytes(tmp_path: Path, capsys:
     run(tmp_path, attack={"kind": "crash"}, devices=EXPERIMENT["devices"] | {"deadline_s": 1})
 
     printed = capsys.readouterr().out
-    assert "saving    none: 0.5×" in printed  # linear models send float64
+    assert "none: 2.0× as many bytes as uncompressed float32, because the run sends" in printed
     assert re.search(r"faults +\d+ replies missing \(device 0\)", printed)
 
 

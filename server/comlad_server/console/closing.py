@@ -101,7 +101,10 @@ def outcome_lines(summary: Summary, outcome: Outcome) -> list[str]:
     if success_rate is not None:
         attackers += f"; attack success rate {format_share(success_rate)}"
 
-    entries = [_Entry("attackers", attackers), *_traffic(outcome.saving)]
+    compressor = summary.experiment.get("compressor")
+    sends_float64 = isinstance(compressor, dict) and compressor.get("dtype") == "float64"
+    traffic = _traffic(outcome.saving, sends_float64=sends_float64)
+    entries = [_Entry("attackers", attackers), *traffic]
     return [str(entry) for entry in entries]
 
 
@@ -119,7 +122,7 @@ def _describe_influence(influence: Influence) -> str:
     return f"{count}, with {share} of the influence in sampled rounds{period}"
 
 
-def _traffic(saving: Saving | None) -> Iterator[_Entry]:
+def _traffic(saving: Saving | None, *, sends_float64: bool) -> Iterator[_Entry]:
     if saving is None:
         yield _Entry("bytes", "not measured per round and device")
         return
@@ -129,9 +132,12 @@ def _traffic(saving: Saving | None) -> Iterator[_Entry]:
     setup = "with setup" if saving.includes_setup else "without setup"
     yield _Entry("bytes", f"{up} up, {down} down per round and device (payload {setup})")
 
-    text = f"{saving.factor:.1f}× compared with uncompressed float32"
-    if round(saving.factor, 1) <= 1:
-        text = f"none: {text}"
+    if round(saving.factor, 1) > 1:
+        text = f"{saving.factor:.1f}× compared with uncompressed float32"
+    else:
+        text = f"none: {1 / saving.factor:.1f}× as many bytes as uncompressed float32"
+    if saving.factor < 1 and sends_float64:
+        text += ", because the run sends float64"
     if saving.has_shared_downloads:
         text += "; the devices of a process share a download"
     yield _Entry("saving", text)
