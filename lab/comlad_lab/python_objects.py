@@ -65,6 +65,8 @@ class PythonObjects:
             message = str(error)
             for file, key in self._keys.items():
                 message = message.replace(str(file), f"the samples passed as {key}")
+            if "comlad init TABLE" in message and self._keys:
+                message += ' First save the DataFrame with to_csv("table.csv", index=False).'
             raise ConfigError(message, key=error.key, code=error.code) from error
         finally:
             if self._keys:

@@ -106,7 +106,12 @@ def read_new_samples(data: Any, label: str, columns: Sequence[str] | None) -> tu
     source = "samples"
     if columns is not None and hasattr(data, "columns"):
         return source, _read_data_frame(source, data, label, columns)
-    return source, Samples.unlabelled(source, to_typed_array(data))
+
+    features = to_typed_array(data)
+    problem = f"expected one row per sample, but the shape is {features.shape}"
+    fix = "for one sample, use reshape(1, -1) or df.iloc[[0]]; for one feature, reshape(-1, 1)"
+    check_data(features.ndim >= 2, source, f"{problem}; {fix}", "mismatch")
+    return source, Samples.unlabelled(source, features)
 
 
 def _read_data_frame(source: str, table: Any, label: str, columns: Sequence[str]) -> Samples:

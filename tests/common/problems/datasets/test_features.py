@@ -60,12 +60,12 @@ def test_refuses_a_feature_that_is_made_from_the_label(table: str) -> None:
         read_samples(table, columns=["label=yes"])
 
 
-def test_reports_each_problem_of_each_column_once(table: str) -> None:
+def test_reports_each_problem_once_with_all_its_columns(table: str) -> None:
     with raises("wrong-type", "data") as caught:
         read_samples(table)
 
-    places = re.findall(r"line (\d) .* in column '(\w+)'", str(caught.value))
-    assert places == [("2", "id"), ("2", "plan"), ("4", "plan"), ("3", "age"), ("4", "floor")]
+    problems = re.findall(r"line (\d) .* in column '(\w+)'.*same for (.*)", str(caught.value))
+    assert problems == [("2", "id", "'plan'"), ("4", "plan", "'age', 'floor'")]
 
 
 def test_lets_no_server_pick_cells_from_a_private_table(table: str) -> None:
