@@ -7,9 +7,6 @@ import numpy as np
 class Closest:
     """Average the n − f updates that are closest to the coordinate-wise median."""
 
-    def shortfall(self, n, f):  # the reason why n updates are too few, or None
-        return None if n > 2 * f else f"Closest requires more than {2 * f} updates"
-
     def __call__(self, vectors, context):  # shape (n, dimension) -> (dimension,)
         distances = np.linalg.norm(vectors - np.median(vectors, axis=0), axis=1)
         closest = np.argsort(distances)[: len(vectors) - context.f]

@@ -18,9 +18,6 @@ from comlad.errors import MessageError
 class ClipLayers:
     """Clip each layer to its median norm, and average."""
 
-    def shortfall(self, n, f):
-        return None if n > 2 * f else "needs an honest majority"
-
     def __call__(self, vectors, context):
         means = []
         for layer in context.tensors.split(vectors).values():

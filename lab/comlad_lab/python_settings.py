@@ -4,12 +4,13 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import is_dataclass
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import numpy as np
 
 from comlad.algorithms.aggregation import Aggregation
-from comlad.config import Override, invalid_value_error
+from comlad.config import Override, Registry, invalid_value_error
 from comlad.errors import ConfigError
 from comlad.experiment import replaces_table
 from comlad_lab.output.listing import REGISTRIES
@@ -54,7 +55,8 @@ def to_toml_value(value: Any, is_inprocess: bool, key: str = "") -> Any:
         table = {}
         for name, item in value.items():
             if item is not None:
-                table[str(name)] = to_toml_value(item, is_inprocess, key=str(name))
+                inner_key = f"{key}.kind" if name == "kind" else str(name)
+                table[str(name)] = to_toml_value(item, is_inprocess, key=inner_key)
         return table
     if isinstance(value, list | tuple | range):
         return [to_toml_value(item, is_inprocess, key) for item in value]
@@ -90,9 +92,10 @@ def _flattened(changes: Mapping[str, Any], is_inprocess: bool) -> Iterator[Overr
 
 def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
     """Convert a component such as `Krum()` to the table that configures it."""
-    last_key = key.rpartition(".")[2]
-    family = "preaggregators" if last_key == "before" else f"{last_key}s"
-    registry = REGISTRIES.get(family)
+    table_name, _, last_key = key.rpartition(".")
+    if last_key == "kind":  # {"aggregator.kind": Mine}
+        raise _needs_instance(component, table_name)
+    registry = _registry_of(key)
     if registry is None:
         hint = 'pass a function as "./FILE.py:NAME"'
         if last_key == "model":
@@ -101,9 +104,7 @@ def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
             key, component, "must be a TOML-compatible value", hint, code="wrong-type"
         )
     if isinstance(component, type) or not is_dataclass(component):
-        raise invalid_value_error(
-            key, component, "must be a dict or a dataclass instance", code="wrong-type"
-        )
+        raise _needs_instance(component, key)
 
     registry.admit(component)
     table = to_toml_value(registry.write(component), is_inprocess)
@@ -123,3 +124,23 @@ def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
             message = f"{class_name}.{name} = {value!r} would be lost; make it a dataclass field"
             raise ConfigError(message, key=f"{key}.{name}")
     return table
+
+
+def _registry_of(key: str) -> Registry[Any] | None:
+    last_key = key.rpartition(".")[2]
+    return REGISTRIES.get("preaggregators" if last_key == "before" else f"{last_key}s")
+
+
+def _needs_instance(component: Any, key: str) -> ConfigError:
+    """The error for an object in place of a `kind`, or for one that is no dataclass instance."""
+    definition = component if isinstance(component, type | FunctionType) else type(component)
+    name = definition.__name__ if definition.__name__.isidentifier() else "Mine"
+    instance = f"[{name}()]" if key.endswith("before") else f"{name}()"
+    message = f'pass an instance of a dataclass as the whole table, as in {{"{key}": {instance}}}'
+
+    if registry := _registry_of(key):
+        try:
+            registry.validated_class(definition)
+        except ConfigError as error:
+            message += f"; {error}"
+    return ConfigError(message, key=key, code="wrong-type")

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from inspect import get_annotations, signature
+from textwrap import indent
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
@@ -26,6 +27,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_EXAMPLE = """from dataclasses import dataclass
+
+@dataclass(frozen=True)
+class {name}:
+{methods}"""
+
 
 class Registry(Generic[T]):
     """Maps each kind of one component family to its class.
@@ -36,16 +43,27 @@ class Registry(Generic[T]):
         protocol: The interface that every class of the family must implement.
         builtin: Maps each built-in kind to its class.
         table: The table that configures a component (default: the singular of `family`).
+        optional: The methods of the protocol that a class may omit, because they have defaults.
+        example: The methods of a minimal class, which the error about an invalid class shows.
     """
 
     def __init__(
-        self, family: str, protocol: type[Any], builtin: Mapping[str, type[T]], table: str = ""
+        self,
+        family: str,
+        protocol: type[Any],
+        builtin: Mapping[str, type[T]],
+        table: str = "",
+        *,
+        optional: Collection[str] = (),
+        example: str = "",
     ) -> None:
         self.family = family
         self.table = table or family.removesuffix("s")
         self.group = f"comlad.{family}"
         self.protocol = protocol
         self.builtin = dict(builtin)
+        self._optional = optional
+        self._example = example
         # The classes that `admit` has registered, by kind. Other processes cannot look them up.
         self.admitted: dict[str, type[T]] = {}
 
@@ -73,7 +91,7 @@ class Registry(Generic[T]):
         if kind in self.admitted:
             return self.admitted[kind]
         if is_reference(kind):
-            return self._validated_class(kind, loaded_class(kind))
+            return self._class_of(kind, loaded_class(kind))
 
         entries = self._entry_points()
         if kind not in entries:
@@ -83,7 +101,7 @@ class Registry(Generic[T]):
         except Exception as error:
             message = f"the plug-in {kind!r} in {self.group} cannot be loaded: {error}"
             raise ConfigError(message, key="kind", code="unreadable") from error
-        return self._validated_class(kind, component)
+        return self._class_of(kind, component)
 
     def read(self, table: Mapping[str, object], also: Collection[str] = ()) -> T:
         """Construct a component from a table that contains its `kind` and its parameters.
@@ -122,7 +140,7 @@ class Registry(Generic[T]):
             self.kind_of(component)
         except ConfigError:  # the class has no kind yet
             kind = f"{type(component).__module__}.{type(component).__qualname__}"
-            self.admitted[kind] = self._validated_class(kind, type(component))
+            self.admitted[kind] = self._class_of(kind, type(component))
 
     def with_defaults(self, table: Mapping[str, Any], known: Mapping[str, Any]) -> dict[str, Any]:
         """Return a copy of a component's table, with unset parameters filled in from `known`.
@@ -176,14 +194,29 @@ class Registry(Generic[T]):
         message = f"{component!r} is not registered as one of the {self.family}"
         raise ConfigError(message, key="kind", code="unknown-name")
 
-    def _validated_class(self, kind: str, component: object) -> type[T]:
+    def validated_class(self, component: object) -> type[T]:
         """Return a custom class; raises ConfigError if it is not a valid component."""
-        with error_context(f"kind = {kind!r}:"):
+        name = getattr(component, "__name__", type(component).__name__)
+        try:
             if not (isinstance(component, type) and is_dataclass(component)):
-                raise ConfigError(f"{component!r} is not a dataclass", code="wrong-type")
-            _check_methods(component, self.protocol)
-            _check_fields(component)
+                raise ConfigError(f"{name} is not a dataclass", code="wrong-type")
+            _check_methods(component, self.protocol, self._optional)
+        except ConfigError as error:
+            raise ConfigError(f"{error}; {self._advice(name)}", code=error.code) from error
+        _check_fields(component)
         return cast("type[T]", component)
+
+    def _class_of(self, kind: str, component: object) -> type[T]:
+        with error_context(f"kind = {kind!r}:"):
+            return self.validated_class(component)
+
+    def _advice(self, name: str) -> str:
+        """Describe everything that a class needs, so that one error is enough to correct it."""
+        if not self._example:
+            return 'see "Interfaces" in docs/guides/plugins.md, and use @dataclass(frozen=True)'
+        name = name if name.isidentifier() else "Mine"
+        code = _EXAMPLE.format(name=name, methods=indent(self._example, "    "))
+        return f"start from this complete {self.family.removesuffix('s')}:\n\n{code}"
 
     def _entry_points(self) -> "dict[str, EntryPoint]":
         from importlib.metadata import entry_points  # slow to import, and rarely needed
@@ -207,7 +240,7 @@ def _check_fields(component: type[Any]) -> None:
             )
 
 
-def _check_methods(component: type[Any], protocol: type[Any]) -> None:
+def _check_methods(component: type[Any], protocol: type[Any], optional: Collection[str]) -> None:
     """Raise ConfigError unless the class implements the protocol with matching signatures."""
     # The error names the public module: "comlad.problems" for "comlad.problems._interface".
     public_module, _, _ = protocol.__module__.partition("._")
@@ -220,11 +253,13 @@ def _check_methods(component: type[Any], protocol: type[Any]) -> None:
         members.update(vars(base))
     members.difference_update(getattr(component, "__abstractmethods__", ()))
 
-    for name, required in vars(protocol).items():
-        if name.startswith("_") and name != "__call__":
-            continue
-        if name not in members:
-            raise ConfigError(f"the class lacks {name}, which {interface} requires", code="missing")
+    names = [name for name in vars(protocol) if name == "__call__" or not name.startswith("_")]
+    if missing := [name for name in names if name not in members and name not in optional]:
+        message = f"the class lacks {', '.join(missing)}, which {interface} requires"
+        raise ConfigError(message, code="missing")
+
+    for name in names:
+        required = vars(protocol)[name]
         defined = getattr(component, name, None)
         if isinstance(required, FunctionType) and isinstance(defined, FunctionType):
             try:

@@ -14,6 +14,7 @@ from comlad.algorithms.aggregation import (
     Aggregator,
     AggregatorCapabilities,
     Context,
+    Mean,
     PreAggregator,
     PreAggregatorCapabilities,
     Rows,
@@ -33,9 +34,9 @@ def check_blockwise_aggregator(rule: Aggregator, n: int, f: int) -> None:
 
     The trial has n vectors, of which f may be Byzantine. It is skipped if they are too few.
     """
-    if not AggregatorCapabilities.of(rule).blockwise or rule.shortfall(n, f):
-        return
     aggregation = Aggregation(rule)
+    if not AggregatorCapabilities.of(rule).blockwise or aggregation.shortfall(n, f):
+        return
 
     for vectors in _trial_matrices(n):
         parts = []
@@ -48,7 +49,8 @@ def check_blockwise_aggregator(rule: Aggregator, n: int, f: int) -> None:
 
 def check_blockwise_preaggregator(component: PreAggregator, n: int, f: int) -> None:
     """Like `check_blockwise_aggregator`, but for the `column_transform` of a pre-aggregator."""
-    if not PreAggregatorCapabilities.of(component).blockwise or component.shortfall(n, f):
+    chain = Aggregation(Mean(), before=(component,))
+    if not PreAggregatorCapabilities.of(component).blockwise or chain.shortfall(n, f):
         return
     blockwise: Any = component
 

@@ -139,6 +139,11 @@ AGGREGATORS: Registry[Aggregator] = Registry(
         "trimmed-mean": TrimmedMean,
         "validated-weights": ValidatedWeights,
     },
+    optional=["shortfall"],
+    example=(
+        "def __call__(self, vectors, context):  # context.f of the n rows may be Byzantine\n"
+        "    return vectors.mean(axis=0)  # shape (n, dimension) -> (dimension,)"
+    ),
 )
 
 PREAGGREGATORS: Registry[PreAggregator] = Registry(
@@ -150,4 +155,9 @@ PREAGGREGATORS: Registry[PreAggregator] = Registry(
         "clipping": Clipping,
         "nnm": NearestNeighborMixing,
     },
+    optional=["shortfall", "output_counts"],
+    example=(
+        "def __call__(self, vectors, context):  # context.f of the n rows may be Byzantine\n"
+        "    return vectors.clip(-1, 1)  # shape (n, dimension) -> (n, dimension)"
+    ),
 )

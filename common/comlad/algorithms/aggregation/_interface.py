@@ -260,7 +260,8 @@ class Aggregator(Protocol):
     def shortfall(self, n: int, f: int) -> str | None:
         """Return an error message if n vectors are too few for f Byzantine ones, otherwise None.
 
-        It is called in every round, so it must be fast and must not raise.
+        It is called in every round, so it must be fast and must not raise. A class without this
+        method requires an honest majority, n > 2f.
         """
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats | Any:
@@ -280,13 +281,13 @@ class PreAggregator(Protocol):
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
-        """Return an error message if n vectors are too few for f Byzantine ones, otherwise None."""
+        """Like `Aggregator.shortfall`, and also optional."""
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         """The number of output vectors, and how many of them may be Byzantine.
 
         If there are n outputs, each row must still belong to the same device. With weights, there
-        must be n outputs, and each row keeps its weight.
+        must be n outputs, and each row keeps its weight. A class without this method keeps n and f.
         """
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
@@ -399,6 +400,20 @@ class NeedsHonestMajority(Component):
 
     def shortfall(self, n: int, f: int) -> str | None:
         return None if 0 <= 2 * f < n else self._unmet("n > 2f", n, f)
+
+
+def shortfall_of(component: Aggregator | PreAggregator, n: int, f: int) -> str | None:
+    """Call `shortfall`, or require an honest majority if a plug-in omits that method."""
+    if hasattr(component, "shortfall"):
+        return component.shortfall(n, f)
+    if 0 <= 2 * f < n:
+        return None
+    return f"{type(component).__name__} requires n > 2f, but n = {n} and f = {f}"
+
+
+def output_counts_of(component: PreAggregator, n: int, f: int) -> tuple[int, int]:
+    """Call `output_counts`, or keep n and f if a plug-in omits that method."""
+    return component.output_counts(n, f) if hasattr(component, "output_counts") else (n, f)
 
 
 def require_enough(shortfall: str | None) -> None:

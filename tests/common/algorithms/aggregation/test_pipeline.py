@@ -154,10 +154,10 @@ def test_reports_a_trusted_device_whose_vector_is_not_finite() -> None:
     assert monna.matrix_shortfall(np.array([[0.0], [np.nan], [1]]), devices) is not None
 
 
-def test_refuses_an_aggregator_without_shortfall() -> None:
+def test_refuses_an_aggregator_that_cannot_be_called() -> None:
     custom = type("Custom", (), {})
 
-    with raises("missing"):
+    with raises("wrong-type", "aggregator"):
         aggregate(np.ones((3, 2)), custom(), f=1)
 
 

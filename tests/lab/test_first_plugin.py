@@ -1,0 +1,91 @@
+"""The errors that a first plug-in or notebook meets, and whether following them works."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import comlad
+from comlad.algorithms.aggregation import Aggregation
+from comlad.errors import ConfigError
+
+EXPERIMENT: dict[str, Any] = {
+    "rounds": 2,
+    "devices": {"count": 5, "byzantine": 1},
+    "problem": {"kind": "linear-regression", "dimension": 4},
+    "aggregator": {"kind": "median"},
+    "attack": {"kind": "sign-flip"},
+    "step": {"learning_rate": 1e-4},
+}
+
+
+@dataclass(frozen=True)
+class Mine:
+    def __call__(self, vectors: Any, context: Any) -> Any:
+        return np.median(vectors, axis=0)
+
+
+@pytest.mark.parametrize("key", ["aggregator", "aggregator.before", "attack", "step"])
+@pytest.mark.parametrize(
+    "attempt",
+    [
+        "def Mine(vectors): ...",
+        "class Mine:\n    def __call__(self, vectors): ...",
+        "import dataclasses\n@dataclasses.dataclass\nclass Mine: ...",
+        "import dataclasses\n@dataclasses.dataclass\nclass Mine:\n    def __call__(self): ...",
+    ],
+)
+def test_the_class_in_the_first_error_works(key: str, attempt: str, tmp_path: Path) -> None:
+    file = tmp_path / "first_attempt.py"
+    file.write_text(attempt)
+    table = {"kind": f"{file}:Mine"}
+    changes = {key: [table] if key.endswith("before") else table}
+    with pytest.raises(ConfigError) as caught:
+        comlad.run(EXPERIMENT, changes, progress=False)
+
+    file.write_text(str(caught.value).partition("\n\n")[2])
+
+    assert comlad.run(EXPERIMENT, changes, progress=False).summary["rounds"] == 2
+
+
+def test_an_aggregator_without_shortfall_requires_an_honest_majority() -> None:
+    rule: Any = Mine()
+
+    assert Aggregation(rule).shortfall(5, 2) is None
+    assert Aggregation(rule).shortfall(4, 2) == "Mine requires n > 2f, but n = 4 and f = 2"
+
+
+@pytest.mark.parametrize(
+    "changes", [{"aggregator.kind": Mine}, {"aggregator": {"kind": Mine()}}, {"aggregator": Mine}]
+)
+def test_a_misplaced_class_is_told_how_to_pass_an_instance(changes: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError) as caught:
+        comlad.run(EXPERIMENT, changes, progress=False)
+
+    assert str(caught.value).endswith('{"aggregator": Mine()}')
+    custom = comlad.run(EXPERIMENT, {"aggregator": Mine()}, progress=False)
+    assert custom.model == pytest.approx(comlad.run(EXPERIMENT, progress=False).model)
+
+
+def test_a_single_sample_is_told_to_become_a_row() -> None:
+    features = np.random.default_rng(0).normal(size=(50, 4))
+    problem = {"kind": "logistic-regression", "data": (features, features[:, 0] > 0)}
+    result = comlad.run(EXPERIMENT, {"problem": problem}, progress=False)
+
+    with pytest.raises(ConfigError, match=r"for one sample, use reshape\(1, -1\)"):
+        result.predict(features[0])
+
+    assert len(result.predict(features[0].reshape(1, -1)).labels) == 1
+
+
+def test_a_data_frame_gets_one_problem_for_each_fix() -> None:
+    pandas = pytest.importorskip("pandas")
+    columns = {"city": "a", "plan": "x", "age": None, "income": None, "label": [0, 1] * 10}
+    problem = {"kind": "logistic-regression", "data": pandas.DataFrame(columns)}
+
+    with pytest.raises(ConfigError, match="2 problems") as caught:
+        comlad.run(EXPERIMENT, {"problem": problem}, progress=False)
+
+    assert all(word in str(caught.value) for word in ("'plan'", "'income'", "to_csv"))
