@@ -193,7 +193,7 @@ def _read(
     if isinstance(experiment, Mapping):
         overrides = to_overrides(changes, lambda: experiment, is_inprocess=is_inprocess)
         tables = to_toml_value(experiment, is_inprocess)
-        changed = changed_tables(tables, overrides, Path.cwd())
+        changed = changed_tables(tables, overrides)
         warnings = override_warnings(tables, overrides)
         return replace(read_experiment(changed, Path.cwd()), override_warnings=warnings)
 

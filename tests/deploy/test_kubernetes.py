@@ -522,7 +522,10 @@ def test_honest_devices_get_neither_the_validation_function_nor_its_samples(tmp_
     assert {"files/secret.py", "files/samples.npz"} <= set(everything["files"])
 
 
-def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path) -> None:
+def test_devices_run_the_script_with_its_files_and_their_own_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)  # a command from --set starts there
     for name in ("train.py", "options.yaml", "labels.json", "names.txt", "initial.safetensors"):
         (tmp_path / name).touch()
     (file := tmp_path / "experiment.toml").write_text(

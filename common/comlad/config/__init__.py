@@ -8,6 +8,7 @@ in a user's Python file. _capabilities.py defines how a component declares its f
 _copies.py gives each user of a plug-in its own copy, and _reuse.py recycles unchanged copies.
 _saved.py reads the settings that a run has saved. _paths.py checks the paths that a peer sends.
 _overrides.py applies changes such as those of --set. _removed.py lists removed keys and commands.
+_origins.py keeps each path relative to the file that contains it.
 """
 
 from comlad.config._arguments import (
@@ -58,6 +59,13 @@ from comlad.config._fields import (
 from comlad.config._installation import install_advice
 from comlad.config._live_functions import register_function
 from comlad.config._names import OptionParser, unknown_name_error
+from comlad.config._origins import (
+    absolute_path,
+    file_origins,
+    origin_of,
+    without_origins,
+    written_in,
+)
 from comlad.config._overrides import Override, add_change_options, parse_overrides, with_overrides
 from comlad.config._paths import peer_path
 from comlad.config._plugin_files import (
@@ -112,10 +120,12 @@ __all__ = [
     "Probability",
     "Registry",
     "Validated",
+    "absolute_path",
     "add_change_options",
     "check_address",
     "combined_error",
     "error_context",
+    "file_origins",
     "format_ids",
     "format_ranges",
     "fresh_copy",
@@ -134,6 +144,7 @@ __all__ = [
     "load_server_references",
     "loaded_function",
     "need",
+    "origin_of",
     "overrides_without",
     "parse_ids",
     "parse_overrides",
@@ -161,6 +172,8 @@ __all__ = [
     "was_edited",
     "with_overrides",
     "without_directories",
+    "without_origins",
     "without_removed_keys",
     "write_fields",
+    "written_in",
 ]

@@ -109,7 +109,7 @@ def add_change_options(parser: ArgumentParser, note: str = _DEFAULT_SET_NOTE) ->
     """
     set_help = (
         "override a setting of the experiment, such as coding.load=1; may be repeated. "
-        f"{note}; paths are relative to the experiment file"
+        f"{note}; paths are relative to the working directory"
     )
     # --set has no `type`, so that each program reports a malformed value like any other setting.
     parser.add_argument(

@@ -34,6 +34,7 @@ from comlad.config._checks import error_context, invalid_value_error, read_file
 from comlad.config._installation import install_advice
 from comlad.config._live_functions import check_live_reference, is_live_reference, live_function
 from comlad.config._names import unknown_name_error
+from comlad.config._origins import origin_of, written_in
 from comlad.config._paths import peer_path
 from comlad.errors import ConfigError, describe_exception
 
@@ -81,7 +82,7 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
 
     Args:
         tables: Parsed TOML, which is not modified.
-        directory: The directory from which relative paths start (default: the current directory).
+        directory: The directory of the paths that have no origin (default: the working directory).
 
     Returns:
         A copy of the tables in which every reference has an absolute path.
@@ -97,25 +98,26 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
 
         path, name = _split_reference(key, reference)
         with error_context(f"{key} = {reference!r}:"):
-            file = Path(directory or "", path)
+            file = origin_of(reference) / path
             try:
                 return _load_reference(key, file, name)
             except ConfigError as error:
                 is_missing = isinstance(error.__cause__, FileNotFoundError) and not isfile(file)
                 if not is_missing or file.resolve() == Path(path).resolve():
                     raise
-                fix = "copy the file there, or correct the path, which is relative to the TOML file"
+                fix = "correct the path, which is relative to the TOML file that contains it"
                 raise ConfigError(f"{error}; {fix}", key=error.key, code=error.code) from error
 
+    if directory is not None:
+        tables = written_in(tables, directory)
     return _replace_references(tables, load)
 
 
-def loaded_class(kind: str) -> type[Any]:
-    """Look up a class by its absolute reference; raises ConfigError if it is not loaded."""
-    component = _loaded_members.get(kind)
-    if not isinstance(component, type):
+def loaded_class(kind: str) -> Any:
+    """Look up a `kind`, which may not be a class; raises ConfigError if it is not loaded."""
+    if kind not in _loaded_members:
         raise _not_loaded("kind", kind)
-    return component
+    return _loaded_members[kind]
 
 
 def loaded_function(reference: str) -> Callable[..., Any]:
@@ -340,14 +342,14 @@ def _load_reference(key: str, path: PurePath, name: str) -> str:
         reference = f"{path}:{member_name}"
         member = _checked_member(key, path, member_name)
         _loaded_members[reference] = member
-        if key == "kind":
+        if key == "kind" and _is_component(member):
             _class_references[member] = reference
             _class_files[member] = _loaded_files[path]
     return f"{path}:{name}"
 
 
 def _checked_member(key: str, path: Path, name: str) -> Any:
-    """Get a dataclass (for the key `kind`) or a function from a loaded file."""
+    """Get a function from a loaded file, or the value of a `kind`, which its registry checks."""
     module = _loaded_files[path].module
     members = vars(module)
     is_suitable = _is_component if key == "kind" else callable
@@ -360,8 +362,8 @@ def _checked_member(key: str, path: Path, name: str) -> Any:
                 choices.append(member_name)
         problem = unknown_name_error(category, name, choices)
         raise ConfigError(f"{path}: {problem}", code="unknown-name")
-    if not is_suitable(members[name]):
-        raise ConfigError(f"{name} in {path} is not a {category}", code="wrong-type")
+    if key != "kind" and not callable(members[name]):
+        raise ConfigError(f"{name} in {path} is not a function", code="wrong-type")
     return members[name]
 
 
@@ -382,6 +384,7 @@ def _load_module(path: Path) -> ModuleType:
         if directory not in sys.path:
             sys.path.append(directory)
     invalidate_caches()  # the file may be newer than Python's cached directory listing
+    _check_local_imports(path, digests)
 
     try:
         code = compile(read_file(path), str(path), "exec")
@@ -390,6 +393,25 @@ def _load_module(path: Path) -> ModuleType:
         raise _load_error(path, error) from error
     _loaded_files[path] = _LoadedFile(digests, module, code)
     return module
+
+
+def _check_local_imports(path: Path, digests: Mapping[str, bytes]) -> None:
+    """Raise ConfigError if a file would import a different plug-in's module instead of its own.
+
+    A process has only one module of each name, even if two directories have a file of that name.
+    """
+    root = import_root(path)
+    other_roots = {import_root(loaded) for loaded in _loaded_files} - {root}
+    for name, digest in digests.items():
+        top_name = PurePath(name).parts[0].removesuffix(".py")
+        for other in other_roots:
+            if root / name == path or not isfile(other / name):
+                continue
+            is_different = sha256(read_file(other / name)).digest() != digest
+            top_files = _module_files(other, (top_name,))
+            if is_different and any(_import_spec(top_name, file) for file in top_files):
+                problem = f"{path} imports {root / name}, but Python would use {other / name}"
+                raise ConfigError(f"{problem}; rename one of them", code="conflict")
 
 
 def _load_error(path: Path, error: BaseException) -> ConfigError:

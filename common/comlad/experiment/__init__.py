@@ -30,6 +30,7 @@ from comlad.experiment._files import (
     override_warnings,
     read_experiment_file,
 )
+from comlad.experiment._paths import with_absolute_paths
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._saved_defaults import read_rerun_tables, with_saved_defaults
 from comlad.experiment._toml_tables import (
@@ -84,6 +85,7 @@ __all__ = [
     "secrets_of",
     "selects_external_attack",
     "suggest_default_defense",
+    "with_absolute_paths",
     "with_saved_defaults",
     "worker_momentum",
     "write_experiment",

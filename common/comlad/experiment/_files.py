@@ -27,6 +27,7 @@ from comlad.config import (
     refuse_outdated_run,
     was_edited,
     without_removed_keys,
+    written_in,
 )
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
@@ -57,9 +58,9 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
             experiment = read_experiment(rerun_tables(tables, directory), directory)
         return replace(experiment.with_model_kept_in(directory), chosen=tables["chosen"])
 
-    changed = changed_tables(tables, overrides, directory)
+    changed = changed_tables(written_in(tables, directory), overrides)
     with error_context(f"{path}:"):
-        experiment = read_experiment(changed, directory)
+        experiment = read_experiment(changed)
 
     has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
     if has_record and changed == tables and not was_edited(directory):

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from comlad.config import Override, error_context, read_toml, require, with_overrides
+from comlad.config import Override, error_context, read_toml, require, with_overrides, written_in
+from comlad.experiment import with_absolute_paths
 from comlad.experiment.network import PROFILES, Network
 
 
@@ -17,8 +18,7 @@ def network_table(link: str) -> dict[str, Any]:
     """The [network] table for a value of --link."""
     with error_context("--link"):
         if link.endswith(".toml"):
-            table = read_toml(Path(link)).get("network")
-            directory = Path(link).parent
+            table = written_in(read_toml(Path(link)), Path(link).parent).get("network")
             require(isinstance(table, dict), "file", link, "must have a [network] table")
         else:
             overrides = [_parse_part(part) for part in link.split(",")]
@@ -26,8 +26,7 @@ def network_table(link: str) -> dict[str, Any]:
             hint = "repeat --link for each link"
             require(len(keys) == len(overrides), "value", link, "must set each key once", hint)
             table = with_overrides({}, overrides)
-            directory = Path()
-        return Network.from_table(table or {}, directory).to_table()
+        return Network.from_table(with_absolute_paths("network", table)).to_table()
 
 
 def _parse_part(part: str) -> Override:

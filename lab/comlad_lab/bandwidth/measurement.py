@@ -184,7 +184,7 @@ def _check_methods(study: Study, script_models: ScriptModels, *, needs_accuracy:
     for method, variant in variants.items():
         tables, data = study.run_of(variant, study.seeds[0])
         with error_context(f"{method}:"):
-            experiment = read_experiment(tables, study.directory)
+            experiment = read_experiment(tables)
             if experiment.needs_script_model:
                 experiment = replace(experiment, script_model=script_models.file_for(experiment))
             _check_method(experiment, data, is_local=not study.hosts, needs_accuracy=needs_accuracy)

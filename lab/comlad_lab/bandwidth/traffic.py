@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from comlad.arrays.tensors import Layout
@@ -37,23 +36,22 @@ class Federation:
         """Estimate the message bytes of one device with the defaults of each built-in preset."""
         return {name: self.traffic({"preset": name}) for name in PRESETS.builtin}
 
-    def traffic(self, tables: Mapping[str, Any], directory: Path | None = None) -> MessageSizes:
+    def traffic(self, tables: Mapping[str, Any]) -> MessageSizes:
         """Estimate the message bytes of one device.
 
         Args:
             tables: The tables of an experiment that select its method, such as [compressor].
-            directory: The directory from which the paths in `tables` start.
 
         Raises:
             ConfigError: The tables are invalid, or do not fit the model.
         """
-        method = method_for_layout(self.experiment(tables, directory), self.layout)
+        method = method_for_layout(self.experiment(tables), self.layout)
         return expected_message_sizes(method, self.changing_buffers)
 
-    def experiment(self, tables: Mapping[str, Any], directory: Path | None = None) -> Experiment:
+    def experiment(self, tables: Mapping[str, Any]) -> Experiment:
         """An experiment of these devices. The arguments are those of `traffic`."""
         run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "script"}}
-        return read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR}, directory)
+        return read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR})
 
 
 def readable_download(sizes: MessageSizes) -> str:

@@ -165,7 +165,7 @@ class Rehearsal:
     def _prepare(self) -> PreparedRun:
         setup = self._setup
         problem = setup.tables["problem"] | {"initial": str(self._initial)}
-        return prepare(read_experiment(setup.tables | {"problem": problem}, setup.tables_directory))
+        return prepare(read_experiment(setup.tables | {"problem": problem}))
 
     def _train_without_interruption(self, script: InspectedScript, prepared: PreparedRun) -> None:
         observations = self._observations

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comlad.config import Override, error_context, read_fields, read_toml, require
+from comlad.config import Override, error_context, read_fields, read_toml, require, written_in
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
 from comlad.problems import runs_scripts
@@ -35,7 +35,6 @@ class Setup:
         device: The id that the script receives.
         experiment: The settings that the script can read.
         tables: The same settings as TOML tables.
-        tables_directory: The directory from which the paths in `tables` start.
         initial: The server's initial file; None if the script's own weights take its place.
         defense: The effect of f > 0 on the server, if the experiment names no aggregator.
     """
@@ -45,7 +44,6 @@ class Setup:
     device: int
     experiment: Experiment
     tables: Tables
-    tables_directory: Path
     initial: Path | None
     defense: str | None
 
@@ -73,20 +71,18 @@ def read_setup(
         "problem": {"kind": "script"},
         "step": {"learning_rate": 1.0},
     }
-    tables_directory = Path.cwd()
     if path is not None:
-        tables = read_toml(path)
-        tables_directory = path.parent.absolute()
+        tables = written_in(read_toml(path), path.parent)
     if device_count is not None:
         require(device_count >= 1, "--devices", device_count, "must be at least 1")
         overrides = [*overrides, Override("devices.count", device_count)]
-    all_tables = changed_tables(tables, overrides, tables_directory)
-    tables = _with_vote(all_tables, tables_directory) or _device_side_tables(all_tables)
+    all_tables = changed_tables(tables, overrides)
+    tables = _with_vote(all_tables) or _device_side_tables(all_tables)
 
     with error_context(f"{path}:") if path else nullcontext():
-        experiment = read_experiment(tables, tables_directory)
+        experiment = read_experiment(tables)
         initial = _initial_file(experiment)
-        defense = _default_defense(all_tables, tables_directory)
+        defense = _default_defense(all_tables)
     count = experiment.devices.count
     require(device < count, "--device", device, f"must be less than the {count} devices of the run")
     hint = "check the script with --set rounds=4"
@@ -106,7 +102,6 @@ def read_setup(
         device=device,
         experiment=experiment,
         tables=tables,
-        tables_directory=tables_directory,
         initial=initial,
         defense=defense,
     )
@@ -133,16 +128,16 @@ def _with_own_aggregator(tables: Tables) -> Tables:
     return used
 
 
-def _with_vote(tables: Tables, directory: Path) -> Tables | None:
+def _with_vote(tables: Tables) -> Tables | None:
     """The tables of the check if the aggregator is a vote, which affects the script."""
     used = _with_own_aggregator(tables)
     try:
-        return used if read_experiment(used, directory).votes else None
+        return used if read_experiment(used).votes else None
     except ConfigError:
         return None  # the server's aggregator need not be valid on this machine
 
 
-def _default_defense(tables: Tables, directory: Path) -> str | None:
+def _default_defense(tables: Tables) -> str | None:
     """Describe the aggregator that f > 0 selects on the server, or why one must be named."""
     aggregator = tables.get("aggregator", {})
     if not isinstance(aggregator, dict) or "kind" in aggregator:
@@ -153,7 +148,7 @@ def _default_defense(tables: Tables, directory: Path) -> str | None:
         devices = read_fields(Devices, tables["devices"])
         f = devices.tolerate or devices.tolerated
         with_defense["devices"] = tables["devices"] | {"byzantine": 0, "tolerate": f}
-        return describe_default_defense(read_experiment(with_defense, directory))
+        return describe_default_defense(read_experiment(with_defense))
     except ConfigError as error:
         if (error.key, error.code) == ("aggregator.kind", "missing"):
             return str(error)

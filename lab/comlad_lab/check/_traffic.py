@@ -28,5 +28,5 @@ def estimate_traffic(setup: Setup, initial: Path, changing_buffers: int) -> list
     own = {name: table for name, table in setup.tables.items() if name in _METHOD_TABLES}
     if own.keys() - {"step"}:
         own["problem"] = setup.tables["problem"]
-        rows[_OWN_SETTINGS] = federation.traffic(own, setup.tables_directory)
+        rows[_OWN_SETTINGS] = federation.traffic(own)
     return [PresetTraffic(settings, sizes) for settings, sizes in rows.items()]

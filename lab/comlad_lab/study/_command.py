@@ -29,6 +29,14 @@ if TYPE_CHECKING:  # worker processes import this module too, and need no matplo
 
 logger = logging.getLogger(__name__)
 
+# The files that `StudyReport.write` may write, in addition to the page NAME.md.
+_REPORT_FILE = re.compile(
+    r"table\.(md|tex|csv)|results\.(csv|json)|tuning\.csv"
+    r"|(curves(-.+)?|(heatmap|points|time)(-\d+)?|bytes|classes)\.(png|pdf)"
+)
+# These columns of results.csv mark a directory as the output of a study.
+_OWN_COLUMNS = frozenset({"seed", "failure", "model_sha256"})
+
 
 @dataclass(frozen=True, slots=True)
 class Changes:
@@ -236,9 +244,12 @@ def complete_study(
     selects whether the warnings about the study's settings are logged.
 
     Raises:
-        ConfigError: No variant is valid, or the study names an unknown metric.
+        ConfigError: No variant is valid, the study names an unknown metric, or its report would
+            overwrite unrelated files in `out`.
         UnfinishedShardsError: Runs of other shards are still missing.
     """
+    _require_no_unrelated_files(out, study.name)
+
     tuning = None
     seed_warnings = []
     if study.tune is not None:
@@ -261,6 +272,20 @@ def complete_study(
         setting_warnings=warnings,
         uploaded_bytes=uploaded_bytes,
     )
+
+
+def _require_no_unrelated_files(out: Path, name: str) -> None:
+    """Raise ConfigError if a report would overwrite files that are not an earlier report."""
+    with suppress(OSError), (out / "results.csv").open(errors="replace") as file:
+        if _OWN_COLUMNS.issubset(file.readline().strip().split(",")):
+            return
+
+    names = sorted(path.name for path in out.glob("*"))
+    replaced = [each for each in names if each == f"{name}.md" or _REPORT_FILE.fullmatch(each)]
+    if replaced:
+        problem = f"the study would overwrite unrelated files in {out} ({', '.join(replaced)})"
+        fix = "choose a different --out, or move them"
+        raise ConfigError(f"{problem}; {fix}", key="--out", code="exists")
 
 
 def _shared_seed_warnings(study: Study) -> Iterator[Notice]:
@@ -299,6 +324,7 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
     """
     from comlad_lab.study._report import StudyReport
 
+    _require_no_unrelated_files(out, out.name)
     runs_by_directory = {directory: _read_with_all_warnings(directory) for directory in runs}
     groups = _with_labels(_group_by_experiment(runs_by_directory))
     seeds = _common_seeds(groups)
@@ -318,7 +344,6 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
     study = Study(
         name=out.name,
         experiment={"rounds": last_experiment["rounds"]},
-        directory=Path(),
         axes={"experiment": overrides_by_label},
         seeds=seeds,
         pdf=pdf,

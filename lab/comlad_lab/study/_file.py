@@ -5,6 +5,7 @@ set of overrides of the experiment. A *variant* is a combination of one label fr
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from itertools import product
 from pathlib import Path
@@ -13,14 +14,18 @@ from typing import Any
 from comlad.algorithms.attacks import default_attack_kinds, standard_attacks
 from comlad.config import (
     Override,
+    absolute_path,
     error_context,
     invalid_value_error,
     is_saved_by_run,
     load_references,
+    origin_of,
     read_fields,
     read_toml,
     refuse_outdated_run,
     require,
+    without_origins,
+    written_in,
 )
 from comlad.errors import ConfigError
 from comlad.experiment import (
@@ -96,8 +101,8 @@ class Study(_Settings):
 
     Args:
         name: The name of the study, which is also the stem of its report's file name.
-        experiment: The experiment to which the axes apply their overrides.
-        directory: The directory to which paths in the experiment are relative.
+        experiment: The experiment to which the axes apply their overrides. Here and in `axes`,
+            each path keeps the directory of its own file; see `written_in`.
         axes: The overrides of each label, indexed as `axes[axis][label]`.
         seeds: Every variant runs once with each of these seeds.
         tables: The result tables of the report.
@@ -115,7 +120,6 @@ class Study(_Settings):
 
     name: str
     experiment: Tables
-    directory: Path
     axes: Mapping[str, Mapping[str, Tables]] = field(default_factory=dict)
     seeds: tuple[int, ...] = (0, 1, 2)
     tables: tuple[TableOptions, ...] = (TableOptions(),)
@@ -285,12 +289,14 @@ def study_file(name: str) -> Path:
 
 def find_study(path: Path) -> Path:
     """The path itself or, if it does not exist, the built-in study with that name."""
-    is_bare_name = path.name == str(path) and path.suffix in ("", ".toml")
-    if not is_bare_name or path.exists():
-        return path
+    return path if path.exists() else _built_in_study(path) or path
 
+
+def _built_in_study(path: Path) -> Path | None:
+    """The built-in study that a bare name such as "fig4" or "fig4.toml" refers to, if any."""
+    is_bare_name = path.name == str(path) and path.suffix in ("", ".toml")
     built_in = study_file(path.stem)
-    return built_in if built_in.exists() else path
+    return built_in if is_bare_name and built_in.exists() else None
 
 
 def read_study(
@@ -312,24 +318,23 @@ def read_study(
     else:
         path = Path("study")
         unmerged = source
-    tables, directory = _merge_into_base_file(unmerged, path.parent.absolute(), key="from")
+    unmerged = written_in(unmerged, path.parent)
+    tables = _merge_into_base_files(unmerged, key="from", visited=[path.resolve()])
 
     for override in overrides:
         if override.key in ("seed", "name"):
             message = f"remove --set {override}: a study sets the seed and name of each run"
             raise ConfigError(message, key="--set", code="conflict")
 
-    with error_context(f"{path}:"):
+    with error_context(f"{path}:"), _advice_for_copies(path, unmerged):
         _refuse_misplaced_experiment(tables, unmerged, path)
         top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
-        keys = read_fields(_StudyKeys, top_level, _NESTED_KEYS)
+        keys = read_fields(_StudyKeys, without_origins(top_level), _NESTED_KEYS)
 
-        experiment, experiment_directory = _merge_into_base_file(
-            _subtable(tables, "experiment"), directory, key="[experiment] from"
-        )
+        experiment = _merge_into_base_files(_subtable(tables, "experiment"), "[experiment] from")
         if "network" in tables:
             experiment = merge_tables(experiment, {"network": _subtable(tables, "network")})
-        experiment = changed_tables(experiment, overrides, experiment_directory)
+        experiment = changed_tables(experiment, overrides)
 
         result_tables = tables.get("table")
         if not isinstance(result_tables, list):  # a single [table] instead of several [[table]]
@@ -346,19 +351,38 @@ def read_study(
             settings["hosts"] = tuple(hosts)
             settings["engine"] = "processes"
         elif keys.data:
-            settings["data"] = str(directory / keys.data)
-        settings["tables"] = tuple(_table_options(table, directory) for table in result_tables)
+            settings["data"] = absolute_path(tables["data"])
+        settings["tables"] = tuple(_table_options(table) for table in result_tables)
 
         if "tune" in tables:
             with error_context("[tune]"):
-                tune = load_references(_subtable(tables, "tune"), directory)
-                settings["tune"] = read_fields(Tuning, tune)
+                tune = load_references(_subtable(tables, "tune"))
+                settings["tune"] = read_fields(Tuning, without_origins(tune))
         if keys.claims is not None:
             # If only a file is given, its function is named `claims`.
             claims = keys.claims if ":" in keys.claims else f"{keys.claims}:claims"
-            settings.update(load_references({"claims": claims}, directory))
+            settings.update(load_references({"claims": claims}, origin_of(tables["claims"])))
 
-        return Study(experiment=experiment, directory=experiment_directory, axes=axes, **settings)
+        return Study(experiment=experiment, axes=axes, **settings)
+
+
+@contextmanager
+def _advice_for_copies(path: Path, tables: Tables) -> Iterator[None]:
+    """If a copy of a built-in study lacks the files next to the original, suggest `from`."""
+    try:
+        yield
+    except ConfigError as error:
+        original = _built_in_study(Path(str(tables.get("name", path.stem))))
+        if original is None or "from" in tables or not isinstance(_root_cause(error), OSError):
+            raise
+        problem, _, _ = str(error).partition("; ")
+        fix = f'replace the copy with a file that has from = "{original.name}" and your changes'
+        message = f"{problem}; to extend the built-in study, {fix}"
+        raise ConfigError(message, key=error.key, code=error.code) from error
+
+
+def _root_cause(error: BaseException) -> BaseException:
+    return error if error.__cause__ is None else _root_cause(error.__cause__)
 
 
 def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables, path: Path) -> None:
@@ -392,39 +416,42 @@ def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables, path: Path) -
         )
 
 
-def _merge_into_base_file(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any], Path]:
+def _merge_into_base_files(
+    tables: Tables, key: str, visited: Sequence[Path] = ()
+) -> dict[str, Any]:
     """Apply the tables as overrides to the file that their key `from` names, if they have one.
 
     Args:
-        tables: A study or an experiment, which may contain the key `from`.
-        directory: The directory to which the path in `from` is relative.
-        key: The name of the key `from` in error messages.
-
-    Returns:
-        The merged tables, and the directory to which paths in them are relative.
+        tables: A study or an experiment, whose strings have origins.
+        key: The name of the key `from` in error messages: "from" in a study.
+        visited: The files that have led to these tables.
     """
     changes = dict(tables)
     source = changes.pop("from", None)
     if source is None:
-        return changes, directory
+        return changes
 
     require(isinstance(source, str), key, source, "must be a file path", code="wrong-type")
-    path = directory / source
+    path = Path(absolute_path(source))
+    # A user's fig4.toml may extend the built-in study of the same name.
+    if key == "from" and (not path.is_file() or path.resolve() in visited):
+        path = _built_in_study(Path(source)) or path
+    require(path.resolve() not in visited, key, source, "must not lead back to the same file")
+
     if is_saved_by_run(path):
         refuse_outdated_run(path.parent)
-    base = read_toml(path)
-    require("from" not in base, key, source, "must be a file that does not use `from` itself")
-    return merge_tables(base, changes), path.parent
+    base = written_in(read_toml(path), path.parent)
+    return merge_tables(_merge_into_base_files(base, key, [*visited, path.resolve()]), changes)
 
 
-def _table_options(table: Tables, directory: Path) -> TableOptions:
+def _table_options(table: Tables) -> TableOptions:
     with error_context("[table]"):
-        table = load_references(table, directory)
+        table = load_references(table)
         values = table.get("value")
         if isinstance(values, list):  # load_references skips strings inside lists
-            loaded = [load_references({"value": value}, directory)["value"] for value in values]
+            loaded = [load_references({"value": value})["value"] for value in values]
             table = {**table, "value": loaded}
-        return read_fields(TableOptions, table)
+        return read_fields(TableOptions, without_origins(table))
 
 
 def _subtable(tables: Tables, name: str) -> dict[str, Any]:

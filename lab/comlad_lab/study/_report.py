@@ -87,6 +87,9 @@ class StudyReport:
 
     def write(self, out: Path) -> None:
         """Write the tables, the raw results, the figures and the Markdown report to a directory."""
+        # This file comes first, because it marks the directory as a study's own.
+        write_file(out / "results.csv", to_csv(self.run_rows()))
+
         study = self.results.study
         markdown = []
         for cells in self._tables:
@@ -96,7 +99,6 @@ class StudyReport:
         write_file(out / "table.tex", self.latex())
         write_file(out / "table.csv", to_csv(self.cell_rows()))
 
-        write_file(out / "results.csv", to_csv(self.run_rows()))
         write_file(out / "results.json", json.dumps(self.to_json()) + "\n")
         if self.results.tuning is not None:
             write_file(out / "tuning.csv", to_csv(tables.results_rows(self.results.tuning)))
@@ -476,7 +478,6 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
             key="",  # the job only loads data, so it needs no cache key
             name=title,
             tables=experiment,
-            directory=study.directory,
             engine=study.engine,
             data=data,
         )

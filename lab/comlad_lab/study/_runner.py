@@ -10,7 +10,15 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from comlad.config import invalid_value_error, is_reference, require
+from comlad.config import (
+    DEVICE_ID,
+    error_context,
+    invalid_value_error,
+    is_reference,
+    load_references,
+    require,
+    without_directories,
+)
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
 from comlad.experiment import Experiment, ExternalAttack, describe_overridden, read_experiment
 from comlad.problems.datasets import is_on_devices
@@ -98,7 +106,8 @@ class UnfinishedShardsError(Exception):
 class Runner:
     """Plans the runs of a study, and computes those that are not in the cache.
 
-    An invalid variant does not stop the study. Its runs are reported as failed.
+    A variant whose settings do not fit together does not stop the study. Its runs are reported as
+    failed.
 
     Args:
         study: The study. Its [tune] table is left to `complete_study`.
@@ -106,7 +115,7 @@ class Runner:
         options: Where and how the runs are computed.
 
     Raises:
-        ConfigError: No variant is valid.
+        ConfigError: No variant is valid, or a component of any variant is missing or unusable.
     """
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
@@ -129,13 +138,15 @@ class Runner:
         self._jobs_by_variant: dict[tuple[str, ...], list[RunJob]] = {}
         self._errors_by_variant: dict[tuple[str, ...], ConfigError] = {}
         for labels, variant in self._variants.items():
+            _load_plugins(variant)
             try:
                 self._jobs_by_variant[labels] = [
                     self._plan_job(variant, seed) for seed in study.seeds
                 ]
             except ConfigError as error:
                 # A study that asks for a removed feature, such as privacy, must not run without it.
-                if error.code == "removed":
+                # A mistake in a `kind` is not a result of the method either.
+                if error.code == "removed" or _is_about_kind(error):
                     raise _variant_error(variant, error) from error
                 self._errors_by_variant[labels] = error
 
@@ -148,6 +159,9 @@ class Runner:
             check_variants([job.experiment() for job in self.jobs])
         if study.hosts:
             check_experiments(self.jobs)
+        elif self.jobs[0].data is not None:  # it may name a function, which must exist
+            device = self.jobs[0].experiment().devices.members[0]
+            load_references({"data": self.jobs[0].data.replace(DEVICE_ID, str(device))})
 
         experiments = {
             labels: jobs[0].experiment() for labels, jobs in self._jobs_by_variant.items()
@@ -226,13 +240,13 @@ class Runner:
         """Check the experiment of one run, note its warnings, and return its job."""
         study = self._study
         tables, data = study.run_of(variant, seed)
-        experiment = read_experiment(tables, study.directory)
+        experiment = read_experiment(tables)
         if study.federation is None:
             _check_own_devices(experiment, study, data)
         if experiment.needs_script_model:
             initial = str(self._script_models.file_for(experiment))
             tables = {**tables, "problem": {**tables["problem"], "initial": initial}}
-            experiment = read_experiment(tables, study.directory)
+            experiment = read_experiment(tables)
         if not (experiment.uses_scripts or is_on_devices(experiment.problem)):
             self._has_server_data = True
 
@@ -254,8 +268,7 @@ class Runner:
         return RunJob(
             key=key,
             name=f"{variant}, seed {seed}",
-            tables=tables,
-            directory=study.directory,
+            tables=experiment.chosen,
             engine=study.engine,
             data=data,
             out=self._cache_directory / key if keeps_files else None,
@@ -448,6 +461,19 @@ def _describe_metrics(result: RunResult, study: Study) -> str:
     return ", ".join(f"{name} {final[name]:.4g}" for name in names)
 
 
+def _load_plugins(variant: Variant) -> None:
+    """Raise ConfigError if a variant's Python files are missing, broken or have the same name."""
+    tables = {key: value for key, value in variant.tables.items() if key not in ("name", "script")}
+    if isinstance(tables.get("preset"), str):
+        tables["preset"] = {"kind": tables["preset"]}
+    with error_context(f"{variant}:"):
+        without_directories(load_references(tables))
+
+
+def _is_about_kind(error: ConfigError) -> bool:
+    return error.key.rpartition(".")[2] == "kind" and error.code != "conflict"
+
+
 def _check_own_devices(experiment: Experiment, study: Study, data: str | None) -> None:
     """Raise ConfigError if the study cannot start its own devices."""
     if isinstance(experiment.attack, ExternalAttack):
@@ -535,7 +561,7 @@ def _overridden_keys(
 def _can_apply(overrides: Tables, variant: Variant, study: Study) -> bool:
     """Return True if the variant would be valid with these overrides applied last."""
     try:
-        read_experiment(merge_tables(variant.tables, overrides), study.directory)
+        read_experiment(merge_tables(variant.tables, overrides))
     except ConfigError:
         return False
     return True

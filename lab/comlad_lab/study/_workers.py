@@ -70,8 +70,7 @@ class RunJob:
     Attributes:
         key: The run's `result_key`, under which its result is cached.
         name: The labels and the seed of the run, for messages.
-        tables: The experiment of the run.
-        directory: The directory to which paths in `tables` are relative.
+        tables: The experiment of the run, with absolute paths.
         engine: "inprocess" or "processes".
         data: The devices' local data, if any. With `hosts`, it is a path on the hosts.
         out: The directory in which a networked run keeps its files; None discards them.
@@ -85,7 +84,6 @@ class RunJob:
     key: str
     name: str
     tables: Mapping[str, Any]
-    directory: Path
     engine: str
     data: str | None = None
     out: Path | None = None
@@ -95,7 +93,7 @@ class RunJob:
     hosts: tuple[str, ...] = ()
 
     def experiment(self) -> Experiment:
-        return read_experiment(self.tables, self.directory)
+        return read_experiment(self.tables)
 
     def prepare(self) -> PreparedRun:
         """Load the data; raises ConfigError if the run cannot start."""
@@ -164,7 +162,7 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
             Fix: Pass `evaluate=` to `comlad.join`. Without a script, set `problem.test`, or
             `report = true` in the study.
     """
-    experiment = read_experiment(job.tables, job.directory)
+    experiment = job.experiment()
     key = result_key(
         experiment,
         job.engine,

@@ -100,7 +100,6 @@ def test_finds_modules_beside_the_file(write: Write) -> None:
     [
         ("kind", "./none.py:Mirror", "unreadable", "/none.py"),
         ("kind", "./my_attack.py:Miror", "unknown-name", "'Mirror'"),
-        ("kind", "./my_attack.py:helper", "wrong-type", "dataclass"),
         ("kind", "./my_attack.py", "invalid-value", "FILE.py:CLASS"),
         ("model", "./my_attack.py:duble", "unknown-name", "'double'"),
         ("model", "./my_attack.py:helper", "wrong-type", "function"),

@@ -325,13 +325,13 @@ class TestNewKind:
         with raises("unknown-name", "attack.fcator"):
             self.read(tmp_path, "attack.kind=alie", attack={"kind": "sign-flip", "fcator": 1})
 
-    def test_can_be_a_file_beside_the_experiment(self, tmp_path: Path) -> None:
+    def test_can_be_a_file(self, tmp_path: Path) -> None:
         text = (
             "from comlad.algorithms.attacks._faults import Zero\n\nclass Nothing(Zero):\n    pass\n"
         )
         (tmp_path / "mine.py").write_text(text)
 
-        attack = self.read(tmp_path, "attack.kind=./mine.py:Nothing").attack
+        attack = self.read(tmp_path, f"attack.kind={tmp_path}/mine.py:Nothing").attack
 
         assert repr(attack) == "Nothing()"
 
@@ -365,7 +365,7 @@ class TestRelativePaths:
 
         assert attack == ExternalAttack((found, "./argument"))
 
-    def test_are_left_alone_without_a_directory(self) -> None:
+    def test_start_at_the_working_directory_by_default(self) -> None:
         given: dict[str, Any] = tables(
             problem={"kind": "linear-regression", "arrays": "mine.npz"},
             attack={"command": ["./attacker"]},
@@ -373,5 +373,5 @@ class TestRelativePaths:
 
         experiment = read_experiment(given)
 
-        assert experiment.problem == LinearRegression(arrays="mine.npz")
-        assert experiment.attack == ExternalAttack(("./attacker",))
+        assert experiment.problem == LinearRegression(arrays=str(Path.cwd() / "mine.npz"))
+        assert experiment.attack == ExternalAttack((str(Path.cwd() / "attacker"),))

@@ -71,7 +71,6 @@ class TestFrom:
         assert study.experiment["problem"] == {"kind": "quadratic"}
         assert study.experiment["rounds"] == 3
         assert study.experiment["step"] == {"learning_rate": 5}
-        assert study.directory == tmp_path / "sub"
 
     def test_another_study(self, tmp_path: Path) -> None:
         written(tmp_path, AXES, title="Rules")

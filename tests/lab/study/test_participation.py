@@ -68,8 +68,9 @@ def slow(*devices: int) -> dict[str, Any]:
 def run(directory: Path, **changes: Any) -> RunResult:
     (directory / "attacks.py").write_text(ATTACKS)
     tables = FLOAT32 | changes
-    key = result_key(read_experiment(tables, directory), "inprocess")
-    result = compute(RunJob(key, "run", tables, directory, "inprocess"))
+    experiment = read_experiment(tables, directory)
+    key = result_key(experiment, "inprocess")
+    result = compute(RunJob(key, "run", experiment.chosen, "inprocess"))
     assert result.failure is None
     return result
 

@@ -29,7 +29,7 @@ EXPERIMENT: dict[str, Any] = {
 
 def cells(table: TableOptions, **curves: list[float]) -> Cells:
     run = RunResult([0, 1, 2], curves, [0, 5000, 10_000], [0, 12, 24], bits=[1, 1])
-    return Cells(StudyResults(Study("study", {}, Path(), seeds=(0,)), {(): [run]}), table)
+    return Cells(StudyResults(Study("study", {}, seeds=(0,)), {(): [run]}), table)
 
 
 def test_a_target_applies_only_to_metrics() -> None:

@@ -51,7 +51,7 @@ TABLES = tomllib.loads(EXPERIMENT)["experiment"]
 
 def job(tables: Mapping[str, Any], engine: str = "inprocess") -> RunJob:
     key = result_key(read_experiment(tables), engine)
-    return RunJob(key, "", tables, Path(), engine)
+    return RunJob(key, "", tables, engine)
 
 
 @pytest.fixture
@@ -143,7 +143,7 @@ def test_reads_other_data_with_each_seed(tmp_path: Path) -> None:
 def test_refuses_to_run_another_experiment_than_planned() -> None:
     planned = job(TABLES)
 
-    found = compute(RunJob(planned.key, "", {**TABLES, "rounds": 5}, Path(), "inprocess"))
+    found = compute(RunJob(planned.key, "", {**TABLES, "rounds": 5}, "inprocess"))
 
     assert not found.has_begun
     assert found.failure is not None

@@ -3,6 +3,8 @@
 import json
 import shutil
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +56,17 @@ def differing(server: ExpectedAttack, *arguments: str) -> list[str]:
 
 def experiment_option(directory: Path, *assignments: str) -> str:
     return f"--experiment={write_experiment_file(directory, tables(*assignments))}"
+
+
+@contextmanager
+def own_modules() -> Iterator[None]:
+    """Import the plug-in's helper as a separate machine would, and then forget it."""
+    search_path = list(sys.path)
+    try:
+        yield
+    finally:
+        sys.path[:] = search_path
+        sys.modules.pop("stated_helper", None)
 
 
 def machine(directory: Path, **files: str) -> Path:
@@ -211,7 +224,10 @@ def test_identifies_a_plugin_by_its_contents(
     attack = f"attack={{kind='stated.py:Scaled', table='{here}/table.npy'}}"
     options = (f"--attack={there}/renamed.py:Scaled", "--set=factor=2.0", "--set=table=a/table.npy")
 
-    assert differing(expected_attack(attack, directory=here), *options) == settings
+    with own_modules():
+        expected = expected_attack(attack, directory=here)
+    with own_modules():
+        assert differing(expected, *options) == settings
 
 
 @pytest.mark.parametrize(

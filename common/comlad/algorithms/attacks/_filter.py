@@ -45,7 +45,7 @@ class Filter(Validated):
         statistics: Whether each request also contains the honest mean and standard deviation.
         timeout_s: The number of seconds after which a program that neither reads nor writes counts
             as stalled.
-        directory: The working directory of the program (default: that of the experiment file).
+        directory: The working directory of the program (default: that of the file with `command`).
     """
 
     command: tuple[str, ...]

@@ -7,7 +7,7 @@ the server time for more audits.
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from comlad.config import (
@@ -211,8 +211,8 @@ class Network(_LinkKeys):
         require(is_name, "congestion", name, 'must be an algorithm such as "cubic" or "bbr"')
 
     @classmethod
-    def from_table(cls, table: Mapping[str, Any], directory: PurePath | None = None) -> "Network":
-        """Read the table, but not yet its traces, whose paths are relative to `directory`."""
+    def from_table(cls, table: Mapping[str, Any]) -> "Network":
+        """Read the table, but not yet its traces."""
         group_tables = table.get("groups", {})
         are_tables = isinstance(group_tables, Mapping) and all(
             isinstance(group, dict) for group in group_tables.values()
@@ -224,10 +224,10 @@ class Network(_LinkKeys):
         groups = {}
         for name, group in group_tables.items():
             with error_context(f"groups.{name}"):
-                groups[name] = _read(_Group, group, directory)
+                groups[name] = _read(_Group, group)
 
         top_level = {key: value for key, value in table.items() if key != "groups"}
-        return replace(_read(cls, top_level, directory), groups=groups)
+        return replace(_read(cls, top_level), groups=groups)
 
     def to_table(self) -> dict[str, Any]:
         table = write_fields(self)
@@ -374,19 +374,15 @@ class Network(_LinkKeys):
         return paths
 
 
-def _read(cls: type[T], table: Mapping[str, object], directory: PurePath | None = None) -> T:
-    """Read the keys of a link, and make the paths of its traces absolute."""
-    resolved = dict(table)
+def _read(cls: type[T], table: Mapping[str, object]) -> T:
+    """Read the keys of a link."""
     for key in ("uplink", "downlink", "egress", "ingress"):
         capacity = table.get(key)
         if isinstance(capacity, int | float):
             raise invalid_value_error(
                 key, capacity, 'must have a unit, as in "10mbit"', code="wrong-type"
             )
-        if isinstance(capacity, Mapping) and isinstance(capacity.get("trace"), str):
-            path = Path(directory or "", capacity["trace"]).absolute()
-            resolved[key] = {**capacity, "trace": str(path)}
-    return read_fields(cls, resolved)
+    return read_fields(cls, table)
 
 
 def _link(keys: Mapping[str, Any], table_name: str) -> Link:

@@ -135,7 +135,7 @@ def test_linear_convergence_needs_a_falling_line(fall: float, holds: bool) -> No
 def test_the_report_states_the_optimum_and_the_curvature_of_a9a() -> None:
     study = read_study(study_file("dm21"))
     tables = {**study.experiment, "devices": {"count": 12}, "attack": {"kind": "zero"}}
-    prepared = prepare(read_experiment(tables, study.directory))
+    prepared = prepare(read_experiment(tables))
     objective = prepared.objective
     subsets = np.arange(12)
 

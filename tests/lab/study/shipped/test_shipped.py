@@ -73,7 +73,7 @@ def test_every_variant_is_an_experiment_that_chooses_its_defense(name: str) -> N
     study = read_study(STUDIES[name])
 
     for variant in study.variants():
-        experiment = read_experiment(variant.tables, study.directory)
+        experiment = read_experiment(variant.tables)
         assert describe_default_defense(experiment) is None, variant
 
 
