@@ -130,8 +130,8 @@ def test_a_trimmed_mean_that_trims_nothing_is_not_blamed() -> None:
 def test_a_risen_loss_does_not_hide_the_lost_classes_and_the_advice_appears_once() -> None:
     summary = run(ATTACKED, NON_IID)
 
-    assert codes(summary)[:2] == ["classes-missed", "loss-unstable"]
-    assert "but the model misses classes" in summary["verdict"]["reason"]
+    assert codes(summary)[:2] == ["worse-than-at-start", "classes-missed"]
+    assert "; the model misses classes" in summary["verdict"]["reason"]
     assert sum("coding.load" in warning for warning in summary["warnings"]) == 1
 
 

@@ -14,9 +14,9 @@ from collections.abc import Collection
 from comlad.rounds import SITE_PREFIX, Evaluation, is_local_metric
 
 # The standard names, in the order of their importance.
-_HIGHER_IS_BETTER = ("balanced_accuracy", "accuracy", "r2", "f1", "auc")
+HIGHER_IS_BETTER = ("balanced_accuracy", "accuracy", "r2", "f1", "auc")
 _LOSSES = ("held_out_loss", "loss", "perplexity")
-_STANDARD_NAMES = (*_HIGHER_IS_BETTER, "rmse", *_LOSSES)
+_STANDARD_NAMES = (*HIGHER_IS_BETTER, "rmse", *_LOSSES)
 _STANDARD_ENDING = re.compile(f"(?:^|_)({'|'.join(_STANDARD_NAMES)})$")
 _SPELLINGS = {
     **dict.fromkeys(("acc", "acc1", "top1"), "accuracy"),
@@ -67,14 +67,14 @@ def sign_of_worsening(name: str, evaluation: Evaluation) -> int:
     standard = standard_name(name)
     if standard is None:
         return 0
-    return -1 if standard in _HIGHER_IS_BETTER else 1
+    return -1 if standard in HIGHER_IS_BETTER else 1
 
 
 def full_score(name: str, highest: float) -> float:
     """The size of a perfect score, given the highest value that the metric has had."""
     if highest <= _MAX_FRACTION:
         return 1
-    return 100 if standard_name(name) in _HIGHER_IS_BETTER else highest
+    return 100 if standard_name(name) in HIGHER_IS_BETTER else highest
 
 
 def as_fraction(share: float) -> float:

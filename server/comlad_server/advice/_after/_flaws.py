@@ -35,7 +35,7 @@ _MAX_LOSS_REBOUND = 0.25
 def describe_flaws(run: ModelFacts) -> str:
     """The lost classes and the backdoor, for the verdict's line; empty if there are none."""
     flaws = []
-    if lost := _lost_classes(run):
+    if lost := lost_classes(run):
         flaws.append(f"the model misses {_name_classes(lost)}")
     if (rate := _backdoor_rate(run)) is not None:
         flaws.append(f"the backdoor works on {rate:.0%} of triggered samples")
@@ -51,7 +51,7 @@ def warn_of_lost_classes(run: ModelFacts) -> Notice | None:
             Fix: Follow the suggestion in the warning, such as a higher `coding.load`,
             `problem.class_weights` or more `rounds`.
     """
-    lost = _lost_classes(run)
+    lost = lost_classes(run)
     if not lost:
         return None
     highest = max(run.recall[name] for name in lost)
@@ -136,7 +136,14 @@ def _describe_detour(run: ModelFacts, loss: MetricChange) -> str:
     return ""
 
 
-def _lost_classes(run: ModelFacts) -> list[str]:
+def misses_half_of_classes(run: ModelFacts) -> bool:
+    """Return True if the model has lost at least half of the classes that can be judged."""
+    judged_count = sum(size >= _MIN_CLASS_SIZE for size in run.class_sizes.values())
+    return judged_count > 0 and len(lost_classes(run)) >= judged_count / 2
+
+
+def lost_classes(run: ModelFacts) -> list[str]:
+    """The classes that the model almost never recognizes."""
     return [
         name
         for name, share in run.recall.items()

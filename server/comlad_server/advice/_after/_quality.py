@@ -1,11 +1,11 @@
 """Grade the quality of a model that training has changed. These are pure functions.
 
-The held-out task metrics decide, and the losses only if there are none. The first rule that applies
-holds:
+The held-out task metrics decide. The losses decide if there are none, or if the model is too poor
+for overconfidence to explain a higher loss. The first rule that applies holds:
 
 1. A deciding metric is clearly worse than at the start, or the main one has collapsed: "worse".
 2. No recent metric describes the global model: "unchecked".
-3. The model is at chance level: "not-improved", or "worse" if its loss is clearly worse too.
+3. The model is at chance level, or misses half of the classes: "not-improved".
 4. The main metric is better, or it is flat and the loss is better: "trained".
 5. Otherwise: "not-improved".
 
@@ -18,12 +18,14 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from comlad.errors import Notice
-from comlad.rounds import Evaluation, is_local_metric
+from comlad.rounds import is_local_metric
 from comlad.system.printable import printable
 from comlad_server.advice._after._chance_level import warn_of_chance_level
 from comlad_server.advice._after._fixes import Symptom
 from comlad_server.advice._after._flaws import (
     describe_flaws,
+    lost_classes,
+    misses_half_of_classes,
     warn_of_backdoor,
     warn_of_imbalance,
     warn_of_lost_classes,
@@ -33,6 +35,8 @@ from comlad_server.advice._after._metric_changes import MetricChange, metric_cha
 from comlad_server.advice._after._model_facts import ModelFacts
 from comlad_server.records import BestModel, Grade, RunAdvice
 from comlad_server.records.metric_names import (
+    HIGHER_IS_BETTER,
+    full_score,
     is_loss,
     sign_of_worsening,
     standard_name,
@@ -41,6 +45,10 @@ from comlad_server.records.metric_names import (
 
 # A loss that has grown by this factor is on its way to infinity.
 _DIVERGING_FACTOR = 1000
+
+# Overconfidence excuses a higher loss only above this share of a perfect score.
+_MIN_SCORE_FOR_HIGHER_LOSS = 1 / 2
+_MIN_SCORE_FOR_DOUBLED_LOSS = 2 / 3
 
 _HOW_TO_CHECK = "pass evaluate= to comlad.join, or give the server or the devices test samples"
 
@@ -59,13 +67,14 @@ def grade_model(run: ModelFacts, suggest: Callable[[Symptom], str]) -> RunAdvice
     scores = [change for change in changes if not is_local_metric(change.name)]
     recent = [change for change in scores if run.is_recent(change.rounds)]
     guessing = warn_of_chance_level(run, recent)
-    decline = _find_decline(scores or changes, recent, run.evaluation, is_guessing=bool(guessing))
+    is_useless = guessing is not None or misses_half_of_classes(run)
+    decline = _find_decline(run, scores or changes, recent, is_useless=is_useless)
 
     if decline is not None:
         grade = Grade("worse", _describe_changes(decline.change, scores, run.rounds))
     elif not recent:
         grade = Grade("unchecked", _describe_missing_score(run, scores))
-    elif guessing is not None:
+    elif is_useless:
         grade = Grade("not-improved", _describe_changes(recent[0], recent, run.rounds))
     else:
         grade = _grade_gain(run, recent)
@@ -80,11 +89,11 @@ def grade_model(run: ModelFacts, suggest: Callable[[Symptom], str]) -> RunAdvice
 
 
 def _find_decline(
+    run: ModelFacts,
     changes: Sequence[MetricChange],
     recent: Sequence[MetricChange],
-    evaluation: Evaluation,
     *,
-    is_guessing: bool,
+    is_useless: bool,
 ) -> _Decline | None:
     """Find the metric that makes the model "worse"; None if there is none.
 
@@ -101,15 +110,17 @@ def _find_decline(
     losses = [change for change in changes if is_loss(change.name)]
     tasks = [change for change in changes if not is_loss(change.name)]
     # A classifier's loss can rise with its confidence, even while its accuracy improves.
-    has_learned_nothing = is_guessing and not _fits_only_training_samples(changes)
-    held_out_tasks = [change for change in tasks if not uses_training_samples(change.name)]
-    do_losses_decide = has_learned_nothing or not any(each in recent for each in held_out_tasks)
+    has_learned_nothing = is_useless and not _fits_only_training_samples(changes)
+    held_out = [each for each in tasks if each in recent and not uses_training_samples(each.name)]
+    do_losses_decide = (
+        has_learned_nothing or not held_out or _is_confidently_wrong(run, held_out[0], losses)
+    )
     # A few samples of a small test set can flip, which changes the accuracy but hardly the loss.
     is_loss_steady = bool(losses) and not any(change.is_clearly_worse for change in losses)
 
     for change in changes:
         if is_loss(change.name):
-            is_deciding = do_losses_decide or change.name == evaluation.monitored
+            is_deciding = do_losses_decide or change.name == run.evaluation.monitored
             is_worse = is_deciding and change.is_clearly_worse
         else:
             is_worse = change.is_far_worse if is_loss_steady else change.is_clearly_worse
@@ -125,6 +136,23 @@ def _find_decline(
             text = f"the model has collapsed during the run: {course}"
             return _Decline(change, Notice("model-collapsed", text))
     return None
+
+
+def _is_confidently_wrong(
+    run: ModelFacts, score: MetricChange, losses: Sequence[MetricChange]
+) -> bool:
+    """Return True if the loss has risen, and the model is too poor to be merely overconfident."""
+    if standard_name(score.name) not in HIGHER_IS_BETTER or not losses:
+        return False
+    loss = losses[0]
+    if not loss.is_clearly_worse or any(change.is_better for change in losses):
+        return False
+
+    share = score.last / full_score(score.name, score.best)
+    has_doubled = loss.last > 2 * abs(loss.first)
+    if has_doubled:
+        return share <= _MIN_SCORE_FOR_DOUBLED_LOSS or bool(lost_classes(run))
+    return share <= _MIN_SCORE_FOR_HIGHER_LOSS
 
 
 def _grade_gain(run: ModelFacts, changes: Sequence[MetricChange]) -> Grade:
@@ -158,11 +186,11 @@ def _warnings(
     instability = warn_of_unstable_loss(run, changes)
     imbalance = warn_of_imbalance(run)
     # An imbalance explains both findings, and a guessing model misses nearly all classes.
-    lost_classes = None if imbalance or guessing else warn_of_lost_classes(run)
+    missed = None if imbalance or guessing else warn_of_lost_classes(run)
     if decline is not None:
-        problems = [decline.warning, lost_classes]
+        problems = [decline.warning, missed]
     else:
-        problems = [None if imbalance else guessing, lost_classes, instability]
+        problems = [None if imbalance else guessing, missed, instability]
 
     if any(_is_diverging(change) for change in changes):
         symptom = Symptom.DIVERGING

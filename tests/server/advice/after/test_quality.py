@@ -21,6 +21,7 @@ Curves = Mapping[str, Sequence[float]]  # the values of each metric, from round 
 MOVED = TrainingEvidence(first_change=1, active=tuple(range(9)))
 COLLAPSING = {"accuracy": [0.1, 0.95, 0.1], "loss": [2.31, 0.2, 2.3026]}
 LEARNING: dict[str, list[float]] = {"accuracy": [0.1, 0.6, 0.9], "loss": [2.31, 1.0, 0.3]}
+RUINED = {"accuracy": [0.1, 0.3, 0.35], "loss": [2.31, 4.0, 5.7]}
 GUESSING = {"accuracy": [0.1, 0.11, 0.12], "loss": [2.31, 2.3, 2.28]}
 
 
@@ -70,8 +71,8 @@ def codes(judgment: Judged) -> list[str]:
 # For each recorded run: the verdict, a part of its line, and the warnings. The comments give the
 # balanced accuracy or R² at the start, at a peak and at the end.
 RECORDED = {
-    # 0.10 -> 0.47 and 0.64, with a loss above the initial one
-    "non-IID, sign-flip": ("trained", "but the model misses classes 0, 6, 8, 9", "missed unstable"),
+    # 0.10 -> 0.47 with three times the initial loss, and 0.64 with 1.3 times
+    "non-IID, sign-flip": ("worse", "the model misses classes 0, 6, 8, 9", "worse missed"),
     "non-IID, ipm": ("trained", "but the model misses classes 0, 6, 9", "missed unstable"),
     "non-IID, zero": ("trained", "but the model misses classes 0, 6, 9", "missed"),
     "non-IID, alie": ("trained", "", ""),
@@ -159,6 +160,15 @@ def test_scripts_with_the_recorded_curves_are_trained_in_the_same_cases(name: st
         ({"accuracy": [0.95, 0.85], "loss": [0.2, 0.5]}, "worse", "worse"),
         ({"accuracy": [0.95, 0.75], "loss": [0.2, 0.1]}, "worse", "worse"),
         ({"accuracy": [0.1, 0.9], "loss": [2.3, 50]}, "trained", "unstable"),
+        # Better than chance, but too poor for overconfidence to explain the loss.
+        ({"accuracy": [0.1, 0.35], "loss": [2.3, 5.7]}, "worse", "worse"),
+        ({"accuracy": [10, 35], "loss": [2.3, 3]}, "worse", "worse"),
+        ({"accuracy": [0.5, 0.62], "loss": [0.69, 2]}, "worse", "worse"),
+        ({"r2": [0, 0.2], "loss": [1, 3]}, "worse", "worse"),
+        # Overconfident or overfitted, but useful.
+        ({"accuracy": [0.5, 0.62], "loss": [0.69, 0.9]}, "trained", None),
+        ({"accuracy": [0.9, 0.91], "loss": [0.3, 0.8]}, "trained", None),
+        ({"accuracy": [0.1, 0.45], "val_loss": [2.3, 5], "train_loss": [2.3, 1]}, "trained", None),
         # Good fine-tuning.
         ({"accuracy": [0.9, 0.91]}, "trained", None),
         ({"accuracy": [90, 93, 91]}, "trained", None),
@@ -236,6 +246,26 @@ def test_a_class_is_lost_if_enough_samples_show_it(size: int, recall: float, is_
     assert judgment.verdict.reason.endswith("misses class c") == is_lost
 
 
+@pytest.mark.parametrize(
+    ("lost", "loss", "kind"),
+    [
+        (4, 2.0, "trained"),
+        (5, 2.0, "not-improved"),
+        (5, 3.0, "worse"),
+        (1, 3.0, "trained"),
+        (1, 5.0, "worse"),  # overconfidence can double a loss, but loses no class
+        (0, 5.0, "trained"),
+    ],
+)
+def test_lost_classes_and_a_higher_loss_withhold_trained(lost: int, loss: float, kind: str) -> None:
+    recall = {str(k): 0.05 if k < lost else 1 for k in range(10)}
+    curves = {"balanced_accuracy": [0.1, sum(recall.values()) / 10], "loss": [2.3, loss]}
+
+    judgment = on_server(curves, class_sizes=dict.fromkeys(recall, 40), recall=recall)
+
+    assert judgment.verdict.kind == kind
+
+
 def test_a_model_that_always_predicts_the_target_has_no_backdoor() -> None:
     judgment = on_server(GUESSING | {"attack_success_rate": [1, 1, 1]})
     assert "backdoor" not in str(judgment)
@@ -243,7 +273,8 @@ def test_a_model_that_always_predicts_the_target_has_no_backdoor() -> None:
 
 @pytest.mark.parametrize(("honest_count", "f"), [(2, 1), (3, 1), (3, 2)])
 @pytest.mark.parametrize(
-    ("honest", "kind"), [(LEARNING, "trained"), (COLLAPSING, "worse"), (GUESSING, "not-improved")]
+    ("honest", "kind"),
+    [(LEARNING, "trained"), (COLLAPSING, "worse"), (RUINED, "worse"), (GUESSING, "not-improved")],
 )
 def test_attackers_can_neither_invent_nor_hide_a_peak_or_chance_level(
     honest_count: int, f: int, honest: Curves, kind: str
