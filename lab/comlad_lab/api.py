@@ -159,9 +159,9 @@ def _train(
     on_round: Callable[[int, Mapping[str, float | None]], object] | None,
 ) -> "FinishedRun":
     prepared, start_notices = ready_to_run(prepared, directory, settings)
-    for line in describe_filled_in(prepared.experiment):
-        if progress or line.is_surprising:
-            print(line.text, file=sys.stderr)
+    line = describe_filled_in(prepared.experiment)
+    if line and (progress or line.is_surprising):
+        print(line.text, file=sys.stderr)
 
     name = prepared.experiment.name
     with shown_progress(name, prepared.experiment.rounds, hidden=not progress) as show:

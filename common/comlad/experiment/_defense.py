@@ -13,7 +13,6 @@ lab/studies/presets/README.md has the measurements behind these defaults.
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Any, cast
 
 from comlad.algorithms.coding import Coding, DecodableCoding
@@ -23,21 +22,9 @@ from comlad.errors import ConfigError
 from comlad.rounds import Devices
 from comlad.rounds.stages import Sampling
 
-
-@dataclass(frozen=True, slots=True)
-class DefaultSource:
-    """A setting that changes the defaults of other keys; see `Experiment.filled_in`.
-
-    Attributes:
-        label: Its name in messages, such as "[audit]".
-        preset: The kind of the preset, if the setting is one.
-    """
-
-    label: str
-    preset: str | None = None
-
-
-DEFAULT_DEFENSE = DefaultSource("the default defense for f > 0")
+# The keys of `Experiment.filled_in` other than a preset, as messages name them.
+DEFAULT_DEFENSE = "the default defense for f > 0"
+AUDIT_DEFAULTS = "[audit]"
 
 
 def robust_aggregator(*, trains_locally: bool = False) -> dict[str, Any]:
@@ -125,7 +112,7 @@ def unnamed_aggregator_error(
 
 
 @contextmanager
-def naming_default_defense(sources: Collection[DefaultSource]) -> Iterator[None]:
+def naming_default_defense(sources: Collection[str]) -> Iterator[None]:
     """Add to an error about the aggregator's requirements that the user has not chosen it.
 
     `sources` are the keys of `Experiment.filled_in`.
@@ -136,7 +123,7 @@ def naming_default_defense(sources: Collection[DefaultSource]) -> Iterator[None]
         if DEFAULT_DEFENSE not in sources:
             raise
         message = (
-            f"{error}. This requirement comes from {DEFAULT_DEFENSE.label}; to train without a "
+            f"{error}. This requirement comes from {DEFAULT_DEFENSE}; to train without a "
             'defense, set aggregator.kind = "mean"'
         )
         raise ConfigError(message, key=error.key, code=error.code) from error

@@ -1,14 +1,12 @@
-"""The lines that tell the user which settings were filled in, and which override the preset."""
+"""The line that names a run's preset or its default defense. resolved.toml has all settings."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import groupby
 from typing import Any
 
-from comlad.config import inline_toml
+from comlad.config import RESOLVED_FILE, inline_toml
 from comlad.experiment._defense import (
+    AUDIT_DEFAULTS,
     DEFAULT_DEFENSE,
-    DefaultSource,
     aggregator_line,
     gradient_estimator,
     robust_aggregator,
@@ -30,26 +28,22 @@ class DescriptionLine:
     is_surprising: bool = False
 
 
-def describe_filled_in(experiment: Experiment) -> list[DescriptionLine]:
-    """The settings that a preset, f, [audit] or coding.load has filled in, one line per table.
+def describe_filled_in(experiment: Experiment) -> DescriptionLine | None:
+    """One line that names the preset, and the settings that f or [audit] has filled in."""
+    overridden = describe_overridden(experiment)
+    defense = describe_default_defense(experiment)
+    preset = overridden
+    if experiment.preset_name and not overridden:
+        preset = f'preset "{experiment.preset_name}" ({RESOLVED_FILE} lists all settings)'
 
-    The line of `describe_overridden` comes last.
-    """
-    lines = []
-    for source in experiment.filled_in:
-        for text in _describe_source(experiment, source):
-            lines.append(DescriptionLine(text, is_surprising=source == DEFAULT_DEFENSE))
-
-    if overridden := describe_overridden(experiment):
-        lines.append(DescriptionLine(overridden, is_surprising=True))
-    return lines
+    parts = [preset, defense, _describe_source(experiment, AUDIT_DEFAULTS)]
+    text = "; ".join(part for part in parts if part)
+    return DescriptionLine(text, is_surprising=bool(overridden or defense)) if text else None
 
 
 def describe_default_defense(experiment: Experiment) -> str | None:
-    """The lines of `describe_filled_in` about the defense that f > 0 has selected, joined."""
-    if not experiment.has_default_defense:
-        return None
-    return "; ".join(_describe_source(experiment, DEFAULT_DEFENSE))
+    """The settings of the defense that f > 0 has selected, if any."""
+    return _describe_source(experiment, DEFAULT_DEFENSE)
 
 
 def suggest_default_defense(experiment: Experiment) -> str:
@@ -73,20 +67,17 @@ def describe_overridden(experiment: Experiment) -> str | None:
 
 def describe_surprises(experiment: Experiment) -> list[str]:
     """The lines that even a quiet program shows, because the file suggests a different method."""
-    return [line.text for line in describe_filled_in(experiment) if line.is_surprising]
+    line = describe_filled_in(experiment)
+    return [line.text] if line and line.is_surprising else []
 
 
-def _describe_source(experiment: Experiment, source: DefaultSource) -> Iterator[str]:
-    """Yield a line for each table in which the source has filled in settings."""
-    tables = write_experiment(experiment)
-    values = {}
-    for key in experiment.filled_in[source]:
-        value: Any = tables
+def _describe_source(experiment: Experiment, source: str) -> str | None:
+    """The settings that a key of `Experiment.filled_in` has filled in, if any."""
+    settings = []
+    for key in experiment.filled_in.get(source, ()):
+        value: Any = write_experiment(experiment)
         for name in key.split("."):
             value = value.get(name)
         if value is not None:
-            values[key] = value
-
-    for _, keys in groupby(values, lambda key: key.partition(".")[0]):
-        settings = [f"{key} = {inline_toml(values[key])}" for key in keys]
-        yield f"{source.label} sets {', '.join(settings)}"
+            settings.append(f"{key} = {inline_toml(value)}")
+    return f"{source} sets {', '.join(settings)}" if settings else None

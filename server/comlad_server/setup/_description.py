@@ -12,7 +12,8 @@ def describe_run(run: LoadedRun) -> list[DescriptionLine]:
     participants = run.experiment.devices.describe_participants()
     texts = {"data": describe_data(run), "devices": participants}
     lines = [DescriptionLine(f"{label}: {text}") for label, text in texts.items() if text]
-    lines += describe_filled_in(run.experiment)
+    if method := describe_filled_in(run.experiment):
+        lines.append(method)
     for feature in features_of(run):
         lines += [DescriptionLine(text) for text in feature.describe()]
     return lines

@@ -30,8 +30,9 @@ SGD = 'local.optimizer={kind="sgd",learning_rate=0.1}'
 ENOUGH_ROUNDS = 20  # to send every parameter
 
 
-def filled_in_lines(experiment: Experiment) -> list[str]:
-    return [line.text for line in describe_filled_in(experiment)]
+def method_line(experiment: Experiment) -> str | None:
+    line = describe_filled_in(experiment)
+    return line.text if line else None
 
 
 def prepared(settings: str = "", **changes: Any) -> Experiment:
@@ -65,18 +66,11 @@ class TestOneKeyChangesOneThing:
 
         assert tables["local"]["optimizer"]["clip"] == 0
 
-    def test_coding_reports_its_defaults(self) -> None:
-        experiment = small().experiment
-
-        assert filled_in_lines(experiment) == [
-            'coding.load = 2 sets coding.tasks = "redrawn"',
-        ]
-
     def test_audit_reports_that_it_chooses_the_cpu(self) -> None:
         problem = {"kind": "torch", "model": "mlp"}
         tables = DIGITS | {"problem": problem, "step": {"learning_rate": 1}, "audit": {}}
 
-        assert '[audit] sets problem.device = "cpu"' in filled_in_lines(read_experiment(tables))
+        assert method_line(read_experiment(tables)) == '[audit] sets problem.device = "cpu"'
 
 
 @pytest.mark.parametrize("local", ["local.learning_rate=0.1", SGD])
@@ -133,7 +127,7 @@ def test_never_overrides_a_key(setting: str) -> None:
     key = setting.partition("=")[0]
 
     assert with_assignments(tables, [setting]) == tables
-    assert not any(f"{key} = " in line for line in filled_in_lines(prepared(setting)))
+    assert not any(key in keys for keys in prepared(setting).filled_in.values())
 
 
 @pytest.mark.parametrize("kind", ["trimmed-mean", "median"])
@@ -161,35 +155,23 @@ def test_sets_no_batch_size_for_a_problem_without_samples() -> None:
     experiment = prepared(problem={"kind": "quadratic"})
 
     assert experiment.sampling.batch_size is None
-    assert "batch_size" not in str(filled_in_lines(experiment))
 
 
-@pytest.mark.parametrize("preset", ["fedavg", "diloco", "sparseloco", "robust-fine-tuning"])
-def test_reports_settings_that_can_replace_it(preset: str) -> None:
-    attack = "" if preset == "fedavg" else f"{ATTACK}zero"  # fedavg has no default for f > 0
-    experiment = prepared(f"preset={preset} {attack}")
-    lines = [line.partition(" sets ")[2] for line in filled_in_lines(experiment)]
-    reported = [f"{line.partition('.')[0]}." for line in lines]
-    settings = [
-        table * bool(i) + each
-        for line, table in zip(lines, reported, strict=True)
-        for i, each in enumerate(line.split(f", {table}"))
-    ]
+def test_is_named_once_even_if_it_is_overridden() -> None:
+    line = method_line(prepared("aggregator.kind=median"))
 
-    explicit = exchanging(*attack.split(), *settings, preset=None)
-
-    assert prepare(read_experiment(explicit)).experiment == experiment
+    assert line == 'preset "sparseloco" is overridden by your settings in [aggregator]'
 
 
-def test_is_reported_by_the_command_and_the_function(
+def test_is_named_once_by_the_command_and_the_function(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (file := tmp_path / "run.toml").write_text(tomli_w.dumps(exchanging()))
 
     main(["run", str(file), "--engine", "inprocess", "--out", str(tmp_path / "out")])
-    assert "sampling.batch_size = 8" in capsys.readouterr().out
+    assert capsys.readouterr().out.count('preset "sparseloco"') == 1
     comlad.run(file)
-    assert "sampling.batch_size = 8" in capsys.readouterr().err
+    assert capsys.readouterr().err.count('preset "sparseloco"') == 1
     main(["list", "presets"])
     assert "robust-fine-tuning" in capsys.readouterr().out
 
@@ -301,20 +283,6 @@ def test_warns_without_an_optimizer_too() -> None:
 
     assert "10 times" in rate.text
     assert mask.code == "error-feedback-with-common-mask"
-
-
-@pytest.mark.parametrize(
-    ("coding", "lines"),
-    [
-        ({"load": 2}, ['coding.load = 2 sets coding.tasks = "redrawn"']),
-        ({"load": 2, "tasks": "redrawn"}, []),
-        ({"load": 1}, []),
-    ],
-)
-def test_reports_the_tasks_that_a_load_selects(coding: dict[str, Any], lines: list[str]) -> None:
-    tables = DIGITS | {"coding": coding, "step": {"learning_rate": 0.1}}
-
-    assert filled_in_lines(read_experiment(tables)) == lines
 
 
 def test_low_bandwidth_refuses_a_mask_that_does_not_fit_its_step() -> None:

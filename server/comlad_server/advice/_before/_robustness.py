@@ -60,8 +60,7 @@ def _defense_warnings(experiment: Experiment) -> Iterator[Notice]:
     else:  # these warnings would only repeat the advice to increase per_round
         yield from _silence_warnings(experiment)
 
-    presets = [source.preset for source in experiment.filled_in]
-    is_robust = aggregator.uses_f or "robust-fine-tuning" in presets
+    is_robust = aggregator.uses_f or experiment.preset_name == "robust-fine-tuning"
     if devices.tolerate is None and not devices.byzantine_count and is_robust:
         yield Notice(
             "tolerate-not-set",
