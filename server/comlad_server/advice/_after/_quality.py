@@ -142,14 +142,14 @@ def _is_confidently_wrong(
     run: ModelFacts, score: MetricChange, losses: Sequence[MetricChange]
 ) -> bool:
     """Return True if the loss has risen, and the model is too poor to be merely overconfident."""
-    if standard_name(score.name) not in HIGHER_IS_BETTER or not losses:
+    risen = [loss for loss in losses if loss.is_clearly_worse]
+    if not risen or any(loss.is_better for loss in losses):
         return False
-    loss = losses[0]
-    if not loss.is_clearly_worse or any(change.is_better for change in losses):
+    if standard_name(score.name) not in HIGHER_IS_BETTER:  # such as a reward, which has no scale
         return False
 
     share = score.last / full_score(score.name, score.best)
-    has_doubled = loss.last > 2 * abs(loss.first)
+    has_doubled = any(loss.last > 2 * abs(loss.first) for loss in risen)
     if has_doubled:
         return share <= _MIN_SCORE_FOR_DOUBLED_LOSS or bool(lost_classes(run))
     return share <= _MIN_SCORE_FOR_HIGHER_LOSS
