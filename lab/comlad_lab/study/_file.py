@@ -32,6 +32,7 @@ from comlad.experiment import (
     Experiment,
     as_control,
     changed_tables,
+    read_experiment,
     replaces_table,
     selects_external_attack,
 )
@@ -229,6 +230,13 @@ class Study(_Settings):
         # A label that removes the attackers must not also weaken the defense or change the data.
         # Keep both from the last version of the experiment that still had attackers.
         return Variant(labels_by_axis, as_control(last_tables_with_attackers, tables))
+
+    def resolve(self, tables: Tables) -> Experiment | None:
+        """The experiment of a variant with its preset and all defaults; None if it is invalid."""
+        try:
+            return read_experiment(tables)
+        except ConfigError:
+            return None
 
     def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
         """The experiment of one run, and the source of its devices' local data, if any."""

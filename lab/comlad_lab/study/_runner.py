@@ -7,9 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cache
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
+from comlad.algorithms.coding import cyclic_load, task_mode
 from comlad.config import (
     DEVICE_ID,
     error_context,
@@ -20,7 +22,13 @@ from comlad.config import (
     without_directories,
 )
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
-from comlad.experiment import Experiment, ExternalAttack, describe_overridden, read_experiment
+from comlad.experiment import (
+    Experiment,
+    ExternalAttack,
+    describe_overridden,
+    read_experiment,
+    write_experiment,
+)
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad.system.files import writing
@@ -166,6 +174,7 @@ class Runner:
         experiments = {
             labels: jobs[0].experiment() for labels, jobs in self._jobs_by_variant.items()
         }
+        self._experiments = experiments
         self._warn_of_unequal_defaults(experiments)
         self._warn_of_unused_attacks(experiments)
         self._warn_of_overridden_presets(experiments)
@@ -183,11 +192,11 @@ class Runner:
         defended = []
         undefended = []
         for labels, experiment in experiments.items():
-            if "kind" in self._variants[labels].tables.get("aggregator", {}):
-                continue
+            filled_keys = chain(*experiment.filled_in.values())  # such as those of a preset
+            is_named = _has_chosen(experiment, "aggregator", "kind")
             if experiment.has_default_defense:
                 defended.append(self._variants[labels])
-            elif not experiment.devices.tolerated:
+            elif not (experiment.devices.tolerated or is_named or "aggregator.kind" in filled_keys):
                 undefended.append(self._variants[labels])
 
         if defended and undefended:
@@ -205,13 +214,13 @@ class Runner:
         A control has a label that sets `devices.byzantine`, or an attack that other variants use.
         """
         used_attacks = [
-            self._variants[labels].tables.get("attack")
-            for labels, experiment in experiments.items()
+            _attack_table(experiment)
+            for experiment in experiments.values()
             if experiment.devices.byzantine_count
         ]
         for labels, experiment in experiments.items():
             variant = self._variants[labels]
-            if experiment.attack is None or variant.tables.get("attack") in used_attacks:
+            if experiment.attack is None or _attack_table(experiment) in used_attacks:
                 continue
             overrides = [self._study.axes[axis][label] for axis, label in variant.labels.items()]
             if not any("byzantine" in tables.get("devices", {}) for tables in overrides):
@@ -292,9 +301,9 @@ class Runner:
         # One job per dataset suffices; otherwise a misspelled name would load the data of every
         # run.
         job_by_dataset = {}
-        for job in self.jobs:
-            dataset = [job.tables.get(key) for key in ("problem", "evaluation", "local")]
-            job_by_dataset[str(dataset)] = job
+        for labels, experiment in self._experiments.items():
+            dataset = (experiment.problem, experiment.evaluation, experiment.local)
+            job_by_dataset[str(dataset)] = self._jobs_by_variant[labels][-1]
         can_start = bool(metrics)
         for job in job_by_dataset.values():
             if any(name not in metrics for _, name in named_metrics):
@@ -406,7 +415,7 @@ class Runner:
 
     def _compute(self, jobs: Sequence[RunJob], cached_count: int) -> dict[str, RunResult]:
         """Compute and cache runs, with a progress bar or, without a terminal, one line per run."""
-        if any("network" in job.tables and job.engine == "processes" for job in jobs):
+        if any(job.engine == "processes" and job.experiment().network for job in jobs):
             check_requirements()
         if self._study.hosts:
             self._uploaded_bytes += prepare_hosts(jobs)
@@ -503,36 +512,51 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant
             Fix: Set `coding.tasks` for the whole study.
     """
     warnings: dict[Notice, Variant] = {}
-    # The first variant with and without redundancy, among those that do not set `coding.tasks`.
-    first_with_redundancy: Variant | None = None
-    first_without_redundancy: Variant | None = None
+    # The variants that leave `coding.tasks` to a default or to their preset.
+    reshuffled_with_redundancy = []
+    fixed_without_redundancy = []
     for variant in variants:
-        settings = dict(leaves(variant.tables))
-        for axis, key in _overridden_keys(study, variant, settings):
+        experiment = study.resolve(variant.tables)
+        if experiment is None:  # the runner reports its error
+            continue
+        for axis, key in _overridden_keys(study, variant, experiment):
             problem = f"[axis.{axis}] sets {key}, but a later axis overrides it"
             notice = Notice("axis-overridden", f"{problem}; move [axis.{axis}] after that axis")
             warnings.setdefault(notice, variant)
 
-        is_cyclic = settings.get("coding.kind", "cyclic") == "cyclic"
-        if is_cyclic and "coding.tasks" not in settings:
-            is_redundant = settings.get("coding.load", 1) != 1
-            if is_redundant and first_with_redundancy is None:
-                first_with_redundancy = variant
-            if not is_redundant and first_without_redundancy is None:
-                first_without_redundancy = variant
+        load = cyclic_load(experiment.coding)
+        if load is None or _has_chosen(experiment, "coding", "tasks"):
+            continue
+        tasks = task_mode(experiment.coding)
+        if load > 1 and tasks in ("redrawn", "rotating"):
+            reshuffled_with_redundancy.append((variant, tasks))
+        elif load == 1 and tasks == "fixed":
+            fixed_without_redundancy.append(variant)
 
-    if first_with_redundancy is not None and first_without_redundancy is not None:
+    if reshuffled_with_redundancy and fixed_without_redundancy:
+        variant, tasks = reshuffled_with_redundancy[0]
         notice = Notice(
             "default-tasks-differ",
-            '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may '
+            f'[coding] tasks defaults to "{tasks}" here but to "fixed" for load 1, so a gain may '
             "come from reshuffled data rather than redundancy; set tasks explicitly",
         )
-        warnings[notice] = first_with_redundancy
+        warnings[notice] = variant
     return warnings
 
 
+def _has_chosen(experiment: Experiment, table: str, key: str) -> bool:
+    """Return True if the study itself sets a key, instead of a preset or a default."""
+    return key in experiment.chosen.get(table, {})
+
+
+def _attack_table(experiment: Experiment) -> Tables:
+    """The resolved [attack], without the keys whose defaults depend on the attackers."""
+    table = write_experiment(experiment).get("attack", {})
+    return {key: table[key] for key in table if key not in ("f", "tolerate", "aggregator")}
+
+
 def _overridden_keys(
-    study: Study, variant: Variant, settings: Mapping[str, object]
+    study: Study, variant: Variant, experiment: Experiment
 ) -> Iterator[tuple[str, str]]:
     """Yield each axis whose label a later axis partly undoes, with the first affected key."""
     # Some overrides are intended: those of the network, those chosen by tuning, and the removal of
@@ -542,8 +566,13 @@ def _overridden_keys(
     if labels in study.chosen:
         _, chosen_overrides = study.chosen[labels]
         exempt_prefixes.extend(chosen_overrides)
-    if settings.get("devices.byzantine") == 0:
+    if not experiment.devices.byzantine_count:
         exempt_prefixes.append("devices.byzantine")
+
+    # A preset or a default may restore a value, and a preset has two spellings.
+    settings = dict(leaves(write_experiment(experiment))) | dict(leaves(variant.tables))
+    settings["preset"] = experiment.preset_name
+    settings["preset.kind"] = experiment.preset_name
 
     for axis, label in variant.labels.items():
         overrides = study.axes[axis][label]
@@ -553,18 +582,11 @@ def _overridden_keys(
             if settings.get(key) != value and not key.startswith(tuple(exempt_prefixes))
         ]
         # A single key may have no meaning for this variant, such as `trim` for the mean.
-        is_meaningless = len(undone_keys) == 1 and not _can_apply(overrides, variant, study)
+        is_meaningless = len(undone_keys) == 1 and (
+            study.resolve(merge_tables(variant.tables, overrides)) is None
+        )
         if undone_keys and not is_meaningless:
             yield axis, undone_keys[0]
-
-
-def _can_apply(overrides: Tables, variant: Variant, study: Study) -> bool:
-    """Return True if the variant would be valid with these overrides applied last."""
-    try:
-        read_experiment(merge_tables(variant.tables, overrides))
-    except ConfigError:
-        return False
-    return True
 
 
 class _StartAttempt(NamedTuple):

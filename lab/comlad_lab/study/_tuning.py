@@ -6,8 +6,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from comlad.experiment import write_experiment
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._file import Tables, leaves
+from comlad_lab.study._file import Study, Tables, leaves
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import TableOptions
 from comlad_lab.study._run_result import RunResult
@@ -76,10 +77,13 @@ class Choices:
             table = replace(table, target=None)
         self.cells = Cells(grid, replace(table, best=tune.best or table.best))
 
-        experiments = {variant.labels[tune.axis]: variant.tables for variant in study.variants()}
-        end_labels = _labels_at_grid_ends(experiments)
+        # A label that omits the tuned key gets a default, which can differ between the methods.
+        grids: dict[Labels, dict[str, Tables]] = {}
+        for variant in study.variants():
+            method = self._labels_on(tuple(variant.labels.values()), self.axes)
+            grids.setdefault(method, {})[variant.labels[tune.axis]] = variant.tables
         self.methods = {
-            method: self._choose(scores, end_labels)
+            method: self._choose(scores, _labels_at_grid_ends(study, grids[method]))
             for method, scores in self._compute_scores().items()
         }
 
@@ -153,18 +157,23 @@ def varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
     if not changed_keys.issubset({"attack", "devices"}):
         return False
 
-    attacker_counts = {dict(leaves(tables)).get("devices.byzantine") for tables in labels.values()}
-    switches_off = 0 in attacker_counts and len(attacker_counts) == 2
+    attackers = {str(tables.get("devices", {}).get("byzantine")) for tables in labels.values()}
+    switches_off = not attackers.isdisjoint({"0", "[]"}) and len(attackers) == 2
     return "attack" in changed_keys or switches_off
 
 
-def _labels_at_grid_ends(experiments: Mapping[str, Tables]) -> set[str]:
+def _labels_at_grid_ends(study: Study, experiments: Mapping[str, Tables]) -> set[str]:
     """The labels with the smallest or largest value of any number that the axis varies."""
+    written_keys = {key for tables in experiments.values() for key, _ in leaves(tables)}
     # The numeric settings, indexed as `numbers[key][label]`.
     numbers: dict[str, dict[str, float]] = {}
     for label, tables in experiments.items():
-        for key, number in leaves(tables):
-            if type(number) in (int, float):  # isinstance would accept booleans
+        experiment = study.resolve(tables)
+        settings = dict(leaves(write_experiment(experiment))) if experiment else {}
+        settings.update(leaves(tables))  # the keys of [preset] are not among the resolved ones
+        for key, number in settings.items():
+            is_number = type(number) in (int, float)  # isinstance would accept booleans
+            if is_number and key in written_keys:
                 numbers.setdefault(key, {})[label] = number
 
     end_labels: set[str] = set()

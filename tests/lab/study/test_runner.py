@@ -24,6 +24,7 @@ COUNT = "[axis.f]\ntwo = { devices.byzantine = 2 }\n"
         (RULE + NNM + COUNT + NONE, []),
         (AXES, ["mean, d = 2: [coding] tasks"]),
         (f'coding.tasks = "fixed"\n{AXES}', []),
+        (COUNT + "[axis.attack]\nnone.devices.byzantine = []", []),
     ],
 )
 def test_warns_of_misleading_labels(
@@ -96,3 +97,55 @@ def test_warns_if_only_some_variants_get_the_default_defense(
     Runner(study, tmp_path, RunOptions()).describe()
 
     assert ("default-defenses-differ" in codes(caplog)) == is_unequal
+
+
+COM_LAD = {"preset": "com-lad"}
+LOADS = {"one": {"coding": {"load": 1}}, "three": {"coding": {"load": 3}}}
+FLIP = {"devices": {"byzantine": 1}, "attack": {"kind": "sign-flip"}}
+
+
+@pytest.mark.parametrize(
+    ("axes", "code", "warns"),
+    [
+        # The preset redraws the tasks at every load, and has a load above 1 by default.
+        ({"method": {"lad": COM_LAD}, "load": LOADS}, "default-tasks-differ", False),
+        ({"method": {"plain": {}, "lad": COM_LAD}}, "default-tasks-differ", True),
+        # The preset names its aggregator, whatever f is.
+        ({"method": {"lad": COM_LAD, "attacked": FLIP}}, "default-defenses-differ", False),
+        # The second axis only adds to the preset, although it changes its spelling.
+        (
+            {
+                "method": {"vote": {"preset": "low-bandwidth"}},
+                "bits": {"one": {"preset": {"bits_per_parameter": 1}}},
+            },
+            "axis-overridden",
+            False,
+        ),
+        # The control has the same attack, but spells out a default.
+        (
+            {"attack": {"flip": FLIP, "control": {"attack": {"kind": "sign-flip", "factor": -2}}}},
+            "attack-without-attackers",
+            False,
+        ),
+    ],
+)
+def test_checks_read_the_resolved_experiments(
+    axes: dict[str, object],
+    code: str,
+    warns: bool,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    experiment = {
+        "rounds": 1,
+        "devices": {"count": 10},
+        "problem": {"kind": "softmax-regression"},
+        "step": {"learning_rate": 0.1},
+    }
+    study = read_study({"experiment": experiment, "axis": axes})
+
+    runner = Runner(study, tmp_path, RunOptions())
+    runner.describe()
+
+    assert len(runner.jobs) == len(list(study.variants())) * len(study.seeds)  # all are valid
+    assert (code in codes(caplog)) == warns

@@ -77,6 +77,18 @@ def test_finds_the_ends_of_the_grid_by_value(tmp_path: Path) -> None:
     assert (first.is_at_end, smallest.is_at_end) == (False, True)
 
 
+def test_a_label_that_relies_on_a_default_can_be_an_end_of_the_grid(tmp_path: Path) -> None:
+    loads = "default = {}\ntwo = { coding.load = 2 }\nthree = { coding.load = 3 }"
+    study = study_of(tmp_path, f'[axis.load]\n{loads}\n[tune]\naxis = "load"').tuning()
+
+    def is_at_end(best: str) -> bool:
+        results = made_up(study, lambda load, seed: result(loss=[9, 1 if load == best else 2]))
+        return Choices(results).methods[()].is_at_end
+
+    assert is_at_end("default")  # its load is 1
+    assert not is_at_end("two")
+
+
 def test_reports_the_grid(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
