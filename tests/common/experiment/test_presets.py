@@ -1,5 +1,7 @@
 """Presets, and the rule that no other key changes a different table."""
 
+import re
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -268,6 +270,35 @@ def test_warns(settings: str, code: str, fact: str) -> None:
     assert fact in warning.text
 
 
+@pytest.mark.parametrize(
+    ("code", "settings"),
+    [
+        ("top-k-unprotected", "aggregator.kind=mean-of-senders"),
+        ("nnm-with-top-k", "aggregator.kind=geometric-median"),
+        ("error-feedback-with-common-mask", "compressor={kind='round-robin',keep=0.5}"),
+    ],
+)
+def test_the_suggested_fine_tuning_preset_ends_the_warning(code: str, settings: str) -> None:
+    before = "[{kind='arc'},{kind='nnm'}]" if code == "nnm-with-top-k" else "[{kind='arc'}]"
+    tables = exchanging(
+        "devices.tolerate=1",
+        "compressor={kind='top-k',keep=0.1}",
+        "estimator.kind=ef14",
+        "step.learning_rate=1",
+        f"aggregator={{kind='mean-of-senders',before={before}}}",
+        settings,
+        preset=None,
+        rounds=ENOUGH_ROUNDS,
+    )
+    (warning,) = before_run(prepare(read_experiment(tables)))
+    replaced = re.findall(r"\[(\w+)\]", warning.text.partition("replace")[2])
+    fixed = {name: table for name, table in tables.items() if name not in replaced}
+    fixed |= tomllib.loads(warning.text.rpartition(" with ")[2])
+
+    assert warning.code == code
+    assert not before_run(prepare(read_experiment(fixed)))
+
+
 def test_does_not_warn_of_top_k_if_the_aggregator_gets_dense_estimates() -> None:
     settings = "estimator.kind=byz-dm21", "aggregator.kind=median", "devices.tolerate=1"
 
@@ -283,6 +314,7 @@ def test_warns_without_an_optimizer_too() -> None:
 
     assert "10 times" in rate.text
     assert mask.code == "error-feedback-with-common-mask"
+    assert "set local.optimizer instead" in mask.text  # the preset requires an optimizer
 
 
 def test_low_bandwidth_refuses_a_mask_that_does_not_fit_its_step() -> None:

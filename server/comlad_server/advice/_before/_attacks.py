@@ -77,9 +77,10 @@ def _no_effect_warnings(experiment: Experiment) -> Iterator[Notice]:
     if experiment.rounds == 0:  # an evaluation may reuse the file of a training run
         return
     if attack is not None and devices.byzantine_count == 0:
-        yield Notice(
-            "attack-without-attackers", "[attack] has no effect because [devices] byzantine = 0"
-        )
+        is_control = bool(devices.data_copies)  # an override has removed the attackers on purpose
+        if not is_control:
+            text = "[attack] has no effect because [devices] byzantine = 0"
+            yield Notice("attack-without-attackers", text)
     elif schedule and schedule.is_empty(experiment.rounds):
         yield Notice(
             "attack-schedule-empty",

@@ -11,7 +11,10 @@ from comlad.experiment import Experiment
 from comlad.rounds.stages import skipped_decay_notice
 from comlad_server.setup import sends_model_changes, sgd_step
 
-USE_ROUND_ROBIN = 'use preset = "robust-fine-tuning"'
+# A preset leaves these tables alone if the user has set their kinds.
+USE_FINE_TUNING_PRESET = (
+    'replace [compressor], [estimator] and [aggregator] with preset = "robust-fine-tuning"'
+)
 
 
 def local_training_warnings(experiment: Experiment) -> Iterator[Notice]:
@@ -77,10 +80,13 @@ def _compression_warnings(experiment: Experiment) -> Iterator[Notice]:
     is_top_k = _sends_top_k(experiment)
     sends_its_error = learns_from_messages(estimator) and aggregates_messages(estimator)
     if has_mask and sends_its_error and not keeps_own_model(estimator):
+        fix = USE_FINE_TUNING_PRESET
+        if not sends_model_changes(experiment):
+            fix = f"set local.optimizer instead of local.learning_rate, and {fix}"
         yield Notice(
             "error-feedback-with-common-mask",
             "[estimator] ef14 with local steps and a common mask accumulates the same change "
-            f"in every round until a coordinate is sent; {USE_ROUND_ROBIN}",
+            f"in every round until a coordinate is sent; {fix}",
         )
     if not sends_model_changes(experiment):
         return

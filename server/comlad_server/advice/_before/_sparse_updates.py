@@ -28,7 +28,7 @@ from comlad.config import fresh_copy
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rng import RandomStream, server_generator
-from comlad_server.advice._before._local_training import USE_ROUND_ROBIN
+from comlad_server.advice._before._local_training import USE_FINE_TUNING_PRESET
 from comlad_server.setup import sends_model_changes
 
 # Updates are mostly zero in different coordinates if their overlap is below this value.
@@ -155,16 +155,16 @@ def _top_k_warning(experiment: Experiment) -> Notice | None:
         return Notice(
             "top-k-unprotected",
             "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
-            f"device sends; {USE_ROUND_ROBIN}",
+            f"device sends; {USE_FINE_TUNING_PRESET}",
         )
     return None
 
 
 def _top_k_remedy(experiment: Experiment) -> str:
-    remedy = "use mean-of-senders after clipping"
+    remedy = "use the aggregator mean-of-senders after clipping"
     if experiment.audit is not None:  # audits refuse the preset's error feedback
         return remedy
-    return f"{remedy}, or {USE_ROUND_ROBIN}"
+    return f"{remedy}, or {USE_FINE_TUNING_PRESET}"
 
 
 def _sends_top_k_of_model_changes(experiment: Experiment) -> bool:

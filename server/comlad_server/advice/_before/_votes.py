@@ -13,10 +13,11 @@ import numpy as np
 from comlad.algorithms.aggregation import PreAggregatorCapabilities
 from comlad.algorithms.coding import cyclic_load, task_mode
 from comlad.algorithms.compression import stage_overlaps
+from comlad.algorithms.estimators import learns_from_messages
 from comlad.algorithms.optimizers import Sgd, StepCapabilities
 from comlad.errors import Notice
 from comlad.experiment import Experiment
-from comlad.problems.datasets import Data, SampleData, is_on_devices
+from comlad.problems.datasets import Data, SampleData
 from comlad.rng import RandomStream, server_generator
 from comlad_server.setup import PreparedRun
 from comlad_server.stages import Method
@@ -63,9 +64,12 @@ def _non_iid_warnings(prepared: PreparedRun) -> Iterator[Notice]:
         return
 
     if task_mode(experiment.coding) == "fixed":
-        fix = 'if the devices can share their data, set coding.tasks = "rotating"'
-        if is_on_devices(experiment.problem):
-            fix = 'unless the data is IID, use preset = "validated-fedavg"'
+        fix = 'set problem.validation, and replace [aggregator] with preset = "validated-fedavg"'
+        if experiment.has_device_data:
+            fix = f"unless the data is IID, {fix}"
+        else:
+            sharing = 'if the devices can share their data, set coding.tasks = "rotating"'
+            fix = f"{sharing}; otherwise, {fix}"
         yield Notice(
             "vote-with-fixed-data",
             "[aggregator] a majority vote fails on non-IID data if each device keeps the same "
@@ -204,9 +208,11 @@ def _defense_warnings(experiment: Experiment, width: int) -> Iterator[Notice]:
         return
     rng = server_generator(0, RandomStream.DATA)
     if prod(stage_overlaps(experiment.compressor, width, rng)) < _MIN_OVERLAP:
+        fix = "use the compressor round-robin, which gives all devices the same coordinates"
+        if not learns_from_messages(experiment.estimator):
+            fix += ", with estimator.biased = true"
         yield Notice(
             "vote-with-sparse-updates",
             "[compressor] most values are zero, in different coordinates on each device, so most "
-            "coordinates get too few votes to move, and a few attackers can win the others; use "
-            "round-robin, which gives all devices the same coordinates",
+            f"coordinates get too few votes to move, and a few attackers can win the others; {fix}",
         )

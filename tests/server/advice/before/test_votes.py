@@ -1,6 +1,7 @@
 """The preset low-bandwidth after a user has changed some keys: its warnings and its errors."""
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from support.notices import codes, only_notice
 from support.simulated_rounds import simulate
 
 from comlad.config import parse_overrides
-from comlad.experiment import read_experiment_file
+from comlad.experiment import read_experiment, read_experiment_file
 from comlad_server.advice import before_run
 from comlad_server.setup import PreparedRun, prepare
 
@@ -80,6 +81,38 @@ def test_trains_without_a_warning(settings: str) -> None:
 
     assert codes(before_run(run)) == []
     assert outcome.skipped is None
+
+
+def test_round_robin_without_error_feedback_must_be_declared_biased() -> None:
+    unbiased = "estimator={kind='momentum'} compressor={kind='random-sparsification',keep=0.25}"
+    fix = "compressor={kind='round-robin',keep=0.25} estimator.biased=true"
+
+    (warning,) = before_run(changed(unbiased))
+
+    assert warning.code == "vote-with-sparse-updates"
+    assert warning.text.endswith("with estimator.biased = true")
+    assert codes(before_run(changed(f"{unbiased} {fix}"))) == []
+
+
+def test_validated_fedavg_replaces_a_vote_on_fixed_data(tmp_path: Path) -> None:
+    validation = tmp_path / "validation.npz"
+    images = np.random.default_rng(0).integers(17, size=(300, 8, 8))
+    np.savez(validation, features=images, labels=np.arange(300) % 10)
+    problem: dict[str, Any] = {"kind": "softmax-regression", "split": "label"}
+    tables: dict[str, Any] = {
+        "rounds": 40,
+        "devices": {"count": 10, "tolerate": 1},
+        "problem": problem,
+        "local": {"steps": 10, "optimizer": {"kind": "sgd", "learning_rate": 0.1}},
+    }
+    vote = {"aggregator": {"kind": "majority-vote"}, "step": {"learning_rate": 0.1}}
+    fix = {"problem": problem | {"validation": str(validation)}, "preset": "validated-fedavg"}
+
+    (warning,) = before_run(prepare(read_experiment(tables | vote)))
+
+    assert warning.code == "vote-with-fixed-data"
+    assert "set problem.validation, and replace [aggregator] with" in warning.text
+    assert codes(before_run(prepare(read_experiment(tables | fix)))) == []
 
 
 def test_states_the_number_of_rounds_that_it_needs() -> None:

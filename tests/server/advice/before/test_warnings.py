@@ -5,11 +5,13 @@ from typing import Any
 
 import pytest
 from support.attack_samples import ATTACKS_TO_TRY
+from support.example_copies import EXAMPLES
 from support.notices import codes
 from support.samples import name_of, tables
 
+from comlad.config import parse_overrides
 from comlad.errors import Notice
-from comlad.experiment import read_experiment
+from comlad.experiment import read_experiment, read_experiment_file
 from comlad.problems import SoftmaxRegression
 from comlad.problems.datasets import Data, Samples
 from comlad_server.advice import experiment_warnings
@@ -58,6 +60,14 @@ def test_says_that_an_attack_needs_byzantine_devices() -> None:
     (warning,) = warnings_of("devices.byzantine=0")
 
     assert warning.code == "attack-without-attackers"
+
+
+def test_accepts_the_quickstarts_control_run() -> None:
+    overrides = parse_overrides(["devices.byzantine=0"])
+
+    control = read_experiment_file(EXAMPLES / "digits/digits.toml", overrides)
+
+    assert experiment_warnings(control) == []
 
 
 @pytest.mark.parametrize(
