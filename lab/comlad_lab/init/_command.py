@@ -1,5 +1,6 @@
 """The function behind `comlad init`. It never replaces a file."""
 
+import logging
 import shlex
 import tomllib
 from collections.abc import Iterator, Sequence
@@ -8,12 +9,14 @@ from pathlib import Path
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from comlad.config import inline_toml, read_file, require_packages
-from comlad.errors import ConfigError, join_names
+from comlad.errors import ConfigError, join_names, log_notice
 from comlad.experiment import read_experiment
 from comlad.problems.datasets import is_table_file
 from comlad.system.files import write_file
 from comlad_deploy.script_model import inspect_script
 from comlad_lab.init._table import plan_table
+
+logger = logging.getLogger(__name__)
 
 _EXPERIMENT = Path("experiment.toml")
 _TEMPLATES = Path(__file__).with_name("templates")
@@ -82,6 +85,8 @@ def _init_table(path: Path, label: str | None) -> Iterator[str]:
             yield f"  {column.name!r} {column.note}"
     if unchanged := [repr(column.name) for column in plan.columns if not column.note]:
         yield f"  used as numbers: {join_names(unchanged, max_count=30)}"
+    for warning in plan.warnings:
+        log_notice(logger, warning)
 
 
 def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:

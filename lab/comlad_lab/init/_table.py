@@ -14,14 +14,16 @@ from statistics import median_low
 
 import numpy as np
 
-from comlad.errors import ConfigError, join_names
+from comlad.errors import ConfigError, Notice, join_names
 from comlad.problems.datasets import (
     INDEX_HEADERS,
     MISSING_VALUES,
+    Encoding,
     InputFeature,
     Samples,
     Scales,
     Table,
+    class_warnings,
     data_error,
     is_number,
     normalized_label,
@@ -67,6 +69,7 @@ class TablePlan:
     classes: int | None
     columns: Sequence[ColumnPlan]
     learning_rate: float
+    warnings: Sequence[Notice] = ()
 
     @property
     def kind(self) -> str:
@@ -101,11 +104,14 @@ def plan_table(path: Path, label: str | None) -> TablePlan:
 
     samples = read_samples(source, label, columns=features)
     classes = _count_classes(source, label, samples)
+    names = np.unique(samples.labels).astype(str).tolist() if classes else []
+    encoding = Encoding(label, shape=(len(features),), classes=tuple(names))
     return TablePlan(
         label=label,
         classes=classes,
         columns=columns,
         learning_rate=_learning_rate(samples, is_regression=classes is None),
+        warnings=class_warnings(encoding),
     )
 
 

@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 
 import comlad
 from comlad.errors import ComladError
@@ -175,3 +176,17 @@ def test_a_run_takes_the_model_of_a_script_that_has_changed_since() -> None:
 def test_is_suggested_if_a_script_or_a_table_is_run_as_an_experiment(file: str) -> None:
     with pytest.raises(ComladError, match=f"comlad init {file}"):
         comlad.run(file)
+
+
+@pytest.mark.parametrize(
+    ("labels", "expected"), [(["Yes", "yes", "No", "no"], ["similar-labels"] * 2), (["a", "b"], [])]
+)
+def test_warns_about_labels_that_differ_only_in_case(
+    labels: list[str], expected: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    table = pd.DataFrame({"size": np.linspace(0, 1, ROWS), "label": np.resize(labels, ROWS)})
+    table.to_csv("table.csv", index=False)
+
+    init("table.csv")
+
+    assert codes(caplog) == expected

@@ -26,7 +26,7 @@ from comlad.problems.datasets._encoding import Encoding, Scales, normalized_labe
 from comlad.problems.datasets._features import InputFeature
 from comlad.problems.datasets._in_memory import encode_samples
 from comlad.problems.datasets._local_copy import CopyFormat, read_local_copy
-from comlad.problems.datasets._plausibility import far_columns, regression_hint
+from comlad.problems.datasets._plausibility import class_warnings, far_columns, regression_hint
 from comlad.problems.datasets._sample_data import (
     SCALE_KEYS,
     SPLIT_KEYS,
@@ -75,6 +75,7 @@ __all__ = [
     "Scales",
     "Table",
     "UnusedPart",
+    "class_warnings",
     "columns_without_scales",
     "data_error",
     "describe_unused_arrays",

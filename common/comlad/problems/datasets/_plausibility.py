@@ -117,7 +117,7 @@ def class_warnings(encoding: Encoding) -> tuple[Notice, ...]:
                 Notice(
                     "similar-labels",
                     f"the labels {join_names(names)} differ only in case or spacing, but are "
-                    "separate classes",
+                    "separate classes; use one spelling for each class in the data",
                 )
             )
 
