@@ -95,6 +95,8 @@ def test_the_wrapped_loop_trains_after_init(tmp_path: Path) -> None:
     (loop,) = code_blocks(README, "python")
     (tmp_path / "train.py").write_text(BEFORE_THE_LOOP + loop)
 
-    run_script("comlad init train.py\ncomlad run experiment.toml --set rounds=3", tmp_path)
+    commands = "comlad init train.py\ncomlad run experiment.toml --set rounds=3"
+    output = run_script(f"exec 2>&1\n{commands}", tmp_path)
 
+    assert "warning" not in output
     assert np.load(tmp_path / "out/train/model.npy").tolist() == [60, 60]  # each step adds 1

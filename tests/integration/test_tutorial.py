@@ -58,7 +58,27 @@ def run_commands(script: str, directory: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("README.md", []),
+        # The stronger attack is meant to ruin the model.
+        ("docs/quickstart.md", ["the final model is worse than the initial one"]),
+    ],
+)
+def test_first_commands_print_no_warning_about_their_settings(
+    path: str, expected: list[str], tmp_path: Path
+) -> None:
+    copy_examples(tmp_path)  # with all rounds, because a short run would get warnings
+    script = re.sub(r"(?m)^make .*\n", "", "".join(code_blocks(PAGES[path], "sh")))
+
+    output = run_script(f"exec 2>&1\n{script}", tmp_path)
+
+    assert re.findall(r"warning: ([^:\n]*)", output) == expected
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("path", PATHS[2:])  # the test above runs the first two
 def test_commands_of_a_page_work(path: str, directory: Path) -> None:
     script = "".join(code_blocks(PAGES[path], "sh"))
     if "--link" in script or "network.profile" in script:
