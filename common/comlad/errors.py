@@ -7,6 +7,7 @@ and the `key` of an error or the `devices` of a warning.
 import json
 import logging
 import os
+import reprlib
 import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +17,11 @@ from typing import Any, Literal
 
 # A launcher on a different machine sets this environment variable to a file that it watches.
 WARNINGS_FILE = "COMLAD_WARNINGS_FILE"
+
+_MAX_VALUE_LENGTH = 200
+# These limits exceed every message that comlad words itself, so only quoted input reaches them.
+_MAX_LINE_LENGTH = 1000
+_MAX_LINES = 100
 
 ErrorCode = Literal[
     # Settings, options and files.
@@ -65,7 +71,7 @@ class ComladError(Exception):
     """The base class of comlad's exceptions.
 
     Args:
-        message: The problem and, if possible, the fix.
+        message: The problem and, if possible, the fix. A very long one loses its middle.
         key: The setting ("coding.load"), option ("--listen") or message field that caused the
             error; empty if no single one did.
         code: The kind of problem (default: the `code` attribute of the exception class).
@@ -74,7 +80,7 @@ class ComladError(Exception):
     code: ErrorCode = "failed"
 
     def __init__(self, message: str, *, key: str = "", code: ErrorCode | None = None) -> None:
-        super().__init__(message)
+        super().__init__(shortened(message))
         self.key = key
         if code is not None:
             self.code = code
@@ -177,7 +183,7 @@ def log_notice(
 
 def describe_exception(error: Exception) -> str:
     """Describe an unexpected exception in one line: its type, message and source location."""
-    text = " ".join(f"{type(error).__name__}: {error}".split())
+    text = shortened(" ".join(f"{type(error).__name__}: {error}".split()))
     frames = traceback.extract_tb(error.__traceback__)
     if not frames:
         return text
@@ -191,3 +197,36 @@ def join_names(names: Sequence[object], max_count: int = 10) -> str:
     if len(names) > max_count:
         text += f" and {len(names) - max_count} more"
     return text
+
+
+def brief(value: object) -> str:
+    """The `repr` of a value for an error message, shortened to one line."""
+    shape = getattr(value, "shape", None)
+    if isinstance(shape, tuple) and shape:
+        return f"an array of shape {tuple(shape)}"
+
+    formatter = reprlib.Repr()
+    formatter.maxlevel = 3
+    formatter.maxlist = 10
+    formatter.maxstring = _MAX_VALUE_LENGTH
+    formatter.maxother = _MAX_VALUE_LENGTH
+    try:
+        text = formatter.repr(value)
+    except ValueError:  # Python refuses to format an integer with thousands of digits
+        return "too large to show"
+    return _without_middle(text.replace("\n", " "), _MAX_VALUE_LENGTH)
+
+
+def shortened(message: str) -> str:
+    """Limit the size of an error message, but keep the problem and the fix at its ends."""
+    lines = message.split("\n")
+    if len(lines) > _MAX_LINES:
+        lines = [*lines[: _MAX_LINES // 2], "...", *lines[1 - _MAX_LINES // 2 :]]
+    return "\n".join(_without_middle(line, _MAX_LINE_LENGTH) for line in lines)
+
+
+def _without_middle(text: str, max_length: int) -> str:
+    if len(text) <= max_length:
+        return text
+    kept = (max_length - 3) // 2
+    return f"{text[:kept]}...{text[-kept:]}"

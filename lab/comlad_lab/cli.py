@@ -9,7 +9,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from comlad.config import OptionParser, parse_overrides, require_packages
-from comlad.errors import ComladError, ConfigError, describe_exception
+from comlad.errors import ComladError, ConfigError, describe_exception, shortened
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.grpc_settings import configure_grpc
 from comlad.system.portability import escape_unencodable_output
@@ -48,7 +48,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _print_error(reason: str) -> None:
-    print(f"comlad: {reason}", file=sys.stderr)
+    print(f"comlad: {shortened(reason)}", file=sys.stderr)
 
 
 def _exit_status(error: Exception) -> int:

@@ -11,7 +11,7 @@ import numpy as np
 
 from comlad.algorithms.aggregation import Aggregation
 from comlad.config import Override, Registry, invalid_value_error
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 from comlad.experiment import replaces_table
 from comlad_lab.output.listing import REGISTRIES
 
@@ -121,7 +121,9 @@ def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
             continue
         rebuilt_value = getattr(registry.read(table), name, None)
         if repr(rebuilt_value) != repr(value):
-            message = f"{class_name}.{name} = {value!r} would be lost; make it a dataclass field"
+            message = (
+                f"{class_name}.{name} = {brief(value)} would be lost; make it a dataclass field"
+            )
             raise ConfigError(message, key=f"{key}.{name}")
     return table
 

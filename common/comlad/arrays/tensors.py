@@ -9,7 +9,6 @@ a complete `state_dict`. Its metadata lists both, and neither is part of the vec
 
 import json
 import re
-import reprlib
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -22,7 +21,7 @@ from numpy.typing import NDArray
 
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensor_files import TensorFiles, write_tensors
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 
 # This regular expression matches the names of normalization statistics.
 BUFFERS = (
@@ -302,7 +301,7 @@ def _own_metadata(files: TensorFiles) -> dict[str, Any]:
 def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
     """Convert a user's metrics to floats; raises ConfigError unless they are named scalars."""
     if not hasattr(metrics, "items"):
-        raise _metrics_error(f"the metrics are {_describe_value(metrics)}")
+        raise _metrics_error(f"the metrics are {brief(metrics)}")
 
     numbers = {}
     for name, value in metrics.items():
@@ -312,14 +311,8 @@ def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
             scalar = value.item() if hasattr(value, "item") else value
             numbers[name] = float(scalar)
         except (OverflowError, RuntimeError, TypeError, ValueError) as error:
-            raise _metrics_error(f"the metric {name!r:.80} is {_describe_value(value)}") from error
+            raise _metrics_error(f"the metric {name!r:.80} is {brief(value)}") from error
     return numbers
-
-
-def _describe_value(value: Any) -> str:
-    if shape := getattr(value, "shape", None):
-        return f"an array of shape {tuple(shape)}"
-    return reprlib.repr(value)
 
 
 def _metrics_error(problem: str) -> ConfigError:

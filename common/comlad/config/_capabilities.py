@@ -25,7 +25,7 @@ from inspect import get_annotations
 from types import FunctionType
 from typing import Any, NamedTuple, Self, cast
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 
 _ATTRIBUTE = "capabilities"
 # The caches have a limit, because copies of a plug-in may have their own classes.
@@ -75,7 +75,7 @@ class Capabilities:
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
             if value is not _UNDECLARED and not isinstance(value, bool):
-                message = f"the capability {name} must be True or False, but is {value!r}"
+                message = f"the capability {name} must be True or False, but is {brief(value)}"
                 raise ConfigError(message, code="wrong-type")
 
     @classmethod

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from comlad.config._installation import install_advice
-from comlad.errors import ConfigError, ErrorCode
+from comlad.errors import ConfigError, ErrorCode, brief
 
 _MAX_LISTED_ERRORS = 30
 
@@ -185,6 +185,4 @@ def _format_value(value: object) -> str:
     """Format a value with TOML's spelling of booleans and lists."""
     if isinstance(value, bool):
         return str(value).lower()
-    if isinstance(value, tuple):
-        return repr(list(value))
-    return repr(value)
+    return brief(list(value) if isinstance(value, tuple) else value)

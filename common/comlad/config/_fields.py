@@ -153,8 +153,9 @@ def _convert(key: str, value: object, hint: Any) -> Any:
         if isinstance(value, list | tuple):
             item_hint = arguments[0]
             return tuple(_convert(key, item, item_hint) for item in value)
-    elif hint is float and isinstance(value, int) and not is_bool:
-        return _to_float(key, value)
+    elif hint in (float, int) and isinstance(value, int) and not is_bool:
+        number = _to_float(key, value)  # also refuses an integer with hundreds of digits
+        return number if hint is float else value
     elif not isinstance(hint, type):
         message = f"{key} has the type {hint}, which cannot be read from TOML"
         raise ConfigError(message, key=key, code="wrong-type")

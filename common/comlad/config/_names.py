@@ -11,11 +11,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from comlad.config._removed import REMOVED
 from comlad.config._toml import read_toml
-from comlad.errors import ConfigError, ErrorCode
+from comlad.errors import ConfigError, ErrorCode, brief, shortened
 
 # Some commands take no experiment file, but accept a few of its keys through --set. This maps each
 # of those experiment keys to its name in --set. It is None for all other commands.
@@ -70,7 +70,7 @@ def unknown_name_error(
         )
 
     code, hint = _diagnose(category, name, sorted(known), table=table, settable_keys=settable_keys)
-    return ConfigError(f"unknown {category} {name!r}; {hint.text}", key=key, code=code)
+    return ConfigError(f"unknown {category} {brief(name)}; {hint.text}", key=key, code=code)
 
 
 def suggested_key(key: str, known: Iterable[str], table: str) -> str | None:
@@ -138,6 +138,9 @@ class OptionParser(ArgumentParser):
                     str(unknown_name_error("option", option, known, settable_keys=self._settings))
                 )
         return super().parse_known_args(args, namespace)
+
+    def error(self, message: str) -> NoReturn:
+        super().error(shortened(message))
 
     def _check_value(self, action: Action, value: Any) -> None:
         """Override argparse's check of `choices`, to suggest a name for an unknown subcommand."""

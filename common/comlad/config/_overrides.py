@@ -95,7 +95,7 @@ def with_overrides(tables: dict[str, Any], overrides: Iterable[Override]) -> dic
                 table[name] = {"kind": table[name]}
             table = table.setdefault(name, {})
             if not isinstance(table, dict):
-                message = f"--set {override}: {name} is not a table; set {name}=VALUE instead"
+                message = f"--set {override.key}: {name} is not a table; set {name}=VALUE instead"
                 raise ConfigError(message, key="--set", code="wrong-type")
         table[key] = deepcopy(override.value)  # a later override may change a key inside it
     return result

@@ -36,7 +36,7 @@ from comlad.config._live_functions import check_live_reference, is_live_referenc
 from comlad.config._names import unknown_name_error
 from comlad.config._origins import origin_of, written_in
 from comlad.config._paths import peer_path
-from comlad.errors import ConfigError, describe_exception
+from comlad.errors import ConfigError, brief, describe_exception
 
 
 class _LoadedFile(NamedTuple):
@@ -97,7 +97,7 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
             return reference
 
         path, name = _split_reference(key, reference)
-        with error_context(f"{key} = {reference!r}:"):
+        with error_context(f"{key} = {brief(reference)}:"):
             file = origin_of(reference) / path
             try:
                 return _load_reference(key, file, name)

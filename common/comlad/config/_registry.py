@@ -20,7 +20,7 @@ from comlad.config._checks import error_context, invalid_value_error
 from comlad.config._fields import read_fields, write_fields
 from comlad.config._names import unknown_name_error
 from comlad.config._plugin_files import is_reference, loaded_class, reference_of
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -191,7 +191,7 @@ class Registry(Generic[T]):
             with suppress(ConfigError):  # an unrelated plug-in may be broken
                 if type(component) is self.lookup(kind):
                     return kind
-        message = f"{component!r} is not registered as one of the {self.family}"
+        message = f"{brief(component)} is not registered as one of the {self.family}"
         raise ConfigError(message, key="kind", code="unknown-name")
 
     def validated_class(self, component: object) -> type[T]:
@@ -235,7 +235,7 @@ def _check_fields(component: type[Any]) -> None:
         is_plain_class_attribute = name in attributes and name not in declared and name not in slots
         if is_plain_class_attribute:
             raise ConfigError(
-                f"{name} = {attributes[name]!r} has no effect; annotate it as "
+                f"{name} = {brief(attributes[name])} has no effect; annotate it as "
                 f"`{name}: TYPE = …` and decorate the class with @dataclass(frozen=True)"
             )
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from comlad.arrays.tensors import named_numbers
 from comlad.config import PositiveInt, install_advice, is_reference, loaded_function
-from comlad.errors import ConfigError, ErrorCode
+from comlad.errors import ConfigError, ErrorCode, brief
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems.datasets import Arrays, SampleData
 
@@ -84,7 +84,7 @@ def setting_error(
     key: str, value: object, problem: str, code: ErrorCode = "invalid-value"
 ) -> ConfigError:
     """An error about one setting, such as: model 'net.py:build' has no trainable parameters."""
-    return ConfigError(f"{key} {value!r} {problem}", key=key, code=code)
+    return ConfigError(f"{key} {brief(value)} {problem}", key=key, code=code)
 
 
 @contextmanager

@@ -6,6 +6,8 @@ import sys
 
 from pythonjsonlogger.json import JsonFormatter
 
+from comlad.errors import shortened
+
 
 def add_log_options(parser: argparse.ArgumentParser) -> None:
     """Add --log-level and --log-format."""
@@ -38,7 +40,8 @@ def start_logging(level: str, form: str) -> None:
 
 def report_error(program: str, error: object, form: str) -> None:
     """Write a fatal error of a program to stderr; `form` is the value of --log-format."""
+    text = shortened(str(error))  # an OSError quotes the whole path
     if form == "json":
-        logging.getLogger(program).error("%s", error)
+        logging.getLogger(program).error("%s", text)
     else:
-        print(f"{program}: {error}", file=sys.stderr)
+        print(f"{program}: {text}", file=sys.stderr)

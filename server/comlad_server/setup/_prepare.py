@@ -42,7 +42,7 @@ from comlad.config import (
     overrides_without,
     unknown_name_error,
 )
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError, MessageError, brief
 from comlad.experiment import Experiment
 from comlad.problems import (
     Data,
@@ -381,18 +381,18 @@ def _check_compressor_bytes(compressor: Compressor, width: int, dtype: np.dtype[
 
     for data in (payload.value_bytes, payload.index_bytes):
         if not isinstance(data, Buffer) or len(data) != memoryview(data).nbytes:
-            message = f"{compressor!r} returned {type(data)} instead of bytes; call .tobytes()"
+            message = f"{brief(compressor)} returned {type(data)} instead of bytes; call .tobytes()"
             raise ConfigError(message, code="wrong-type")
 
     size = len(payload.value_bytes) + len(payload.index_bytes)
     limit = compressor.max_bytes(width)
     if size > limit:
-        message = f"{compressor!r} wrote {size} bytes, but its max_bytes returns {limit}"
+        message = f"{brief(compressor)} wrote {size} bytes, but its max_bytes returns {limit}"
         raise ConfigError(message, code="mismatch")
 
     try:
         if not matches_its_bytes(payload, compressor, width, key):
             raise MessageError("the decoded values differ from the payload's values")
     except MessageError as error:
-        message = f"{compressor!r} cannot read its own bytes back: {error}"
+        message = f"{brief(compressor)} cannot read its own bytes back: {error}"
         raise ConfigError(message, code="mismatch") from error

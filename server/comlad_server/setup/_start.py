@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike, NDArray
 from comlad.arrays.tensor_files import TensorFiles
 from comlad.arrays.tensors import equal_up_to_rounding, views
 from comlad.config import read_saved_tables, refuse_outdated_run
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 from comlad.problems import Objective, ScriptObjective
 from comlad.problems.datasets import SCALE_KEYS
 
@@ -33,7 +33,7 @@ def read_start(
             model = np.lib.format.read_array(file)
             model = model.astype(dtype, casting="same_kind", copy=False)
     except (OSError, TypeError, ValueError) as error:
-        message = f"start_from = {start_from!r} is not a finished run or a .npy file ({error})"
+        message = f"start_from = {brief(start_from)} is not a finished run or a .npy file ({error})"
         raise ConfigError(message, key="start_from", code="unreadable") from error
     if dimension is not None and model.shape != (dimension,):
         message = f"the model in {start_from} has shape {model.shape}, but [problem] requires"

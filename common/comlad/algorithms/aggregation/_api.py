@@ -25,7 +25,7 @@ from comlad.algorithms.aggregation._weighting import (
 )
 from comlad.arrays.tensors import to_array, to_type_of
 from comlad.config import require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 
 
 def aggregate(
@@ -126,7 +126,7 @@ def _sample_counts(weights: ArrayLike, n: int) -> dict[int, int]:
     counts = {}
     for row, count in enumerate(np.asarray(weights).tolist()):
         if not is_sample_count(count):
-            message = f"weights[{row}] must be {SAMPLE_COUNT_REQUIREMENT}, but is {count!r}"
+            message = f"weights[{row}] must be {SAMPLE_COUNT_REQUIREMENT}, but is {brief(count)}"
             raise ConfigError(message, key="weights")
         counts[row] = int(count)
     return counts

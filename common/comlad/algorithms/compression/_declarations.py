@@ -18,7 +18,7 @@ from comlad.algorithms.compression._interface import (
     round_mask_key,
 )
 from comlad.algorithms.compression._intervals import ChecksIndices, ChecksValues
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 
 # The rounds whose mask keys are tried. Together, they use all four bytes of a round number.
 _TRIED_ROUNDS = (0, 1, 2, 0x01020304)
@@ -43,7 +43,7 @@ def _check_mask(stage: Compressor) -> None:
     capabilities = CompressorCapabilities.of(stage)
     scope = mask_scope(stage)
     if scope not in get_args(MaskScope):
-        raise _mismatch(stage, f'has mask_scope = {scope!r}; use "none", "device" or "round"')
+        raise _mismatch(stage, f'has mask_scope = {brief(scope)}; use "none", "device" or "round"')
     if callable(getattr(stage, "mask", None)) and not hasattr(stage, "mask_scope"):
         fix = 'set mask_scope = "round" or "device" in the class'
         raise _mismatch(stage, f"defines mask, which would never be called; {fix}")
@@ -62,7 +62,9 @@ def _check_mask_keys(stage: Compressor, seed: int) -> None:
     is_derivable = CompressorCapabilities.of(stage).derivable_keys
     for round, key in keys.items():
         if not isinstance(key, bytes) or len(key) != MASK_KEY_BYTES:
-            raise _mismatch(stage, f"returns {key!r} from mask_key; return {MASK_KEY_BYTES} bytes")
+            raise _mismatch(
+                stage, f"returns {brief(key)} from mask_key; return {MASK_KEY_BYTES} bytes"
+            )
         if is_derivable and key != round_mask_key(keys[0][:RUN_KEY_BYTES], round):
             problem = f"devices would derive a different key than mask_key in round {round}"
             raise _mismatch(stage, f"declares derivable_keys=True, but {problem}; remove it")

@@ -15,7 +15,7 @@ import torch
 from comlad.arrays.tensors import views
 from comlad.arrays.torch_internals import copy_module, scripted_class_name
 from comlad.config import loaded_function
-from comlad.errors import ConfigError, Notice, join_names, log_notice
+from comlad.errors import ConfigError, Notice, brief, join_names, log_notice
 from comlad.problems._interface import Vector
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
@@ -446,7 +446,7 @@ def new_module(name: str, build: Callable[[], Any]) -> Any:
         reason = f"raised {type(error).__name__}: {error}"
         raise setting_error("model", name, reason, "failed") from error
     if not isinstance(module, torch.nn.Module):
-        reason = f"returned {module!r} instead of a torch.nn.Module"
+        reason = f"returned {brief(module)} instead of a torch.nn.Module"
         raise setting_error("model", name, reason, "wrong-type")
     return module
 
