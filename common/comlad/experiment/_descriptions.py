@@ -33,8 +33,9 @@ def describe_filled_in(experiment: Experiment) -> DescriptionLine | None:
     overridden = describe_overridden(experiment)
     defense = describe_default_defense(experiment)
     preset = overridden
-    if experiment.preset_name and not overridden:
-        preset = f'preset "{experiment.preset_name}" ({RESOLVED_FILE} lists all settings)'
+    source = f'preset "{experiment.preset_name}"'
+    if source in experiment.filled_in and not overridden:  # a resolved.toml needs no defaults
+        preset = f"{source} ({RESOLVED_FILE} lists all settings)"
 
     parts = [preset, defense, _describe_source(experiment, AUDIT_DEFAULTS)]
     text = "; ".join(part for part in parts if part)

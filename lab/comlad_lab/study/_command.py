@@ -87,7 +87,7 @@ class Changes:
             if not changes_experiment:
                 continue
             if list(study_without_override.variants()) == list(study.variants()):
-                message = f"--set {override.key} has no effect because an axis overrides that key"
+                message = f"--set {override} has no effect because an axis overrides that key"
                 raise ConfigError(message, key="--set", code="conflict")
         return study
 

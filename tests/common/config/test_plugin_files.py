@@ -213,7 +213,7 @@ class TestFromAServer:
         for directories in ([], [tmp_path]):
             with raises("missing", "--code") as caught:
                 load_server_references(table, {}, directories)
-            assert file in str(caught.value)
+            assert file[:100] in str(caught.value)  # an error shortens a long value
 
 
 @pytest.mark.parametrize("subdirectory", ["experiments", "."])
