@@ -86,7 +86,7 @@ def _init_table(path: Path, label: str | None) -> Iterator[str]:
     if unchanged := [repr(column.name) for column in plan.columns if not column.note]:
         yield f"  used as numbers: {join_names(unchanged, max_count=30)}"
     for warning in plan.warnings:
-        log_notice(logger, warning)
+        log_notice(logger, warning.with_prefix("warning: "))
 
 
 def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:

@@ -67,14 +67,13 @@ def grade_model(run: ModelFacts, suggest: Callable[[Symptom], str]) -> RunAdvice
     scores = [change for change in changes if not is_local_metric(change.name)]
     recent = [change for change in scores if run.is_recent(change.rounds)]
     guessing = warn_of_chance_level(run, recent)
-    is_useless = guessing is not None or misses_half_of_classes(run)
-    decline = _find_decline(run, scores or changes, recent, is_useless=is_useless)
+    decline = _find_decline(run, scores or changes, recent, is_guessing=bool(guessing))
 
     if decline is not None:
         grade = Grade("worse", _describe_changes(decline.change, scores, run.rounds))
     elif not recent:
         grade = Grade("unchecked", _describe_missing_score(run, scores))
-    elif is_useless:
+    elif guessing is not None or misses_half_of_classes(run):
         grade = Grade("not-improved", _describe_changes(recent[0], recent, run.rounds))
     else:
         grade = _grade_gain(run, recent)
@@ -93,7 +92,7 @@ def _find_decline(
     changes: Sequence[MetricChange],
     recent: Sequence[MetricChange],
     *,
-    is_useless: bool,
+    is_guessing: bool,
 ) -> _Decline | None:
     """Find the metric that makes the model "worse"; None if there is none.
 
@@ -107,14 +106,18 @@ def _find_decline(
             stronger defense under an attack. `evaluation.maximize` or `evaluation.minimize` keeps
             the best model.
     """
+
+    def worse_than_at_start(change: MetricChange) -> _Decline:
+        course = _describe_course(change.name, change.first, change.last)
+        text = f"the final model is worse than the initial one: {course}"
+        return _Decline(change, Notice("worse-than-at-start", text))
+
     losses = [change for change in changes if is_loss(change.name)]
     tasks = [change for change in changes if not is_loss(change.name)]
     # A classifier's loss can rise with its confidence, even while its accuracy improves.
-    has_learned_nothing = is_useless and not _fits_only_training_samples(changes)
+    has_learned_nothing = is_guessing and not _fits_only_training_samples(changes)
     held_out = [each for each in tasks if each in recent and not uses_training_samples(each.name)]
-    do_losses_decide = (
-        has_learned_nothing or not held_out or _is_confidently_wrong(run, held_out[0], losses)
-    )
+    do_losses_decide = has_learned_nothing or not held_out
     # A few samples of a small test set can flip, which changes the accuracy but hardly the loss.
     is_loss_steady = bool(losses) and not any(change.is_clearly_worse for change in losses)
 
@@ -125,9 +128,7 @@ def _find_decline(
         else:
             is_worse = change.is_far_worse if is_loss_steady else change.is_clearly_worse
         if is_worse:
-            course = _describe_course(change.name, change.first, change.last)
-            text = f"the final model is worse than the initial one: {course}"
-            return _Decline(change, Notice("worse-than-at-start", text))
+            return worse_than_at_start(change)
 
     watched = tasks[:1] + (losses[:1] if do_losses_decide else [])
     for change in watched:
@@ -135,6 +136,9 @@ def _find_decline(
             course = _describe_course(change.name, change.best, change.last)
             text = f"the model has collapsed during the run: {course}"
             return _Decline(change, Notice("model-collapsed", text))
+
+    if held_out and _is_confidently_wrong(run, held_out[0], losses):
+        return worse_than_at_start(next(loss for loss in losses if loss.is_clearly_worse))
     return None
 
 
@@ -145,6 +149,8 @@ def _is_confidently_wrong(
     risen = [loss for loss in losses if loss.is_clearly_worse]
     if not risen or any(loss.is_better for loss in losses):
         return False
+    if misses_half_of_classes(run):
+        return True
     if standard_name(score.name) not in HIGHER_IS_BETTER:  # such as a reward, which has no scale
         return False
 
