@@ -95,6 +95,7 @@ class Connector:
     keepalive_s: float = grpc_settings.KEEPALIVE_S
     max_outage_s: float = grpc_settings.MAX_OUTAGE_S
     congestion: CongestionControl = field(default_factory=CongestionControl)
+    server_start_s: float = 120.0  # until then, an absent server may just be starting slowly
 
     def __post_init__(self) -> None:
         self._proxy = proxy_for(self.server)
@@ -245,15 +246,21 @@ class Connector:
         """Log a failed attempt, or raise ServerRefusedError if retrying cannot help."""
         is_unreachable = failure.cause < Cause.DATES
         if is_unreachable:
-            self._log(f"no server at {self.server} yet", failure.reason)
+            waited_s = monotonic() - self._admission_changed_s
+            is_expected = not self._was_admitted and waited_s < self.server_start_s
+            self._log(f"no server at {self.server} yet", failure.reason, is_expected=is_expected)
         elif failure.cause is Cause.DATES or self._was_admitted:
             self._log(f"not admitted at {self.server} yet", f"UNAUTHENTICATED: {failure.reason}")
         else:
             raise ServerRefusedError(f"UNAUTHENTICATED: {failure.reason}")
         self._lengthen_pause(_ABSENT_PAUSE_S if failure.cause is Cause.ABSENT else _LONGEST_PAUSE_S)
 
-    def _log(self, state: str, reason: str, kind: object = None) -> None:
+    def _log(
+        self, state: str, reason: str, kind: object = None, *, is_expected: bool = False
+    ) -> None:
         """Log a failed attempt, unless one of its kind was logged recently.
+
+        An expected failure is logged at the level INFO.
 
         Warns:
             connection-failed: The device cannot reach the server or is not admitted yet, and keeps
@@ -264,10 +271,15 @@ class Connector:
         self._reason = reason
         now = monotonic()
         kind = kind or reason
-        if now - self._logged.get(kind, -math.inf) >= _LOG_INTERVAL_S:
-            self._logged[kind] = now
-            notice = Notice("connection-failed", f"{state}: {reason}; trying again")
-            log_notice(logger, notice, extra={"reason": reason})
+        if now - self._logged.get(kind, -math.inf) < _LOG_INTERVAL_S:
+            return
+
+        self._logged[kind] = now
+        text = f"{state}: {reason}; trying again"
+        if is_expected:
+            logger.info("%s", text, extra={"reason": reason})
+        else:
+            log_notice(logger, Notice("connection-failed", text), extra={"reason": reason})
 
     def _lengthen_pause(self, longest_s: float) -> None:
         self._pause_s = min(max(2 * self._pause_s, _FIRST_PAUSE_S), longest_s)

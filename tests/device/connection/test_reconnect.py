@@ -16,6 +16,7 @@ from support.viewing import watch
 
 from comlad_deploy.keys._authority import make_keys
 from comlad_device.connection import reconnect
+from comlad_device.connection.diagnosis import Cause, ConnectionFailure
 from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
 from comlad_lab.commands.watch import WatchError
 
@@ -37,6 +38,7 @@ def test_keys_that_do_not_fit_give_one_message_in_either_order(
     of_client: str,
     reason: str,
 ) -> None:
+    caplog.set_level("INFO")
     make_keys(tmp_path / "others", 1)
     directories = {"ours": keys, "others": tmp_path / "others"}
     address = free_address()
@@ -55,6 +57,7 @@ def test_keys_that_do_not_fit_give_one_message_in_either_order(
         early = threads.submit(run_device)
         watcher = threads.submit(watch, address, own)
         wait_until(lambda: caplog.text.count("yet: connection refused") == 2, "their lines")
+        assert caplog.text.count("WARNING") == 1  # the watcher does not expect to start first
         with loopback_server(SMALL, tmp_path, listen=address, keys=directories.get(of_server)):
             assert early.result(PATIENCE_S) == run_device()
             with pytest.raises(WatchError, match=reason):
@@ -120,6 +123,29 @@ def test_logs_a_new_failure_at_once_and_the_same_each_minute(
         f"not admitted at localhost:1 yet: {reason}; trying again"
         for reason in ("at 0", "at 5", "at 60", "at 120")
     ]
+
+
+@pytest.mark.parametrize(
+    ("was_admitted", "waited_s", "level"),
+    [(False, 119, "INFO"), (False, 120, "WARNING"), (True, 0, "WARNING")],
+)
+def test_an_absent_server_is_no_warning_only_while_it_may_be_starting(
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    was_admitted: bool,
+    waited_s: int,
+    level: str,
+) -> None:
+    caplog.set_level("INFO")
+    monkeypatch.setattr(reconnect, "monotonic", lambda: 0)
+    connector = Connector("localhost:1")
+    if was_admitted:
+        connector.admitted()
+    monkeypatch.setattr(reconnect, "monotonic", lambda: waited_s)
+
+    connector._record(ConnectionFailure(Cause.ABSENT, "connection refused"))
+
+    assert [record.levelname for record in caplog.records] == [level]
 
 
 @pytest.mark.parametrize(
