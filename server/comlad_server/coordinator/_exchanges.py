@@ -33,6 +33,7 @@ class Exchange:
     sent_at: float
     is_owed: bool = True  # false once the process has replied, or can no longer continue
     is_expired: bool = False  # a later round has opened, so the reply no longer counts
+    is_catching_up: bool = False  # the process became ready during a round, and has lagged since
     replied_at: float = math.inf  # infinite until the process replies
 
     @property

@@ -110,6 +110,32 @@ def test_a_late_reply_is_not_a_fault_if_sanctions_have_ended_the_wait(
     assert inbox.is_flooding((3, 4))
 
 
+@pytest.mark.parametrize(("has_caught_up", "strays"), [(False, 0), (True, 1)])
+def test_late_replies_are_not_faults_until_a_rejoined_process_has_caught_up(
+    has_caught_up: bool, strays: int
+) -> None:
+    prepared = small()
+    plan = first_plan(prepared)
+    coordinator = prepared.coordinator()
+    coordinator.open(0)
+    coordinator.handle(inputs.Planned())
+    coordinator.handle(inputs.Ready([(3, 4)]))
+    coordinator.open(1)
+    coordinator.handle(inputs.Planned())
+    coordinator.handle(inputs.Replied([(3, 4)], has_parts=True))  # too late for round 0
+    if has_caught_up:
+        coordinator.handle(inputs.Replied([(3, 4)], has_parts=True))  # in time for round 1
+    for round in (2, 3):
+        coordinator.open(round)
+        coordinator.handle(inputs.Planned())
+    inbox = Inbox(Replies(prepared.method, replace(plan, round=3), coordinator), ByteCount(5))
+
+    rejection = reject(inbox, (3, 4), reply_of(prepared, plan, (3, 4)))
+
+    assert len(inbox.replies.stray) == strays
+    assert ("wait_budget" in rejection.reason) == has_caught_up
+
+
 def test_lists_missing_devices() -> None:
     prepared = small()
     inbox, plan, _ = open_inbox(prepared)
