@@ -178,7 +178,7 @@ def is_reachable(network: Emulator, index: int, patience_s: float = PATIENCE_S) 
 
 @pytest.mark.long
 def test_drops_packets_during_a_cut_and_during_an_outage() -> None:
-    away = {"devices": 1, "outages": [{"from_s": 0, "for_s": 1e6}]}
+    away = {"devices": [1], "outages": [{"from_s": 0, "for_s": 1e6}]}
     with emulate({"groups": {"away": away}}, 2) as network:
         network.cut(0)
         assert not is_reachable(network, 0, 0.1)

@@ -63,7 +63,7 @@ FEATURES = {
     "missing-replies": [
         "network.compute_s=1",
         "network.groups.honest={devices=0, absences=[{from_s=1.5, for_s=1.2}]}",
-        "network.groups.byzantine={devices=4, absences=[{from_s=2.5, for_s=0.2}]}",
+        "network.groups.byzantine={devices=[4], absences=[{from_s=2.5, for_s=0.2}]}",
     ],
     "skipped-rounds": ["devices.quorum=9", 'devices.too_few="skip"'],
     "weights": ['problem.weights="samples"', "problem.sizes=[90,40,50,60,70,80,30,100,55]"],

@@ -149,6 +149,10 @@ class _Group(_LinkKeys):
 
     def ids(self) -> tuple[int, ...]:
         """The IDs of the group's devices; raises ConfigError if they are malformed."""
+        if isinstance(self.devices, int) and self.devices > 0:  # `byzantine = 2` is a count
+            fix = f"for device {self.devices}, write [{self.devices}], and otherwise list the IDs"
+            message = f"devices = {self.devices} could be an ID or a count; {fix}"
+            raise ConfigError(message, key="devices")
         if isinstance(self.devices, tuple):
             text = ",".join(str(device) for device in self.devices)
         else:

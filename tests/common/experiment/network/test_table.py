@@ -111,9 +111,10 @@ def test_reads_traces_only_for_the_links(tmp_path: Path) -> None:
         (".outages = [{ from_s = 0 }]", ".outages.for_s", "missing"),
         (".groups = [{ devices = 1 }]", ".groups", "wrong-type"),
         (".groups.a.loss = 0.1", ".groups.a.devices", "missing"),
-        (".groups.a.devices = 6", ".groups.a.devices", "invalid-value"),
+        (".groups.a.devices = 2", ".groups.a.devices", "invalid-value"),  # an ID or a count
+        (".groups.a.devices = [6]", ".groups.a.devices", "invalid-value"),
         (".groups.a.devices = []", ".groups.a.devices", "invalid-value"),
-        ('.groups = { a.devices = "0-2", b.devices = 2 }', ".groups.b.devices", "conflict"),
+        ('.groups = { a.devices = "0-2", b.devices = [2] }', ".groups.b.devices", "conflict"),
     ],
 )
 def test_rejects(text: str, key: str, code: str) -> None:
