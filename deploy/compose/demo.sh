@@ -359,9 +359,10 @@ handle_exit() {
       show_dashboard
       ;;
     device-*)
-      local verdict
+      local verdict last_line
+      last_line=$(docker logs --tail 1 "$(container "$service")" 2>&1 | cut -c 1-200 | head -n 1 || true)
       if verdict=$(docker run --rm --network none --volumes-from "$server:ro" "$COMLAD_IMAGE" \
-        cluster explain-exit "${service#device-}" "$status" 2>&1); then
+        cluster explain-exit "${service#device-}" "$status" "$last_line" 2>&1); then
         [[ -z $verdict ]] || say "$verdict"
         [[ $verdict != *"was stopped"* ]] || say "to bring it back, run docker start $(container "$service")"
       else

@@ -11,6 +11,7 @@ from support.cluster import summary_in
 from support.compose_demo import (
     CURRENT,
     IMAGE,
+    completed,
     in_process,
     remaining_objects,
     report_in,
@@ -30,8 +31,8 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Path:
     clone = clone_working_tree(tmp_path_factory.mktemp("clone"), umask=0o077, autocrlf=True)
     if os.geteuid() == 0:
         run("chown", "-R", "1234:1234", clone)
-    output = run("make", "--silent", "-C", clone, "cluster-demo", OUT=str(out), **CURRENT)
-    (out.parent / "cluster.log").write_text(output)
+    done = completed("make", "--silent", "-C", clone, "cluster-demo", OUT=str(out), **CURRENT)
+    (out.parent / "cluster.log").write_text(done.stdout + done.stderr)
     return out
 
 
@@ -49,6 +50,10 @@ def test_prints_the_progress_the_dashboard_and_one_verdict(demo: Path) -> None:
     assert "the same model, bit for bit" in output
     assert "|" not in output  # no Markdown
     assert "accepted" not in output  # no device table
+
+
+def test_prints_no_warning(demo: Path) -> None:
+    assert "warn" not in (demo.parent / "cluster.log").read_text().lower()
 
 
 def test_trains_with_seven_honest_and_three_byzantine_containers(report: dict[str, Any]) -> None:
@@ -75,7 +80,7 @@ def test_compares_the_result_with_four_baselines(demo: Path, report: dict[str, A
 
     assert len({summary["model_sha256"] for summary in baselines.values()}) == 4
     assert undefended < 0.9 < report["accuracy"]
-    assert re.search(rf"no defense \(mean\) +{undefended:.1%}", output)
+    assert re.search(rf"same compressor, no defense +{undefended:.1%}", output)
     sentence = f"Com-LAD reaches {report['accuracy']:.1%} accuracy ({undefended:.1%} without"
     assert sentence in (demo / "dashboard.html").read_text()
 
@@ -132,7 +137,7 @@ def test_an_image_without_comlad_gets_its_key_and_its_crash_fails_the_demo(tmp_p
     image = f"{IMAGE}-foreign"
     run("docker", "build", f"--tag={image}", tmp_path)
 
-    output = run_demo(tmp_path, 1, DEVICES="3", BYZANTINE="1", ATTACKER_IMAGE=image)
+    output = run_demo(tmp_path, 1, DEVICES="3", BYZANTINE="[1]", ATTACKER_IMAGE=image)
 
     assert "connected as 1 $HOME" in output
     assert "the attack has failed: Byzantine device 1 exited with status 7" in output

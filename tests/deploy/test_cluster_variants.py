@@ -57,6 +57,27 @@ def test_hospitals_train_on_data_of_their_own(tmp_path: Path) -> None:
     assert remaining_objects() == []
 
 
+@pytest.mark.parametrize(
+    ("folder", "program"), [(".", {}), ("hospitals", CURRENT)], ids=["digits", "hospitals"]
+)
+def test_up_prints_no_warning_even_if_the_server_starts_last(
+    tmp_path: Path, folder: str, program: dict[str, str]
+) -> None:
+    directory = ROOT / "deploy/compose" / folder
+    late_server = {"services": {"server": {"command": ["sh", "-c", "sleep 20; cluster server"]}}}
+    (tmp_path / "late.yaml").write_text(json.dumps(late_server))
+    files = [f"--file={directory / 'compose.yaml'}", f"--file={tmp_path / 'late.yaml'}"]
+    settings = {"OUT": str(tmp_path), **program}
+
+    try:
+        output = compose(*files, "up", **settings)
+    finally:
+        compose(*files, "down", "--volumes", **settings)
+
+    assert "verdict: trained" in output
+    assert not re.findall(r"(?i).*(?:warn|error).*", output)
+
+
 def test_the_low_bandwidth_preset_gives_the_in_process_model(tmp_path: Path) -> None:
     run_demo(tmp_path, EXPERIMENT=str(ROOT / "examples/digits/low-bandwidth.toml"))
 
@@ -70,7 +91,7 @@ def test_containers_run_a_training_script(tmp_path: Path) -> None:
         script.write("    import humanize\n    open('saved-by-the-script', 'w').close()\n")
     write_compose(5, False, example / "compose.yaml")
     file = "--file", example / "compose.yaml"
-    settings = {"BYZANTINE": "4", "PACKAGES": "humanize", **CURRENT}
+    settings = {"BYZANTINE": "[4]", "PACKAGES": "humanize", **CURRENT}
     settings |= {"COMLAD_SOURCE": str(ROOT), "COMLAD_IMAGE": f"{IMAGE}-script"}
 
     try:
@@ -208,7 +229,7 @@ def test_a_broken_attacker_image_fails_with_a_fix(
 
 
 def test_finishes_under_alie_after_the_server_and_a_device_were_killed(tmp_path: Path) -> None:
-    settings = {"DEVICES": "4", "BYZANTINE": "0", "ATTACK": "alie", "ROUNDS": str(ROUNDS)}
+    settings = {"DEVICES": "4", "BYZANTINE": "[0]", "ATTACK": "alie", "ROUNDS": str(ROUNDS)}
     can_crash = os.geteuid() == 0 and "DOCKER_HOST" not in os.environ
 
     with started_demo(tmp_path, **settings, **CURRENT) as process:
@@ -236,7 +257,7 @@ def test_finishes_under_alie_after_the_server_and_a_device_were_killed(tmp_path:
 
 
 def test_a_terminal_keeps_the_dashboard_until_ctrl_c(tmp_path: Path) -> None:
-    settings = {"DEVICES": "4", "BYZANTINE": "0", "ROUNDS": "20", "OUT": str(tmp_path)}
+    settings = {"DEVICES": "4", "BYZANTINE": "[0]", "ROUNDS": "20", "OUT": str(tmp_path)}
     screen, terminal = os.openpty()
     process = subprocess.Popen(
         ["env", "--default-signal=INT", "setsid", "--ctty", ROOT / "deploy/compose/demo.sh"],

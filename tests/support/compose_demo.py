@@ -27,6 +27,11 @@ if program := os.environ.get("CURRENT_COMPOSE"):
 
 def run(*command: object, **settings: str) -> str:
     """The output of a command, which must succeed."""
+    return completed(*command, **settings).stdout
+
+
+def completed(*command: object, **settings: str) -> subprocess.CompletedProcess[str]:
+    """Run a command, which must succeed."""
     done = subprocess.run(
         list(map(str, command)),
         cwd=ROOT / "deploy" / "compose",
@@ -37,14 +42,15 @@ def run(*command: object, **settings: str) -> str:
         timeout=1200,
     )
     assert done.returncode == 0, f"{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
-    return done.stdout
+    return done
 
 
 def compose(*words: object, **settings: str) -> str:
-    """Run docker compose, or docker-compose if that is missing."""
+    """The stdout and stderr of docker compose, or of docker-compose if that is missing."""
     has_plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False)
     command = ["docker", "compose"] if has_plugin.returncode == 0 else ["docker-compose"]
-    return run(*command, *words, **settings)
+    done = completed(*command, *words, **settings)
+    return done.stdout + done.stderr
 
 
 @contextmanager

@@ -21,6 +21,7 @@
 
 x-comlad: &comlad
   image: ${COMLAD_IMAGE:-comlad:local}
+  pull_policy: never  # `setup` builds the image
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
@@ -174,6 +175,7 @@ services:
     depends_on:
       setup: {condition: service_completed_successfully}
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
+    pull_policy: if_not_present
     mem_limit: 512m
     networks: [metrics]
     ports: ["127.0.0.1:9090:9090"]
@@ -188,6 +190,7 @@ services:
     depends_on:
       setup: {condition: service_completed_successfully}
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
+    pull_policy: if_not_present
     mem_limit: 512m
     networks: [metrics]
     ports: ["127.0.0.1:3000:3000"]

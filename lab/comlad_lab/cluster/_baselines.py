@@ -97,9 +97,11 @@ def obstacle_to_simulation(experiment: Experiment, has_attacker_image: bool) -> 
 def _obstacle(experiment: Experiment, has_attacker_image: bool) -> str | None:
     if experiment.uses_scripts:
         return "only the devices run the training script"
+    if obstacle := obstacle_to_simulation(experiment, has_attacker_image):
+        return obstacle
     if not 0 < experiment.rounds <= _MAX_ROUNDS:
         return f"they require a run with 1 to {_MAX_ROUNDS:,} rounds"
-    return obstacle_to_simulation(experiment, has_attacker_image)
+    return None
 
 
 def _candidates(experiment: Experiment) -> Iterator[_Candidate]:
@@ -114,7 +116,7 @@ def _candidates(experiment: Experiment) -> Iterator[_Candidate]:
 
     if is_attacked:
         mean = uncoded | {"aggregator": {"kind": "mean"}}
-        yield _Candidate(_UNDEFENDED, "no defense (mean)", mean)
+        yield _Candidate(_UNDEFENDED, "same compressor, no defense", mean)
 
     task = {name: table for name, table in chosen.items() if name not in _METHOD_TABLES}
     yield _Candidate("low-bandwidth", "low-bandwidth preset", task | {"preset": "low-bandwidth"})
@@ -122,9 +124,10 @@ def _candidates(experiment: Experiment) -> Iterator[_Candidate]:
     # These two show how much of the result is due to the coding.
     if is_attacked and coding.get("load", 1) > 1 and resolved["estimator"]["kind"] == "plain":
         robust = uncoded | {"aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}}
-        yield _Candidate("no-coding", "NNM + trimmed mean", robust)
+        yield _Candidate("no-coding", "same compressor, NNM + trimmed mean", robust)
         with_momentum = robust | {"estimator": {"kind": "momentum"}}
-        yield _Candidate("momentum", "NNM + trimmed mean, worker momentum", with_momentum)
+        label = "same compressor, NNM + trimmed mean, momentum"
+        yield _Candidate("momentum", label, with_momentum)
 
 
 def _has_result(volumes: Volumes, name: str) -> bool:

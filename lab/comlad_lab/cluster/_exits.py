@@ -1,5 +1,7 @@
 """Decide what the exit of a device's container means for `make cluster-demo`."""
 
+import re
+
 from comlad.config import read_fields, read_saved_tables
 from comlad.errors import ComladError
 from comlad.rounds import Devices, process_groups
@@ -9,6 +11,8 @@ from comlad_server.records import read_summary
 from comlad_server.storage.audit_files import read_findings
 
 _SIGNAL_STATUSES = ("130", "137", "143")  # after docker stop or docker kill
+# The last words of a device, and of `cluster wait`.
+_NO_SERVER = re.compile(r"no server at \S+ for [\d.]+ seconds")
 _FILTER_HINT = (
     'if its program is a filter, set attack.kind = "filter", or give ATTACKER_IMAGE the line '
     "LABEL comlad.attack=filter"
@@ -20,13 +24,16 @@ def keep_output(volumes: Volumes, _variables: Variables) -> None:
     Copies(volumes.root / "state/work").keep_only_output()
 
 
-def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status: str) -> None:
+def explain_exit(
+    volumes: Volumes, _variables: Variables, device_id: str, status: str, last_line: str = ""
+) -> None:
     """Print a line about a device that has exited, if the run's result still decides the demo.
 
     An exit at the end of the run needs no line.
 
     Args:
         status: The exit status, or "out-of-memory".
+        last_line: The end of the device's log.
 
     Raises:
         ComladError: The run cannot start, or it would wrongly appear to withstand an attack.
@@ -68,6 +75,12 @@ def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status
 
     # As under comlad run, an attacker may leave on purpose.
     has_left = status == "0" and has_started
+    is_needed = is_attacker or not has_started
+    if is_needed and _NO_SERVER.search(last_line):
+        problem = (
+            f"device {device} gave up, because the server did not listen within the time limit"
+        )
+        raise ComladError(f"{problem}; if the machine is overloaded, try again with fewer DEVICES")
     if is_attacker and not has_left:
         problem = f"the attack has failed: Byzantine device {device} {ending}"
         may_be_filter = is_external and not has_started

@@ -27,7 +27,6 @@ from comlad_lab.output.tables import Table
 from comlad_server.console.closing import closing_lines
 from comlad_server.dashboard import (
     BASELINES_FILE,
-    Baselines,
     compare_with_baselines,
     format_score,
     main_metric,
@@ -153,11 +152,11 @@ def _print_baselines(run: RunReader) -> None:
 
     rows = []
     for row in comparison.rows:
-        size = "–" if row.round_bytes is None else f"{row.round_bytes:,.0f}"
+        size = "–" if row.round_bytes is None else f"{row.round_bytes:,.0f} B"
         saving = "–" if row.saving is None else f"{row.saving:.1f}×"
         rows.append([row.label, row.score_text, size, saving])
-    print(Table(["method", comparison.metric, "bytes up + down", "saving"], rows).to_text())
-    print(fill(Baselines.read(run.directory).note, _LINE_WIDTH), end="\n\n")
+    print(Table(["method", comparison.metric, "payload", "saving"], rows).to_text())
+    print(fill(comparison.note, _LINE_WIDTH), end="\n\n")
 
 
 def _is_locked(path: Path) -> bool:

@@ -1,5 +1,6 @@
 """The settings of a Compose cluster, without Docker; test_cluster_demo.py runs the containers."""
 
+import asyncio
 import inspect
 import json
 import os
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 import tomli_w
 import yaml
+from support.clients import new_client
 from support.command_lines import unknown_options
 from support.document_text import code_blocks, read_page
 from support.example_copies import run_script
@@ -24,6 +26,7 @@ from comlad.algorithms.attacks import Filter
 from comlad.config import read_toml
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import ExternalAttack, read_experiment_file, write_experiment
+from comlad_device.connection.reconnect import NoServerError
 from comlad_lab.cli import main
 from comlad_lab.cluster import _baselines, _setup
 from comlad_lab.cluster._exits import explain_exit
@@ -38,6 +41,7 @@ from comlad_lab.cluster._setup import (
     set_up,
 )
 from comlad_lab.cluster._volumes import OutsideRootError, Volumes
+from comlad_lab.study import study_file
 from comlad_server.dashboard import Baselines
 
 ROOT = Path(__file__).parents[3]
@@ -139,7 +143,7 @@ class TestVariables:
         [
             ({}, 10, 3),  # the defaults of deploy/compose/experiment.toml
             ({"DEVICES": "20"}, 20, 3),
-            ({"DEVICES": "4", "BYZANTINE": "0"}, 4, 1),
+            ({"DEVICES": "4", "BYZANTINE": "[0]"}, 4, 1),
             ({"DEVICES": "3", "BYZANTINE": ""}, 3, 0),
             ({"BYZANTINE": "1-2,9"}, 10, 3),
         ],
@@ -158,9 +162,9 @@ class TestVariables:
             ({"ATTACK": "alie", "ATTACK_PARAMETERS": "factor=-2"}, "alie has no key 'factor'"),
             ({"ATTACK_PARAMETERS": "-2"}, "NAME=VALUE"),
             ({"ATTACK": "alie", "BYZANTINE": ""}, "ATTACK has no effect"),
-            ({"DEVICES": "4"}, "as in BYZANTINE=0"),
+            ({"DEVICES": "4"}, r"as in BYZANTINE='\[0\]'"),
             ({"DEVICES": "many"}, "with DEVICES: .*count"),
-            ({"BYZANTINE": "10"}, "from 0 to 9"),
+            ({"BYZANTINE": "[10]"}, "from 0 to 9"),
             ({"ROUNDS": "-1"}, "with ROUNDS: .*rounds"),
             ({"TABLE": "yes"}, "TABLE must be a number"),
             ({"SPLIT": "digits"}, "add DATA=own"),
@@ -180,12 +184,47 @@ class TestVariables:
         with pytest.raises(ConfigError, match=message):
             read_plan(volumes, variables)
 
+    @pytest.mark.parametrize("number", [0, 1, 2])
+    def test_a_bare_number_of_attackers_is_refused_with_both_meanings(
+        self, volumes: Volumes, number: int
+    ) -> None:
+        with pytest.raises(ConfigError, match="could be an ID or a count") as refusal:
+            read_plan(volumes, {"BYZANTINE": str(number)})
+
+        _, *advice = re.findall(r"BYZANTINE='?([^' ]+)", str(refusal.value))
+        as_id, as_count = (read_plan(volumes, {"BYZANTINE": text}).experiment for text in advice)
+        assert as_id.byzantine == {number}
+        assert len(as_count.byzantine) == number
+
+    @pytest.mark.parametrize("folder", [".", "hospitals"])
+    def test_the_env_file_suggests_the_attackers_of_its_experiment(
+        self, volumes: Volumes, folder: str
+    ) -> None:
+        directory = ROOT / "deploy/compose" / folder
+        (ids,) = re.findall(r"#BYZANTINE=(.*)", (directory / ".env").read_text())
+
+        plan = read_plan(volumes, {"BYZANTINE": ids})
+
+        expected = read_experiment_file(directory / "experiment.toml").byzantine
+        assert plan.experiment.byzantine == expected
+
+    def test_leave_the_warnings_to_the_server(
+        self, volumes: Volumes, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        write(volumes, SIGN_FLIP.replace("[1]", "0"))  # the server warns about this attack
+
+        print_compose_file(volumes, {})
+
+        description = capsys.readouterr().err
+        assert "Byzantine devices: none" in description
+        assert "no effect" not in description
+
     def test_byzantine_devices_need_an_attack(self, volumes: Volumes) -> None:
         write(volumes, SMALL.replace(", byzantine = [1]", ""))
 
         with pytest.raises(ConfigError, match="add ATTACK=sign-flip"):
-            read_plan(volumes, {"BYZANTINE": "0"})
-        assert read_plan(volumes, {"BYZANTINE": "0", "ATTACK": "sign-flip"}).experiment.byzantine
+            read_plan(volumes, {"BYZANTINE": "[0]"})
+        assert read_plan(volumes, {"BYZANTINE": "[0]", "ATTACK": "sign-flip"}).experiment.byzantine
 
     def test_must_match_the_services_of_the_compose_file(self, volumes: Volumes) -> None:
         with pytest.raises(ConfigError, match="set DEVICES=20, or use make cluster-demo"):
@@ -308,7 +347,7 @@ class TestExperiments:
         with pytest.raises(ConfigError, match="as in DATA='device-"):
             print_compose_file(volumes, {})
         with pytest.raises(ConfigError, match=r"needs the other devices' data|omniscient"):
-            print_compose_file(volumes, data | {"BYZANTINE": "0", "ATTACK": "alie"})
+            print_compose_file(volumes, data | {"BYZANTINE": "[0]", "ATTACK": "alie"})
         print_compose_file(volumes, data)
 
 
@@ -377,7 +416,7 @@ class TestStartScripts:
     @pytest.mark.parametrize("device", [0, 4])
     def test_pass_on_the_words_of_a_training_script(self, volumes: Volumes, device: int) -> None:
         shutil.copy(ROOT / "examples/scikit-learn/experiment.toml", volumes.experiment)
-        plan = with_model(read_plan(volumes, {"BYZANTINE": "4"}))
+        plan = with_model(read_plan(volumes, {"BYZANTINE": "[4]"}))
         script = ("python", "my train.py", "--name=it's $HOME *", "")
         devices = replace(plan.experiment.devices, command=script)
 
@@ -421,6 +460,19 @@ class TestBaselines:
         shutil.copy(ROOT / file, volumes.experiment / "experiment.toml")
 
         assert self.planned(volumes, variables) == expected
+
+    def test_name_the_obstacle_that_fewer_rounds_would_not_remove(self, volumes: Volumes) -> None:
+        self.planned(volumes, image(["/attack"]) | {"ROUNDS": "1500"})
+
+        assert "external attacker" in Baselines.read(volumes.results).note
+
+    def test_share_no_label_with_the_uncompressed_methods_of_make_demo(
+        self, volumes: Volumes
+    ) -> None:
+        self.planned(volumes, {})
+
+        labels = {run.label for run in Baselines.read(volumes.results).runs}
+        assert labels.isdisjoint(read_toml(study_file("demo"))["axis"]["method"])
 
     def test_never_reuse_the_results_of_an_earlier_start(self, volumes: Volumes) -> None:
         (volumes.comparison / "no-defense").mkdir(parents=True)
@@ -572,6 +624,16 @@ class TestEnding:
         else:
             with pytest.raises(ComladError, match=failure):
                 explain_exit(volumes, {}, device, status)
+
+    @pytest.mark.parametrize("device", ["0", "1"], ids=["honest", "attacker"])
+    def test_a_device_that_finds_no_server_is_not_blamed(
+        self, volumes: Volumes, device: str
+    ) -> None:
+        with pytest.raises(NoServerError) as timeout:
+            asyncio.run(new_client("127.0.0.1:1", (0,), connect_timeout_s=0.01).run())
+
+        with pytest.raises(ComladError, match="the server did not listen"):
+            explain_exit(volumes, {}, device, "1", f"comlad-device: {timeout.value}")
 
     @pytest.mark.parametrize("status", ["1", "139", "out-of-memory"])
     def test_an_external_attacker_may_fail_only_after_it_has_completed_the_run(
