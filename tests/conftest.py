@@ -149,3 +149,13 @@ def bed(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator["B
 
     with ssh_bed(tmp_path / "bed", cache=tmp_path_factory.getbasetemp() / "laptop-cache") as bed:
         yield bed
+
+
+@pytest.fixture
+def four_hosts(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator["Bed"]:
+    """A `bed` with the hosts of the documentation's commands."""
+    from support.ssh_hosts import THREE_HOSTS, ssh_bed
+
+    cache = tmp_path_factory.getbasetemp() / "laptop-cache"
+    with ssh_bed(tmp_path / "bed", [*THREE_HOSTS, "host-d"], cache=cache) as bed:
+        yield bed

@@ -13,16 +13,16 @@ pytestmark = [pytest.mark.long, pytest.mark.integration]
 
 
 @pytest.mark.parametrize("guide", ["measure-bandwidth", "studies"])
-def test_run_on_three_hosts(guide: str, bed: Bed, tmp_path: Path) -> None:
+def test_run_on_four_hosts(guide: str, four_hosts: Bed, tmp_path: Path) -> None:
     directory = copy_examples(tmp_path, rounds=5) / "digits"
     script = "".join(code_blocks(read_page(f"docs/guides/{guide}.md"), "bash"))
     (command,) = (words for words in commands_in(script) if "--hosts" in words)
 
-    done = bed.laptop.comlad(*command[1:], cwd=directory)
+    done = four_hosts.laptop.comlad(*command[1:], cwd=directory)
 
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count("more devices than the f = 3") == 1
+    assert "more devices than the f" not in done.stderr
     (results,) = directory.glob("out/*/results.json")
     for run in json.loads(results.read_text())["runs"]:
         assert run["failure"] is None
-        assert ",".join(run["hosts"]) == bed.names
+        assert ",".join(run["hosts"]) == four_hosts.names

@@ -23,6 +23,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
+from comlad.system.printable import printable
 from comlad_deploy.agent.messages import Platform
 from comlad_deploy.hosts._connection import HostError
 
@@ -30,6 +31,10 @@ from comlad_deploy.hosts._connection import HostError
 _UNUSED_ON_HOSTS = {"aiohttp", "jinja2"}
 _PACKAGE_NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 _MAX_VERSION_LENGTH = 50
+
+NO_INDEX = "this machine cannot download the hosts' packages"
+_INDEX_FAILURE = re.compile("Failed to fetch|network was disabled|was not found in the")
+_MAX_CAUSE_LENGTH = 80
 
 _MACHINES = {"x86_64": "x86_64", "aarch64": "aarch64", "arm64": "aarch64"}
 # Most wheels need one of these versions of glibc. Fewer targets mean fewer downloads.
@@ -246,8 +251,18 @@ async def _run_uv_pip(arguments: list[str], target: Target, scratch: Path) -> No
             await uv.wait()
 
     if uv.returncode != 0:
-        reason = " ".join(errors.decode(errors="replace").split())
-        raise HostError(
-            f"this machine cannot fetch packages for Python {target.python} on {target.platform} "
-            f"({reason}); if it needs a different package index, set UV_DEFAULT_INDEX"
-        )
+        raise HostError(_describe_failure(errors.decode(errors="replace"), target))
+
+
+def _describe_failure(output: str, target: Target) -> str:
+    """Explain why uv has failed. Only a missing index is the same problem for all hosts."""
+    if _INDEX_FAILURE.search(output):
+        last_cause = output.strip().splitlines()[-1].strip().removeprefix("cause: ")
+        cause = printable(last_cause, _MAX_CAUSE_LENGTH)
+        return f"{NO_INDEX} ({cause}); connect to PyPI, or set UV_DEFAULT_INDEX to a mirror"
+
+    reason = " ".join(output.split())
+    return (
+        f"this machine cannot fetch packages for Python {target.python} on {target.platform} "
+        f"({reason}); if it needs a different package index, set UV_DEFAULT_INDEX"
+    )

@@ -26,6 +26,7 @@ from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._host import Host, Logins, SharedResources
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
+from comlad_deploy.hosts._packages import NO_INDEX
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
 from comlad_deploy.hosts._reports import HostReports, is_quoted, missing_file_hint
 from comlad_deploy.hosts._route import ServerPort
@@ -218,6 +219,9 @@ async def _set_up_enough_hosts(cluster: _Cluster, supervision: Supervision) -> N
     cluster.start_setups()
     while not supervision.may_start_server(cluster.statuses, time.monotonic()):
         if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
+            for reason in problems.values():
+                if reason.startswith(NO_INDEX):  # no host is at fault
+                    raise ConfigError(reason, key="--hosts", code="unavailable")
             heading = f"cannot use {len(problems)} of {len(cluster.hosts)} hosts"
             message = _with_reasons(heading, problems, supervision.quorum_fix(cluster.statuses))
             raise ConfigError(message, key="--hosts", code="unavailable")

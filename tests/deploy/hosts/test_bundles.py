@@ -98,7 +98,7 @@ def test_explains_a_failed_resolution(packer: Packer, monkeypatch: pytest.Monkey
     monkeypatch.setenv("UV_NO_CONFIG", "1")
     monkeypatch.delenv("UV_CACHE_DIR", raising=False)
 
-    with pytest.raises(HostError, match=r"cannot fetch packages .* set UV_DEFAULT_INDEX"):
+    with pytest.raises(HostError, match=r"cannot download .* set UV_DEFAULT_INDEX"):
         asyncio.run(packer.dependencies(LINUX, extras=[], own={}))
 
 

@@ -29,33 +29,38 @@ def run_block(bed: Bed, block: str) -> str:
     return done.stderr
 
 
-def test_the_readme_deploys_with_one_command(bed: Bed) -> None:
-    copy_examples(bed.laptop.home, rounds=5)
+def test_the_readme_deploys_with_one_command_and_no_warning(four_hosts: Bed) -> None:
+    home = four_hosts.laptop.home
+    copy_examples(home, rounds=100)  # as in the example, because a short run would warn
     (block,) = code_blocks(read_page("README.md"), "bash")
 
-    run_block(bed, block)
+    errors = run_block(four_hosts, block)
 
     assert len(block.splitlines()) == 1
-    assert len(summary_in(bed.laptop.home / "out/com-lad")["hosts"]) == 3
+    assert len(summary_in(home / "out/com-lad")["hosts"]) == 4
+    assert "malicious host" not in errors
+    assert "warning" not in errors
+    assert summary_in(home / "out/com-lad").get("notices", []) == []
 
 
-def test_the_commands_of_the_guide_work(bed: Bed) -> None:
+def test_the_commands_of_the_guide_work(four_hosts: Bed) -> None:
+    bed = four_hosts
     home = bed.laptop.home
     experiment = files_in(GUIDE)["experiment.toml"]
     (home / "experiment.toml").write_text(re.sub(r"rounds = \d+", "rounds = 5", experiment))
     write_experiment_file(home, ON_DEVICES | {"name": "hospitals"})
     (home / "test.csv").write_text(sample_table(seed=6))
     for device in range(6):
-        bed.hosts[device // 2].write(f"patients-{device}.csv", sample_table(device))
+        bed.hosts[device * 4 // 6].write(f"patients-{device}.csv", sample_table(device))
 
     first = run_block(bed, RUN)
     run_block(bed, OWN_DATA)
     run_block(bed, f"{RESUME.strip()} --set rounds=8")
 
     assert PLACEMENT in first
-    assert first.count("host-a runs more devices than the f = 3") == 1
-    assert len(list(home.glob("out/*/logs/*.log"))) == 2 * 4  # runs × programs
-    assert summary_in(home / "out/three-hosts")["rounds"] == 8
+    assert "malicious host" not in first
+    assert len(list(home.glob("out/*/logs/*.log"))) == 2 * 5  # runs × programs
+    assert summary_in(home / "out/four-hosts")["rounds"] == 8
 
 
 @pytest.mark.torch
@@ -76,7 +81,8 @@ def test_the_pytorch_example_trains_on_three_hosts(bed: Bed) -> None:
     assert (example / "out/pytorch/model.safetensors").is_file()
 
 
-def test_the_example_continues_without_host_b_and_pauses_without_host_a(bed: Bed) -> None:
+def test_the_example_continues_without_one_host_and_pauses_without_two(four_hosts: Bed) -> None:
+    bed = four_hosts
     tables = tomllib.loads(files_in(GUIDE)["experiment.toml"])
     tables["rounds"] = 10**7
     tables["devices"]["deadline_s"] = SAFE_DEADLINE_S
@@ -85,12 +91,13 @@ def test_the_example_continues_without_host_b_and_pauses_without_host_a(bed: Bed
         run.wait_for_round(missing=[])
         bed["host-b"].stop_sshd()
         bed["host-b"].drop_connections()
-        run.wait_for_round(missing=[4, 5, 6])
+        run.wait_for_round(missing=[3, 4])
         bed["host-b"].start_sshd()
         run.wait_for_round(missing=[])
 
-        bed["host-a"].stop_sshd()
-        bed["host-a"].drop_connections()
+        for name in ("host-b", "host-d"):  # the smallest two
+            bed[name].stop_sshd()
+            bed[name].drop_connections()
         run.wait_for_output("the round stays open")
         run.interrupt()
 
