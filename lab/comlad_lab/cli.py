@@ -26,7 +26,7 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the command. The exit status is 2 for invalid input, 1 for a failure, 130 for Ctrl-C."""
     escape_unencodable_output()
     options = vars(_parser().parse_args(arguments))
-    logging.basicConfig(level=options.pop("log_level").upper(), format="comlad: %(message)s")
+    _start_logging(options.pop("log_level"))
     configure_grpc()
     skip_collection_at_exit()
     keep_freed_memory()
@@ -45,6 +45,23 @@ def main(arguments: list[str] | None = None) -> None:
         is_expected = isinstance(error, ComladError | OSError)
         _print_error(str(error) if is_expected else describe_exception(error))
         sys.exit(_exit_status(error))
+
+
+def _start_logging(level: str) -> None:
+    handler = logging.StreamHandler()
+    handler.setFormatter(_SourceFormatter())
+    logging.basicConfig(level=level.upper(), handlers=[handler])
+    # It announces its font cache as a warning.
+    logging.getLogger("matplotlib.font_manager").setLevel(logging.ERROR)
+
+
+class _SourceFormatter(logging.Formatter):
+    """Begins each message with the package that has logged it."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        is_own = record.name.startswith(("comlad", "__main__"))
+        package = "comlad" if is_own else record.name.partition(".")[0]
+        return f"{package}: {super().format(record)}"
 
 
 def _print_error(reason: str) -> None:

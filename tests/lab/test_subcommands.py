@@ -50,6 +50,20 @@ def test_options_match_the_parameters_of_the_function(
     function.assert_called_once()
 
 
+def test_a_log_message_begins_with_the_package_that_has_logged_it() -> None:
+    program = """if True:
+        import logging
+        from comlad_lab.cli import main
+        main(["list", "attacks"])
+        for name in ("comlad_server.console", "matplotlib.font_manager", "uv.cache"):
+            logging.getLogger(name).warning("a note")
+    """
+
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+
+    assert done.stderr.decode().splitlines() == ["comlad: a note", "uv: a note"]
+
+
 def test_help_lists_every_command_once() -> None:
     lines = help_of("comlad").partition("options:")[0].splitlines()
 
