@@ -39,6 +39,7 @@ from comlad_lab.python_objects import PythonObjects
 from comlad_lab.python_settings import to_overrides, to_toml_value
 from comlad_lab.results import data_frame
 from comlad_lab.subcommands import STUDY_PACKAGES
+from comlad_server.console.closing import read_outcome
 from comlad_server.events import Event
 from comlad_server.events.training import RoundProgress
 from comlad_server.records import RunReader, Verdict, metrics_from_json
@@ -289,6 +290,7 @@ class FinishedRun:
         saved = directory / "buffers.npy"
         self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
         self._summary = reader.final_summary()
+        self._outcome = read_outcome(self._summary, directory)
         self.verdict: Verdict = self._summary.verdict
         self.summary: dict[str, Any] = self._summary.to_json()
         notices = (*read_start_facts(directory).notices, *self._summary.all_notices)
@@ -359,7 +361,7 @@ class FinishedRun:
         return draw_histograms({"": self._classes})
 
     def __repr__(self) -> str:
-        summary = describe_summary(self._summary)
+        summary = describe_summary(self._summary, self._outcome)
         return f"{summary}\n  data      {self._data}" if self._data else summary
 
     def _repr_html_(self) -> str:

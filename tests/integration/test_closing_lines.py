@@ -18,6 +18,7 @@ from support.cluster import (
 )
 
 from comlad.errors import Notice
+from comlad_lab.api import FinishedRun
 from comlad_lab.cli import main
 from comlad_server.console.closing import closing_lines, read_outcome
 from comlad_server.dashboard import RunContents
@@ -60,13 +61,30 @@ def test_the_run_the_report_and_the_dashboard_state_one_saving(
     printed = capsys.readouterr().out
     main(["report", str(tmp_path / "out")])
 
-    line = "  saving    2.0× compared with uncompressed float32\n"  # 16 bits instead of 32
+    # 16 bits instead of 32
+    line = "  saving    2.0× in payload, compared with uncompressed float32\n"
     saving = read_outcome(summary, tmp_path / "out").saving
     assert labels(printed) == LABELS
     assert line in printed
     assert line in capsys.readouterr().out
     assert saving is not None
     assert saving.factor == RunContents(tmp_path / "out").view()["traffic"]["saving"]
+
+
+def test_every_output_states_the_same_payload(tmp_path: Path, capsys: Capture) -> None:
+    run(tmp_path, preset="com-lad", devices={"count": 10, "byzantine": 3})
+    printed = capsys.readouterr().out
+    main(["report", str(tmp_path / "out")])
+    report = capsys.readouterr().out
+    notebook = repr(FinishedRun(tmp_path / "out", data=None, classes=None))
+    panel = RunContents(tmp_path / "out").view()["coding"]
+
+    # Up: 195 of the 650 float32 values, and 72 B for their positions.
+    line = "852 B up, 2.61 kB down per round and device (payload without setup)"
+    for output in (printed, report, notebook):
+        assert line in output
+    sent = [device["sent"] for device in panel["devices"]]
+    assert sent == pytest.approx([852] * 10, abs=2)  # the coded positions vary a little
 
 
 def test_the_mean_gives_an_attacker_the_influence_of_its_norm(tmp_path: Path) -> None:
@@ -81,7 +99,7 @@ def test_a_silent_attacker_is_a_fault_but_saves_no_bytes(tmp_path: Path, capsys:
     run(tmp_path, attack={"kind": "crash"}, devices=EXPERIMENT["devices"] | {"deadline_s": 1})
 
     printed = capsys.readouterr().out
-    assert "none: 2.0× as many bytes as uncompressed float32, because the run sends" in printed
+    assert "none: 2.0× as much payload as uncompressed float32, because the run sends" in printed
     assert re.search(r"faults +\d+ replies missing \(device 0\)", printed)
 
 

@@ -19,7 +19,7 @@ from support.loopback import loopback_server
 import comlad
 from comlad.errors import ComladError, RoundError
 from comlad_lab.engines.replay import replay_run
-from comlad_lab.output.text import describe_summary
+from comlad_lab.output.text import describe_outcome
 from comlad_lab.study._run_result import read_run
 from comlad_server.records import RunReader, Summary
 
@@ -171,7 +171,7 @@ class TestChangedSettings:
         reader.rows()
 
         assert resumed.model.item() == 2 * 1 + 10
-        assert "script    step: 1 -> 10 from round 2" in describe_summary(
+        assert "script    step: 1 -> 10 from round 2" in describe_outcome(
             Summary.from_json(resumed.summary)
         )
         assert started_scripts() == [f"{first.summary['run_id']} first"] * 2

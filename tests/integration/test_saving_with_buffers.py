@@ -79,7 +79,7 @@ def test_an_uncompressed_run_saves_nothing(
 ) -> None:
     printed = run(tmp_path, change, f"--set=rounds={rounds}", dtype=dtype, engine=engine)
 
-    assert "none: 1.0× as many bytes as uncompressed float32" in printed
+    assert "none: 1.0× as much payload as uncompressed float32" in printed
     assert savings(tmp_path / "out") == pytest.approx({"dashboard": 1, "study": 1, "uplink": 1})
 
 

@@ -71,7 +71,7 @@ class CheckReport:
             [f"  {settings}", readable_bytes(sizes.up), readable_download(sizes)]
             for settings, sizes in self.traffic
         ]
-        yield Table(["Bytes per round and device (estimate)", "up", "down"], rows).to_text()
+        yield Table(["Message bytes per round and device (estimate)", "up", "down"], rows).to_text()
         if any(sizes.is_range for _, sizes in self.traffic):
             yield _wrapped("  ", RANGE_NOTE)
 

@@ -25,8 +25,8 @@ _INTRODUCTION = (
     "Three devices attack: they send −2 times their update."
 )
 _CAPTION = (
-    "Test accuracy after {rounds} rounds, seed {seed}. Bytes: payload per round and\n"
-    "device. Saving: compared with float32, without the one-time setup bytes.\n"
+    "Test accuracy after {rounds} rounds, seed {seed}. Bytes: payload per round and device.\n"
+    "Saving: in payload, compared with float32. Setup: one-time TCP bytes.\n"
     "This attack is weak, and can even help Com-LAD. The README also has the results\n"
     "without attackers and under stronger attacks."
 )

@@ -133,9 +133,9 @@ def _traffic(saving: Saving | None, *, sends_float64: bool) -> Iterator[_Entry]:
     yield _Entry("bytes", f"{up} up, {down} down per round and device (payload {setup})")
 
     if round(saving.factor, 1) > 1:
-        text = f"{saving.factor:.1f}× compared with uncompressed float32"
+        text = f"{saving.factor:.1f}× in payload, compared with uncompressed float32"
     else:
-        text = f"none: {1 / saving.factor:.1f}× as many bytes as uncompressed float32"
+        text = f"none: {1 / saving.factor:.1f}× as much payload as uncompressed float32"
     if saving.factor < 1 and sends_float64:
         text += ", because the run sends float64"
     if saving.has_shared_downloads:

@@ -35,8 +35,8 @@ BASELINES_FILE = "baselines.json"
 
 _MAIN_METRICS = ("accuracy", "perplexity", "held_out_loss", "loss")
 _BYTES_NOTE = (
-    "Bytes are the median device's payload in both directions, without setup. The saving compares "
-    "them with uncompressed float32."
+    "The payload is the median device's per round, up plus down, without setup. The saving "
+    "compares it with uncompressed float32."
 )
 
 

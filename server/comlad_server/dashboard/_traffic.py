@@ -20,10 +20,10 @@ def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | Non
     """Return the JSON data of the panel, in bytes of the median device; None if it is unknown.
 
     "up", "down" and "float32" are the payloads of all rounds so far. "overhead" is the rest of
-    their traffic, up to the protocol layer "layer". "setup" includes the first model, which the
-    rounds of the baseline already contain, so that "float32_setup" omits it. These two and
-    "saving_with_setup" are None if no setup was measured. "has_tunnel" is true if the TCP bytes of
-    a finished run omit the overhead of an SSH tunnel.
+    their traffic, up to the protocol layer "layer". "setup" is counted at "setup_layer". It
+    includes the first model, which the rounds of the baseline already contain, so that
+    "float32_setup" omits it. These two and "saving_with_setup" are None if no setup was measured.
+    "has_tunnel" is true if the TCP bytes of a finished run omit the overhead of an SSH tunnel.
     """
     ledger = run.totals.ledger
     traffic = ledger.summary()
@@ -59,6 +59,7 @@ def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | Non
         "layer": layer,
         "has_tunnel": run.summary is not None and bool(run.summary.tunneled_hosts),
         "setup": setup,
+        "setup_layer": setup_layer,
         "float32_setup": float32_setup,
         "saving": finite(saving.factor),
         "saving_with_setup": saving_with_setup,

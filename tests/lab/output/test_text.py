@@ -4,7 +4,7 @@ import pytest
 from support.summaries import summary_with
 
 from comlad.wire import readable_bytes
-from comlad_lab.output.text import describe_faults, describe_summary
+from comlad_lab.output.text import describe_faults, describe_outcome
 from comlad_server.records._device_record import FAULTS
 
 SUMMARY: dict[str, Any] = {
@@ -13,21 +13,13 @@ SUMMARY: dict[str, Any] = {
     "wall_seconds": 1.0,
     "engine": "processes",
     "loss": {"initial": 2.0, "final": 1.0},
-    "bytes": {
-        "up": {"payload": 900, "message": 950, "tcp": 1200, "link": 1860},
-        "down": {"payload": 900, "message": 950, "tcp": 1200, "link": 1860},
-    },
     "faults": {"rejected": 0, "missing": 0, "stray": 0, "strangers": 0},
     "model_sha256": "00",
 }
 
 
 def described(**entries: Any) -> list[str]:
-    return describe_summary(summary_with(**SUMMARY | entries)).splitlines()
-
-
-def test_lists_bytes_by_direction_and_layer() -> None:
-    assert "  up        payload 900 B, message 950 B, tcp 1.20 kB, link 1.86 kB" in described()
+    return describe_outcome(summary_with(**SUMMARY | entries)).splitlines()
 
 
 def test_says_after_how_many_rounds_the_loss_was_measured() -> None:
@@ -64,7 +56,7 @@ def test_names_faults_as_the_result_files_do(kind: str) -> None:
     assert kind in describe_faults(summary_with().faults)
 
 
-def test_names_the_hosts_and_marks_only_the_layers_that_a_tunnel_affects() -> None:
+def test_names_the_hosts_and_their_tunnels() -> None:
     direct = {"name": "a", "devices": [0, 1], "has_tunnel": False}
     tunneled = {"name": "b", "devices": [2], "has_tunnel": True}
 
@@ -72,6 +64,3 @@ def test_names_the_hosts_and_marks_only_the_layers_that_a_tunnel_affects() -> No
 
     assert "  hosts     a: devices 0-1" in lines
     assert "            b: device 2, through an SSH tunnel" in lines
-    assert "  up        payload 900 B, message 950 B, tcp‡ 1.20 kB, link‡ 1.86 kB" in lines
-    assert "            ‡ omits the overhead of the SSH tunnel to b" in lines
-    assert "‡" not in "".join(described(hosts=[direct]))

@@ -206,8 +206,7 @@ def test_has_the_bytes_and_the_influence_of_its_round(tmp_path: Path) -> None:
     (tmp_path / "summary.json").unlink()
 
     rows = finished["devices"]
-    assert [row["sent"] for row in rows] == line["devices"]["up"]["message"]
-    assert [row["received"] for row in rows] == line["devices"]["down"]["message"]
+    assert [row["sent"] for row in rows] == line["devices"]["up"]["payload"]
     assert [row["influence"] for row in rows] == line["replies"]["influence"]
     assert RunContents(tmp_path).view()["coding"] == finished
 

@@ -84,7 +84,15 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     # In each of 3 rounds, each of 3 devices sends 120 B and receives 1,200 B.
     # The last three totals are the missing, rejected and stray replies.
     assert browser.texts("#totals dd")[-5:] == ["1.08 kB", "10.8 kB", "1", "1", "2"]
-    measured = cells(browser, "Device", "State", "Distance", "Reply time", "Sent", "Received")
+    measured = cells(
+        browser,
+        "Device",
+        "State",
+        "Distance",
+        "Reply time",
+        "Message bytes up",
+        "Message bytes down",
+    )
     assert measured[1] == ["1", "✓ replied", "8.25", "500 ms", "360 B", "3.6 kB"]
     assert "1 reply rejected; 2 stray replies" in rows[2]
     assert cells(browser, "Latest failure")[2] == ["rejected in round 1\ntoo large"]
@@ -384,16 +392,16 @@ def test_draws_a_round_with_its_tasks_bytes_and_influence(run: RunFiles, browser
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    assert browser.texts("#coding-title") == ["Gradient coding in round 3"]
+    assert browser.texts("#coding-title") == ["Gradient coding in round 4"]
     assert drawing_texts(browser, ".subset") == ["1", "2", "0"]
     # Task t covers the columns t and (t + 1) mod 3. The rows are sorted by task.
     assert browser.run(MARKED_COLUMNS) == {"0": [0, 2], "1": [0, 1], "2": [1, 2]}
     assert drawing_texts(browser, ".id") == ["1", "2", "0 ◆"]
     assert drawing_texts(browser, "text.influence") == ["75.0%", "–", "25.0%"]
-    assert drawing_texts(browser, "text.sent") == ["120 B"] * 3
+    assert drawing_texts(browser, "text.sent") == ["100 B"] * 3
     assert drawing_texts(browser, ".unused .outcome") == ["missing"]
     assert drawing_texts(browser, ".copies") == ["2", "1", "1"]  # device 2 does not count
-    assert browser.texts("#picked-text")[0].startswith("Task 2: subsets 0, 1. It sent 120")
+    assert browser.texts("#picked-text")[0].startswith("Task 2: subsets 0, 1. It sent 100")
 
     browser.run("find('coding-byzantine').click()")
     browser.wait("!document.querySelector('#matrix .marked')")
@@ -494,7 +502,7 @@ def test_shows_the_saving_and_the_warnings_as_text(run: RunFiles, browser: Brows
     # A device's 3 rounds have 3 × 1,100 B of payload, compared with 3 × 2 × 4 × 1,375 B in float32.
     # With the setup, the saving is (33,000 + 9,900) / (3,300 + 9,900).
     assert browser.texts("#savings dd") == ["10.0×", "10% of float32", "3.3×", "30.8% of float32"]
-    assert browser.texts("#setup-key") == ["setup 9.9 kB"]
+    assert browser.texts("#setup-key") == ["setup 9.9 kB (tcp)"]
     assert warnings[0].startswith("</script><img")
     assert warnings[-1] == "The loss rose."
     assert browser.run("document.querySelectorAll('img, b').length") == 0
@@ -516,7 +524,6 @@ def test_a_live_server_shows_rounds_setup_and_warnings(tmp_path: Path, browser: 
             title, marked = browser.run(f"[find('coding-title').textContent, {MARKED_COLUMNS}]")
             server.stop()
 
-    tasks, _ = draw_tasks(
-        prepared.method, prepared.experiment.seed, round=int(title.split()[-1].replace(",", ""))
-    )
+    round = int(title.split()[-1].replace(",", "")) - 1  # the title counts from 1
+    tasks, _ = draw_tasks(prepared.method, prepared.experiment.seed, round=round)
     assert marked == {str(i): sorted([task, (task + 1) % 5]) for i, task in enumerate(tasks)}

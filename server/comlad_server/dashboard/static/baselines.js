@@ -9,7 +9,7 @@ function renderBaselines({ comparison }) {
   table.dataset.contents = contents;
 
   const { metric, rows, note } = comparison;
-  const headings = ['Method', metricName(metric), 'Bytes per round', 'Saving'];
+  const headings = ['Method', metricName(metric), 'Payload per round', 'Saving'];
   const cells = headings.map((text) => element('th', { scope: 'col' }, text));
   const mostBytes = Math.max(...rows.map((row) => row.round_bytes ?? 0));
   table.replaceChildren(

@@ -41,7 +41,8 @@ function renderCoding({ coding: round, experiment, byzantine }) {
   choice.value = pickedDevice;
 
   const load = Math.max(...devices.map((device) => subsetsOf(device, round.permutation).length));
-  write(find('coding-title'), `Gradient coding in round ${count(round.round)}`);
+  // Like the progress above it, the title counts the rounds from 1.
+  write(find('coding-title'), `Gradient coding in round ${count(round.round + 1)}`);
   write(find('coding-tasks'), describeTasks(experiment.coding, devices.length, load));
   write(find('coding-purpose'), describePurpose(experiment.coding, load));
   write(find('coding-note'), describeIncidents(round));
@@ -86,7 +87,7 @@ function describePurpose({ kind }, load) {
 function describeIncidents({ devices, skipped, rolled_back: isRolledBack, decode_failed: hasFailed, suspects }) {
   const idle = devices.filter(({ spans }) => !spans.length).length;
   return [
-    'This is the latest measured round, counted from 0.',
+    'This is the latest measured round.',
     idle && `Empty rows: ${plural(idle, 'device')} got no task in this round.`,
     hasFailed && 'Decoding failed in this round.',
     suspects.length && `The decoder found ${plural(suspects.length, 'wrong update')}.`,
@@ -102,7 +103,7 @@ function describeDevice(device, permutation) {
   return [
     subsets.length && `Task ${device.task}: subset${subsets.length > 1 ? 's' : ''} ${listed}${rest}.`,
     OUTCOMES[device.outcome],
-    `It sent ${unbroken(device.sent)} and received ${unbroken(device.received)}.`,
+    `It sent ${unbroken(device.sent)} of payload.`,
     hasValue(device.influence) && `Its influence was ${influenceText(device)}.`,
   ].filter(Boolean).join(' ');
 }
@@ -169,7 +170,7 @@ function drawHeader(columns, layout, isByTask) {
   const parts = [
     shape('rect', { x: left, y: HEADER_HEIGHT, width: right - left, height: bottom - HEADER_HEIGHT, class: 'ground' }),
     label((left + right) / 2, layout.hasColumnLabels ? 9 : y, title, 'heading middle'),
-    label(right + layout.sentWidth, y, 'Sent', 'heading end'),
+    label(right + layout.sentWidth, y, 'Payload', 'heading end'),
   ];
   if (hasLabels) {
     parts.push(label(0, y, 'Device', 'heading'));

@@ -9,7 +9,7 @@ const COLOURS = {
 const DASHES = [[], [9, 4], [3, 3], [12, 3, 3, 3], [6, 2], [1, 3]];
 const AXES = {
   rounds: { label: 'round', unit: 1 },
-  up_message_bytes: { label: 'megabytes sent by devices', unit: 1e6 },
+  up_message_bytes: { label: 'message bytes up, in MB', unit: 1e6 },
   seconds: { label: 'seconds', unit: 1 },
 };
 // uPlot's default increments end at 1e16, which the loss of a diverging run exceeds.

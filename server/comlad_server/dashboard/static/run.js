@@ -128,8 +128,8 @@ function renderTotals(status) {
     'Time computing': hasValue(status.utilization) ? percent(status.utilization, 0) : '',
     Devices: isOver(state) || devices[0].connected === null
       ? count(devices.length) : `${count(connected)} of ${count(devices.length)} connected`,
-    'Sent by devices': bytes(status.bytes.up.message),
-    'Received by devices': bytes(status.bytes.down.message),
+    'Message bytes up': bytes(status.bytes.up.message),
+    'Message bytes down': bytes(status.bytes.down.message),
     'Missing replies': count(status.faults.missing),
     'Rejected replies': count(status.faults.rejected),
     'Stray replies': count(status.faults.stray),

@@ -21,7 +21,7 @@ function renderTraffic({ traffic }) {
   fillBar(find('float32-bar'), [float32 / 2, float32 / 2, float32Setup ?? 0], longest);
   write(find('up-key'), `payload up ${bytes(up)}`);
   write(find('down-key'), `payload down ${bytes(down)}`);
-  write(find('setup-key'), hasSetup ? `setup ${bytes(setup)}` : '');
+  write(find('setup-key'), hasSetup ? `setup ${bytes(setup)} (${traffic.setup_layer})` : '');
   find('setup-key').hidden = !hasSetup;
   write(find('traffic-note'), trafficNote(traffic));
 }
@@ -40,7 +40,7 @@ function trafficNote(traffic) {
   const protocols = layer === 'tcp' ? 'message and TCP' : 'message';
   return [
     `The baseline sends ${plural(parameters, 'parameter')} each way, per device and round.`,
-    'The bars show the median device, without configured attackers.',
+    'The bars show all rounds of the median device, without configured attackers.',
     hasValue(setup) && (layer === 'tcp'
       ? 'Setup is the one-time traffic, such as the dataset and the first model.'
       : 'Setup is only the first model: handshakes and data were not measured.'),

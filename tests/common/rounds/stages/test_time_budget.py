@@ -20,7 +20,7 @@ from support.samples import exchanging, open_inbox, payloads_for, reject
 from comlad.experiment import read_experiment
 from comlad.rounds.stages import Local
 from comlad_lab.engines.inprocess import Simulation
-from comlad_lab.output.text import describe_summary
+from comlad_lab.output.text import describe_outcome
 from comlad_server.advice import simulation_warnings
 from comlad_server.records import RoundRecord, Summary, model_sha256
 from comlad_server.setup import PreparedRun, prepare
@@ -155,7 +155,7 @@ def test_rounds_last_as_long_as_the_budget_or_the_slowest_step(tmp_path: Path) -
         str(device): {"cut_short": 6, "mean_steps": steps}
         for device, steps in {0: 1, 1: 3, 4: 2}.items()
     }
-    assert "device 1 stopped early in 6 replies, after 3.0 of 4" in describe_summary(
+    assert "device 1 stopped early in 6 replies, after 3.0 of 4" in describe_outcome(
         Summary.from_json(summary)
     )
 
