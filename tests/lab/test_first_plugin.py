@@ -50,6 +50,26 @@ def test_the_class_in_the_first_error_works(key: str, attempt: str, tmp_path: Pa
     assert comlad.run(EXPERIMENT, changes, progress=False).summary["rounds"] == 2
 
 
+def test_a_parameter_without_an_annotation_is_told_to_get_one(tmp_path: Path) -> None:
+    file = tmp_path / "mine.py"
+    code = (
+        "from dataclasses import dataclass\n"
+        "@dataclass(frozen=True)\n"
+        "class Mine:\n"
+        "    tau = 1.0\n"
+        "    def __call__(self, vectors, context):\n"
+        "        return self.tau * vectors.mean(axis=0)\n"
+    )
+    file.write_text(code)
+    changes = {"aggregator": {"kind": f"{file}:Mine", "tau": 0.5}}
+
+    with pytest.raises(ConfigError, match="annotate it as `tau: TYPE"):
+        comlad.run(EXPERIMENT, changes, progress=False)
+
+    file.write_text(code.replace("tau = ", "tau: float = "))
+    assert comlad.run(EXPERIMENT, changes, progress=False).summary["rounds"] == 2
+
+
 def test_an_aggregator_without_shortfall_requires_an_honest_majority() -> None:
     rule: Any = Mine()
 

@@ -123,6 +123,8 @@ class Registry(Generic[T]):
         parameters = {key: value for key, value in table.items() if key != "kind"}
         component = self.lookup(kind)
         with error_context(f"(kind {kind!r})"):
+            if kind not in self.builtin:
+                _check_fields(component, parameters)
             try:
                 return read_fields(component, parameters, also=["kind", *also], name=self.table)
             except ValueError as error:  # a plug-in may raise this instead of ConfigError
@@ -224,19 +226,19 @@ class Registry(Generic[T]):
         return {entry.name: entry for entry in entry_points(group=self.group)}
 
 
-def _check_fields(component: type[Any]) -> None:
-    """Raise ConfigError if a subclass sets a parameter in a way that dataclasses ignore."""
+def _check_fields(component: type[Any], keys: Collection[str] = ()) -> None:
+    """Raise ConfigError if a class sets a field, or one of `keys`, in a way that has no effect."""
     attributes = vars(component)
     is_decorated = "__dataclass_fields__" in attributes
     declared = get_annotations(component) if is_decorated else {}
     slots = attributes.get("__slots__", ())
-    for field in fields(component):
-        name = field.name
+    for name in [field.name for field in fields(component)] + list(keys):
         is_plain_class_attribute = name in attributes and name not in declared and name not in slots
         if is_plain_class_attribute:
             raise ConfigError(
                 f"{name} = {brief(attributes[name])} has no effect; annotate it as "
-                f"`{name}: TYPE = …` and decorate the class with @dataclass(frozen=True)"
+                f"`{name}: TYPE = …` and decorate the class with @dataclass(frozen=True)",
+                code="wrong-type",
             )
 
 

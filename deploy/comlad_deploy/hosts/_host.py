@@ -157,7 +157,7 @@ class Host:
         """The line that shows the user which devices run on this host."""
         line = f"{self.name}: {describe_devices(self.plan.devices)}"
         if self.plan.attackers:
-            line += f" (attacking: {format_ids(self.plan.attackers)})"
+            line += f" (attacker IDs: {format_ids(self.plan.attackers)})"
         if self._route is not None and self._route.is_tunnel:
             line += ", through an SSH tunnel"
         return line

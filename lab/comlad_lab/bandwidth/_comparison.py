@@ -56,7 +56,7 @@ class Goal:
         return (self.metric or "quality").replace("_", " ")
 
     def cost(self, run: RunResult, unit: str) -> float:
-        """The "traffic" or the "seconds" that a run needs; infinite if it misses the goal."""
+        """The "rounds", "traffic" or "seconds" that a run needs; infinite if it misses the goal."""
         if run.failure is not None:
             return math.inf
         if self.metric is None or self.target is None:
@@ -109,10 +109,14 @@ def print_comparison(results: StudyResults, goal: Goal) -> None:
     links = list(methods[0].runs_by_link)
 
     layer = _LAYER_NAMES[results.finished[0].layer]
+    if results.study.hosts:
+        layer += " (with TLS)"
     place = f" on {links[0]}" if len(links) == 1 else ""
     print(paragraph([f"{layer} per device{place}, seed {results.study.seeds[0]}"]), end="\n\n")
 
     headings = ["method", "up per\nround", "down per\nround", "setup\nonce", "total"]
+    if len(links) == 1:  # several columns of times leave no room
+        headings.insert(1, "rounds")
     headings += [*time_headings("time", links), f"final\n{goal.name}"]
     rows = [_row(method, goal) for method in methods]
     Table(headings, rows).print(Console(highlight=False, markup=False))
@@ -131,6 +135,10 @@ def _row(method: _Method, goal: Goal) -> list[str]:
         for size in (run.setup(run.layer), method.total):
             sizes.append(readable_bytes(size) if math.isfinite(size) else "–")
 
+    if len(method.runs_by_link) == 1:
+        rounds = goal.cost(run, "rounds")
+        sizes.insert(0, f"{rounds:,}" if math.isfinite(rounds) else "–")
+
     times = []
     for each in method.runs_by_link.values():
         seconds = goal.cost(each, "seconds")
@@ -144,17 +152,19 @@ def _row(method: _Method, goal: Goal) -> list[str]:
 def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Iterator[str]:
     if goal.target is None:
         lengths = sorted({run.rounds[-1] for run in results.finished})
-        extent = f"all {' or '.join(map(str, lengths))} rounds"
+        yield f"The total and the time cover all {' or '.join(map(str, lengths))} rounds."
     else:
-        extent = f"the rounds until the {goal.name} reaches and keeps {goal.target:.4g}"
-    yield f"The total and the time cover {extent}."
+        target = f"the {goal.name} reaches and keeps {goal.target:.4g}"
+        yield f"Rounds, total and time count until {target}."
     if goal.remark:
         yield goal.remark
 
     if results.finished[0].layer == "message":
         yield "This system has no TCP counters, so joins and datasets are not counted."
     else:
-        yield "The setup (joining, dataset, first and final model) is in the total, but not timed."
+        files = "files, " if results.study.hosts else ""
+        parts = f"joining, {files}dataset, first and final model"
+        yield f"The setup ({parts}) is in the total, but not timed."
     if results.uploaded_bytes:
         size = readable_bytes(results.uploaded_bytes)
         yield f"Installing on the hosts took another {size} in all, for any number of runs."
@@ -187,14 +197,18 @@ def _conclusion(methods: Sequence[_Method], goal: Goal) -> str:
         return f"Compared {sentence}."
     if not others:
         return f"Choose {cheapest.name}, since no other method succeeds: compared {sentence}."
-    return (
-        f"Choose {cheapest.name}: compared with {baseline}, it needs {saving}, and no method is "
-        f"clearly faster or ends with a clearly better {goal.name}."
-    )
+
+    link, run = next(iter(cheapest.runs_by_link.items()))
+    time = readable_time(goal.cost(run, "seconds"))
+    baseline_s = goal.cost(others[0].runs_by_link[link], "seconds")
+    if math.isfinite(baseline_s):
+        saving += f", and {time} instead of {readable_time(baseline_s)}"
+        saving += f" on {link}" if len(cheapest.runs_by_link) > 1 else ""
+    return f"Choose {cheapest.name}: compared with {baseline}, it needs {saving}."
 
 
 def _saving_over_float32(method: _Method) -> str:
-    """Compare a run with the same rounds and setup, if each payload were dense float32."""
+    """Compare with the same rounds, setup and protocol overhead, but dense float32 payloads."""
     run = method.run
     per_round = sum(run.per_round(direction, run.layer) for direction in ("up", "down"))
     payload = sum(run.per_round(direction, "payload") for direction in ("up", "down"))
@@ -205,7 +219,10 @@ def _saving_over_float32(method: _Method) -> str:
     setup = run.setup(run.layer) if run.setup_bytes else 0
     uncompressed_total = setup + ratio * (method.total - setup)
     with_setup = fewer_bytes(uncompressed_total / method.total)
-    return f"{fewer_bytes(ratio)} per round, and {with_setup} including the setup"
+    return (
+        f"{fewer_bytes(ratio)} per round ({readable_bytes(per_round)} instead of "
+        f"{readable_bytes(ratio * per_round)}), and {with_setup} including the setup"
+    )
 
 
 def _drawbacks(cheapest: _Method, others: Sequence[_Method], goal: Goal) -> Iterator[str]:

@@ -40,8 +40,9 @@ _UNCOMPRESSED_PRESET = "fedavg"
 _COMPARED_ROUNDS = 100
 
 _ESTIMATE_NOTE = (
-    "This estimate ignores quality: a method that sends less may need more rounds. The setup is "
-    "the final model, and the first one if rounds send only changes. Times exclude training."
+    "Quality is not estimated: a method that sends less may need more rounds, or not resist "
+    "attackers. The setup is the download of the final model, and of the first one unless every "
+    "round sends it; datasets are not counted. Times include compressing, but not training."
 )
 _PROCESSING_NOTE = (
     f"Processing is compressing, saving state, decoding and averaging on {REFERENCE_MACHINE}; "
@@ -230,8 +231,8 @@ class _Report:
     def to_text(self) -> str:
         notes = [_ESTIMATE_NOTE]
         if any(cost.sizes.is_range for cost in self.costs.values()):
-            notes.append("≤ is smaller if the devices send the same coordinates.")
-        notes.append("--json lists all figures and assumptions.")
+            notes.append("≤ marks an upper bound.")
+        notes.append("--json has all details.")
 
         title = paragraph([self._title()])
         conclusion = paragraph([self._conclusion()])

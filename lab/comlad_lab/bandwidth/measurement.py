@@ -237,8 +237,10 @@ def _choose_goal(results: StudyResults, table: TableOptions) -> Goal:
     target = Cells(results, replace(table, value=metric, best=ranked[metric])).target
     if target is None or math.isnan(target):
         return replace(whole_runs, remark="There is no target, because no run has improved.")
-    remark = "That is the worst result of a trained model." if table.target == "common" else ""
-    return Goal(metric, ranked[metric], target, remark)
+    goal = Goal(metric, ranked[metric], target)
+    if table.target == "common":
+        return replace(goal, remark="The weakest trained model ends there.")
+    return goal
 
 
 def _byte_tables(

@@ -59,7 +59,7 @@ from comlad_server.records import (
 from comlad_server.setup import read_start
 
 # Increase this whenever the same experiment gives different results than before.
-_CACHE_VERSION = 10
+_CACHE_VERSION = 11
 _KEY_HEX_DIGITS = 20
 _FIGURE_FIELDS = ("round_bytes", "setup_bytes")
 

@@ -123,7 +123,7 @@ class Runner:
         options: Where and how the runs are computed.
 
     Raises:
-        ConfigError: No variant is valid, or a component of any variant is missing or unusable.
+        ConfigError: No variant is valid, or any variant has a typo or an unusable component.
     """
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
@@ -153,8 +153,8 @@ class Runner:
                 ]
             except ConfigError as error:
                 # A study that asks for a removed feature, such as privacy, must not run without it.
-                # A mistake in a `kind` is not a result of the method either.
-                if error.code == "removed" or _is_about_kind(error):
+                # A typo is not a result of the method either.
+                if error.code == "removed" or _is_typo(error):
                     raise _variant_error(variant, error) from error
                 self._errors_by_variant[labels] = error
 
@@ -479,7 +479,10 @@ def _load_plugins(variant: Variant) -> None:
         without_directories(load_references(tables))
 
 
-def _is_about_kind(error: ConfigError) -> bool:
+def _is_typo(error: ConfigError) -> bool:
+    """Return True for an unknown key or name, a value of the wrong type, or an unusable kind."""
+    if error.code in ("unknown-name", "renamed", "wrong-type"):
+        return True
     return error.key.rpartition(".")[2] == "kind" and error.code != "conflict"
 
 

@@ -118,13 +118,19 @@ def test_the_exported_classifier_is_the_model_of_the_run(bed: Bed, project: Path
     assert_attacked_on_three_hosts(project / "out/classifier")
 
 
-def test_the_measurement_prints_the_payloads_of_the_guide(bed: Bed, project: Path) -> None:
+def bytes_per_round(output: str) -> list[float]:
+    """The bytes up and down of each method, which are the first two sizes in its row."""
+    rows = re.findall(r"(?m)^(?:classifier|uncompressed) .*", output)
+    sizes = [size for row in rows for size in re.findall(r"([\d.]+) (k?)B", row)[:2]]
+    return [float(number) * (1000 if kilo else 1) for number, kilo in sizes]
+
+
+def test_the_measurement_prints_the_bytes_of_the_guide(bed: Bed, project: Path) -> None:
     run_script(DOWNLOAD_MINILM, project)
 
     printed = run_on_hosts(bed, MEASURE, project)
 
-    # Only the payload is deterministic. It is the first number of a row.
-    payloads = re.compile(r" (up|down) +([\d,]+) ")
-    assert len(payloads.findall(BYTES_TABLE)) == 4
-    assert payloads.findall(printed) == payloads.findall(BYTES_TABLE)
-    assert "until the site accuracy reaches 0.9" in printed
+    # TCP bytes vary a little between runs, and the guide rounds them to three digits.
+    assert len(bytes_per_round(BYTES_TABLE)) == 4
+    assert bytes_per_round(printed) == pytest.approx(bytes_per_round(BYTES_TABLE), rel=0.05)
+    assert "until the site accuracy reaches and keeps 0.9" in " ".join(printed.split())

@@ -83,15 +83,15 @@ def test_prints_one_table_on_one_screen(compare: Compare, options: str) -> None:
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80
     assert sum(line.startswith("──") for line in lines) == 1
-    assert lines[0].startswith("TCP bytes per device")
+    assert lines[0].startswith("TCP bytes")
 
 
 def test_a_total_includes_the_setup(compare: Compare) -> None:
     output = compare("--link=lte", dense=run_of(410), small=run_of(20))
 
     # Four rounds of 820 B and of 40 B differ by 20×, but both methods also need 1,000 B of setup.
-    assert row(output, "dense") == "410 B 410 B 1.00 kB 4.28 kB 4.00 s 0.9000"
-    assert row(output, "small") == "20 B 20 B 1.00 kB 1.16 kB 4.00 s 0.9000"
+    assert row(output, "dense") == "4 410 B 410 B 1.00 kB 4.28 kB 4.00 s 0.9000"
+    assert row(output, "small") == "4 20 B 20 B 1.00 kB 1.16 kB 4.00 s 0.9000"
     assert "Choose small: compared with dense, it needs 3.7× fewer bytes" in prose(output)
 
 
@@ -112,16 +112,16 @@ def test_the_first_model_counts_once(compare: Compare) -> None:
 
     output = compare("--loopback", small=with_model)
 
-    assert row(output, "small").startswith("20 B 20 B 1.40 kB 1.56 kB")  # 1,400 + 4 × 40
+    assert row(output, "small").startswith("4 20 B 20 B 1.40 kB 1.56 kB")  # 1,400 + 4 × 40
 
 
 @pytest.mark.parametrize(
     ("size", "text"),
     [
         # Float32 needs 2 × (400 + 10) B per round, and 1,000 + 4 × 820 B in all.
-        (20, "20× fewer bytes per round, and 3.7× fewer bytes including the setup."),
-        (410, "about as many bytes per round, and about as many bytes including the setup."),
-        (810, "2.0× more bytes per round, and 1.7× more bytes including the setup."),
+        (20, "20× fewer bytes per round (40 B instead of 820 B), and 3.7× fewer bytes"),
+        (410, "about as many bytes per round (820 B instead of 820 B), and about as many bytes"),
+        (810, "2.0× more bytes per round (1.62 kB instead of 820 B), and 1.7× more bytes"),
     ],
 )
 def test_compares_a_single_method_with_float32(compare: Compare, size: int, text: str) -> None:
@@ -184,6 +184,7 @@ def test_calls_no_method_faster_within_the_noise(compare: Compare) -> None:
     output = compare("--link=lte", dense=run_of(410), small=run_of(20, round_s=1.05))
 
     assert "Choose small" in output
+    assert "including the setup, and 4.20 s instead of 4.00 s." in prose(output)
 
 
 def test_shows_a_time_for_each_link_and_the_most_bytes(compare: Compare) -> None:
@@ -199,7 +200,7 @@ def test_shows_a_time_for_each_link_and_the_most_bytes(compare: Compare) -> None
 def test_names_a_failed_run_and_its_cause(compare: Compare) -> None:
     output = compare("--loopback", dense=run_of(410), small=RunResult(failure="it has diverged"))
 
-    assert row(output, "small") == "– – – – failed –"
+    assert row(output, "small") == "– – – – – failed –"
     assert "small (seed 0): it has diverged" in output
 
 

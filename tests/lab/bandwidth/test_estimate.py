@@ -153,7 +153,7 @@ def test_says_that_it_guesses_the_speed_of_a_custom_compressor() -> None:
 def test_says_what_it_ignores_and_which_bytes_it_counts() -> None:
     text = " ".join(estimate("--parameters 1e6").split())
 
-    assert "This estimate ignores quality" in text
+    assert "Quality is not estimated" in text
     assert "in message bytes per device" in text
 
 

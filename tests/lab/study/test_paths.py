@@ -320,6 +320,18 @@ def test_refuses_a_missing_plugin_before_any_run(
     assert not Path("out").exists()
 
 
+@pytest.mark.parametrize("change", [{"coding": {"lod": 2}}, {"coding": {"load": "two"}}])
+def test_refuses_a_typo_in_one_entry_before_any_run(change: Tables, capsys: Capture) -> None:
+    axis = {"method": {"valid": {}, "broken": change}}
+    path = write("mine/study.toml", {"experiment": BASE, "axis": axis})
+
+    with pytest.raises(SystemExit, match="2"):
+        main(["study", str(path)])
+
+    assert "broken" in capsys.readouterr().err
+    assert not Path("out").exists()
+
+
 @pytest.mark.parametrize("name", ["my-fig4.toml", "fig4.toml"])
 def test_a_reader_can_extend_figure_4(name: str, root: Path) -> None:
     shutil.copy(EXAMPLES / "digits/my-fig4.toml", f"mine/{name}")
