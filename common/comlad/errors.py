@@ -199,6 +199,18 @@ def join_names(names: Sequence[object], max_count: int = 10) -> str:
     return text
 
 
+def inflected(noun: str, count: int) -> str:
+    """A regular noun in the singular or the plural, as `count` requires: "class" or "classes"."""
+    if count == 1:
+        return noun
+    return f"{noun}es" if noun.endswith("s") else f"{noun}s"
+
+
+def counted(count: int, noun: str) -> str:
+    """A number with a regular noun, such as "1 round" or "1,000 rounds"."""
+    return f"{count:,} {inflected(noun, count)}"
+
+
 def brief(value: object) -> str:
     """The `repr` of a value for an error message, shortened to one line."""
     shape = getattr(value, "shape", None)

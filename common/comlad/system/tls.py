@@ -32,7 +32,7 @@ from comlad.config import (
     read_file,
     unreadable_file_error,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, inflected
 
 # The DNS name in the server's certificate. Devices verify this name instead of the address they
 # connect to, so the certificate is valid at any address.
@@ -79,8 +79,7 @@ class PeerIdentity:
         """The name of the certificate's directory: "server", "device-3" or "devices-0-4,7"."""
         if self.role != "devices":
             return self.role
-        noun = "device" if self.count == 1 else "devices"
-        return f"{noun}-{format_ranges(self.ranges)}"
+        return f"{inflected('device', self.count)}-{format_ranges(self.ranges)}"
 
     @property
     def count(self) -> int:
@@ -118,8 +117,7 @@ class PeerIdentity:
         if len(ids) > _MAX_IDS_LENGTH:
             complete_ranges, _, _ = ids[:_MAX_IDS_LENGTH].rpartition(",")
             ids = f"{complete_ranges} and more"
-        noun = "device" if self.count == 1 else "devices"
-        return f"{noun} {ids}"
+        return f"{inflected('device', self.count)} {ids}"
 
 
 SERVER_IDENTITY = PeerIdentity("server")

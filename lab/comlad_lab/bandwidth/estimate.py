@@ -14,7 +14,7 @@ import numpy as np
 
 from comlad.arrays.tensors import Layout, read_layout, total_size
 from comlad.config import Override, error_context, invalid_value_error, require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, counted
 from comlad.experiment import PRESETS, Experiment, describe_overridden, read_experiment_file
 from comlad.experiment.network import Network
 from comlad.wire import readable_bytes
@@ -243,12 +243,9 @@ class _Report:
         model = f"{total_size(layout.parameters):,} {layout.dtype} parameters"
         if buffers := total_size(layout.buffers):
             model += f", {buffers:,} buffer values"
-        devices = self.federation.devices
+        devices = counted(self.federation.devices, "device")
         place = f" on {next(iter(self.times))}" if len(self.times) == 1 else ""
-        return (
-            f"Estimate for {model} and {devices:,} device{'s' if devices > 1 else ''}{place}, in "
-            "message bytes per device"
-        )
+        return f"Estimate for {model} and {devices}{place}, in message bytes per device"
 
     def _table(self) -> Table:
         has_one_link = len(self.times) == 1

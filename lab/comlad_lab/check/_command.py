@@ -8,9 +8,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from comlad.config import Override
-from comlad.errors import ComladError
+from comlad.errors import ComladError, counted
 from comlad_lab.check._rehearsal import Rehearsal
-from comlad_lab.check._report import CheckReport, counted
+from comlad_lab.check._report import CheckReport
 from comlad_lab.check._setup import Setup, read_setup
 from comlad_lab.check._traffic import estimate_traffic
 from comlad_lab.check._verdicts import CheckVerdict, judge

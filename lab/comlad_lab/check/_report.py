@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from textwrap import fill
 from typing import Any, get_args
 
+from comlad.errors import counted
 from comlad.wire import readable_bytes
 from comlad_device.script import TensorEntry, TensorKind
 from comlad_lab.bandwidth.traffic import RANGE_NOTE, readable_download
@@ -94,11 +95,6 @@ def describe_names(names: Sequence[str]) -> str:
     text = ", ".join(name if count == 1 else f"{name} ({count})" for name, count in shown)
     remaining = len(names) - sum(count for _, count in shown)
     return f"{text}, and {remaining:,} more" if remaining else text
-
-
-def counted(count: int, noun: str) -> str:
-    """A number with a noun in the singular or the plural, such as "3 tensors"."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _wrapped(label: str, text: str) -> str:

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from comlad.config import Override, require, unknown_name_error
+from comlad.errors import inflected
 from comlad.system.files import write_file
 from comlad_lab.commands._overview import ReportEntry, overview_page, save_entry
 from comlad_lab.study import Changes, RunOptions, StudyReport, complete_study, study_file
@@ -141,7 +142,7 @@ def _run_study(file: Path, changes: Changes, options: RunOptions, directory: Pat
     if not options.hidden:
         report.print(directory)
 
-    noun = "seed" if len(study.seeds) == 1 else "seeds"
+    noun = inflected("seed", len(study.seeds))
     seeds = ", ".join(map(str, study.seeds))
     return ReportEntry(
         name=study.name,

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from comlad.errors import Notice
+from comlad.errors import Notice, counted
 from comlad_lab.engines.interrupts import run_until_signal
 from comlad_lab.study._workers import RunJob
 
@@ -59,7 +59,7 @@ def reuse_warning(count: int, cache_directory: Path) -> Notice:
             have changed.
             Fix: To measure again, delete the directory that the message names.
     """
-    runs = f"{count} earlier runs" if count > 1 else "1 earlier run"
+    runs = counted(count, "earlier run")
     problem = f"reusing {runs}, although the hosts' links, load and data may have changed"
     return Notice("host-runs-reused", f"{problem}; to measure again, delete {cache_directory}")
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from comlad.errors import Notice, log_notice
+from comlad.errors import Notice, counted, log_notice
 
 logger = logging.getLogger(__name__)
 
@@ -91,8 +91,7 @@ def log_report_only_count(warnings: Iterable[Notice], report: Path) -> None:
     """
     count = sum(warning.code in REPORT_ONLY_CODES for warning in warnings)
     if count:
-        noun = "warning" if count == 1 else "warnings"
-        text = f"see {report} for {count} {noun} about weak methods or models"
+        text = f"see {report} for {counted(count, 'warning')} about weak methods or models"
         log_notice(logger, Notice("warnings-in-report", text))
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator
 
 from comlad.config import format_ids
-from comlad.errors import Notice
+from comlad.errors import Notice, counted
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX
 from comlad.system.printable import printable
 from comlad_server.events.measurements import SelectionProblemsFound
@@ -113,10 +113,10 @@ def _ignored_evaluations_notice(ignored: int, last_absent: Collection[int]) -> N
             neither select the best model nor count toward `evaluation.patience`.
             Fix: If a device has left for good, add it to `devices.retired`, and resume the run.
     """
-    count = "1 evaluation" if ignored == 1 else f"{ignored} evaluations"
     return Notice(
         "evaluations-ignored",
-        f"{count} could neither replace the best model nor count toward patience, because devices "
+        f"{counted(ignored, 'evaluation')} could neither replace the best model nor count toward "
+        "patience, because devices "
         f"that scored other models were missing (last: {_format_devices(last_absent)}); if a "
         "device has left for good, resume with it in [devices] retired",
         devices=tuple(sorted(last_absent)),

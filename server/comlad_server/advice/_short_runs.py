@@ -16,7 +16,7 @@ from comlad.algorithms.compression import (
     chain_stages,
     mask_scope,
 )
-from comlad.errors import Notice
+from comlad.errors import Notice, counted
 from comlad_server.setup import PreparedRun
 from comlad_server.stages import Method
 
@@ -54,7 +54,7 @@ def short_run_warnings(run: PreparedRun, rounds: int) -> Iterator[Notice]:
     if rounds == 0:  # the run only evaluates its initial model
         return
     method = run.method
-    length = "1 round" if rounds == 1 else f"{rounds:,} rounds"
+    length = counted(rounds, "round")
 
     gap = _uplink_gap(method, senders=run.experiment.devices.participants, rounds=rounds)
     if gap is not None and rounds < gap.needed_rounds:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from comlad.algorithms.coding import DecodableCoding
 from comlad.algorithms.compression import CompressorCapabilities, chain_stages
-from comlad.errors import MessageError, Status, join_names
+from comlad.errors import MessageError, Status, inflected, join_names
 from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.rounds.stages import Failure
@@ -228,7 +228,7 @@ def check_data_digests(expected: Mapping[int, int], claimed: Sequence[int]) -> N
     pairs = zip(expected.items(), claimed, strict=True)
     differing = [subset for (subset, digest), other in pairs if digest != other]
     if differing:
-        noun = "subset" if len(differing) == 1 else "subsets"
+        noun = inflected("subset", len(differing))
         reason = (
             f"this host's data differs from the server's in {noun} {join_names(differing)}; "
             "give both the same files, and start the device again"

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comlad.config import format_ids
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, counted
 from comlad.rounds import SITE_PREFIX, Evaluation
 from comlad.system.printable import printable
 from comlad.wire import readable_bytes
@@ -229,8 +229,7 @@ def _faults(summary: Summary) -> Iterator[str]:
             origin = f" ({_name_devices(devices)})" if devices else ""
             yield f"{count} {noun} {kind}{origin}"
     if faults.strangers:
-        noun = "connection" if faults.strangers == 1 else "connections"
-        yield f"{faults.strangers} {noun} rejected"
+        yield f"{counted(faults.strangers, 'connection')} rejected"
     if summary.skipped is not None:
         yield f"{_count_rounds(summary.skipped.rounds)} skipped"
     if summary.decode_failed:

@@ -1,5 +1,6 @@
 """The sentence with which the dashboard opens: the method, its result, and the attackers' part."""
 
+from comlad.errors import counted
 from comlad.rounds import SITE_PREFIX
 from comlad_server.dashboard._baselines import Comparison, format_score, is_share, main_metric
 from comlad_server.records import Influence, RunState, RunStatus, format_share
@@ -75,18 +76,17 @@ def _describe_undefended(status: RunStatus, comparison: Comparison) -> str:
 def _describe_attackers(status: RunStatus, influence: Influence | None) -> str:
     if influence is None:
         return ", but the devices' stated roles differ from the configured attackers"
-    devices = "1 device" if influence.devices == 1 else f"{influence.devices:,} devices"
+    devices = counted(influence.devices, "device")
     if not influence.attackers:
         return f", with {devices} and no configured attacker"
 
-    is_single = influence.attackers == 1
-    attackers = "1 attacker" if is_single else f"{influence.attackers:,} attackers"
+    attackers = counted(influence.attackers, "attacker")
     if influence.is_redrawn:
         text = f", with {attackers} among {devices}, redrawn in every round"
     elif influence.share is None:
         text = f", with {attackers} among {devices}"
     else:
-        verb = "gets" if is_single else "get"
+        verb = "gets" if influence.attackers == 1 else "get"
         share = format_share(influence.share)
         text = f", while {attackers} among {devices} {verb} {share} of the influence"
         text += " in sampled rounds"

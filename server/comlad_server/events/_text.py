@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from comlad.errors import join_names
+from comlad.errors import inflected, join_names
 
 # In characters. A warning is the server's own text and ends with the fix, so it may be much longer
 # than text from a peer.
@@ -10,8 +10,7 @@ MAX_WARNING_LENGTH = 1000
 
 
 def format_devices(devices: Sequence[int]) -> str:
-    noun = "device" if len(devices) == 1 else "devices"
-    return f"{noun} {join_names(devices)}"
+    return f"{inflected('device', len(devices))} {join_names(devices)}"
 
 
 def with_advice(text: str, advice: str) -> str:

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.errors import Notice
+from comlad.errors import Notice, counted
 from comlad.problems.datasets._encoding import Encoding
 
 # The training arrays that are not indexed by sample.
@@ -145,7 +145,7 @@ class Data:
         """
         test_summary = ""
         if self.held_out:
-            test_summary = "; " + _format_count(len(self.held_out["labels"]), "test sample")
+            test_summary = "; " + counted(len(self.held_out["labels"]), "test sample")
         if not self.train:
             return f"each device has its own{test_summary}"
         if "labels" not in self.train or "sizes" not in self.train:
@@ -154,10 +154,10 @@ class Data:
         train = self.without_copies().train
         labels = train["labels"]
         sizes = train["sizes"].astype(np.intp)
-        summary = _format_count(len(labels), "sample")
+        summary = counted(len(labels), "sample")
         per_subset = _format_range(sizes, "sample")
         if self.has_classes:
-            summary += " of " + _format_count(len(np.unique(labels)), "class")
+            summary += " of " + counted(len(np.unique(labels)), "class")
             per_subset += ", " + _format_range(_classes_per_subset(labels, sizes), "class")
         elif labels.ndim == 2 and train["features"].dtype == np.int64:
             summary += f" of up to {labels.shape[1]} tokens"
@@ -231,13 +231,4 @@ def _draw_indices(samples: int, count: int, rng: Generator) -> NDArray[np.int64]
 def _format_range(counts: NDArray[np.intp], noun: str) -> str:
     least = int(counts.min())
     most = int(counts.max())
-    return (
-        _format_count(most, noun) if least == most else f"{least:,} to {_format_count(most, noun)}"
-    )
-
-
-def _format_count(number: int, noun: str) -> str:
-    if number == 1:
-        return f"1 {noun}"
-    suffix = "es" if noun.endswith("s") else "s"
-    return f"{number:,} {noun}{suffix}"
+    return counted(most, noun) if least == most else f"{least:,} to {counted(most, noun)}"

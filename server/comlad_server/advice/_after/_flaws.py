@@ -6,7 +6,7 @@ These are pure functions. Their warnings have no advice; `_quality.py` adds it.
 from collections.abc import Sequence
 from statistics import fmean
 
-from comlad.errors import Notice, join_names
+from comlad.errors import Notice, inflected, join_names
 from comlad.rounds import is_local_metric
 from comlad.system.printable import printable
 from comlad_server.advice._after._metric_changes import MetricChange, trimmed_mean
@@ -152,8 +152,7 @@ def lost_classes(run: ModelFacts) -> list[str]:
 
 
 def _name_classes(names: Sequence[str]) -> str:
-    noun = "class" if len(names) == 1 else "classes"
-    return f"{noun} {join_names(names)}"
+    return f"{inflected('class', len(names))} {join_names(names)}"
 
 
 def _backdoor_rate(run: ModelFacts) -> float | None:
