@@ -138,12 +138,6 @@ def attacker_ids(experiment: Experiment) -> list[int]:
     return list(chain.from_iterable(groups))
 
 
-def describe_devices(ids: Sequence[int]) -> str:
-    """Name devices in a message: "device 3" or "devices 0-2,5"."""
-    noun = "devices" if len(ids) > 1 else "device"
-    return f"{noun} {format_ids(ids)}"
-
-
 def container_placement(
     *,
     server: str,

@@ -9,9 +9,9 @@ import logging
 import math
 from dataclasses import dataclass, replace
 
+from comlad.config import describe_devices
 from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
-from comlad_deploy.launch import describe_devices
 from comlad_server.events import Event
 from comlad_server.events.defense import SearchStarted
 from comlad_server.events.shutdown import FinalModelPending

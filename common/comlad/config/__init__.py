@@ -13,6 +13,7 @@ _origins.py keeps each path relative to the file that contains it.
 
 from comlad.config._arguments import (
     check_address,
+    describe_devices,
     format_ids,
     format_ranges,
     id_ranges,
@@ -124,6 +125,7 @@ __all__ = [
     "add_change_options",
     "check_address",
     "combined_error",
+    "describe_devices",
     "error_context",
     "file_origins",
     "format_ids",

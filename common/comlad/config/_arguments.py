@@ -1,11 +1,12 @@
 """Parse and validate the device IDs and addresses in command-line options."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 from itertools import pairwise
 
 from comlad.config._checks import invalid_value_error, require
+from comlad.errors import inflected
 
 _MAX_IDS = 10**6
 _ID_LIMIT = 2**31  # exclusive
@@ -61,6 +62,11 @@ def parse_ranges(option: str, text: str) -> tuple[range, ...]:
 def format_ids(ids: Iterable[int]) -> str:
     """Return distinct IDs as sorted text that `parse_ids` accepts, such as "0,4-6"."""
     return format_ranges(id_ranges(ids))
+
+
+def describe_devices(ids: Collection[int]) -> str:
+    """Name devices in a message: "device 3" or "devices 0-2,5"."""
+    return f"{inflected('device', len(ids))} {format_ids(ids)}"
 
 
 def format_ranges(ranges: Iterable[range]) -> str:

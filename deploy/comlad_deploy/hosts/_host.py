@@ -15,7 +15,7 @@ from functools import partial
 from itertools import chain
 from pathlib import Path, PurePosixPath
 
-from comlad.config import format_ids
+from comlad.config import describe_devices, format_ids
 from comlad.errors import Notice, describe_exception, log_notice
 from comlad.experiment import ExternalAttack
 from comlad.system.files import RUN_ID_DIGITS, device_directory
@@ -31,7 +31,6 @@ from comlad_deploy.hosts._reports import ABSENT_ATTACKERS, HostReports, Origin, 
 from comlad_deploy.hosts._route import Route, ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import HostStatus, SetupState
-from comlad_deploy.launch import describe_devices
 from comlad_device.launcher.process import log_late_attacker_failure
 from comlad_server.records import SshHost, read_summary, standing_bans
 from comlad_server.storage.audit_files import read_findings

@@ -13,7 +13,7 @@ from itertools import chain
 from pathlib import Path
 
 from comlad.algorithms.attacks import runs_program
-from comlad.config import DEVICE_ID, require
+from comlad.config import DEVICE_ID, describe_devices, require
 from comlad.errors import ConfigError, Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
 from comlad.problems.datasets import PACKAGED, Data
@@ -32,7 +32,6 @@ from comlad_deploy.hosts._imports import imported_modules, module_search_path
 from comlad_deploy.launch import (
     Groups,
     Placement,
-    describe_devices,
     device_launch,
     device_processes,
 )

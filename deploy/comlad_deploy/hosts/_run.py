@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from comlad.config import require_packages
+from comlad.config import describe_devices, require_packages
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
@@ -32,7 +32,6 @@ from comlad_deploy.hosts._reports import HostReports, is_quoted, missing_file_hi
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, SetupState, Supervision
-from comlad_deploy.launch import describe_devices
 from comlad_deploy.scripts import unfinished_script_notice
 from comlad_deploy.server_process import ProcessError, ServerProcess
 from comlad_server.events import Event, Observer

@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from comlad.config import describe_devices
 from comlad.rounds import Devices
 from comlad_deploy.hosts._reports import quoted
-from comlad_deploy.launch import describe_devices
 from comlad_server.events import Event
 from comlad_server.events.shutdown import FinalModelPending
 from comlad_server.events.startup import (

@@ -16,7 +16,7 @@ from comlad.algorithms.attacks import (
     closing_attack,
     runs_program,
 )
-from comlad.config import RESOLVED_FILE, error_context, format_ids, was_edited
+from comlad.config import RESOLVED_FILE, describe_devices, error_context, format_ids, was_edited
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, read_experiment, read_rerun_tables
 from comlad_deploy.scripts import begin_period, running_scripts
@@ -220,9 +220,8 @@ def _describe_divergence(
             if not devices:
                 continue
 
-            noun = "devices" if len(devices) > 1 else "device"
             text = f"the update norms first differ in round {record.round}"
-            text += f", for {noun} {format_ids(devices)}"
+            text += f", for {describe_devices(devices)}"
             if experiment.attack is not None and not ATTACKS.is_builtin(experiment.attack):
                 text += f"; {_CUSTOM_ATTACK_ASSUMPTION}"
             if record.was_networked:

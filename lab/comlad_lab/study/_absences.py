@@ -6,9 +6,9 @@ Only the server's records count. A host may report a crash that cost no reply, o
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from comlad.config import describe_devices
 from comlad.rounds import Devices, byzantine_devices
 from comlad.rounds.stages import FailureReason
-from comlad_deploy.launch import describe_devices
 from comlad_server.records import RoundRecord, saved_devices
 
 
@@ -33,7 +33,7 @@ def describe_absences(experiment: Mapping[str, Any], records: Iterable[RoundReco
     if not devices:
         return ""
 
-    names = describe_devices(sorted(devices))
+    names = describe_devices(devices)
     return f"replies of {names} are missing from {incomplete_count} of {round_count} rounds"
 
 

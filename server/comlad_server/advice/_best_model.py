@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator
 
-from comlad.config import format_ids
+from comlad.config import describe_devices
 from comlad.errors import Notice, counted
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX
 from comlad.system.printable import printable
@@ -74,7 +74,7 @@ def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> 
             "best-score-lacks-devices",
             f"the score of best/ covers {len(best.by_device)} of the "
             f"{len(selection.scorers)} devices that scored models, and lacks "
-            f"{_format_devices(absent)}; to score it on all devices, start a run with rounds = 0 "
+            f"{describe_devices(absent)}; to score it on all devices, start a run with rounds = 0 "
             "from best/",
             devices=tuple(sorted(absent)),
         )
@@ -116,13 +116,8 @@ def _ignored_evaluations_notice(ignored: int, last_absent: Collection[int]) -> N
     return Notice(
         "evaluations-ignored",
         f"{counted(ignored, 'evaluation')} could neither replace the best model nor count toward "
-        "patience, because devices "
-        f"that scored other models were missing (last: {_format_devices(last_absent)}); if a "
+        "patience, because devices that scored other models were missing "
+        f"(last: {describe_devices(last_absent)}); if a "
         "device has left for good, resume with it in [devices] retired",
         devices=tuple(sorted(last_absent)),
     )
-
-
-def _format_devices(devices: Collection[int]) -> str:
-    noun = "devices" if len(devices) > 1 else "device"
-    return f"{noun} {format_ids(devices)}"

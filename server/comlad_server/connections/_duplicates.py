@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from comlad.config import format_ids
+from comlad.config import describe_devices
 from comlad.errors import MessageError, Status
 from comlad_server.connections.streams import Stream
 
@@ -32,9 +32,8 @@ class Duplicate(NamedTuple):
 
     def refusal(self) -> MessageError:
         """The error for a returning process that may not take the devices back."""
-        noun = "device" if len(self.devices) == 1 else "devices"
         reason = (
-            f"two processes run {noun} {format_ids(self.devices)}: this one at "
+            f"two processes run {describe_devices(self.devices)}: this one at "
             f"{self.returning_address}, and one that joined later at {self.other_address}; stop "
             "one of them, or give each its own device IDs and key"
         )

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from comlad.config import format_ids
 from comlad.errors import ConfigError, counted
 from comlad.rounds import SITE_PREFIX, Evaluation
 from comlad.system.printable import printable
@@ -25,6 +24,7 @@ from comlad_server.records import (
     describe_audit_result,
     describe_covered,
     format_share,
+    name_devices_briefly,
     parse_summary,
     site_metrics,
 )
@@ -32,7 +32,6 @@ from comlad_server.records.metric_names import compared_names, standard_name
 from comlad_server.storage.run_file import read_start_facts
 
 _MAX_TEXT_LENGTH = 1000
-_MAX_IDS_LENGTH = 60
 
 
 class _Entry(NamedTuple):
@@ -226,7 +225,7 @@ def _faults(summary: Summary) -> Iterator[str]:
         if count:
             noun = "reply" if count == 1 else "replies"
             devices = [device for device, counts in faults.by_device.items() if counts.get(kind)]
-            origin = f" ({_name_devices(devices)})" if devices else ""
+            origin = f" ({name_devices_briefly(devices)})" if devices else ""
             yield f"{count} {noun} {kind}{origin}"
     if faults.strangers:
         yield f"{counted(faults.strangers, 'connection')} rejected"
@@ -235,12 +234,7 @@ def _faults(summary: Summary) -> Iterator[str]:
     if summary.decode_failed:
         yield f"decoding failed in {_count_rounds(summary.decode_failed)}"
     if summary.final_model is not None and summary.final_model.missing:
-        yield f"{_name_devices(summary.final_model.missing)} did not confirm the final model"
+        yield f"{name_devices_briefly(summary.final_model.missing)} did not confirm the final model"
     if summary.mismatched_builds:
-        names = _name_devices(list(summary.mismatched_builds))
+        names = name_devices_briefly(summary.mismatched_builds)
         yield f"{names}: floating-point results differ from the server's"
-
-
-def _name_devices(devices: list[int]) -> str:
-    noun = "device" if len(devices) == 1 else "devices"
-    return f"{noun} {printable(format_ids(devices), _MAX_IDS_LENGTH)}"

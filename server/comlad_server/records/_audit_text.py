@@ -1,6 +1,6 @@
 """Describe the audits and rollbacks of a finished run in sentences."""
 
-from comlad.config import format_ids
+from comlad.config import describe_devices, format_ids
 from comlad_server.records._findings import Finding, RollbackRecord, standing_bans
 from comlad_server.records._summary import Summary
 from comlad_server.records._summary_parts import AuditSummary
@@ -12,8 +12,7 @@ def describe_audit_result(audit: AuditSummary) -> str:
     if not audit.caught:
         parts.append("all were correct")
     if banned := {ban.device for ban in standing_bans(audit.caught)}:
-        noun = "device" if len(banned) == 1 else "devices"
-        parts.append(f"{noun} {format_ids(banned)} banned")
+        parts.append(f"{describe_devices(banned)} banned")
     elif audit.caught:
         parts.append(f"{len(audit.caught):,} findings, but no device is banned")
     if discarded := sum(rollback.discarded for rollback in audit.rollbacks):

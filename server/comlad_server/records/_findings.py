@@ -5,7 +5,7 @@ from typing import Literal
 
 from msgspec import Struct, structs
 
-from comlad.config import format_ids
+from comlad.config import describe_devices
 
 
 class Finding(Struct, frozen=True):
@@ -76,8 +76,7 @@ class RollbackRecord(Struct, frozen=True):
 
     @property
     def sentence(self) -> str:
-        noun = "devices" if len(self.devices) > 1 else "device"
-        devices = f"{noun} {format_ids(self.devices)}"
+        devices = describe_devices(self.devices)
         if self.restored is None:
             outcome = f"the model has no wrong update from {devices}"
             return f"no rollback in round {self.round}: {outcome}"

@@ -4,14 +4,13 @@ from collections.abc import Callable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from comlad.config import format_ids
 from comlad.errors import Notice
 from comlad.rounds import Devices
 from comlad.system.printable import printable
 from comlad_server.advice._after._fixes import Symptom
 from comlad_server.advice._after._model_facts import ModelFacts
 from comlad_server.advice._after._quality import grade_model
-from comlad_server.records import RunAdvice
+from comlad_server.records import RunAdvice, name_devices_briefly
 from comlad_server.session import FailureCause, Judgment
 
 
@@ -77,10 +76,9 @@ def _warn_of_devices_without_loss(run: ModelFacts) -> Iterator[Notice]:
             named.append(device)
 
     if named:
-        noun = "device" if len(named) == 1 else "devices"
         yield Notice(
             "device-loss-not-finite",
-            f"{noun} {printable(format_ids(named), max_length=60)} reported a loss that is not "
+            f"{name_devices_briefly(named)} reported a loss that is not "
             "finite; check the data and the evaluation there",
             devices=tuple(named),
         )
