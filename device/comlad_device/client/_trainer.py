@@ -1,6 +1,5 @@
 """Compute the replies of a process's devices. Everything here may run in a thread."""
 
-import logging
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,8 +13,6 @@ from comlad_device.launcher.process import OutdatedScriptError
 from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.next_round import next_assignment, slots_ahead, train_ahead
 from comlad_device.training.pacing import within_budget
-
-logger = logging.getLogger(__name__)
 
 
 class Trainer:

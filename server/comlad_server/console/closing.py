@@ -42,7 +42,7 @@ class _Entry(NamedTuple):
         return f"  {self.label:9} {self.text}"
 
 
-def closing_lines(summary: Summary, directory: Path, *, shown_as: str | None = None) -> list[str]:
+def closing_lines(summary: Summary, directory: Path) -> list[str]:
     """Format the end of a run.
 
     The caller shows the summary's warnings before these lines, and `Summary.error` after them. That
@@ -51,7 +51,6 @@ def closing_lines(summary: Summary, directory: Path, *, shown_as: str | None = N
     Args:
         summary: The run's summary.
         directory: The run's output directory.
-        shown_as: The user's path to that directory, if it differs, as it does in a container.
     """
     lines = []
     if verdict := summary.verdict:
@@ -68,8 +67,8 @@ def closing_lines(summary: Summary, directory: Path, *, shown_as: str | None = N
         others = f" and {len(folders) - 1} more, listed in summary.json" if folders[1:] else ""
         lines.append(str(_Entry("files", printable(folders[0], _MAX_TEXT_LENGTH) + others)))
 
-    path = shown_as or str(directory)
-    if (directory / "dashboard.html").exists() and shown_as is None:
+    path = str(directory)
+    if (directory / "dashboard.html").exists():
         lines.append(str(_Entry("dashboard", str(directory / "dashboard.html"))))
     results = _Entry("results", f"{path} (details: comlad report {shlex.quote(path)})")
     return [*lines, str(results)]

@@ -73,9 +73,7 @@ def reporters_of(
     }
 
 
-def describe_covered(
-    metrics: Metrics, coverage: Mapping[str, Coverage], digits: int = 4
-) -> list[str]:
+def describe_covered(metrics: Metrics, coverage: Mapping[str, Coverage]) -> list[str]:
     """Format metrics as `describe_metrics` does, and add the coverage of the site metrics.
 
     Metrics with the same coverage share one entry: "loss 0.3, accuracy 0.9 (2 of 3 devices)".
@@ -88,8 +86,8 @@ def describe_covered(
         else:
             others[name] = value
 
-    texts = [printable(text) for text in describe_metrics(others, digits)]
+    texts = [printable(text) for text in describe_metrics(others)]
     for covered, group in groups.items():
-        values = ", ".join(printable(text) for text in describe_metrics(group, digits))
+        values = ", ".join(printable(text) for text in describe_metrics(group))
         texts.append(f"{values} ({covered})")
     return texts
