@@ -79,7 +79,7 @@ def report_run(volumes: Volumes, variables: Variables) -> None:
     else:
         replay = replay_if_possible(experiment, volumes.results, settings["data"])
 
-    run = _read_run(volumes.out / "run")
+    run = RunReader.of_all_rounds(volumes.out / "run")
     _print_outcome(run, replay)
     with redirect_stdout(StringIO()):  # the details are only for report.txt
         write_report(volumes.results, volumes.out, replay_outcome=replay, as_json=False)
@@ -118,7 +118,7 @@ def replay_if_possible(experiment: Experiment, results: Path, data: str | None) 
     if experiment.uses_scripts:
         return "not replayed: only the devices run the training script"
 
-    run = _read_run(results)
+    run = RunReader.of_all_rounds(results)
     replayed = replay_run(run, data)
     if replayed.equal:
         return replayed
@@ -130,13 +130,6 @@ def replay_if_possible(experiment: Experiment, results: Path, data: str | None) 
     if is_filter and replay_run(run, data).model_sha256 != replayed.model_sha256:
         return "inconclusive: the filter is not deterministic, because two replays differ"
     return replayed
-
-
-def _read_run(directory: Path) -> RunReader:
-    run = RunReader(directory)
-    for _ in run.read():  # completes the totals
-        pass
-    return run
 
 
 def _print_outcome(run: RunReader, replay: ReplayOutcome) -> None:
@@ -240,7 +233,7 @@ def _compare_with_local_training(volumes: Volumes, experiment: Experiment, data:
             *(f"--set={override}" for override in overrides),
         )
 
-    statuses = [_read_run(run).status() for run in (volumes.results, *runs)]
+    statuses = [RunReader.of_all_rounds(run).status() for run in (volumes.results, *runs)]
     if metric := main_metric(statuses[0].metrics):
         rows = [[each.name, format_score(metric, each.metrics.get(metric))] for each in statuses]
         print(Table(["joint or local training", metric], rows).to_text(), end="\n\n")

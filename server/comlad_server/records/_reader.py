@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Self
 
 from comlad.config import (
     read_fields,
@@ -93,6 +93,14 @@ class RunReader:
             self.totals.ledger.set_unrecorded(read_unrecorded(self.directory))
         else:
             self._add_summary(self.summary, file)
+
+    @classmethod
+    def of_all_rounds(cls, directory: Path) -> Self:
+        """Return a reader whose `totals` include every round that has been written."""
+        reader = cls(directory)
+        for _ in reader.read():
+            pass
+        return reader
 
     def last_assigned_round(self) -> RoundRecord | None:
         """The last record with an `assignment` that has been read, including its `device_bytes`."""
