@@ -17,7 +17,6 @@ from comlad_server.records import (
     ROLES_CODE,
     Influence,
     Metrics,
-    ModelMetrics,
     Outcome,
     Saving,
     Summary,
@@ -181,9 +180,7 @@ def _custom_site_metrics(summary: Summary, shown: str) -> Iterator[_Entry]:
 
 
 def _final_metrics(summary: Summary) -> Metrics:
-    metrics = dict(ModelMetrics(accuracy=summary.accuracy, metrics=summary.metrics).by_name())
-    if summary.loss is not None:
-        metrics["loss"] = summary.loss.final
+    metrics = dict(summary.final_metrics())
     if summary.sites is not None:
         metrics.update(site_metrics(summary.sites.metrics))
     return metrics

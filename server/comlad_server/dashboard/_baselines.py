@@ -19,7 +19,6 @@ from comlad.system.files import write_file
 from comlad_server.dashboard._method import method_name
 from comlad_server.records import (
     Metrics,
-    ModelMetrics,
     RunReader,
     RunState,
     RunStatus,
@@ -131,11 +130,8 @@ def _read_result(baseline: Baseline, run: RunReader, metric: str) -> MethodResul
     if _conditions(summary.experiment) != _conditions(run.experiment):
         return None  # one of the runs has been extended or overwritten
 
-    metrics = dict(ModelMetrics(accuracy=summary.accuracy, metrics=summary.metrics).by_name())
-    if summary.loss is not None:
-        metrics["loss"] = summary.loss.final
     saving = Saving.of(summary.traffic, read_start_facts(directory).parameters)
-    return _result(baseline, metric, metrics, summary.verdict, saving)
+    return _result(baseline, metric, summary.final_metrics(), summary.verdict, saving)
 
 
 def _conditions(experiment: Mapping[str, Any]) -> list[object]:
