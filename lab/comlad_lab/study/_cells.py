@@ -177,6 +177,13 @@ class Cells:
         cells = [cell for row in self.table.values() for cell in row.values()]
         return [mark for cell in cells for mark in cell.marks]
 
+    def labels_of(self, row: Sequence[str], column: str) -> dict[str, str]:
+        """The labels that identify a cell, by axis."""
+        labels = dict(zip(self.rows, row, strict=True))
+        if self.across is not None:
+            labels[self.across] = column
+        return labels
+
     def value_of(self, column: str) -> str:
         """The metric, total or function that a column shows."""
         return column if self.across is None else self.values[0]
@@ -397,9 +404,7 @@ class Cells:
         self, row: tuple[str, ...], column: str
     ) -> dict[str, list[tuple[str, ...]]]:
         """Group the variants of a cell by their label on the `worst` axis, or under "" if none."""
-        wanted = dict(zip(self.rows, row, strict=True))
-        if self.across is not None:
-            wanted[self.across] = column
+        wanted = self.labels_of(row, column)
 
         groups: dict[str, list[tuple[str, ...]]] = {}
         for variant in self.results.runs:

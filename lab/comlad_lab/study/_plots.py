@@ -356,9 +356,7 @@ def _round_part_fractions(cells: Cells, row: Sequence[str], column: str) -> Sequ
 
     If the parts were not measured, the whole round counts as "other".
     """
-    labels = dict(zip(cells.rows, row, strict=True))
-    if cells.across is not None:
-        labels[cells.across] = column
+    labels = cells.labels_of(row, column)
     variant = tuple(labels[axis] for axis in cells.results.study.axes)
 
     seconds = mean_parts(cells.results.runs[variant])

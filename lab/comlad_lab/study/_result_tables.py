@@ -550,11 +550,8 @@ def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
     """The rows of table.csv, one per cell."""
     for labels, row in cells.table.items():
         for column, cell in row.items():
-            labels_by_axis = dict(zip(cells.rows, labels, strict=True))
-            if cells.across is not None:
-                labels_by_axis[cells.across] = column
             yield {
-                **labels_by_axis,
+                **cells.labels_of(labels, column),
                 "value": value_name(cells.value_of(column)),
                 "mean": cell.mean,
                 "standard_error": cell.error,
