@@ -117,7 +117,7 @@ def _ignored_evaluations_notice(ignored: int, last_absent: Collection[int]) -> N
         "evaluations-ignored",
         f"{counted(ignored, 'evaluation')} could neither replace the best model nor count toward "
         "patience, because devices that scored other models were missing "
-        f"(last: {describe_devices(last_absent)}); if a "
-        "device has left for good, resume with it in [devices] retired",
+        f"(last: {describe_devices(last_absent)}); if a device has left for good, resume with it "
+        "in [devices] retired",
         devices=tuple(sorted(last_absent)),
     )

@@ -17,9 +17,10 @@ Events only report. `coordinator.inputs` has the facts that decide a round.
 
 from comlad_server.events import defense, devices, measurements, shutdown, startup, training
 from comlad_server.events._base import Event, Observer, fan_out, parse_event
-from comlad_server.events._text import format_devices
+from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices
 
 __all__ = [
+    "MAX_WARNING_LENGTH",
     "Event",
     "Observer",
     "defense",

@@ -15,7 +15,7 @@ from comlad.experiment import Experiment, write_experiment
 from comlad.rounds.stages import Failure
 from comlad.system.printable import printable
 from comlad_server.coordinator import Membership
-from comlad_server.events import Event, format_devices
+from comlad_server.events import MAX_WARNING_LENGTH, Event, format_devices
 from comlad_server.events.defense import (
     CertificateRevoked,
     CertificatesChecked,
@@ -58,9 +58,8 @@ from comlad_server.storage.checkpoints import Checkpoint
 
 # The approximate window over which the speed is measured.
 _SPEED_WINDOW_S = 10
-# Peers can cause warnings at will, so their number and their length in characters are limited.
+# Peers can cause warnings at will, so their number and their length are limited.
 _MAX_WARNINGS = 10
-_MAX_WARNING_LENGTH = 1000
 # The status counts these events under their names.
 _COUNTED_FAULTS = (StrangerRejected, DevicesCutOff, RoundExtended)
 
@@ -249,7 +248,7 @@ class StatusTracker:
                 totals.add_final_results(event.summary)
 
     def _add_warning(self, notice: Notice) -> None:
-        text = printable(notice.text, _MAX_WARNING_LENGTH)
+        text = printable(notice.text, MAX_WARNING_LENGTH)
         if all(text != earlier.text for earlier in self._warnings):
             self._warnings.append(dataclasses.replace(notice, text=text))
 
