@@ -42,7 +42,7 @@ from comlad_lab.subcommands import STUDY_PACKAGES
 from comlad_server.console.closing import read_outcome
 from comlad_server.events import Event
 from comlad_server.events.training import RoundProgress
-from comlad_server.records import RunReader, Verdict, metrics_from_json
+from comlad_server.records import ModelMetrics, RunReader, Verdict
 from comlad_server.setup import PreparedRun, describe_data, prepare
 from comlad_server.storage.output_directory import resumed_experiment
 from comlad_server.storage.run_file import read_start_facts
@@ -170,7 +170,7 @@ def _train(
         def watch(event: Event) -> None:
             show(event)
             if on_round and isinstance(event, RoundProgress) and event.metrics:
-                metrics = metrics_from_json(event.to_json())  # ordered as in rounds.jsonl
+                metrics = ModelMetrics.of(event.metrics).by_name()  # ordered as in rounds.jsonl
                 on_round(event.round + 1, metrics)
 
         summary = run_prepared(prepared, directory, settings, watch, start_notices=start_notices)

@@ -14,16 +14,16 @@ from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices
 from comlad_server.ledger import Accounts
 from comlad_server.records import (
     Metrics,
+    ModelMetrics,
     RoundRecord,
     RunStatus,
     describe_covered,
     describe_metrics,
     device_table,
     from_json_values,
-    metrics_from_json,
-    metrics_to_json,
     reporters_of,
     site_metrics,
+    to_json_values,
 )
 
 # The precision of the metrics in a round's log line.
@@ -84,14 +84,15 @@ class RoundProgress(Event, frozen=True, tag="round"):
         return cls(round=record.round, metrics=record.metrics, sites=record.sites)
 
     def to_json(self) -> dict[str, Any]:
-        fields = dict(event=self.name(), round=self.round, **metrics_to_json(self.metrics))
+        fields: dict[str, Any] = dict(event=self.name(), round=self.round)
+        fields |= to_json_values(ModelMetrics.of(self.metrics))
         if self.sites:
             fields["sites"] = self.sites
         return fields
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> Self:
-        metrics = metrics_from_json(fields)
+        metrics = from_json_values(fields, ModelMetrics).by_name()
         return cls(round=fields["round"], metrics=metrics, sites=fields.get("sites", {}))
 
 

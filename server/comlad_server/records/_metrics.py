@@ -10,7 +10,7 @@ of the honest reports. They cannot invent a metric either.
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -19,8 +19,6 @@ from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX
 
 # Metric values by name. None stands for NaN or infinity, which JSON cannot represent.
 Metrics = Mapping[str, float | None]
-# The metrics that are top-level keys in result files.
-_TOP_LEVEL_METRICS = ("loss", "accuracy")
 
 
 def finite(number: float) -> float | None:
@@ -39,21 +37,6 @@ def describe_metrics(metrics: Metrics, digits: int = 4) -> list[str]:
             value = math.nan
         texts.append(f"{name} {value:.{digits}g}")
     return texts
-
-
-def metrics_to_json(metrics: Metrics) -> dict[str, Any]:
-    """Put `loss` and `accuracy` at the top level, and any other metrics under `metrics`."""
-    result: dict[str, Any] = {name: metrics[name] for name in _TOP_LEVEL_METRICS if name in metrics}
-    others = {name: value for name, value in metrics.items() if name not in _TOP_LEVEL_METRICS}
-    if others:
-        result["metrics"] = others
-    return result
-
-
-def metrics_from_json(table: Mapping[str, Any]) -> Metrics:
-    """The inverse of `metrics_to_json`; unrelated keys are ignored."""
-    top_level = {name: table[name] for name in _TOP_LEVEL_METRICS if name in table}
-    return top_level | dict(table.get("metrics", {}))
 
 
 class DeviceEvaluation(NamedTuple):
