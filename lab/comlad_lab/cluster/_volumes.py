@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
@@ -15,57 +14,32 @@ class OutsideRootError(ConfigError):
     """The experiment refers to a file above the directory that the containers mount."""
 
 
-@dataclass(frozen=True, slots=True)
 class Volumes:
-    """The mount points in compose.yaml; tests pass a different `root`."""
+    """The mount points in compose.yaml; tests pass a different `root`.
 
-    root: Path = Path("/")
+    Attributes:
+        experiment: The host's directory EXPERIMENT_ROOT.
+        copies: Readable copies of the files that are private on the host.
+        plan: experiment.toml, resolved.toml, report.json, start scripts, and baseline experiments.
+        comparison: The results of the baselines.
+        outcome: A file that appears when the run is over. It is empty, or has the reason for
+            failure.
+        server_lock: A file that is locked while the server's container runs.
+    """
 
-    @property
-    def experiment(self) -> Path:
-        """The host's directory EXPERIMENT_ROOT."""
-        return self.root / "experiment"
+    def __init__(self, root: Path = Path("/")) -> None:
+        self.root = root
+        self.experiment = root / "experiment"
+        self.copies = root / "copies"
+        self.plan = root / "plan"
+        self.keys = root / "keys"
+        self.data = root / "data"
+        self.results = root / "results"
+        self.comparison = root / "comparison"
+        self.out = root / "out"
 
-    @property
-    def copies(self) -> Path:
-        """Readable copies of the files that are private on the host."""
-        return self.root / "copies"
-
-    @property
-    def plan(self) -> Path:
-        """experiment.toml, resolved.toml, report.json, start scripts, and baseline experiments."""
-        return self.root / "plan"
-
-    @property
-    def keys(self) -> Path:
-        return self.root / "keys"
-
-    @property
-    def data(self) -> Path:
-        return self.root / "data"
-
-    @property
-    def results(self) -> Path:
-        return self.root / "results"
-
-    @property
-    def comparison(self) -> Path:
-        """The results of the baselines."""
-        return self.root / "comparison"
-
-    @property
-    def outcome(self) -> Path:
-        """A file that appears when the run is over. It is empty, or has the reason for failure."""
-        return self.results / "outcome"
-
-    @property
-    def server_lock(self) -> Path:
-        """A file that is locked while the server's container runs."""
-        return self.plan / "server.lock"
-
-    @property
-    def out(self) -> Path:
-        return self.root / "out"
+        self.outcome = self.results / "outcome"
+        self.server_lock = self.plan / "server.lock"
 
     def with_host_paths(self, message: str, variables: Variables) -> str:
         """Rewrite the paths of the experiment's files to those that the user knows."""
