@@ -270,8 +270,7 @@ class Cells:
     def _shown_values(self) -> list[str]:
         """The values of the table; raises ConfigError if the runs do not provide one of them."""
         metrics = self.results.metrics
-        wanted = self.options.value or self.results.default_metric
-        values = [wanted] if isinstance(wanted, str) else list(wanted)
+        values = list(self.options.values) or [self.results.default_metric]
 
         lacks_accuracy = bool(self.results.finished) and "accuracy" not in metrics
         # A list of values may include accuracy even if the problem has none; it is then dropped.

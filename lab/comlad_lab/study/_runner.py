@@ -463,9 +463,7 @@ class Runner:
 def _describe_metrics(result: RunResult, study: Study) -> str:
     """The final metrics that the study's tables name, or the first two if they name none."""
     final = result.final
-    in_tables: set[str | None] = set()
-    for table in study.tables:
-        in_tables.update(table.value if isinstance(table.value, tuple) else [table.value])
+    in_tables = {value for table in study.tables for value in table.values}
     names = [name for name in final if name in in_tables] or list(final)[:2]
     return ", ".join(f"{name} {final[name]:.4g}" for name in names)
 
