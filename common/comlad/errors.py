@@ -199,6 +199,12 @@ def join_names(names: Sequence[object], max_count: int = 10) -> str:
     return text
 
 
+def join_with_and(items: Sequence[str]) -> str:
+    """Join at least one item as in a sentence: "a", "a and b" or "a, b and c"."""
+    *others, last = items
+    return f"{', '.join(others)} and {last}" if others else last
+
+
 def inflected(noun: str, count: int) -> str:
     """A regular noun in the singular or the plural, as `count` requires: "class" or "classes"."""
     if count == 1:

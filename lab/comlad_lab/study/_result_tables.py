@@ -8,6 +8,7 @@ from statistics import fmean
 from typing import Any
 
 from comlad.config import DEVICE_ID, is_reference, loaded_function
+from comlad.errors import join_with_and
 from comlad.problems import PROBLEMS
 from comlad.wire import readable_bytes
 from comlad_lab.output.figures import ROUND_PARTS
@@ -339,7 +340,7 @@ def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
     for value in values:
         unit = " in %" if cells.is_percent(value) else ""
         names.append(_describe_value(value) + unit)
-    text = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
+    text = join_with_and(names)
     # Capitalize only ASCII letters: the capital of a Greek letter such as ε is a different symbol.
     if text[:1].isascii():
         text = text[:1].upper() + text[1:]

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import RESOLVED_FILE, read_toml
+from comlad.errors import join_with_and
 
 _Tables = Mapping[str, Any]
 
@@ -37,8 +38,7 @@ def method_name(directory: Path, resolved: _Tables) -> str:
         additions.append("audits")
     if not additions:
         return name
-    *others, last = additions
-    return f"{name} with {', '.join(others)} and {last}" if others else f"{name} with {last}"
+    return f"{name} with {join_with_and(additions)}"
 
 
 def _unchanged_preset(chosen: _Tables) -> str | None:

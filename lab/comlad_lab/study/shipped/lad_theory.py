@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import brentq
 
+from comlad.errors import join_with_and
 from comlad_lab.output.figures import COLORS, StyledFigure, drawing
 from comlad_lab.study.shipped.calculation import Calculation
 from comlad_lab.study.shipped.verdicts import PaperFinding, Statement, calculated, untestable
@@ -244,7 +245,7 @@ def _check_decrease(
 ) -> PaperFinding:
     """Check that the errors decrease in their given order, and quote them at some points."""
     points = [f"{errors[point]:.0f} at {symbol} = {point:g}" for point in quoted]
-    evidence = f"Formula (33) gives {_join(points)}."
+    evidence = f"Formula (33) gives {join_with_and(points)}."
     return calculated(statement, _decreases(errors.values()), evidence)
 
 
@@ -261,7 +262,7 @@ def _check_communication() -> PaperFinding:
     )
     bits = {kept: 32 * kept + math.log2(math.comb(100, kept)) for kept in (100, 50, 20)}
     points = [f"{count:.0f} bits at δ = {100 / kept - 1:g}" for kept, count in bits.items()]
-    evidence = f"For Q = 100, Rand-k needs {_join(points)}."
+    evidence = f"For Q = 100, Rand-k needs {join_with_and(points)}."
     return calculated(statement, _decreases(bits.values()), evidence)
 
 
@@ -376,7 +377,3 @@ def _sqrt_kappa_kappa2(bound: Bounds) -> float:
 
 def _decreases(values: Iterable[float]) -> bool:
     return all(first > second for first, second in pairwise(values))
-
-
-def _join(items: Sequence[str]) -> str:
-    return f"{', '.join(items[:-1])} and {items[-1]}"
