@@ -7,6 +7,7 @@ import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path, PurePath
 from typing import Any, BinaryIO, TypeVar
 
@@ -129,14 +130,9 @@ def device_directory(home: PathT, run_id: str, device: int) -> PathT:
 def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:
     """Format rows as CSV at full precision, with a column for every key that occurs in a row."""
     rows = list(rows)
-    columns: dict[str, None] = {}  # a set that keeps the order of first occurrence
-    for row in rows:
-        columns.update(dict.fromkeys(row))
-
-    lines: list[Iterable[object]] = [columns]
-    for row in rows:
-        lines.append([row.get(column) for column in columns])
-    return csv_text(lines)
+    columns = list(dict.fromkeys(chain.from_iterable(rows)))  # in the order of first occurrence
+    lines = [[row.get(column) for column in columns] for row in rows]
+    return csv_text([columns, *lines])
 
 
 def csv_text(rows: Iterable[Iterable[object]]) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -161,10 +162,7 @@ def with_local_data(prepared: PreparedRun, data: str, *, report: bool) -> Prepar
     honest_groups, _ = process_groups(
         prepared.experiment.devices, prepared.experiment.seed, per_process=1
     )
-    reporting: set[int] = set()
-    if report:
-        for group in honest_groups:
-            reporting.update(group)
+    reporting = chain.from_iterable(honest_groups) if report else ()
     return with_device_data(prepared, data, frozenset(reporting))
 
 
