@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from comlad.algorithms.attacks import AttackCapabilities
 from comlad.algorithms.coding import task_mode
-from comlad.config import format_ids
+from comlad.config import describe_devices
 from comlad.errors import Notice
 from comlad.rounds import fixed_attackers
 from comlad_server.advice._left_out import LeftOutDevices
@@ -66,10 +66,8 @@ def straggler_warnings(run: PreparedRun, totals: Totals) -> list[Notice]:
 def _describe_usage(devices: list[int], totals: Totals) -> str:
     """Describe in how many rounds the updates of these devices were used."""
     highest_count = max(totals.by_device[i].sums.counted for i in devices)
-    steps = totals.rounds - totals.skipped
-    if len(devices) == 1:
-        return f"device {devices[0]} counted in {highest_count} of {steps} rounds"
-    return f"devices {format_ids(devices)} counted in at most {highest_count} of {steps} rounds"
+    bound = "at most " if len(devices) > 1 else ""
+    return f"{describe_devices(devices)} counted in {bound}{highest_count} of {totals.steps} rounds"
 
 
 def idle_attack_warnings(count: int) -> list[Notice]:
