@@ -1,5 +1,6 @@
 """Events of a run, for tests without a server."""
 
+import json
 from typing import Any
 from urllib.request import urlopen
 
@@ -72,7 +73,7 @@ def round_event(
         "seconds": 0.1,
         "phases": {"replies": 0.08, "close": 0.02, "record": 0.01},
     }
-    return RoundRecorded(record=RoundRecord.from_json(line | changes))
+    return RoundRecorded(record=RoundRecord.from_text(json.dumps(line | changes)))
 
 
 def ready(*devices: int) -> Event:

@@ -51,8 +51,8 @@ class TestEveryEstimator:
         records = [whole.record(whole.run_round()) for _ in range(3)]
         snapshot = whole.snapshot()
         snapshot = replace(snapshot, values=json.loads(json.dumps(snapshot.values)))
-        lines = [json.dumps(record.to_json()) for record in (*records, *finish(whole))]
-        participation = [RoundRecord.from_json(json.loads(line)).participation for line in lines]
+        lines = [record.to_text() for record in (*records, *finish(whole))]
+        participation = [RoundRecord.from_text(line).participation for line in lines]
 
         assert sorted(finding.device for finding in findings(whole)) == [1, 3]
         for other in (

@@ -59,7 +59,7 @@ def finish(simulation: Simulation, until: float = np.inf) -> list[RoundRecord]:
     lines = []
     while not simulation.session.progress.is_over and simulation.session.state.round < until:
         lines.append(json.dumps(simulation.record(simulation.run_round()).to_json()))
-    return [RoundRecord.from_json(json.loads(line)) for line in lines]
+    return [RoundRecord.from_text(line) for line in lines]
 
 
 def rollbacks(simulation: Simulation) -> list[RollbackRecord]:

@@ -31,7 +31,7 @@ def totals_of(*lines: Line, count: int = 3, restart_after: int | None = None) ->
     totals = Totals(count)
     for number, line in enumerate(lines):
         record = round_event(number, count, **line).record
-        totals.add(type(record).from_json(json.loads(json.dumps(record.to_json()))))
+        totals.add(type(record).from_text(record.to_text()))
         if number == restart_after:
             totals = Totals.from_json(totals.to_json())
     return totals

@@ -57,7 +57,7 @@ class TestRoundRecord:
         line |= {"skipped": "no device replied", "suspects": [1, 3], "decode_failed": True}
         line |= {"accuracy": 0.5, "replies": {"distance": [None, 0.5, None, None, None]}}
 
-        assert RoundRecord.from_json(line).to_json() == line
+        assert RoundRecord.from_text(json.dumps(line)).to_json() == line
 
     def test_loses_no_field_on_its_way_through_a_line(self) -> None:
         audit = AuditRecord(
@@ -137,7 +137,7 @@ class TestRoundRecord:
         line = written.to_json()
 
         assert (line["loss"], line["metrics"]) == (None, {"recall": 0.5})
-        assert RoundRecord.from_json(line).metrics == metrics
+        assert RoundRecord.from_text(json.dumps(line)).metrics == metrics
 
     def test_replaces_numbers_that_are_not_finite_by_none(self) -> None:
         written = record(1e308)

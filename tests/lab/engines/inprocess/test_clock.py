@@ -41,7 +41,7 @@ def records(simulation: Simulation, rounds: float = inf) -> list[RoundRecord]:
     lines = []
     while not simulation.session.progress.is_over and simulation.session.state.round < rounds:
         lines.append(json.dumps(simulation.record(simulation.run_round()).to_json()))
-    return [RoundRecord.from_json(json.loads(line)) for line in lines]
+    return [RoundRecord.from_text(line) for line in lines]
 
 
 def run(*assignments: str, **options: Any) -> list[RoundRecord]:
