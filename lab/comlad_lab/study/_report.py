@@ -212,7 +212,7 @@ class StudyReport:
         blocks += self._claim_blocks()
         for cells in self._tables:
             blocks += self._table_blocks(cells, with_image=with_images)
-        for table, caption in (*self._extra_tables(_bold), *self._traffic_tables()):
+        for table, caption in self._extra_tables(_bold):
             blocks += [table.to_markdown(), caption]
 
         if with_images:
@@ -238,7 +238,6 @@ class StudyReport:
             for cells in plain_tables or self._tables[:1]
         ]
         captioned_tables += self._extra_tables(emphasize=str)
-        captioned_tables += self._traffic_tables()
         self._print_tables(console, captioned_tables)
 
         for claims in self._claims_by_summary().values():
@@ -349,17 +348,13 @@ class StudyReport:
         return f"{origin}{count} runs{place}; {libraries or 'versions unknown'}.\n"
 
     def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
-        """The tables, with captions, about tuning and round times."""
+        """The tables, with captions, about tuning, round times, and bytes by protocol layer."""
         if self._choices is not None:
             yield tables.tuning_table(self._choices, emphasize)
         if any(run.round_seconds for run in self.results.finished):
             yield tables.parts_table(self.results)
-
-    def _traffic_tables(self) -> list[tuple[Table, str]]:
-        """The table of bytes by protocol layer, with its caption, if the runs used a network."""
-        if self.results.study.engine != "processes":
-            return []
-        return [tables.traffic_table(self.results)]
+        if self.results.study.engine == "processes":  # only these runs use a network
+            yield tables.traffic_table(self.results)
 
     def _image(self, name: str) -> str:
         """Return the Markdown that shows a figure, with the start of its caption as alt text."""
