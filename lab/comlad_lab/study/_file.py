@@ -145,21 +145,16 @@ class Study(_Settings):
 
         self._check_relative_targets()
         self._check_axis_roles()
-        if self.federation is not None:
-            self._check_keys_for_federation()
-        if self.hosts:
-            self._check_keys_for_hosts()
+        self._check_keys_for_remote_devices()
 
-    def _check_keys_for_hosts(self) -> None:
-        if self.histogram and self.data is not None:
-            problem = "histogram cannot be combined with --hosts, because the data is on the hosts"
-            raise ConfigError(f"{problem}; remove the key", key="histogram", code="conflict")
-
-    def _check_keys_for_federation(self) -> None:
-        if self.data is not None:
+    def _check_keys_for_remote_devices(self) -> None:
+        if self.federation is not None and self.data is not None:
             problem = "the key data cannot be combined with --listen"
             reason = "each site chooses its own data and program"
             raise ConfigError(f"{problem}, because {reason}", key="data", code="conflict")
+        if self.hosts and self.histogram and self.data is not None:
+            problem = "histogram cannot be combined with --hosts, because the data is on the hosts"
+            raise ConfigError(f"{problem}; remove the key", key="histogram", code="conflict")
 
     def _check_relative_targets(self) -> None:
         all_labels = [label for labels in self.axes.values() for label in labels]
