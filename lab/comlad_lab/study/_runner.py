@@ -3,7 +3,7 @@
 import json
 import logging
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cache
@@ -171,17 +171,16 @@ class Runner:
             device = self.jobs[0].experiment().devices.members[0]
             load_references({"data": self.jobs[0].data.replace(DEVICE_ID, str(device))})
 
-        experiments = {
+        self._experiments = {
             labels: jobs[0].experiment() for labels, jobs in self._jobs_by_variant.items()
         }
-        self._experiments = experiments
-        self._warn_of_unequal_defaults(experiments)
-        self._warn_of_unused_attacks(experiments)
-        self._warn_of_overridden_presets(experiments)
-        for warning, labels in split_warnings(study, experiments):
+        self._warn_of_unequal_defaults()
+        self._warn_of_unused_attacks()
+        self._warn_of_overridden_presets()
+        for warning, labels in split_warnings(study, self._experiments):
             self._warnings[warning] = self._variants[labels]
 
-    def _warn_of_unequal_defaults(self, experiments: Mapping[tuple[str, ...], Experiment]) -> None:
+    def _warn_of_unequal_defaults(self) -> None:
         """Warn if f selects different aggregators for variants that name none.
 
         Warns:
@@ -191,7 +190,7 @@ class Runner:
         """
         defended = []
         undefended = []
-        for labels, experiment in experiments.items():
+        for labels, experiment in self._experiments.items():
             filled_keys = chain(*experiment.filled_in.values())  # such as those of a preset
             is_named = _has_chosen(experiment, "aggregator", "kind")
             if experiment.has_default_defense:
@@ -208,17 +207,17 @@ class Runner:
             )
             self._warnings[warning] = undefended[0]
 
-    def _warn_of_unused_attacks(self, experiments: Mapping[tuple[str, ...], Experiment]) -> None:
+    def _warn_of_unused_attacks(self) -> None:
         """Warn about a variant that has an attack but no attackers, unless it is a control.
 
         A control has a label that sets `devices.byzantine`, or an attack that other variants use.
         """
         used_attacks = [
             _attack_table(experiment)
-            for experiment in experiments.values()
+            for experiment in self._experiments.values()
             if experiment.devices.byzantine_count
         ]
-        for labels, experiment in experiments.items():
+        for labels, experiment in self._experiments.items():
             variant = self._variants[labels]
             if experiment.attack is None or _attack_table(experiment) in used_attacks:
                 continue
@@ -226,9 +225,7 @@ class Runner:
             if not any("byzantine" in tables.get("devices", {}) for tables in overrides):
                 self._experiment_warnings.append(Occurrence(_UNUSED_ATTACK_WARNING, str(variant)))
 
-    def _warn_of_overridden_presets(
-        self, experiments: Mapping[tuple[str, ...], Experiment]
-    ) -> None:
+    def _warn_of_overridden_presets(self) -> None:
         """Warn if the common experiment overrides a preset. An axis does so on purpose.
 
         Warns:
@@ -236,7 +233,7 @@ class Runner:
                 Fix: To compare the unchanged preset, move those settings to the variants that need
                 them.
         """
-        for labels, experiment in experiments.items():
+        for labels, experiment in self._experiments.items():
             variant = self._variants[labels]
             overrides = [self._study.axes[axis][label] for axis, label in variant.labels.items()]
             varied = {name for tables in overrides for name in tables}
