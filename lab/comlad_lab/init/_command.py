@@ -52,6 +52,9 @@ def init_experiment(
     if arguments and not is_script:
         message = f"only a script takes arguments; remove {shlex.join(arguments)}"
         raise ConfigError(message, key="ARGUMENT", code="conflict")
+    if _EXPERIMENT.exists():
+        message = f"{_EXPERIMENT} already exists; rename or delete it, or use a different directory"
+        raise ConfigError(message, code="exists")
 
     if source is None:
         yield from _init_digits()
@@ -67,13 +70,11 @@ def init_experiment(
 
 
 def _init_digits() -> Iterator[str]:
-    _refuse_existing(_EXPERIMENT)
     write_file(_EXPERIMENT, _render("digits.toml.in"))
     yield f"Wrote {_EXPERIMENT}: ten devices learn handwritten digits, and three of them attack."
 
 
 def _init_table(path: Path, label: str | None) -> Iterator[str]:
-    _refuse_existing(_EXPERIMENT)
     plan = plan_table(path, label)
     write_file(_EXPERIMENT, _render("table.toml.in", name=path.stem, data=str(path), plan=plan))
 
@@ -90,7 +91,6 @@ def _init_table(path: Path, label: str | None) -> Iterator[str]:
 
 
 def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:
-    _refuse_existing(_EXPERIMENT)
     if script.exists():
         _check_uses_comlad(script)
     else:
@@ -113,12 +113,6 @@ def _check_uses_comlad(script: Path) -> None:
         problem = f"{script} does not import comlad"
         fix = "add the import, wrap the training loop as follows, and run this command again"
         raise ConfigError(f"{problem}; {fix}:\n{_WRAPPED_LOOP}", key="FILE", code="missing")
-
-
-def _refuse_existing(path: Path) -> None:
-    if path.exists():
-        message = f"{path} already exists; rename or delete it, or use a different directory"
-        raise ConfigError(message, code="exists")
 
 
 def _render(template: str, **values: object) -> str:
