@@ -32,8 +32,8 @@ def written_in(tables: Any, directory: PurePath) -> Any:
 
 
 def origin_of(value: object) -> Path:
-    """The directory from which a value starts if it is a relative path."""
-    return value.origin if isinstance(value, _Written) else Path.cwd()
+    """The directory from which the relative paths in a string, a list or a table start."""
+    return min(file_origins(value), default=Path.cwd())
 
 
 def absolute_path(text: str) -> str:

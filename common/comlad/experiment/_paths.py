@@ -19,6 +19,7 @@ from typing import Any
 from comlad.config import (
     absolute_path,
     error_context,
+    file_origins,
     load_references,
     origin_of,
     require,
@@ -94,6 +95,10 @@ def _problem_paths(written: Table, loaded: Table) -> Table:
     for origin in set(origins.values()):
         for key, value in write_fields(problem.resolve_paths(origin)).items():
             if origins[key] == origin and value != fields[key]:
+                is_from_one_folder = len(file_origins(written.get(key))) <= 1
+                requirement = "must not combine paths from files in different folders"
+                hint = "write the whole table in one file"
+                require(is_from_one_folder, f"problem.{key}", written.get(key), requirement, hint)
                 paths[key] = value
     return paths
 

@@ -475,8 +475,8 @@ def _load_plugins(variant: Variant) -> None:
 
 
 def _is_typo(error: ConfigError) -> bool:
-    """Return True for an unknown key or name, a value of the wrong type, or an unusable kind."""
-    if error.code in ("unknown-name", "renamed", "wrong-type"):
+    """Return True for an unknown name or file, a value of the wrong type, or an unusable kind."""
+    if error.code in ("unknown-name", "renamed", "wrong-type", "unreadable", "unavailable"):
         return True
     return error.key.rpartition(".")[2] == "kind" and error.code != "conflict"
 

@@ -53,6 +53,13 @@ class Named:
     def load(self, subsets, seed): ...
     def objective(self, data): ...
 
+@dataclass(frozen=True)
+class Listed(Named):
+    files: tuple[str, ...] = ()
+
+    def resolve_paths(self, directory):
+        return Listed(files=tuple(str(directory / file) for file in self.files))
+
 class Stage(COMPRESSORS.builtin["qsgd"]): ...
 
 def function(*arguments): ...
@@ -217,6 +224,15 @@ def test_a_custom_problem_keeps_a_value_that_is_not_a_path() -> None:
     assert set_for_run("problem.data", "circles").chosen["problem"]["data"] == "circles"
 
 
+def test_a_custom_problem_may_have_a_list_of_paths(root: Path) -> None:
+    problem = {"kind": "parts.py:Listed", "files": ["a.csv"]}
+    write("base/experiment.toml", BASE | {"problem": problem})
+
+    (file,) = set_for_run("rounds", 2).chosen["problem"]["files"]
+
+    assert Path(file).resolve() == root / "base/a.csv"
+
+
 def test_a_command_keeps_an_explicit_directory(root: Path) -> None:
     devices = {"count": 5, "byzantine": 1, "command": ["python", "a.py"], "directory": "lm"}
     write("base/experiment.toml", BASE | SCRIPT | {"devices": devices})
@@ -320,7 +336,15 @@ def test_refuses_a_missing_plugin_before_any_run(
     assert not Path("out").exists()
 
 
-@pytest.mark.parametrize("change", [{"coding": {"lod": 2}}, {"coding": {"load": "two"}}])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"coding": {"lod": 2}},
+        {"coding": {"load": "two"}},
+        {"start_from": "absent"},
+        {"devices": {"byzantine": 1}, "attack": {"kind": "filter", "command": ["./absent"]}},
+    ],
+)
 def test_refuses_a_typo_in_one_entry_before_any_run(change: Tables, capsys: Capture) -> None:
     axis = {"method": {"valid": {}, "broken": change}}
     path = write("mine/study.toml", {"experiment": BASE, "axis": axis})
