@@ -4,6 +4,7 @@ Samples are saved to a file whose name is a digest of its contents. Other proces
 study's cache then treat them like any data file. A function is only registered in this process.
 """
 
+import errno
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -16,7 +17,7 @@ from typing import Any
 
 from comlad.arrays.torch_internals import copy_module
 from comlad.config import RESOLVED_FILE, register_function
-from comlad.errors import ConfigError, describe_exception
+from comlad.errors import ConfigError, brief, describe_exception
 from comlad.problems.datasets import encode_samples
 from comlad.system.files import replacing
 
@@ -68,6 +69,12 @@ class PythonObjects:
             if "comlad init TABLE" in message and self._keys:
                 message += ' First save the DataFrame with to_csv("table.csv", index=False).'
             raise ConfigError(message, key=error.key, code=error.code) from error
+        except OSError as error:
+            if error.errno != errno.ENAMETOOLONG:
+                raise
+            problem = f"{brief(error.filename)} is too long for a path"
+            fix = "pass the path of a file instead of its contents"
+            raise ConfigError(f"{problem}; {fix}", code="unreadable") from None
         finally:
             if self._keys:
                 self._remove_unused_files()

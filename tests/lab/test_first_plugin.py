@@ -109,3 +109,12 @@ def test_a_data_frame_gets_one_problem_for_each_fix() -> None:
         comlad.run(EXPERIMENT, {"problem": problem}, progress=False)
 
     assert all(word in str(caught.value) for word in ("'plan'", "'income'", "to_csv"))
+
+
+def test_the_text_of_a_table_is_not_echoed_as_a_path() -> None:
+    problem = {"kind": "logistic-regression", "data": "x,label\n" * 2000}
+
+    with pytest.raises(ConfigError, match="too long for a path") as caught:
+        comlad.run(EXPERIMENT, {"problem": problem}, progress=False)
+
+    assert len(str(caught.value)) < 300
