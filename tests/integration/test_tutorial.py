@@ -114,7 +114,7 @@ def test_study_has_the_rows_and_columns_of_its_table(directory: Path) -> None:
     study = read_study(directory / "compare.toml")
 
     page = PAGES["docs/guides/studies.md"]
-    rows = re.findall(r"^(\S.*?)  +(?:\* )?0\.\d+ ±", page, re.MULTILINE)
+    rows = re.findall(r"^(\S.*?)  +(?:best |tied )?0\.\d+ ±", page, re.MULTILINE)
     assert [*study.axes["aggregator"]] == rows
     assert re.search(" +".join(study.axes["attack"]), page)
 

@@ -6,9 +6,12 @@ All bytes are those of the median honest device, at the outermost layer that was
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
+import numpy as np
 from rich.console import Console
 
+from comlad.errors import join_with_and
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth._text import fewer_bytes, paragraph, readable_time, time_headings
 from comlad_lab.output.tables import Table
@@ -23,10 +26,12 @@ from comlad_lab.study import (
     marks_of,
     with_marks,
 )
+from comlad_server.records import finite
 
 # The conclusion ignores smaller relative differences, since it rests on a single seed.
 _TIME_NOISE = 0.1
 _QUALITY_NOISE = 0.01
+_LOOPBACK = "loopback"
 
 _LAYER_NAMES = {
     "message": "Message bytes",
@@ -72,6 +77,7 @@ class _Method:
     Attributes:
         run: The run with the most bytes, which the table shows.
         total: A device's bytes in that run, with the setup; infinite if it misses the goal.
+        seconds: The time on each link; infinite if that run misses the goal.
         quality: The final metric of that run; NaN if it has none.
     """
 
@@ -79,6 +85,7 @@ class _Method:
     runs_by_link: Mapping[str, RunResult]
     run: RunResult
     total: float
+    seconds: Mapping[str, float]
     quality: float
     marks: Sequence[str]
 
@@ -94,18 +101,22 @@ class _Method:
             name=name,
             runs_by_link=runs_by_link,
             run=run,
-            total=goal.cost(run, "traffic") / run.members,
+            # A run that starts at the target has no round, but needs its whole setup.
+            total=float(np.fmax(goal.cost(run, "traffic") / run.members, run.setup(run.layer))),
+            seconds={link: goal.cost(each, "seconds") for link, each in runs_by_link.items()},
             quality=run.value(goal.metric or ""),
             marks=marks,
         )
 
+    @property
+    def label(self) -> str:
+        """The name within a sentence, where a name of several words needs quotes."""
+        return f'"{self.name}"' if " " in self.name else self.name
+
 
 def print_comparison(results: StudyResults, goal: Goal) -> None:
     """Print one row per method, the meaning of the columns, and the conclusion."""
-    runs: dict[str, dict[str, RunResult]] = {}
-    for labels, _, run in results.all_runs():
-        runs.setdefault(labels["method"], {})[labels.get("link", "loopback")] = run
-    methods = [_Method.of(name, runs_by_link, goal) for name, runs_by_link in runs.items()]
+    methods = _methods(results, goal)
     links = list(methods[0].runs_by_link)
 
     layer = _LAYER_NAMES[results.finished[0].layer]
@@ -126,6 +137,31 @@ def print_comparison(results: StudyResults, goal: Goal) -> None:
     print(f"\n{paragraph(notes)}\n\n{paragraph([_conclusion(methods, goal)])}\n")
 
 
+def comparison_json(results: StudyResults, goal: Goal) -> dict[str, Any]:
+    """The target, each method's cost of reaching it, and the conclusion. None means "never"."""
+    methods = _methods(results, goal)
+    costs = {
+        method.name: {
+            "total_bytes_per_device": finite(method.total),
+            "seconds": {link: finite(seconds) for link, seconds in method.seconds.items()},
+        }
+        for method in methods
+    }
+    return {
+        "metric": goal.metric,
+        "target": goal.target,
+        "methods": costs,
+        "conclusion": _conclusion(methods, goal) if results.finished else None,
+    }
+
+
+def _methods(results: StudyResults, goal: Goal) -> list[_Method]:
+    runs: dict[str, dict[str, RunResult]] = {}
+    for labels, _, run in results.all_runs():
+        runs.setdefault(labels["method"], {})[labels.get("link", _LOOPBACK)] = run
+    return [_Method.of(name, runs_by_link, goal) for name, runs_by_link in runs.items()]
+
+
 def _row(method: _Method, goal: Goal) -> list[str]:
     run = method.run
     sizes = ["–"] * 4
@@ -140,9 +176,8 @@ def _row(method: _Method, goal: Goal) -> list[str]:
         sizes.insert(0, f"{rounds:,}" if math.isfinite(rounds) else "–")
 
     times = []
-    for each in method.runs_by_link.values():
-        seconds = goal.cost(each, "seconds")
-        reason = "never" if each.failure is None else "failed"
+    for link, seconds in method.seconds.items():
+        reason = "never" if method.runs_by_link[link].failure is None else "failed"
         times.append(readable_time(seconds) if math.isfinite(seconds) else reason)
 
     quality = f"{method.quality:#.4g}".removesuffix(".") if math.isfinite(method.quality) else "–"
@@ -151,8 +186,7 @@ def _row(method: _Method, goal: Goal) -> list[str]:
 
 def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Iterator[str]:
     if goal.target is None:
-        lengths = sorted({run.rounds[-1] for run in results.finished})
-        yield f"The total and the time cover all {' or '.join(map(str, lengths))} rounds."
+        yield "The total and the time cover the whole run."
     else:
         target = f"the {goal.name} reaches and keeps {goal.target:.4g}"
         yield f"Rounds, total and time count until {target}."
@@ -164,7 +198,10 @@ def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Ite
     else:
         files = "files, " if results.study.hosts else ""
         parts = f"joining, {files}dataset, first and final model"
-        yield f"The setup ({parts}) is in the total, but not timed."
+        yield f"The total includes the setup ({parts}), and the time only its first model."
+    experiments = [results.study.resolve(variant.tables) for variant in results.study.variants()]
+    if any(experiment and experiment.devices.per_round for experiment in experiments):
+        yield "With per_round, the total counts only a device's share of the rounds."
     if results.uploaded_bytes:
         size = readable_bytes(results.uploaded_bytes)
         yield f"Installing on the hosts took another {size} in all, for any number of runs."
@@ -177,34 +214,36 @@ def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Ite
 
 
 def _conclusion(methods: Sequence[_Method], goal: Goal) -> str:
-    """Name the method with the fewest bytes, its saving, and whatever speaks against it."""
+    """Name the method with the fewest bytes, its saving and its drawbacks."""
     successful = [method for method in methods if math.isfinite(method.total)]
     if not successful:
         return "No method reaches the target; choose an easier one, or increase --rounds."
+    if all(goal.cost(method.run, "rounds") == 0 for method in successful):
+        return "The initial model already meets the target; choose a harder one."
 
-    cheapest, *others = sorted(successful, key=lambda method: method.total)
+    # Few bytes are no merit of a method that has not trained its model.
+    trained = [method for method in successful if not method.run.is_untrained]
+    cheapest, *others = sorted(trained or successful, key=lambda method: method.total)
     if others:
-        baseline = others[0].name if len(others) == 1 else f"the next best, {others[0].name}"
+        baseline = others[0].label if len(others) == 1 else f"the runner-up {others[0].label}"
         saving = f"{fewer_bytes(others[0].total / cheapest.total)} including the setup"
     else:
         baseline = "uncompressed float32"
         saving = _saving_over_float32(cheapest)
-    sentence = f"with {baseline}, {cheapest.name} needs {saving}"
 
     if drawbacks := list(_drawbacks(cheapest, others, goal)):
-        return f"Compared {sentence}, but {' and '.join(drawbacks)}."
+        objection = join_with_and(drawbacks)
+        return f"Compared with {baseline}, {cheapest.label} needs {saving}, but {objection}."
     if len(methods) == 1 or goal.best is None:
-        return f"Compared {sentence}."
-    if not others:
-        return f"Choose {cheapest.name}, since no other method succeeds: compared {sentence}."
+        return f"Compared with {baseline}, {cheapest.label} needs {saving}."
 
-    link, run = next(iter(cheapest.runs_by_link.items()))
-    time = readable_time(goal.cost(run, "seconds"))
-    baseline_s = goal.cost(others[0].runs_by_link[link], "seconds")
-    if math.isfinite(baseline_s):
-        saving += f", and {time} instead of {readable_time(baseline_s)}"
-        saving += f" on {link}" if len(cheapest.runs_by_link) > 1 else ""
-    return f"Choose {cheapest.name}: compared with {baseline}, it needs {saving}."
+    choice = cheapest.label if others else f"{cheapest.label}, since no other method succeeds"
+    link, seconds = next(iter(cheapest.seconds.items()))
+    if others and link != _LOOPBACK and math.isfinite(others[0].seconds[link]):
+        place = f" on {link}" if len(cheapest.seconds) > 1 else ""
+        baseline_time = readable_time(others[0].seconds[link])
+        saving += f", and {readable_time(seconds)} instead of {baseline_time}{place}"
+    return f"Choose {choice}: compared with {baseline}, it needs {saving}."
 
 
 def _saving_over_float32(method: _Method) -> str:
@@ -226,7 +265,7 @@ def _saving_over_float32(method: _Method) -> str:
 
 
 def _drawbacks(cheapest: _Method, others: Sequence[_Method], goal: Goal) -> Iterator[str]:
-    if cheapest.run.verdict in ("not-improved", "worse", "untrained", "skipped"):
+    if cheapest.run.is_untrained:
         yield f'its verdict is "{cheapest.run.verdict}"'
     if any(mark != TUNNELED for method in (cheapest, *others) for mark in method.marks):
         yield "the marked runs may mislead"
@@ -234,16 +273,16 @@ def _drawbacks(cheapest: _Method, others: Sequence[_Method], goal: Goal) -> Iter
         return
 
     links_by_winner: dict[str, list[str]] = {}
-    for link, run in cheapest.runs_by_link.items():
-        seconds = {other.name: goal.cost(other.runs_by_link[link], "seconds") for other in others}
-        fastest = min(seconds, key=lambda name: seconds[name])
-        if seconds[fastest] < (1 - _TIME_NOISE) * goal.cost(run, "seconds"):
-            links_by_winner.setdefault(fastest, []).append(link)
-    for name, links in links_by_winner.items():
-        yield f"{name} is faster on {', '.join(links)}"
+    for link, seconds in cheapest.seconds.items():
+        fastest = min(others, key=lambda other: other.seconds[link])
+        # Times on loopback mostly show the load of this machine.
+        if link != _LOOPBACK and fastest.seconds[link] < (1 - _TIME_NOISE) * seconds:
+            links_by_winner.setdefault(fastest.label, []).append(link)
+    for label, links in links_by_winner.items():
+        yield f"{label} is faster on {join_with_and(links)}"
 
     if goal.best is not None:
         sign = 1 if goal.best == "largest" else -1
         best = max(others, key=lambda other: sign * other.quality)
         if sign * (best.quality - cheapest.quality) > _QUALITY_NOISE * abs(cheapest.quality):
-            yield f"{best.name} ends with a better {goal.name}"
+            yield f"{best.label} ends with a better {goal.name}"

@@ -1,5 +1,6 @@
 """`comlad bandwidth`: run time-to-accuracy.toml, optionally with custom experiments and links."""
 
+import json
 import math
 import sys
 from collections.abc import Sequence
@@ -14,7 +15,7 @@ from comlad.experiment import Experiment, describe_overridden, read_experiment, 
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad_deploy.local import check_can_run
-from comlad_lab.bandwidth._comparison import Goal, print_comparison
+from comlad_lab.bandwidth._comparison import Goal, comparison_json, print_comparison
 from comlad_lab.bandwidth.links import network_table, require_distinct_links
 from comlad_lab.engines.run import with_local_data
 from comlad_lab.study import (
@@ -67,13 +68,18 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
         goal = Goal(goal.metric, goal.best)  # its own final value is no target worth showing
 
     def show(report: StudyReport) -> None:
-        print_comparison(results, goal)
+        if as_json:
+            answer = {"comparison": comparison_json(results, goal)}
+            print(json.dumps(report.to_json(curves=False) | answer, indent=2))
+            return
+        if results.finished:
+            print_comparison(results, goal)
         report.print_caveats()
         print(f"Full report: {out / study.name}.md")
 
     results = replace(results, study=replace(study, tables=tables))
     results.log_warnings(out)
-    report_results(results, out, as_json=as_json, command="comlad bandwidth", show=show)
+    report_results(results, out, as_json=False, command="comlad bandwidth", show=show)
 
 
 def bandwidth_study(
@@ -99,7 +105,7 @@ def bandwidth_study(
         loopback: Whether to compare only bytes, without emulated links.
         accuracy: The accuracy to reach, in (0, 1].
         target: The loss to reach. Without either goal, custom experiments are compared at the
-            worst of their final values.
+            best value that all of them keep at their end.
         rounds: The number of rounds per method (default: as in the experiments).
         seed: The seed of all methods (default: as in the experiments).
 
@@ -239,7 +245,7 @@ def _choose_goal(results: StudyResults, table: TableOptions) -> Goal:
         return replace(whole_runs, remark="There is no target, because no run has improved.")
     goal = Goal(metric, ranked[metric], target)
     if table.target == "common":
-        return replace(goal, remark="The weakest trained model ends there.")
+        return replace(goal, remark="All trained models end at least that well.")
     return goal
 
 

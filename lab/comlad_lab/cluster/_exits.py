@@ -11,7 +11,7 @@ from comlad_server.records import read_summary
 from comlad_server.storage.audit_files import read_findings
 
 _SIGNAL_STATUSES = ("130", "137", "143")  # after docker stop or docker kill
-# The last words of a device, and of `cluster wait`.
+# The final error of a device, and of `cluster wait`.
 _NO_SERVER = re.compile(r"no server at \S+ for [\d.]+ seconds")
 _FILTER_HINT = (
     'if its program is a filter, set attack.kind = "filter", or give ATTACKER_IMAGE the line '

@@ -33,6 +33,8 @@ _MAX_DIGITS = 5
 _DIGITS_WITHOUT_ERROR = 4  # used if no cell has an error, for example with a single seed
 # With `relative_to`, the baseline is averaged over the rounds after this fraction of its run.
 _BASELINE_START = 0.8
+# Every trained run keeps a common target during this final fraction of its evaluations.
+_KEPT_FRACTION = 0.1
 # Relative differences below this size are attributed to floating-point rounding.
 _ROUNDING_NOISE = 1e-9
 
@@ -301,20 +303,20 @@ class Cells:
         return min(ends, default=0.0)
 
     def _common_target(self) -> float:
-        """The worst final value of the runs that have improved; NaN if there are none.
+        """The best value that all trained runs keep at their end; NaN if there are no such runs.
 
-        A run that has lost its progress would give a target that says nothing about the others.
+        A final value alone could be a passing peak of a noisy curve.
         """
         metric = self.values[0]
         sign = 1 if self._is_higher_better(metric) else -1
-        finals = []
+        kept_values = []
         for run in self.results.finished:
             # Site metrics have no value before the first round.
             curve = [value for value in run.metrics.get(metric, ()) if not math.isnan(value)]
             has_improved = bool(curve) and sign * curve[-1] > sign * curve[0]
-            if has_improved and run.verdict not in ("not-improved", "worse"):
-                finals.append(curve[-1])
-        return min(finals, key=lambda final: sign * final, default=math.nan)
+            if has_improved and not run.is_untrained:
+                kept_values += curve[-max(int(_KEPT_FRACTION * len(curve)), 1) :]
+        return min(kept_values, key=lambda value: sign * value, default=math.nan)
 
     def _is_metric(self, value: str) -> bool:
         """Return True for a metric of the runs, or if no run has finished."""

@@ -223,7 +223,7 @@ def report_results(
         out: The directory for the report.
         as_json: Whether to print JSON instead of tables.
         command: The command line that the report quotes for reproducing it.
-        show: Prints something shorter than all tables, unless every run has failed.
+        show: Prints the report in place of all its tables, unless `as_json` is true.
 
     Raises:
         RoundError: Every run failed.
@@ -478,7 +478,7 @@ def _write_and_print(
     report.write(out)
     if as_json:
         print(json.dumps(report.to_json(curves=False), indent=2))
-    elif show is not None and report.results.finished:
+    elif show is not None:
         show(report)
     else:
         report.print(out)

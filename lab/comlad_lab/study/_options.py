@@ -27,7 +27,7 @@ class TableOptions:
         at: Runs are compared after the same progress in this unit (default: rounds, or bytes if
             there is a target).
         target: If set, cells show the progress that a run needs to reach this value of the metric
-            and keep it. "common" selects the worst final value of the runs that have improved.
+            and keep it. "common" selects the worst value in the last tenth of any trained run.
         relative_to: The label of a baseline. `target` is then added to the baseline's final value.
         last: If positive, the metric is averaged over this final fraction of the rounds.
         best: Which value is best (default: "largest" for accuracy, F1, AUC, R² and savings).

@@ -185,7 +185,7 @@ def caption(cells: Cells, *, has_bold: bool = True) -> str:
     text = " ".join([text, *cell_notes(cells)])
 
     if cells.options.target == "common":
-        text += " The target is the worst final value of the runs that have improved."
+        text += " The target is the worst value in the last tenth of any trained run."
     text += _byte_definitions(cells)
     if setup := _traffic_caption(cells) + _setup_caption(cells):
         text += setup + _upload_caption(cells.results)

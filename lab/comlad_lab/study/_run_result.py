@@ -196,6 +196,11 @@ class RunResult:
         return bool(self.rounds)
 
     @property
+    def is_untrained(self) -> bool:
+        """Whether the verdict says that training has not improved the model."""
+        return self.verdict in ("not-improved", "worse", "untrained", "skipped")
+
+    @property
     def is_reusable(self) -> bool:
         """Whether a study may take this result from its cache instead of repeating the run."""
         has_lacked_host = bool(self.hosts and self.absences)

@@ -1,5 +1,6 @@
 """The table and the conclusion of a measurement, for synthetic runs."""
 
+import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -146,6 +147,37 @@ def test_a_passing_peak_does_not_reach_a_given_target(compare: Compare) -> None:
 
     assert row(output, "small").endswith("– never 0.2000")
     assert "Choose dense, since no other method succeeds" in prose(output)
+
+
+def test_says_that_the_initial_model_meets_the_target(compare: Compare) -> None:
+    output = compare("--link=lte --target=5", dense=run_of(410), small=run_of(20))
+
+    assert row(output, "small").startswith("0 20 B 20 B 1.00 kB 1.00 kB")
+    assert "The initial model already meets the target" in output
+
+
+def test_json_has_the_answer_of_the_table(compare: Compare) -> None:
+    output = compare("--link=lte --json", dense=run_of(410), small=run_of(20))
+
+    comparison = json.loads(output)["comparison"]
+    assert comparison["target"] == 0.9
+    assert comparison["methods"]["small"] == {"total_bytes_per_device": 1160, "seconds": {"lte": 4}}
+    assert comparison["conclusion"].startswith("Choose small")
+
+
+def test_a_ruined_model_does_not_win_on_loopback(compare: Compare) -> None:
+    ruined = replace(run_of(20, [0.1, 0.4, 0.3, 0.2, 0.2]), verdict="worse")
+
+    assert "Choose dense" in compare("--loopback", dense=run_of(410), small=ruined)
+
+
+def test_prints_no_table_if_every_run_has_failed(
+    compare: Compare, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="1"):
+        compare("--loopback", small=RunResult(failure="it has diverged"))
+
+    assert capsys.readouterr().out.startswith("Failed runs:\n- small (seed 0): it has diverged")
 
 
 def test_says_what_to_do_if_no_method_reaches_the_target(compare: Compare) -> None:

@@ -97,7 +97,7 @@ def test_joins_the_docstrings_of_functions_into_one_caption(tmp_path: Path) -> N
 def test_explains_a_target_that_it_chose(target: str, is_explained: bool, tmp_path: Path) -> None:
     cells = cells_of(tmp_path, f"target = {target}", [1, 2, 3, 4])
 
-    assert ("worst final value" in caption(cells)) == is_explained
+    assert ("last tenth" in caption(cells)) == is_explained
 
 
 def test_the_largest_accuracy_and_the_smallest_loss_are_the_best(tmp_path: Path) -> None:
@@ -221,6 +221,14 @@ class TestCommonTarget:
         runs = {"mean": result(accuracy=[0.1, 0.9]), "median": result(accuracy=[0.1, 0.8, 0.7])}
 
         assert rules(tmp_path, 'target = "common"', **runs).target == 0.7
+
+    def test_is_below_a_peak_in_the_last_round(self, tmp_path: Path) -> None:
+        noisy = result(accuracy=[0.1] * 10 + [0.8] * 9 + [0.85])
+
+        cells = rules(tmp_path, 'target = "common"\nat = "rounds"', mean=noisy, median=noisy)
+
+        assert cells.target == 0.8  # the last tenth has two of the twenty values
+        assert means(cells) == [[10], [10]]
 
     def test_ignores_runs_that_never_improve(self, tmp_path: Path) -> None:
         runs = {"mean": result(loss=[9, 5, 3]), "median": result(loss=[9, 10, 12])}

@@ -180,8 +180,8 @@ def test_every_figure_marks_a_lost_attack(
 
     texts = texts_in(report.figure(name, for_paper=for_paper))
 
-    assert texts.count("(attack lost)") == 2  # the mark and its explanation
-    assert "§: the attack's updates did not all arrive" in texts
+    assert texts.lower().count("attack lost") == 2  # the mark and its explanation
+    assert "Attack lost: the attack's updates did not all arrive" in texts
 
 
 @pytest.mark.parametrize(("seeds", "text"), [((1,), "1 of 4 failed"), ((0, 1, 2, 3), "failed")])

@@ -137,7 +137,7 @@ def test_bandwidth_says_why_it_has_no_target(
     compare(monkeypatch, {"first": metrics, "second": metrics}, LINK, *options)
 
     output = " ".join(capsys.readouterr().out.split())
-    assert "cover all 2 rounds" in output
+    assert "cover the whole run" in output
     assert reason in output
 
 
