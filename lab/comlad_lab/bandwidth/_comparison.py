@@ -198,7 +198,7 @@ def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Ite
     else:
         files = "files, " if results.study.hosts else ""
         parts = f"joining, {files}dataset, first and final model"
-        yield f"The total includes the setup ({parts}), and the time only its first model."
+        yield f"The setup ({parts}) is in the total, but only the first model is timed."
     experiments = [results.study.resolve(variant.tables) for variant in results.study.variants()]
     if any(experiment and experiment.devices.per_round for experiment in experiments):
         yield "With per_round, the total counts only a device's share of the rounds."
