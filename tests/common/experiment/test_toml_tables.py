@@ -103,6 +103,8 @@ estimators = (
     | st.builds(ByzVrMarina, st.none() | shares)
     | st.builds(ByzDashaPage, st.none() | shares, st.none() | shares)
 )
+# An experiment that has been read has only absolute paths.
+absolute_paths = texts.map(lambda text: str(Path.cwd() / text))
 experiments = st.builds(
     Experiment,
     name=texts.filter(lambda word: word.strip() != ""),
@@ -124,7 +126,7 @@ experiments = st.builds(
         dimension=st.integers(1, 10**6),
         heterogeneity=positive,
         data_seed=st.none() | seeds,
-        arrays=st.none() | texts,
+        arrays=st.none() | absolute_paths,
     )
     | st.builds(
         SoftmaxRegression,
@@ -152,7 +154,7 @@ experiments = st.builds(
         st.lists(st.just(NearestNeighborMixing())).map(tuple),
     ),
     attack=st.builds(SignFlip, finite)
-    | st.builds(ExternalAttack, st.lists(texts, min_size=1).map(tuple)),
+    | st.builds(ExternalAttack, st.lists(absolute_paths, min_size=1).map(tuple)),
     step=st.builds(Sgd, positive, st.floats(0, 1e9), cosine=st.booleans() | st.integers(1, 10**6))
     | st.builds(Adam, positive, milestones=st.lists(st.integers(1, 10**6)).map(tuple)),
     downlink=st.builds(
