@@ -43,7 +43,8 @@ _Connect = Callable[[], AbstractContextManager[socket.socket]]
 class Cause(IntEnum):
     """The kind of failure, ordered by how much it reveals about the server."""
 
-    ROUTE = auto()  # DNS, a proxy or a load balancer does not lead to the server
+    NAME = auto()  # DNS does not know the name, which a container gets only when it starts
+    ROUTE = auto()  # a proxy or a load balancer does not lead to the server
     ABSENT = auto()  # nothing accepts connections at its address
     DATES = auto()  # a certificate is outside its validity period, perhaps due to a wrong clock
     KEYS = auto()  # one side rejects the other's certificate, or only one side uses TLS
@@ -131,7 +132,7 @@ def _try_addresses(
         reason = f"unknown host {host}"
         if isinstance(error, OSError) and error.errno == socket.EAI_AGAIN:
             reason += " (DNS is unreachable)"
-        return ConnectionFailure(Cause.ROUTE, reason)
+        return ConnectionFailure(Cause.NAME, reason)
     addresses = [socket.getnameinfo(endpoint, _NUMERIC)[0] for *_, endpoint in resolved]
 
     @contextmanager

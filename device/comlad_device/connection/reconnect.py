@@ -247,7 +247,8 @@ class Connector:
         is_unreachable = failure.cause < Cause.DATES
         if is_unreachable:
             waited_s = monotonic() - self._admission_changed_s
-            is_expected = not self._was_admitted and waited_s < self.server_start_s
+            may_be_starting = not self._was_admitted and waited_s < self.server_start_s
+            is_expected = may_be_starting and failure.cause in (Cause.NAME, Cause.ABSENT)
             self._log(f"no server at {self.server} yet", failure.reason, is_expected=is_expected)
         elif failure.cause is Cause.DATES or self._was_admitted:
             self._log(f"not admitted at {self.server} yet", f"UNAUTHENTICATED: {failure.reason}")

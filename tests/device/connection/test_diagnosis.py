@@ -179,7 +179,7 @@ def test_suspects_loopback_if_a_connection_is_refused(
 
 
 def test_calls_a_malformed_name_unknown() -> None:
-    assert explain_failure("a..b:1", None) == ConnectionFailure(Cause.ROUTE, "unknown host a..b")
+    assert explain_failure("a..b:1", None) == ConnectionFailure(Cause.NAME, "unknown host a..b")
 
 
 @pytest.mark.parametrize(("days", "lines"), [(15, 0), (13, 2)])

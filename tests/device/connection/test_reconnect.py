@@ -126,12 +126,20 @@ def test_logs_a_new_failure_at_once_and_the_same_each_minute(
 
 
 @pytest.mark.parametrize(
-    ("was_admitted", "waited_s", "level"),
-    [(False, 119, "INFO"), (False, 120, "WARNING"), (True, 0, "WARNING")],
+    ("cause", "was_admitted", "waited_s", "level"),
+    [
+        (Cause.ABSENT, False, 119, "INFO"),
+        (Cause.ABSENT, False, 120, "WARNING"),
+        (Cause.ABSENT, True, 0, "WARNING"),
+        (Cause.NAME, False, 0, "INFO"),
+        (Cause.ROUTE, False, 0, "WARNING"),  # waiting does not help against a proxy's refusal
+    ],
 )
 def test_an_absent_server_is_no_warning_only_while_it_may_be_starting(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
+    *,
+    cause: Cause,
     was_admitted: bool,
     waited_s: int,
     level: str,
@@ -143,7 +151,7 @@ def test_an_absent_server_is_no_warning_only_while_it_may_be_starting(
         connector.admitted()
     monkeypatch.setattr(reconnect, "monotonic", lambda: waited_s)
 
-    connector._record(ConnectionFailure(Cause.ABSENT, "connection refused"))
+    connector._record(ConnectionFailure(cause, "the reason"))
 
     assert [record.levelname for record in caplog.records] == [level]
 
