@@ -60,9 +60,10 @@ class Example:
         attack = tables.get("attack", {})
         code = "".join(file.read_text("utf-8") for file in path.parent.glob("*.py"))
         has_script = problem.get("kind") == "script"
+        is_study = "experiment" in tables or "from" in tables
         traits = {
-            "study": "experiment" in tables,
-            "experiment": "experiment" not in tables,
+            "study": is_study,
+            "experiment": not is_study,
             "script": has_script,
             "built-in problem": "problem" in tables and not has_script,
             "no command": has_script and "command" not in tables["devices"],
@@ -89,7 +90,7 @@ class Example:
         """The file's tables with few rounds and devices; starting processes takes the most time."""
         tables = tomllib.loads(self.path.read_text("utf-8"))
         if "study" in self.traits:
-            return tables | {"seeds": 1}
+            return tables | {"seeds": 1, "experiment": tables.get("experiment", {}) | {"rounds": 2}}
 
         devices = {key: value for key, value in tables["devices"].items() if key == "command"}
         if "custom attack" in self.traits:

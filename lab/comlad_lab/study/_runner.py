@@ -26,6 +26,7 @@ from comlad.experiment import (
     Experiment,
     ExternalAttack,
     describe_overridden,
+    is_experiment_key,
     read_experiment,
     write_experiment,
 )
@@ -467,7 +468,8 @@ def _describe_metrics(result: RunResult, study: Study) -> str:
 
 def _load_plugins(variant: Variant) -> None:
     """Raise ConfigError if a variant's Python files are missing, broken or have the same name."""
-    tables = {key: value for key, value in variant.tables.items() if key not in ("name", "script")}
+    keys = filter(is_experiment_key, variant.tables)
+    tables = {key: variant.tables[key] for key in keys if key not in ("name", "script")}
     if isinstance(tables.get("preset"), str):
         tables["preset"] = {"kind": tables["preset"]}
     with error_context(f"{variant}:"):
