@@ -134,7 +134,7 @@ def _registry_of(key: str) -> Registry[Any] | None:
 
 
 def _needs_instance(component: Any, key: str) -> ConfigError:
-    """The error for an object in place of a `kind`, or for one that is no dataclass instance."""
+    """The error for an object in place of a `kind`, or one that is not a dataclass instance."""
     definition = component if isinstance(component, type | FunctionType) else type(component)
     name = definition.__name__ if definition.__name__.isidentifier() else "Mine"
     instance = f"[{name}()]" if key.endswith("before") else f"{name}()"

@@ -218,10 +218,11 @@ def _conclusion(methods: Sequence[_Method], goal: Goal) -> str:
     successful = [method for method in methods if math.isfinite(method.total)]
     if not successful:
         return "No method reaches the target; choose an easier one, or increase --rounds."
-    if all(goal.cost(method.run, "rounds") == 0 for method in successful):
+    needs_no_round = all(goal.cost(method.run, "rounds") == 0 for method in successful)
+    if goal.target is not None and needs_no_round:
         return "The initial model already meets the target; choose a harder one."
 
-    # Few bytes are no merit of a method that has not trained its model.
+    # A method that has not trained its model must not win by sending few bytes.
     trained = [method for method in successful if not method.run.is_untrained]
     cheapest, *others = sorted(trained or successful, key=lambda method: method.total)
     if others:

@@ -65,7 +65,7 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
         tables = tuple(replace(table, value=goal.metric, best=goal.best) for table in tables)
 
     if len(study.axes["method"]) == 1 and study.tables[0].target == "common":
-        goal = Goal(goal.metric, goal.best)  # its own final value is no target worth showing
+        goal = Goal(goal.metric, goal.best)  # a single method is shown with its whole run
 
     def show(report: StudyReport) -> None:
         if as_json:

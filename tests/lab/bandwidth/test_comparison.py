@@ -156,6 +156,26 @@ def test_says_that_the_initial_model_meets_the_target(compare: Compare) -> None:
     assert "The initial model already meets the target" in output
 
 
+def test_times_on_loopback_decide_nothing(compare: Compare) -> None:
+    output = compare("--loopback", dense=run_of(410), small=run_of(20, round_s=5))
+
+    assert "Choose small" in output
+
+
+def test_a_run_without_rounds_has_no_target_to_meet(compare: Compare) -> None:
+    assert "target" not in compare("--loopback", only=run_of(20, [0.1]))
+
+
+def test_explains_the_total_if_rounds_sample_devices(
+    compare: Compare, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "per_round" not in compare("--loopback", only=run_of(20))
+
+    monkeypatch.setitem(SMALL, "devices", {"count": 4, "per_round": 2})
+
+    assert "With per_round" in prose(compare("--loopback", only=run_of(20)))
+
+
 def test_json_has_the_answer_of_the_table(compare: Compare) -> None:
     output = compare("--link=lte --json", dense=run_of(410), small=run_of(20))
 

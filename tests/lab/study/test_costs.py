@@ -90,6 +90,19 @@ def test_the_traffic_until_a_target_includes_the_setup(
     assert f"tcp layer, and {text}" in caption(cells)
 
 
+def test_the_setup_has_packet_headers_if_the_traffic_has_them() -> None:
+    per_round = figures(payload=10, message=15, tcp=20, link=60)
+    setup = figures(payload=400, message=400, tcp=1000, link=1100)
+    run = replace(
+        result(loss=[9, 1]),
+        round_bytes={"up": per_round, "down": per_round},
+        setup_bytes={"up": setup, "down": setup},
+    )
+
+    # The curve has the 800 B of messages. Ten devices add the other 1,200 B, with 10% of headers.
+    assert run.axis("traffic")[0] == pytest.approx(13_200)
+
+
 def test_the_traffic_table_has_the_setup_bytes(tmp_path: Path) -> None:
     table, _ = traffic_table(results_with(tmp_path, '"loss"'))
 
