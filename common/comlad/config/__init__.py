@@ -6,7 +6,7 @@ build the error messages, and _installation.py says how to install a missing pac
 _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
 _copies.py gives each user of a plug-in its own copy, and _reuse.py recycles unchanged copies.
-_saved.py reads the settings that a run has saved. _paths.py checks the paths that a peer sends.
+_saved.py reads the settings that a run has saved.
 _overrides.py applies changes such as those of --set. _removed.py lists removed keys and commands.
 _origins.py keeps each path relative to the file that contains it.
 """
@@ -68,7 +68,6 @@ from comlad.config._origins import (
     written_in,
 )
 from comlad.config._overrides import Override, add_change_options, parse_overrides, with_overrides
-from comlad.config._paths import peer_path
 from comlad.config._plugin_files import (
     DEVICE_ID,
     import_root,
@@ -152,7 +151,6 @@ __all__ = [
     "parse_overrides",
     "parse_ranges",
     "parts_of",
-    "peer_path",
     "plugins_in",
     "promise",
     "read_fields",

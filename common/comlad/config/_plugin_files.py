@@ -35,8 +35,8 @@ from comlad.config._installation import install_advice
 from comlad.config._live_functions import check_live_reference, is_live_reference, live_function
 from comlad.config._names import unknown_name_error
 from comlad.config._origins import origin_of, written_in
-from comlad.config._paths import peer_path
 from comlad.errors import ConfigError, brief, describe_exception
+from comlad.system.paths import peer_path
 
 
 class _LoadedFile(NamedTuple):

@@ -26,6 +26,7 @@ from comlad.config import is_plugin, is_reference, referenced_files, source_dige
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
 from comlad.rounds import AttackOptions, devices_with_copies
+from comlad.system.paths import is_path
 
 # A longer value is replaced by its start and its digest.
 _MAX_VALUE_LENGTH = 60
@@ -148,7 +149,7 @@ def _describe_command(attack: Filter) -> tuple[list[str], dict[str, str]]:
             continue
 
         path = os.path.join(attack.directory or "", word)
-        is_on_search_path = is_program and "/" not in word
+        is_on_search_path = is_program and not is_path(word)
         if is_on_search_path or not os.path.isfile(path):
             words.append(_without_directory(word))
             continue

@@ -28,6 +28,7 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS
+from comlad.system.paths import is_path
 
 Table = dict[str, Any]
 
@@ -115,7 +116,7 @@ def _device_paths(table: Table) -> Table:
 
 def _absolute_command(command: list[str]) -> list[str]:
     program, *arguments = command
-    if "/" in program:  # otherwise it is looked up on the PATH
+    if is_path(program):  # otherwise it is looked up on the PATH
         program = absolute_path(program)
     return [program, *map(_absolute_if_file, arguments)]
 

@@ -23,12 +23,12 @@ from comlad.config import (
     PositiveFloat,
     Validated,
     is_reference,
-    peer_path,
     require,
     unreadable_file_error,
 )
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, importing_extra, setting_error
+from comlad.system.paths import peer_path
 
 _TOKENIZER_FILES = (
     "added_tokens.json",

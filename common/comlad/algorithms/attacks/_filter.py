@@ -19,6 +19,7 @@ from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, Vie
 from comlad.config import Validated, require
 from comlad.errors import AttackError, ConfigError
 from comlad.system.filters import FilterError, FilterPrograms, find_program
+from comlad.system.paths import is_path
 from comlad.system.portability import require_posix
 
 # The round, the device, the number of values per vector, and whether the statistics follow.
@@ -147,11 +148,11 @@ def _describe_missing(name: str, directory: Path) -> str:
     """Explain why a program cannot be started, and how to fix it."""
     path = directory / name
     exists = isfile(path)
-    if "/" not in name and exists:
+    if not is_path(name) and exists:
         return f'{name} is not on the PATH; write "./{name}" for the file in {directory}'
     if " " in name and not exists:
         return f"the program {name!r} was not found; make each argument a separate item of the list"
-    if "/" not in name:
+    if not is_path(name):
         return f"{name} is not on the PATH; install it, or give its path"
     if exists:
         return f"{path} is not executable; compile it, or run chmod +x if it is a script"

@@ -1,13 +1,15 @@
-"""The check for every path that a peer chooses, such as a plugin file that a server announces.
+"""Tell paths from bare names, and check the paths that a peer chooses.
 
-The rules of both Windows and POSIX apply on every system. All devices of a run therefore accept the
-same paths, and tests on Linux cover Windows. The check never accesses the file system, because on
-Windows, merely looking up a network path sends the user's credentials to its host.
+A path on this machine follows the rules of this system. A path from a peer must satisfy the rules
+of both Windows and POSIX on every system. All devices of a run therefore accept the same paths, and
+tests on Linux cover Windows. Code that builds paths for a Linux host or a container uses
+`PurePosixPath` instead of this module.
 
-A peer's run IDs, datasets and invitations contain no paths: their files are named with hexadecimal
-digits.
+Nothing here accesses the file system, because on Windows, merely looking up a network path sends
+the user's credentials to its host.
 """
 
+import os
 import re
 from pathlib import PurePosixPath, PureWindowsPath
 
@@ -21,6 +23,11 @@ _RESERVED_NAME = re.compile(
     r"(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE
 )
 _MAX_QUOTED_LENGTH = 200
+
+
+def is_path(word: str) -> bool:
+    """Return True if a word has a directory part on this system, unlike a program on the PATH."""
+    return os.path.dirname(word) != ""
 
 
 def peer_path(text: str, *, subject: str, fix: str, key: str = "") -> PurePosixPath:

@@ -1,11 +1,12 @@
-"""The check for paths that a peer chooses."""
+"""Paths and bare names, and the check for paths that a peer chooses."""
 
+import os
 from pathlib import PurePosixPath
 
 import pytest
 from support.expected_errors import raises
 
-from comlad.config import peer_path
+from comlad.system.paths import is_path, peer_path
 
 REFUSED = {
     "outside its directory": [
@@ -27,6 +28,26 @@ REFUSED = {
     "trailing dot or space": ["a.", "a ", ".. /a", ".../a"],
     "reserves": ["NUL", "con.py", "aux .tar.gz", "a/Com1/b", "LPT²", "CONIN$"],
 }
+
+
+@pytest.mark.parametrize(
+    ("word", "on_posix", "on_windows"),
+    [
+        ("python", False, False),
+        ("train.py", False, False),
+        ("./train", True, True),
+        ("bin/train", True, True),
+        ("/train", True, True),
+        # POSIX allows a backslash and a colon in a file name.
+        (".\\train", False, True),
+        ("C:\\bin\\train", False, True),
+        ("C:train", False, True),
+    ],
+)
+def test_a_path_has_a_directory_by_the_rules_of_this_system(
+    word: str, on_posix: bool, on_windows: bool
+) -> None:
+    assert is_path(word) == (on_windows if os.name == "nt" else on_posix)
 
 
 @pytest.mark.parametrize(
