@@ -8,12 +8,18 @@ import signal
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 
+from comlad.system.programs import (
+    OWN_GROUP,
+    kill_group,
+    process_environment,
+    resolve_command,
+    send_signal,
+)
+from comlad.system.watchdog import end_marked_processes
 from comlad_deploy.fork_server import RUN_MODULE, ForkedProcess, ForkRequest, ForkServer
 from comlad_deploy.namespaces import command_in
 from comlad_device import ATTACK_FAILED
-from comlad_server.side_process import process_environment
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +42,7 @@ async def start(
     fork_server: ForkServer | None = None,
     name: str = "comlad",
 ) -> Process:
-    """Start a process in a new session, with a pipe as its stderr.
+    """Start a process in its own group, with a pipe as its stderr.
 
     Args:
         command: The program and its arguments.
@@ -69,13 +75,13 @@ async def start(
     if namespace is not None:
         command = command_in(namespace, command)
     return await asyncio.create_subprocess_exec(
-        *command,
+        *resolve_command(command, cwd, environment),
         stdin=DEVNULL,
         stdout=stdout,
         stderr=PIPE,
         cwd=cwd,
         env=environment,
-        start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
+        **OWN_GROUP,  # Ctrl-C reaches only this process, which stops the others
     )
 
 
@@ -120,32 +126,37 @@ async def wait_for_failure(
     return f"{name} failed: {reason}"
 
 
-async def stop(processes: list[Process], first_signal: signal.Signals = signal.SIGTERM) -> None:
-    """Send a signal to each process's group, and kill the group after `GRACE_S` if necessary."""
+async def stop(processes: list[Process], *, at_once: bool = False) -> None:
+    """Send SIGTERM to each process's group, and kill the group after `GRACE_S`, or `at_once`."""
     running = [process for process in processes if process.returncode is None]
     if not running:
         return
 
     exits = {asyncio.create_task(process.wait()): process for process in running}
-    for process in running:
-        _signal_group(process, first_signal)
+    if not at_once:
+        for process in running:
+            send_signal(process.pid, signal.SIGTERM, to_group=True)
+        await asyncio.wait(exits, timeout=GRACE_S)
 
-    _, pending = await asyncio.wait(exits, timeout=GRACE_S)
-    for task in pending:
-        _signal_group(exits[task], signal.SIGKILL)
+    for task, process in exits.items():
+        if not task.done():
+            kill_group(process.pid)
     await asyncio.wait(exits)
 
 
-async def kill_orphans(process: Process) -> None:
+async def kill_orphans(process: Process, marker: str | None = None) -> None:
     """Wait until a process has exited, wait `GRACE_S` longer, and kill its remaining children.
 
-    Such children would keep the stderr of the process open.
+    Such children would keep the stderr of the process open. On Windows, they can be found only by
+    a `marker`, an environment variable that no other process was started with.
     """
     # Poll, because `process.wait()` would also wait until the children have closed the pipe.
     while process.returncode is None:
         await asyncio.sleep(1)
     await asyncio.sleep(GRACE_S)
-    _signal_group(process, signal.SIGKILL)
+    kill_group(process.pid)
+    if marker is not None:
+        end_marked_processes(marker, grace_s=0)
 
 
 async def _forward_stderr(
@@ -197,8 +208,3 @@ def _signal_name(number: int) -> str:
         return signal.Signals(number).name
     except ValueError:  # real-time signals have no name
         return f"signal {number}"
-
-
-def _signal_group(process: Process, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError):  # each process leads a process group
-        os.killpg(process.pid, number)

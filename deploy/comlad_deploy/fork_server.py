@@ -23,9 +23,9 @@ from dataclasses import asdict
 
 from comlad.experiment import Experiment
 from comlad.problems import NeuralNetwork
+from comlad.system.programs import OWN_GROUP, kill_group, process_environment
 from comlad.system.watchdog import closed_in_forks
 from comlad_deploy._fork_server_main import ForkRequest, parse_exit_status, parse_pid
-from comlad_server.side_process import process_environment
 
 __all__ = ["RUN_MODULE", "ForkRequest", "ForkServer", "ForkedProcess", "libraries_of"]
 
@@ -80,7 +80,7 @@ class ForkServer:
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
                     env=process_environment() | self._watchdog_variables,
-                    start_new_session=True,
+                    **OWN_GROUP,
                 )
 
     async def start(self, request: ForkRequest, *, stdout: int) -> "ForkedProcess | None":
@@ -94,6 +94,10 @@ class ForkServer:
             The process, or None if it cannot be forked. The caller should then start a new
             interpreter, which reports the reason if it fails as well.
         """
+        self.warm_up(self._libraries)
+        if self._link is None:
+            return None
+
         with suppress(OSError), ExitStack() as own_ends:
             with ExitStack() as child_ends:
                 status, status_end = await _pipe(own_ends, child_ends)
@@ -162,10 +166,6 @@ class ForkedProcess:
         """Wait for the exit status, which is negative if a signal ended the process."""
         return await asyncio.shield(self._exit)
 
-    def terminate(self) -> None:
-        if self.returncode is None:
-            os.kill(self.pid, signal.SIGTERM)
-
     def close(self) -> None:
         """Close the pipes of a process that has exited, even if its children keep them open."""
         self._pipes.close()
@@ -175,8 +175,7 @@ class ForkedProcess:
         if line:
             self.returncode = parse_exit_status(line)
         else:  # the fork server was killed, so nobody else would end this process
-            with suppress(ProcessLookupError):
-                os.killpg(self.pid, signal.SIGKILL)
+            kill_group(self.pid)
             self.returncode = -signal.SIGKILL
         return self.returncode
 

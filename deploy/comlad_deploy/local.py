@@ -11,7 +11,7 @@ from pathlib import Path
 from comlad.config import RESOLVED_FILE, require
 from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, code_directories
-from comlad.system.filters import program_search_path
+from comlad.system.programs import process_environment, program_search_path
 from comlad_deploy.fork_server import RUN_MODULE
 from comlad_deploy.launch import (
     PROGRAM_MODULES,
@@ -22,7 +22,6 @@ from comlad_deploy.launch import (
 )
 from comlad_device import SHARES_GROUP
 from comlad_server.setup import PreparedRun, check_device_data
-from comlad_server.side_process import process_environment
 
 logger = logging.getLogger(__name__)
 

@@ -55,7 +55,10 @@ done
 def check_requirements() -> None:
     """Raise a ConfigError that names the fix if this machine cannot emulate links."""
     if sys.platform != "linux":
-        fix = "use a Linux machine or virtual machine, or remove [network]"
+        fix = (
+            "model the links instead with --engine inprocess, or compare only bytes with "
+            "comlad bandwidth --loopback"
+        )
         raise _unavailable(f"it requires Linux, but this is {sys.platform}; {fix}")
     for program, package in _PACKAGE_BY_PROGRAM.items():
         if not _find_program(program):

@@ -118,7 +118,7 @@ class StandaloneScript(ScriptProcess):
             stdout=output,
             stderr=output,
             cwd=directory,
-            start_new_session=True,  # so that `stop` also ends the script's children
+            in_own_group=True,  # so that `stop` also ends the script's children
         )
 
     def inspect(self, initial: Path | None) -> Mapping[str, Any]:

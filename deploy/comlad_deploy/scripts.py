@@ -203,8 +203,8 @@ class _Script(ScriptProcess):
             stdin=subprocess.DEVNULL,
             stdout=STDERR,
             cwd=devices.directory,
-            # In a new session, Ctrl-C reaches only the engine, which saves its results first.
-            start_new_session=True,
+            # Ctrl-C then reaches only the engine, which saves its results first.
+            in_own_group=True,
         )
 
     def _still_waiting(self) -> None:

@@ -1,10 +1,10 @@
 """The server process of a run whose devices are started by comlad, on this machine or over SSH."""
 
 import asyncio
+import shutil
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from subprocess import PIPE
 from tempfile import TemporaryDirectory
@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from comlad.config import INITIAL_FILE, RESOLVED_FILE
 from comlad.errors import ComladError
 from comlad.experiment import Experiment
+from comlad.system.programs import send_signal
 from comlad_deploy import _subprocesses
 from comlad_deploy.fork_server import ForkedProcess, ForkServer
 from comlad_deploy.local import server_command
@@ -76,7 +77,7 @@ class ServerProcess:
         with TemporaryDirectory(prefix="comlad-") as scratch:
             write_experiment_file(Path(scratch), self._experiment)
             if self._experiment.script_model is not None:  # the server copies it to its results
-                Path(scratch, INITIAL_FILE).symlink_to(self._experiment.script_model)
+                _link_or_copy(self._experiment.script_model, Path(scratch, INITIAL_FILE))
             file = Path(scratch, RESOLVED_FILE)
             self._process = process = await _subprocesses.start(
                 server_command(file, self.directory, options),
@@ -140,8 +141,8 @@ class ServerProcess:
     def terminate(self) -> None:
         """Ask the server to stop, without waiting for it."""
         assert self._process is not None
-        with suppress(ProcessLookupError):
-            self._process.terminate()
+        if self._process.returncode is None:
+            send_signal(self._process.pid, signal.SIGTERM)
 
     async def stop(self) -> None:
         """Stop the server, which then writes its results. If cancelled, kill it."""
@@ -150,7 +151,7 @@ class ServerProcess:
         try:
             await _subprocesses.stop([self._process])
         except asyncio.CancelledError:
-            await _subprocesses.stop([self._process], first_signal=signal.SIGKILL)
+            await _subprocesses.stop([self._process], at_once=True)
             raise
         finally:
             if isinstance(self._process, ForkedProcess):
@@ -162,3 +163,11 @@ class ServerProcess:
             assert self._process is not None
             status = max(self._process.returncode or 1, 1)  # a signal gives a negative return code
             raise ProcessError(reason, status)
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    """A symbolic link would need privileges on Windows, and not every file system has hard ones."""
+    try:
+        target.hardlink_to(source)
+    except OSError:
+        shutil.copyfile(source, target)

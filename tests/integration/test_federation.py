@@ -22,8 +22,8 @@ from support.cluster import free_address, run_comlad, summary_in, wait_until
 import comlad
 from comlad.config import read_toml
 from comlad.system.files import write_file
+from comlad.system.programs import process_environment
 from comlad_deploy.local import module_command
-from comlad_server.side_process import process_environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -17,6 +17,7 @@ from support.notices import codes
 
 import comlad
 from comlad.system.invitations import read_invitation
+from comlad.system.programs import process_environment
 from comlad.system.tls import MACHINE_SECRET_FILE
 from comlad_deploy.keys import manage_keys
 from comlad_deploy.keys._authority import revoke_keys
@@ -24,7 +25,6 @@ from comlad_deploy.keys._invitations import invite
 from comlad_deploy.local import module_command
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_device.storage.invitations import unpack_invitation
-from comlad_server.side_process import process_environment
 
 pytestmark = pytest.mark.integration
 

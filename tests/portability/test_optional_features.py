@@ -22,7 +22,7 @@ from comlad import run, save_initial, study
 from comlad.arrays import lazy, memory
 from comlad.errors import ConfigError
 from comlad.problems.model_files import write_network
-from comlad.system import tcp, watchdog
+from comlad.system import programs, tcp, watchdog
 from comlad.system.files import replacing, write_key_file
 from comlad.system.threads import usable_cores
 from comlad_deploy.namespaces import check_requirements
@@ -169,7 +169,7 @@ def test_finds_no_processes_without_proc(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr("psutil.pids", refusing(errno.ENOENT))
     monkeypatch.setattr("psutil.Process.children", refusing(errno.ENOENT))
 
-    watchdog.kill_descendants(os.getpid())
+    programs.kill_family(os.getpid())
     assert watchdog.marked_processes("MARKER") == set()
 
 

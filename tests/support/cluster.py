@@ -15,8 +15,8 @@ import psutil
 import tomli_w
 
 from comlad.system.locks import lock
+from comlad.system.programs import process_environment
 from comlad_deploy.local import module_command, server_command
-from comlad_server.side_process import process_environment
 from support.forks import Fork, can_fork
 
 Process = subprocess.Popen[str] | Fork

@@ -24,8 +24,8 @@ from typing import Any
 import psutil
 import pytest
 
+from comlad.system.programs import process_environment
 from comlad_deploy.namespaces import command_in, create_namespace, run_ip
-from comlad_server.side_process import process_environment
 from support.cluster import Process, comlad, running, wait_until
 from support.ssh_wheels import wheel_directory
 from support.system_hosts import installed

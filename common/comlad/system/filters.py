@@ -6,10 +6,8 @@ that also prints text, or that has lost track of the messages.
 
 import os
 import select
-import shutil
 import signal
 import subprocess
-import sys
 from collections import deque
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -17,6 +15,7 @@ from pathlib import Path
 from threading import Lock
 from weakref import finalize
 
+from comlad.system.programs import OWN_GROUP, kill_group, program_search_path
 from comlad.system.watchdog import end_marked_processes, watchdog
 
 # A program has this long to exit after its input has been closed.
@@ -26,21 +25,6 @@ _SHOWN_BYTES = 32
 
 class FilterError(Exception):
     """A program has failed. The message continues a sentence whose subject is the program."""
-
-
-def find_program(name: str, directory: Path) -> str | None:
-    """The path of an executable file, or None if there is none.
-
-    A name that contains a slash is relative to `directory`. Other names are looked up on the PATH.
-    """
-    if "/" in name:
-        return shutil.which(directory.absolute() / name)
-    return shutil.which(name, path=program_search_path())
-
-
-def program_search_path() -> str:
-    """A PATH on which "python" is this interpreter, even if its environment is not activated."""
-    return os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
 
 
 class FilterPrograms:
@@ -108,7 +92,7 @@ class FilterPrograms:
                 cwd=self._directory,
                 env={**os.environ, **self._watchdog_variables, "PATH": program_search_path()},
                 # Ctrl-C must not reach the program, because a run first completes its round.
-                start_new_session=True,
+                **OWN_GROUP,
             )
         except OSError as error:
             raise FilterError(f"cannot be started: {error.strerror}") from error
@@ -213,9 +197,7 @@ class _Program:
         """Kill the program and its children. Further calls do nothing."""
         if self._output.closed:
             return
-        # macOS raises PermissionError if only zombies are left.
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._process.pid, signal.SIGKILL)
+        kill_group(self._process.pid)
         self._process.wait()
         self._input.close()
         self._output.close()

@@ -17,6 +17,7 @@ from pathlib import Path
 from weakref import WeakSet
 
 from comlad.errors import Notice, log_notice
+from comlad.system.programs import at_fork
 
 logger = logging.getLogger(__name__)
 
@@ -151,6 +152,5 @@ def _locks_closed_in_forks() -> WeakSet[ExitStack]:
         for held in list(locks):
             held.close()
 
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=close_all)
+    at_fork(after_in_child=close_all)
     return locks

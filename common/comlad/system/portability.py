@@ -22,11 +22,11 @@ _UNSUPPORTED = {
 
 
 def require_posix(feature: str, fix: str) -> None:
-    """Raise ConfigError unless the system can signal child processes and pass sockets to them.
+    """Raise ConfigError unless the system is a POSIX system, unlike Windows.
 
-    The message names the `feature` that needs these abilities, and ends with the advice `fix`.
+    The message names the `feature` that needs one, and ends with the advice `fix`.
     """
-    if not hasattr(os, "killpg"):
+    if os.name != "posix":
         message = f"{feature} requires Linux, macOS or WSL; {fix}"
         raise ConfigError(message, code="unavailable")
 
@@ -60,6 +60,12 @@ def sync_directory(directory: Path) -> None:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
+
+
+def has_graphical_browser() -> bool:
+    """Return False on a Linux machine that has neither a display nor a chosen browser."""
+    names = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
+    return sys.platform in ("darwin", "win32") or any(os.environ.get(name) for name in names)
 
 
 def escape_unencodable_output() -> None:

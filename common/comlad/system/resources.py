@@ -1,5 +1,6 @@
 """Compare the memory and the disk space that a process needs with what is available to it."""
 
+import math
 import os
 import shutil
 from collections.abc import Iterator
@@ -160,3 +161,21 @@ def _headroom(directory: Path, files: _CgroupFiles) -> int:
 
 def _size(count: int) -> str:
     return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
+
+
+def raise_open_file_limit(needed: int) -> float:
+    """Allow `needed` open files, as far as the hard limit permits, and return the new limit."""
+    try:
+        import resource
+    except ImportError:  # Windows has no such limit
+        return math.inf
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return math.inf
+    if soft < needed:
+        raised = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+        with suppress(OSError, ValueError):  # a sandbox may forbid it, which raises ValueError
+            resource.setrlimit(resource.RLIMIT_NOFILE, (raised, hard))
+            return raised
+    return soft

@@ -12,7 +12,14 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from threading import Event, Lock, Thread, Timer, current_thread, local, main_thread
 
-_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
+from comlad.system.programs import accept_sigterm, at_fork, signal_self
+
+# On Windows, Ctrl-C cannot interrupt a wait for a lock, a queue or a process. The main thread must
+# therefore split such a wait into steps of this length, between which the handlers run.
+SIGNAL_POLL_S = 0.2
+
+_NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")  # the last is Ctrl-Break on Windows
+_SIGNALS = [number for number in signal.Signals if number.name in _NAMES]
 # After SIGTERM or SIGHUP, a program has this long to stop before it is interrupted. The whole
 # shutdown must take less than the 10 s after which Docker kills a container.
 _STOP_DEADLINE_S = 8.0
@@ -37,6 +44,7 @@ def handle_signals(handler: Callable[[int], object] = lambda _: None) -> Iterato
         yield
         return
 
+    accept_sigterm()
     previous_handlers = {}
     for number in _SIGNALS:
         is_under_nohup = number.name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN
@@ -69,8 +77,7 @@ def exit_in_time(
     if current_thread() is not main_thread():  # only the main thread can handle signals
         yield
         return
-    if hasattr(os, "register_at_fork"):
-        _reset_signals_after_fork()
+    _reset_signals_after_fork()
 
     reader, sender = socket.socketpair()  # Windows does not accept a pipe as the wakeup descriptor
     reader.setblocking(True)
@@ -129,7 +136,7 @@ class _Deadline:
     def _interrupt(self) -> None:
         """Simulate a second Ctrl-C, whose handler can still end child processes or save results."""
         with POSTPONE_EXIT:
-            os.kill(os.getpid(), signal.SIGINT)
+            signal_self(signal.SIGINT)
         self._exit()
 
     def _exit(self) -> None:
@@ -169,4 +176,4 @@ def _reset_signals_after_fork() -> None:
                 signal.signal(number, signal.SIG_DFL)
         unblock()
 
-    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+    at_fork(before=block, after_in_parent=unblock, after_in_child=reset)

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import lru_cache
@@ -58,6 +58,12 @@ def restoring_torch_threads() -> Iterator[None]:
             count = _original_torch_threads[0]
         if count is not None:
             sys.modules["torch"].set_num_threads(count)
+
+
+def pin_to_cores(cores: Sequence[int]) -> None:
+    """Run this process only on the cores with these IDs, if the system allows that."""
+    with suppress(AttributeError, OSError):  # only Linux has it, and a sandbox may forbid it
+        os.sched_setaffinity(0, cores)
 
 
 def available_cores() -> int:

@@ -1,4 +1,4 @@
-"""End the descendants of a process that dies without cleaning up, as on SIGKILL (POSIX only).
+"""End the descendants of a process that dies without cleaning up, as on SIGKILL.
 
 The owner, which is the process that uses `watchdog`, marks its children with an environment
 variable. Their own children inherit the variable, even in a new session. A watchdog process reads
@@ -10,9 +10,9 @@ as a different user. Linux's parent-death signal is not used, because it would r
 children.
 """
 
-import os
 import secrets
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -20,6 +20,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Protocol
+
+from comlad.system.programs import OWN_GROUP, at_fork, kill_group, send_signal
 
 if TYPE_CHECKING:  # only the watchdog process needs it
     import psutil
@@ -48,17 +50,13 @@ def watchdog(scratch: str | None = None) -> Iterator[dict[str, str]]:
         scratch: A temporary directory, which the watchdog deletes after ending the children.
 
     Yields:
-        The environment variables that mark a child. They are empty on systems other than POSIX.
+        The environment variables that mark a child.
     """
-    if not hasattr(os, "killpg"):
-        yield {}
-        return
-
-    marker = f"COMLAD_WATCHDOG_{secrets.token_hex(8)}"
+    marker = new_marker()
     command = [sys.executable, "-P", "-m", __name__, marker]
     if scratch is not None:
         command.append(scratch)
-    if shell := shutil.which("sh"):
+    if shell := _posix_shell():
         # "sh" becomes the script's $0, and the Python command becomes its "$@".
         command = [shell, "-c", _WAIT_SCRIPT, "sh", *command]
 
@@ -68,15 +66,25 @@ def watchdog(scratch: str | None = None) -> Iterator[dict[str, str]]:
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
-        start_new_session=True,  # it must survive a signal to the owner's process group
+        **OWN_GROUP,  # it must survive a signal to the owner's process group
     ) as process:
         assert process.stdin is not None
         pipes.add(process.stdin)
         try:
             yield {marker: "1"}
         finally:
-            process.kill()
+            kill_group(process.pid)
             pipes.discard(process.stdin)
+
+
+def new_marker() -> str:
+    """A unique name for an environment variable. It is in upper case, as Windows reports it."""
+    return f"COMLAD_WATCHDOG_{secrets.token_hex(8).upper()}"
+
+
+def _posix_shell() -> str | None:
+    """The path of `sh`, if any. A port to Windows would rewrite paths and hide its children."""
+    return None if sys.platform == "win32" else shutil.which("sh")
 
 
 @cache
@@ -91,7 +99,7 @@ def closed_in_forks() -> set[_Closable]:
         while pipes:
             pipes.pop().close()
 
-    os.register_at_fork(after_in_child=close_all)
+    at_fork(after_in_child=close_all)
     return pipes
 
 
@@ -104,9 +112,8 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
 
     processes = _find_running(marker, known=set())
     # A server starts before its devices. It must stop first, or it may close rounds without them.
-    for process in sorted(processes, key=lambda process: process.pid):
-        with suppress(psutil.Error):
-            process.terminate()
+    for process in sorted(processes, key=lambda each: (each.info["create_time"] or 0, each.pid)):
+        send_signal(process.pid, signal.SIGTERM)
 
     kill_at = time.monotonic() + grace_s
     unkillable: set[psutil.Process] = set()
@@ -145,16 +152,6 @@ def end_children() -> None:
             process.kill()
 
 
-def kill_descendants(pid: int) -> None:
-    """Kill all descendants of a process, including those that run in their own session."""
-    import psutil
-
-    with suppress(psutil.Error, OSError):  # OSError: /proc is unavailable
-        for process in psutil.Process(pid).children(recursive=True):
-            with suppress(psutil.Error):
-                process.kill()
-
-
 def marked_processes(marker: str) -> "set[psutil.Process]":
     """The running processes that have the environment variable `marker`, and their descendants."""
     return _find_running(marker, known=set())
@@ -165,7 +162,7 @@ def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Proc
     import psutil
 
     try:
-        processes = list(psutil.process_iter(["environ", "ppid", "status"]))
+        processes = list(psutil.process_iter(["create_time", "environ", "ppid", "status"]))
     except OSError:  # /proc is unavailable
         return set()
 

@@ -1,9 +1,7 @@
 """One SSH connection to a host. Nothing that the host sends is trusted."""
 
 import asyncio
-import os
 import re
-import signal
 import sys
 import zlib
 from collections.abc import AsyncIterator, Collection
@@ -15,6 +13,7 @@ import msgspec
 
 from comlad.errors import ComladError
 from comlad.system.printable import printable
+from comlad.system.programs import kill_group
 from comlad_deploy.agent import bootstrap
 from comlad_deploy.agent.messages import Message, Report
 from comlad_deploy.hosts._destination import Destination
@@ -150,8 +149,7 @@ class Connection:
         finally:
             self._log_reader.cancel()
             if self._ssh.returncode is None:
-                with suppress(ProcessLookupError):
-                    os.killpg(self._ssh.pid, signal.SIGKILL)  # with its jump hosts
+                kill_group(self._ssh.pid)  # with its jump hosts
         await asyncio.wait([self._log_reader])
         with suppress(TimeoutError):  # the pipes close only once they have been read
             await asyncio.wait_for(self._ssh.communicate(), _DRAIN_S)

@@ -16,6 +16,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
 from comlad.errors import ConfigError
+from comlad.system.programs import OWN_GROUP
 from comlad_deploy.hosts._destination import Destination
 
 # These options override the user's configuration.
@@ -109,7 +110,7 @@ class OpenSsh:
             stderr=PIPE,
             env=self._environment(configuration),
             limit=limit,
-            start_new_session=True,  # without a terminal, even a jump host cannot prompt
+            **OWN_GROUP,  # without a terminal, even a jump host cannot prompt
         )
 
     async def forward_port(self, destination: Destination, port: int) -> int | None:

@@ -6,9 +6,7 @@ depend on their versions. Only a dependency of comlad in an unsupported version 
 """
 
 import asyncio
-import os
 import re
-import signal
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -24,6 +22,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
 from comlad.system.printable import printable
+from comlad.system.programs import OWN_GROUP, kill_group
 from comlad_deploy.agent.messages import Platform
 from comlad_deploy.hosts._connection import HostError
 
@@ -240,14 +239,13 @@ async def _run_uv_pip(arguments: list[str], target: Target, scratch: Path) -> No
         stdout=DEVNULL,
         stderr=PIPE,
         cwd=scratch,
-        start_new_session=True,
+        **OWN_GROUP,
     )
     try:
         _, errors = await uv.communicate()
     finally:
         if uv.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(uv.pid, signal.SIGKILL)  # `wait` would also wait for its children
+            kill_group(uv.pid)  # `wait` would also wait for its children
             await uv.wait()
 
     if uv.returncode != 0:

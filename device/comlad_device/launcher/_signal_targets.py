@@ -1,4 +1,4 @@
-"""Choose the processes of a script's command that must be sent a signal (POSIX only).
+"""Choose the processes of a script's command that must be sent a signal.
 
 The command may be a wrapper, such as a shell script or torchrun, around the process that trains. A
 shell passes on no signal, and torchrun passes on SIGTERM but dies of SIGUSR1. A signal therefore
@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
+
+from comlad.system.programs import send_signal
 
 _SHELLS = {"ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "sh", "tcsh", "zsh"}
 
@@ -51,7 +53,7 @@ def _descend(
 
 
 def _has_handler(process: psutil.Process, number: int) -> bool:
-    with suppress(psutil.Error):
+    with suppress(psutil.Error, OSError):
         if Path(process.exe()).name in _SHELLS:
             return False
 
@@ -74,8 +76,8 @@ def _in_signal_mask(process: psutil.Process, mask: str, number: int) -> bool | N
 
 def send(process: psutil.Process, number: signal.Signals) -> None:
     """Send a signal, unless the process has exited in the meantime."""
-    with suppress(psutil.Error):
-        process.send_signal(number)
+    if is_running(process):  # otherwise a new process may have its PID
+        send_signal(process.pid, number)
 
 
 def is_running(process: psutil.Process) -> bool:

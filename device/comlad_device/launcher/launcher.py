@@ -1,6 +1,6 @@
 """Start a device's training script, and replace it with a fresh one when necessary."""
 
-import shutil
+import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -11,6 +11,7 @@ from typing import Any
 from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad.rounds.stages import Failure
+from comlad.system.programs import find_program
 from comlad_device.launcher.process import ScriptError, ScriptProcess
 
 
@@ -25,7 +26,7 @@ class ScriptLauncher:
     Args:
         command: As in `ScriptProcess`.
         variables: As in `ScriptProcess`.
-        in_new_session: Keep the scripts out of reach of signals to this process's group.
+        in_own_group: As in `ScriptProcess`.
         shares_errors: Whether the text of a script's failure may leave the site.
         tell_server: Called, from any thread, with the failure that has ended a script.
 
@@ -42,13 +43,13 @@ class ScriptLauncher:
         command: Sequence[str] = (),
         variables: Mapping[str, str] = {},
         *,
-        in_new_session: bool = False,
+        in_own_group: bool = False,
         shares_errors: bool = False,
         tell_server: Callable[[Failure], None] = lambda _: None,
     ) -> None:
         self._command = command
         self._variables = variables
-        self._options = {"start_new_session": True} if in_new_session else {}
+        self._in_own_group = in_own_group
         self._shares_errors = shares_errors
         self._tell_server = tell_server
         self._starting = Lock()  # `close` is called from a different thread
@@ -60,7 +61,7 @@ class ScriptLauncher:
 
     def check_command(self) -> None:
         """Raise ConfigError now if a later `start` would not find the program."""
-        if self._command and shutil.which(self._command[0]) is None:
+        if self._command and not find_program(self._command[0], search_path=os.getenv("PATH")):
             message = f"cannot start the script: {self._command[0]!r} is not an executable program"
             raise ConfigError(message, key="COMMAND", code="unavailable")
 
@@ -80,7 +81,10 @@ class ScriptLauncher:
                 raise ScriptError("the device is stopping")
             variables = {**self._variables, **identity}
             script = ScriptProcess(
-                self._command, variables, shares_errors=self._shares_errors, **self._options
+                self._command,
+                variables,
+                shares_errors=self._shares_errors,
+                in_own_group=self._in_own_group,
             )
             self.current = script
         self._watched = script

@@ -31,7 +31,7 @@ from comlad.rounds.stages import (
     TrainedModel,
 )
 from comlad.system.files import device_directory
-from comlad.system.watchdog import kill_descendants
+from comlad.system.programs import OWN_GROUP, kill_family, kill_group, resolve_command, send_signal
 from comlad_device.script import (
     INVITATION,
     FailureReports,
@@ -83,6 +83,7 @@ class ScriptProcess:
             process, and reads the invitation from this process's standard output.
         variables: Additional environment variables for the script.
         shares_errors: Whether the text of a script's failure may leave the site.
+        in_own_group: Keep the script out of reach of signals to this process's group.
         options: Passed to `Popen`.
 
     Raises:
@@ -95,6 +96,7 @@ class ScriptProcess:
         variables: Mapping[str, str] = {},
         *,
         shares_errors: bool = False,
+        in_own_group: bool = False,
         **options: Any,
     ) -> None:
         # Completes with the reason if the script leaves before it has the final model.
@@ -126,14 +128,15 @@ class ScriptProcess:
         self._evaluates = False  # true if the script has passed `evaluate=`
         self.has_answered = False  # true once the reply to the latest round has arrived
         self.may_be_saving = False  # if true, `stop` never kills a script that has left its loop
-        self._kill = os.kill
-        if "start_new_session" in options:
-            self._kill = getattr(os, "killpg", os.kill)  # Windows has no process groups
+        self._is_in_own_group = in_own_group
 
         if command:
             environment = {**os.environ, **variables, INVITATION: invitation}
+            resolved = resolve_command(command, options.get("cwd"), environment)
+            if in_own_group:
+                options.update(OWN_GROUP)
             try:
-                self._process = subprocess.Popen(command, env=environment, **options)
+                self._process = subprocess.Popen(resolved, env=environment, **options)
             except OSError as error:
                 self._listener.close()
                 message = f"cannot start the script {' '.join(command)!r}: {error}"
@@ -406,21 +409,15 @@ class ScriptProcess:
             self._process.wait()
         with suppress(subprocess.TimeoutExpired):  # a script that has left may still be writing
             self._process.wait(_GRACE_S if self.failure.done() or self._is_outdated else 0)
-        self.terminate()
+        if self._process.returncode is None:
+            send_signal(self._process.pid, signal.SIGTERM, to_group=self._is_in_own_group)
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_GRACE_S)
-        if self._process.returncode is None:  # torchrun's ranks would outlive their launcher
-            kill_descendants(self._process.pid)
-        self.terminate(getattr(signal, "SIGKILL", signal.SIGTERM))
-
-    def terminate(self, number: int = signal.SIGTERM) -> None:
-        """Send a signal to the script, if this process started it and it is still running.
-
-        If the script was started in its own session, its children receive the signal too.
-        """
-        if self._process is not None and self._process.returncode is None:
-            with suppress(ProcessLookupError):
-                self._kill(self._process.pid, number)
+        if self._process.returncode is None:
+            kill_family(self._process.pid)  # torchrun's ranks would outlive their launcher
+            if self._is_in_own_group:
+                kill_group(self._process.pid)
+            self._process.kill()
 
     def _check_in_loop(self) -> None:
         if self.has_final_model:

@@ -1,4 +1,4 @@
-"""Forward a device's signals to its training script, and wait for the script (POSIX only).
+"""Forward a device's signals to its training script, and wait for the script.
 
 - A *termination* (SIGTERM, SIGINT, SIGHUP, SIGQUIT) is forwarded once. The device keeps serving the
   script until the script exits, however long that takes, and then exits too. A further Ctrl-C kills
@@ -8,7 +8,8 @@
 
 A second signal could interrupt a script while it saves, so the script must get each one only once.
 It runs in its own session, where a terminal's Ctrl-C does not reach it. Slurm and systemd can
-signal all processes of a job at once; `_Canary` detects that, and nothing is forwarded then.
+signal all processes of a job at once; `_Canary` detects that, and nothing is forwarded then. On
+Windows, the console sends Ctrl-C to the script too, and SIGTERM kills it.
 """
 
 import logging
@@ -24,6 +25,8 @@ from threading import Event, Thread, current_thread, main_thread
 import psutil
 
 from comlad.errors import Notice, log_notice
+from comlad.system.programs import OWN_GROUP, accept_sigterm
+from comlad.system.signals import SIGNAL_POLL_S
 from comlad.system.watchdog import end_marked_processes, marked_processes
 from comlad_device import INTERRUPTED
 from comlad_device.launcher._signal_targets import (
@@ -37,7 +40,7 @@ from comlad_device.launcher.launcher import ScriptLauncher
 
 logger = logging.getLogger(__name__)
 
-_TERMINATIONS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
+_TERMINATIONS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGBREAK")
 _WARNINGS = ("SIGUSR1", "SIGUSR2", "SIGURG", "SIGXCPU")
 # The time within which a signal to a whole job reaches all of its processes.
 _BROADCAST_S = 0.25
@@ -67,12 +70,13 @@ class SignalForwarder:
             canary = _Canary()
             stack.callback(canary.close)
             stack.enter_context(_queueing(self._received, _TERMINATIONS + _WARNINGS))
+            accept_sigterm()
             Thread(target=self._forward_all, args=[canary], daemon=True).start()
             try:
                 yield
             finally:
-                if self._scripts.is_closed:
-                    self._script_has_ended.wait()
+                while self._scripts.is_closed and not self._script_has_ended.is_set():
+                    self._script_has_ended.wait(SIGNAL_POLL_S)
                 self._received.put(None)
 
     def _forward_all(self, canary: "_Canary") -> None:
@@ -174,7 +178,7 @@ class _Canary:
     def _start() -> "subprocess.Popen[bytes] | None":
         with suppress(OSError):  # a minimal container may lack the program
             return subprocess.Popen(
-                ["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
+                ["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, **OWN_GROUP
             )
         return None
 

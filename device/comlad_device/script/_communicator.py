@@ -21,6 +21,7 @@ import numpy as np
 
 from comlad.arrays.tensors import Array, Shapes, total_size
 from comlad.errors import ComladError
+from comlad.system.programs import OWN_GROUP, at_fork
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, host_of, local_host
 from comlad_device.script._failures import failure_of_error
 from comlad_device.script.model import ModelTensors, Reader
@@ -157,8 +158,7 @@ def _connect(cleanup: ExitStack) -> ScriptChannel:
     cleanup.callback(channel.close)
     atexit.register(_announce_exit, channel)
     # Close the channel in forked workers, which would keep it open after the script is killed.
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=channel.close)
+    at_fork(after_in_child=channel.close)
     return channel
 
 
@@ -185,14 +185,14 @@ def _announce_exit(channel: ScriptChannel) -> None:
 def _start_device(cleanup: ExitStack) -> str:
     """Start a comlad-device process, and return its invitation."""
     command = [sys.executable, "-P", "-m", "comlad_device._for_parent"]
-    # The device gets its own session, so that Ctrl-C reaches only the script. It exits when the
+    # The device gets its own group, so that Ctrl-C reaches only the script. It exits when the
     # channel closes.
-    process = Popen(command, stdin=DEVNULL, stdout=PIPE, start_new_session=True)
+    process = Popen(command, stdin=DEVNULL, stdout=PIPE, **OWN_GROUP)
     cleanup.callback(_wait_for_exit, process)
 
     assert process.stdout is not None
     with process.stdout:
-        invitation = process.stdout.readline().decode().strip()
+        invitation: str = process.stdout.readline().decode().strip()
     if not invitation:
         raise ComladError("comlad-device could not be started; see its message above")
     return invitation

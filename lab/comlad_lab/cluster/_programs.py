@@ -11,7 +11,7 @@ from comlad.algorithms.attacks import runs_program
 from comlad.config import install_advice
 from comlad.errors import ConfigError
 from comlad.experiment import ExternalAttack
-from comlad.system.filters import find_program
+from comlad.system.programs import find_program
 from comlad_lab.cluster._plan import Plan
 
 _OWN_IMAGE = "put it into an image as in examples/attacker/Dockerfile, and set ATTACKER_IMAGE"

@@ -1,7 +1,5 @@
 """`comlad dashboard`: serve the dashboard, and open it in a browser."""
 
-import os
-import sys
 import webbrowser
 from contextlib import suppress
 from pathlib import Path
@@ -9,6 +7,7 @@ from threading import Thread
 
 from comlad.config import refuse_outdated_run
 from comlad.errors import ConfigError
+from comlad.system.portability import has_graphical_browser
 from comlad_server.dashboard import Dashboard
 
 
@@ -36,9 +35,7 @@ def local_dashboard() -> Dashboard:
 
 def open_browser(url: str) -> None:
     """Open a URL in a graphical browser, if any. A text browser would take over the terminal."""
-    # Without one of these variables, Linux has no graphical browser to open.
-    names = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
-    if sys.platform == "darwin" or any(os.environ.get(name) for name in names):
+    if has_graphical_browser():
         Thread(target=_open, args=(url,), daemon=True).start()
 
 

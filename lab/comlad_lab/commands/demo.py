@@ -5,7 +5,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from comlad.config import Override, require
-from comlad.system.portability import require_posix
 from comlad_lab.commands.dashboard import local_dashboard
 from comlad_lab.study import (
     Changes,
@@ -39,7 +38,6 @@ _COM_LAD = "Com-LAD (paper), load 3"
 
 def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> None:
     """Run the demo study; with `dashboard`, show its runs live and save the dashboard in `out`."""
-    require_posix("comlad demo", "run comlad study demo.toml --engine inprocess instead")
     require(1 <= rounds < 2**32, "--rounds", rounds, "must be between 1 and 2^32 − 1")
     study = Changes([Override("rounds", rounds)], seed=seed).read(study_file("demo"))
     options = RunOptions(keep_runs=True, hidden=as_json)

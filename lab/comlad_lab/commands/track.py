@@ -15,7 +15,6 @@ from typing import Any, Literal
 from comlad.config import read_saved_tables, require_packages
 from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.rounds import SITE_PREFIX
-from comlad.system.portability import require_posix
 from comlad_lab.commands._mlflow_names import MlflowNames
 from comlad_server.ledger import TrafficSummary, medians
 from comlad_server.records import (
@@ -98,8 +97,6 @@ def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callab
     event: until then, the directory may still contain an earlier run.
     """
     process: SideProcess | None = None
-    if kind is not None:
-        require_posix("--track", f"run comlad track DIR --to {kind} separately instead")
 
     def start() -> None:
         nonlocal process

@@ -3,11 +3,11 @@
 import asyncio
 import signal
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
-from comlad.system.signals import handle_signals
+from comlad.system.signals import SIGNAL_POLL_S, handle_signals
 
 T = TypeVar("T")
 
@@ -72,7 +72,10 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run(run())
     with ThreadPoolExecutor(1) as thread:  # a notebook's main thread already runs an event loop
         try:
-            return thread.submit(asyncio.run, run()).result()
+            future = thread.submit(asyncio.run, run())
+            while not future.done():
+                wait([future], timeout=SIGNAL_POLL_S)
+            return future.result()
         except KeyboardInterrupt:
             with suppress(RuntimeError):  # the loop has just closed
                 cancel_work = canceller.result()

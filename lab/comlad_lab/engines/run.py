@@ -186,9 +186,6 @@ def run_prepared(
         RoundError: A run in this process failed. Its results so far are written.
         ComladError: A process of a networked run failed.
     """
-    if settings.dashboard:
-        Dashboard.check_platform()  # before anything is written
-
     try:
         summary = _start_or_resume(prepared, directory, settings, watch, start_notices)
     except BaseException:

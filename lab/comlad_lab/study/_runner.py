@@ -35,7 +35,6 @@ from comlad.rounds import SITE_PREFIX
 from comlad.system.files import writing
 from comlad.system.threads import available_cores
 from comlad_deploy.namespaces import check_requirements
-from comlad_deploy.processes import check_platform
 from comlad_lab.engines.interrupts import interrupt_on_signals
 from comlad_lab.output.progress import progress_bar
 from comlad_lab.study._federation import check_variants
@@ -128,10 +127,8 @@ class Runner:
     """
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
-        if study.engine == "processes":
-            check_platform()
-            if options.on is not None:
-                raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
+        if study.engine == "processes" and options.on is not None:
+            raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
 
         self._study = study
         self._options = options

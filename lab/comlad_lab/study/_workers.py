@@ -10,12 +10,13 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from tempfile import TemporaryDirectory
 from threading import Event, Lock, Thread, local
 from types import ModuleType
@@ -37,7 +38,9 @@ from comlad.errors import (
 from comlad.experiment import Experiment, describe_default_defense, read_experiment
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.files import FILES_FOLDER
-from comlad.system.threads import usable_cores
+from comlad.system.programs import send_signal, signal_self
+from comlad.system.signals import SIGNAL_POLL_S
+from comlad.system.threads import pin_to_cores, usable_cores
 from comlad.system.watchdog import watchdog
 from comlad_deploy.fork_server import ForkServer, libraries_of
 from comlad_deploy.scripts import running_scripts
@@ -278,7 +281,15 @@ def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer |
 def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, RunResult]]:
     """Submit all jobs, and yield each with its result in the order in which they finish."""
     futures = {submit(job): job for job in jobs}
-    for future in as_completed(futures):
+    finished: SimpleQueue[Future[RunResult]] = SimpleQueue()
+    for future in futures:
+        future.add_done_callback(finished.put)
+
+    while futures:
+        try:
+            future = finished.get(timeout=SIGNAL_POLL_S)
+        except Empty:
+            continue
         try:
             result = future.result()
         except Exception as error:  # for example if a cluster's workers died
@@ -352,7 +363,8 @@ def worker_processes(count: int) -> Iterator[Submit]:
         except BaseException:
             is_terminated.set()
             for process in set(multiprocessing.active_children()) - unrelated_processes:
-                process.terminate()
+                assert process.pid is not None
+                send_signal(process.pid, signal.SIGTERM)
             raise
         finally:
             threads.shutdown(cancel_futures=True)
@@ -398,8 +410,7 @@ def _hiding_main_module() -> Iterator[None]:
 
 def _set_up_worker(cores: Sequence[int], wait_queue: WaitQueue) -> None:
     """Pin the worker to cores, make it exit with its parent, and leave Ctrl-C to the parent."""
-    with suppress(AttributeError, OSError):  # only Linux has it, and a sandbox may forbid it
-        os.sched_setaffinity(0, cores)
+    pin_to_cores(cores)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     _WAIT_SENDER.install(wait_queue)
     skip_collection_at_exit()
@@ -425,7 +436,7 @@ def _exit_with_parent(parent: multiprocessing.Process) -> None:
     """Wait until the parent process exits, then terminate this process."""
     parent.join()
     while True:  # the first signal may only stop the server and devices of the current run
-        os.kill(os.getpid(), signal.SIGTERM)
+        signal_self(signal.SIGTERM)
         time.sleep(0.5)
 
 

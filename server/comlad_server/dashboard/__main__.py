@@ -19,12 +19,12 @@ _MIN_LIFETIME_S = 10.0
 _LAST_VIEW_S = 5.0
 
 
-def main(link: socket.socket, listener: str) -> None:
+def main(link: socket.socket, listener: socket.socket) -> None:
     """Serve the dashboard until the run ends, and then write dashboard.html.
 
     Args:
         link: The socket that connects this process to the process of the run.
-        listener: The file descriptor of the listening socket, as a command-line argument.
+        listener: The listening socket.
     """
     earliest_exit = time.monotonic() + _MIN_LIFETIME_S
     run = RunLink(link)
@@ -40,7 +40,7 @@ def main(link: socket.socket, listener: str) -> None:
         is_healthy=run.is_healthy,
     )
 
-    with server.serving(socket.socket(fileno=int(listener))):
+    with server.serving(listener):
         run.follow()
         try:
             if directory is not None:

@@ -9,7 +9,6 @@ import json
 import logging
 import math
 import secrets
-import signal
 import socket
 import sys
 import threading
@@ -23,7 +22,6 @@ from typing import Any
 from comlad.config import check_address, is_loopback, split_address
 from comlad.errors import Notice, log_notice
 from comlad.system.addresses import advertised_host, url_host
-from comlad.system.portability import require_posix
 from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_server._options import cannot_listen, warn_if_unreachable
 from comlad_server.side_process import SideProcess
@@ -62,7 +60,6 @@ class Dashboard:
         is_public: bool = False,
         option: str = "--dashboard",
     ) -> None:
-        self.check_platform()
         check_address(option, address)
         self._listener = listening(address, option)
         warn_if_unreachable(option, address)
@@ -88,10 +85,6 @@ class Dashboard:
         self._process: SideProcess | None = None
         self._is_over = False
         self._exit_now = False
-
-    @staticmethod
-    def check_platform() -> None:
-        require_posix("the live dashboard", "use comlad report DIR after the run instead")
 
     def start(
         self,
@@ -140,9 +133,8 @@ class Dashboard:
             text = f"the dashboard failed, but the run continues: {reason}"
             log_notice(logger, Notice("dashboard-failed", text))
 
-        listener = self._listener.fileno()
-        command = ["comlad_server.dashboard", str(listener)]
-        self._process = SideProcess(command, warn, communicate=answer, descriptors=[listener])
+        command = ["comlad_server.dashboard"]
+        self._process = SideProcess(command, warn, communicate=answer, sockets=[self._listener])
         self._listener.close()
 
     def wait(self) -> None:
@@ -165,7 +157,7 @@ class Dashboard:
     def hurry(self) -> None:
         """Make a call of `end` that is waiting for a browser, in another thread, return early."""
         if self._process is not None and self._is_over:
-            self._process.kill(signal.SIGTERM)
+            self._process.terminate()
 
     @contextmanager
     def served(self, run: Path | None, root: Path | None = None) -> Iterator[None]:

@@ -6,7 +6,6 @@ Tested with gRPC 1.80 to 1.85 against tests/tools/hostile.py; gRPC ignores unkno
 import logging
 import os
 import stat
-from contextlib import suppress
 from pathlib import Path
 
 import grpc
@@ -17,6 +16,7 @@ from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems.datasets import columns_without_scales, is_on_devices
 from comlad.system.addresses import loopback_problem
 from comlad.system.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
+from comlad.system.resources import raise_open_file_limit
 from comlad.system.tls import SERVER_IDENTITY, TlsCredentials, read_keys
 from comlad_server._options import ServerOptions, cannot_listen, warn_if_unreachable
 from comlad_server.messages import transport_bound
@@ -210,22 +210,12 @@ def connection_limit(prepared: PreparedRun) -> int:
             This usually requires an administrator.
     """
     wanted_connections = prepared.experiment.devices.count + SPARE_CONNECTIONS
-    try:
-        import resource
-    except ImportError:  # Windows has no such limit
-        return wanted_connections
-
     needed_files = _FILES_PER_CONNECTION * wanted_connections + _RESERVED_FILES
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != resource.RLIM_INFINITY and soft < needed_files:
-        raised = needed_files if hard == resource.RLIM_INFINITY else min(needed_files, hard)
-        with suppress(OSError, ValueError):  # a sandbox may forbid it, which raises ValueError
-            resource.setrlimit(resource.RLIMIT_NOFILE, (raised, hard))
-            soft = raised
-    if soft == resource.RLIM_INFINITY or soft >= needed_files:
+    soft = raise_open_file_limit(needed_files)
+    if soft >= needed_files:
         return wanted_connections
 
-    limit = (soft - _RESERVED_FILES) // _FILES_PER_CONNECTION
+    limit = (int(soft) - _RESERVED_FILES) // _FILES_PER_CONNECTION
     problem = f"the limit of {soft} open files is too low; raise it with ulimit -n {needed_files}"
     if limit < 1:
         raise ConfigError(problem, code="unavailable")

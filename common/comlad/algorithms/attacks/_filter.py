@@ -18,9 +18,10 @@ import numpy as np
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.config import Validated, require
 from comlad.errors import AttackError, ConfigError
-from comlad.system.filters import FilterError, FilterPrograms, find_program
+from comlad.system.filters import FilterError, FilterPrograms
 from comlad.system.paths import is_path
 from comlad.system.portability import require_posix
+from comlad.system.programs import find_program
 
 # The round, the device, the number of values per vector, and whether the statistics follow.
 _HEADER = struct.Struct("<4I")

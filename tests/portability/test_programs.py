@@ -1,0 +1,116 @@
+"""Starting and stopping programs has the same effect on every system."""
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+from support.cluster import PATIENCE_S, wait_for_exits
+
+from comlad.system import programs
+
+# Each program prints a line when it is ready.
+WITH_CHILD = """
+import subprocess, sys
+child = "import os, time; print(os.getpid(), flush=True); time.sleep(1000)"
+subprocess.run([sys.executable, "-c", child])
+"""
+WITH_HANDLER = """
+import sys, time
+from comlad.system.signals import handle_signals
+with handle_signals(lambda number: sys.exit(100 + number)):
+    print(flush=True)
+    while True:
+        time.sleep(0.01)
+"""
+
+
+@contextmanager
+def running(code: str) -> Iterator[tuple["subprocess.Popen[str]", str]]:
+    """Yield a program in its own group, and its first line."""
+    command = [sys.executable, "-c", code]
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, text=True, **programs.OWN_GROUP
+    ) as process:
+        try:
+            assert process.stdout is not None
+            yield process, process.stdout.readline()
+        finally:
+            process.kill()
+
+
+def test_sigterm_calls_the_handler_of_a_program() -> None:
+    with running(WITH_HANDLER) as (process, _):
+        programs.send_signal(process.pid, signal.SIGTERM)
+
+        assert process.wait(PATIENCE_S) == 100 + signal.SIGTERM
+
+
+def test_sigterm_ends_a_group_without_handlers() -> None:
+    with running(WITH_CHILD) as (process, child):
+        processes = [psutil.Process(process.pid), psutil.Process(int(child))]
+
+        programs.send_signal(process.pid, signal.SIGTERM, to_group=True)
+
+        wait_for_exits(processes)
+
+
+@pytest.mark.parametrize("kill", ["kill_group", "kill_family"])
+def test_killing_reaches_the_children(kill: str) -> None:
+    with running(WITH_CHILD) as (process, child):
+        processes = [psutil.Process(process.pid), psutil.Process(int(child))]
+
+        getattr(programs, kill)(process.pid)
+
+        wait_for_exits(processes)
+
+
+def test_stopping_a_program_that_has_exited_is_not_an_error() -> None:
+    with running("print()") as (process, _):
+        process.wait()
+
+        programs.send_signal(process.pid, signal.SIGTERM)
+        programs.kill_group(process.pid)
+        programs.kill_family(process.pid)
+
+
+@pytest.mark.parametrize("name", ["./bin/tool", "tool"])
+def test_a_program_is_found_in_the_directory_and_the_path_of_the_child(
+    name: str, tmp_path: Path
+) -> None:
+    # A program that needs no files next to it. Without input, both exit with the status 0.
+    original = os.environ["COMSPEC"] if sys.platform == "win32" else "/bin/sh"
+    copy = tmp_path / "bin" / f"tool{Path(original).suffix}"
+    copy.parent.mkdir()
+    if sys.platform == "win32":
+        shutil.copy(original, copy)
+    else:
+        copy.symlink_to(original)
+    environment = os.environ | {"PATH": str(copy.parent)}
+
+    command = programs.resolve_command([name], tmp_path, environment)
+
+    subprocess.run(command, cwd=tmp_path, env=environment, input=b"", check=True)
+
+
+def test_a_child_gets_working_sockets_and_the_same_environment() -> None:
+    code = """
+import sys
+from comlad.system.programs import received_sockets
+for index, each in enumerate(received_sockets()):
+    each.sendall(f"{index} {sys.prefix}".encode())
+"""
+    pairs = [socket.socketpair(), socket.socketpair()]
+
+    with programs.start_with_sockets(["-c", code], [far for _, far in pairs]):
+        for index, (near, far) in enumerate(pairs):
+            far.close()
+            with near:
+                assert near.recv(4096).decode() == f"{index} {sys.prefix}"
