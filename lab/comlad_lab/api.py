@@ -138,7 +138,7 @@ def run(
         resume=resume,
         overwrite=overwrite,
     )
-    with TemporaryDirectory(prefix="comlad-") as scratch:
+    with TemporaryDirectory(prefix="comlad-", ignore_cleanup_errors=True) as scratch:
         directory = Path(scratch if out is None else out)
         objects = PythonObjects(directory, is_inprocess=is_inprocess)
         with objects.during_run():

@@ -19,7 +19,7 @@ from comlad.arrays.torch_internals import copy_module
 from comlad.config import RESOLVED_FILE, register_function
 from comlad.errors import ConfigError, brief, describe_exception
 from comlad.problems.datasets import encode_samples
-from comlad.system.files import replacing
+from comlad.system.files import discard, write_record
 
 _INPUTS = "inputs"
 _DIGITS = 16
@@ -90,8 +90,7 @@ class PythonObjects:
         digest = sha256(content).hexdigest()[:_DIGITS]
         file = self._out / _INPUTS / f"samples-{digest}{suffix}"
         file.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(file) as stream:
-            stream.write(content)
+        write_record(file, content)
         self._keys.setdefault(file, key)
         return str(file)
 
@@ -111,7 +110,7 @@ class PythonObjects:
         settings = record.read_text("utf-8") if record.exists() else ""
         for file in self._out.glob(f"{_INPUTS}/samples-{'[0-9a-f]' * _DIGITS}.*"):
             if file.name not in settings:
-                file.unlink()
+                discard(file)
         with suppress(OSError):  # it is not empty
             (self._out / _INPUTS).rmdir()
 

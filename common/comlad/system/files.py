@@ -1,12 +1,22 @@
-"""Write files atomically, and format tables as CSV."""
+"""Write files atomically, even if other programs read them, and format tables as CSV.
+
+Windows cannot rename, replace or delete a file that any process has open or mapped. Most readers,
+such as the dashboard or a virus scanner, soon close it, so these functions wait for a few seconds.
+A notebook may never close it. Each kind of file then has its own rule:
+
+- A record, such as summary.json, is overwritten in place (`write_record`).
+- An obsolete file stays (`discard`).
+- Any other operation fails. `check_not_open` detects this before the first of several changes.
+"""
 
 import csv
 import io
 import logging
 import os
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path, PurePath
 from typing import Any, BinaryIO, TypeVar
@@ -20,6 +30,12 @@ logger = logging.getLogger(__name__)
 FILES_HOME = "COMLAD_FILES_HOME"
 FILES_FOLDER = "files"
 RUN_ID_DIGITS = 12  # in the name of a directory
+
+_READER_WAIT_S = 5.0
+_RECORD_WAIT_S = 0.2  # short, because an event loop may be waiting
+_RETRY_INTERVAL_S = 0.02
+# Windows reports an open file as ERROR_ACCESS_DENIED or as ERROR_SHARING_VIOLATION.
+_OPEN_FILE_ERRORS = (5, 32)
 
 PathT = TypeVar("PathT", bound=PurePath)
 
@@ -59,7 +75,19 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
     draft = path.with_suffix(".draft")
     with open_synced(draft) as file:
         yield file
-    draft.replace(path)
+    move(draft, path)
+    sync_directory(path.parent)
+
+
+def write_record(path: Path, data: bytes) -> None:
+    """Like `replacing`, but overwrite the file in place if a reader keeps it open.
+
+    Use it only if outdated contents are worse than the damage from a crash during that write.
+    """
+    draft = path.with_suffix(".draft")
+    with open_synced(draft) as file:
+        file.write(data)
+    _move_or_copy(draft, path)
     sync_directory(path.parent)
 
 
@@ -75,9 +103,9 @@ def write_file(path: Path, contents: str | bytes) -> None:
         try:
             data = contents.encode() if isinstance(contents, str) else contents
             draft.write_bytes(data)
-            draft.replace(path)
+            _move_or_copy(draft, path)
         finally:
-            draft.unlink(missing_ok=True)
+            discard(draft)
 
 
 def write_generated_file(path: Path, contents: str | bytes) -> None:
@@ -111,10 +139,83 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
             with if_supported():
                 os.chmod(draft, mode)
             sync_file(descriptor)
-        Path(draft).replace(path)
+        move(Path(draft), path)
     finally:
-        Path(draft).unlink(missing_ok=True)
+        discard(Path(draft))
     sync_directory(path.parent)
+
+
+def move(source: Path, target: Path) -> None:
+    """Rename a file or directory, replacing any file `target`, once no reader has either open."""
+    _retry_while_open(lambda: source.replace(target), _READER_WAIT_S)
+
+
+def remove(path: Path) -> None:
+    """Delete a file if it exists, once no reader has it open."""
+    _retry_while_open(lambda: path.unlink(missing_ok=True), _READER_WAIT_S)
+
+
+def discard(path: Path) -> None:
+    """Delete an obsolete file if that is possible now."""
+    with suppress(OSError):
+        path.unlink()
+
+
+def is_held_open(path: Path, wait_s: float = 0.0) -> bool:
+    """Return True if a reader still keeps a file from being replaced after `wait_s` seconds."""
+    try:
+        # This changes nothing, but it requires the same access as a deletion.
+        _retry_while_open(lambda: path.rename(path), wait_s)
+    except OSError as error:
+        return _is_open_file_error(error)
+    return False
+
+
+def check_not_open(paths: Iterable[Path], next_step: str) -> None:
+    """Raise ConfigError if a reader keeps any of these files from being deleted or replaced."""
+    for path in paths:
+        if is_held_open(path, _READER_WAIT_S):
+            problem = f"{path} must be replaced, but a different program has it open"
+            fix = f"close it there, and {next_step}"
+            raise ConfigError(f"{problem}; {fix}", key="--out", code="unavailable")
+
+
+def _move_or_copy(draft: Path, path: Path) -> None:
+    """Give a file the contents of its draft. If that fails, the draft stays."""
+    try:
+        _retry_while_open(lambda: draft.replace(path), _RECORD_WAIT_S)
+    except OSError as error:
+        if not _is_open_file_error(error):
+            raise
+        try:
+            with open_synced(path) as file:
+                file.write(draft.read_bytes())
+        except OSError:  # the reader has mapped the file, or admits no writer
+            move(draft, path)
+        discard(draft)
+
+
+def _retry_while_open(operation: Callable[[], object], wait_s: float) -> None:
+    for _ in range(round(wait_s / _RETRY_INTERVAL_S)):
+        try:
+            operation()
+            return
+        except OSError as error:
+            if not _is_open_file_error(error):
+                raise
+        time.sleep(_RETRY_INTERVAL_S)
+    operation()
+
+
+def _is_open_file_error(error: OSError) -> bool:
+    return getattr(error, "winerror", None) in _OPEN_FILE_ERRORS
+
+
+def open_private(path: Path, flags: int) -> BinaryIO:
+    """Open a file with the flags of `os.open`, unless it is a link. A new file gets mode 600."""
+    no_follow = getattr(os, "O_NOFOLLOW", 0)  # on Windows, ordinary users cannot create links
+    descriptor = os.open(path, flags | no_follow, 0o600)
+    return os.fdopen(descriptor, "wb" if flags & os.O_WRONLY else "rb")
 
 
 def state_home() -> Path:

@@ -13,7 +13,7 @@ from comlad.errors import ConfigError
 from comlad.problems import Arrays
 from comlad.problems.model_files import BEST, write_model_directory
 from comlad.rounds.stages import LocalUpdate, Scripts, TrainedModel
-from comlad.system.files import writing
+from comlad.system.files import remove, writing
 from comlad.wire import Welcome, decode_final_model
 
 logger = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class BestModelChoice(NamedTuple):
 
         is_settled = rounds is None or best is not None
         if self.directory is not None and is_settled:
-            (self.directory / _PENDING).unlink(missing_ok=True)
+            remove(self.directory / _PENDING)
 
     def _save(self, rounds: int) -> TrainedModel:
         objective = self.local.objective

@@ -26,7 +26,7 @@ from comlad.errors import ConfigError, MessageError, Notice, log_notice
 from comlad.problems import Arrays
 from comlad.problems.model_files import BEST, EXPORTED, write_model_directory
 from comlad.rounds.stages import LocalUpdate, Scripts
-from comlad.system.files import writing
+from comlad.system.files import discard, is_held_open, open_private, remove, writing
 from comlad.system.resources import available_memory
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
@@ -55,7 +55,6 @@ _MAX_CACHE_BYTES = 2**32
 _MIN_FILE_BYTES = 2**20
 # A dataset may expand to this size even if the system reports less available memory.
 _MIN_UNPACKING_LIMIT = 2**26
-_NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0)  # missing on Windows
 _FILE_NAME = re.compile(r"[0-9a-f]{64}-(?P<size>[0-9]+)")
 
 _SAVED_FILES = "model.npy", "buffers.npy", "model.json", "model.safetensors", "experiment.toml"
@@ -141,7 +140,7 @@ class Datasets:
             return None
         try:
             path = self._directory() / _file_name(digest)
-            with os.fdopen(os.open(path, os.O_RDONLY | _NO_FOLLOW), "rb") as file:
+            with open_private(path, os.O_RDONLY) as file:
                 if os.fstat(file.fileno()).st_size < digest.size:
                     return None
                 data = file.read(digest.size)
@@ -152,8 +151,7 @@ class Datasets:
             arrays = decode_dataset(data, digest.sha256, max_unpacked_bytes=0)
         except MessageError:
             _warn_of_corrupt_file()
-            with suppress(OSError):
-                path.unlink()
+            discard(path)
             return None
         with suppress(OSError):
             os.utime(path)
@@ -166,13 +164,11 @@ class Datasets:
             return
         path = self._directory() / _file_name(digest)
         try:
-            flags = os.O_WRONLY | os.O_CREAT | _NO_FOLLOW
-            with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
+            with open_private(path, os.O_WRONLY | os.O_CREAT) as file:
                 _evict(path.parent, keep=path)
                 file.writelines(arrays.pieces)
         except OSError as error:
-            with suppress(OSError):  # do not leave the disk full
-                path.unlink()
+            discard(path)  # do not leave the disk full
             self._disable_cache(error)
 
     def unpacking_limit(self) -> float:
@@ -225,8 +221,7 @@ class Datasets:
 
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._file = directory / self._name
-            flags = os.O_RDONLY | os.O_CREAT | _NO_FOLLOW
-            with os.fdopen(os.open(self._file, flags, 0o600), "rb") as file:
+            with open_private(self._file, os.O_RDONLY | os.O_CREAT) as file:
                 self._add(file.read(size))
 
             with suppress(OSError):  # a read-only cache can still be read
@@ -240,14 +235,13 @@ class Datasets:
         if self._file is None:
             return
         try:
-            with os.fdopen(os.open(self._file, os.O_WRONLY | _NO_FOLLOW), "wb") as file:
+            with open_private(self._file, os.O_WRONLY) as file:
                 saved_bytes = file.seek(0, os.SEEK_END)
                 file.write(self._received[saved_bytes:])
         except FileNotFoundError:
             pass  # another process has evicted it
         except OSError as error:
-            with suppress(OSError):  # do not leave the disk full
-                self._file.unlink()
+            discard(self._file)  # do not leave the disk full
             self._disable_cache(error)
 
     def _delete_cache_file(self) -> None:
@@ -255,7 +249,7 @@ class Datasets:
         self._file = None
         try:
             if file is not None:
-                file.unlink(missing_ok=True)
+                remove(file)
         except OSError as error:
             self._disable_cache(error)
 
@@ -329,8 +323,8 @@ def _evict(directory: Path, keep: Path) -> None:
     total = 0
     for file in sorted(files, reverse=True):
         total += file.size
-        if total > _MAX_CACHE_BYTES:
-            file.path.unlink(missing_ok=True)
+        if total > _MAX_CACHE_BYTES and not is_held_open(file.path):
+            remove(file.path)
 
 
 def _new_run_directory(parent: Path, welcome: Welcome) -> Path:

@@ -19,7 +19,7 @@ from cryptography import x509
 
 from comlad.config import read_file
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.system.files import write_key_file
+from comlad.system.files import move, write_key_file
 from comlad.system.invitations import Invitation
 from comlad.system.portability import sync_directory
 from comlad.system.tls import MACHINE_SECRET_FILE
@@ -115,7 +115,7 @@ def _create_keys(directory: Path, invitation: Invitation, secret: bytes) -> None
         write_key_file(draft / "cert.pem", invitation.certificate)
         write_key_file(draft / "key.pem", invitation.key, 0o600)
         write_key_file(draft / MACHINE_SECRET_FILE, secret, 0o600)
-        draft.rename(directory)
+        move(draft, directory)
     sync_directory(directory.parent)
 
 

@@ -40,7 +40,7 @@ from comlad.arrays.lazy import LazyVector
 from comlad.arrays.memory import load_mapped
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import DeviceStates, StateHistory
-from comlad.system.files import open_synced, replacing, state_home
+from comlad.system.files import discard, move, open_synced, state_home, write_record
 from comlad.system.locks import lock, lock_if_supported
 from comlad.wire import Welcome
 
@@ -287,8 +287,7 @@ class StateFiles:
         index = history.to_json(name_of)
         if only_checkpoints is not None:
             index["only_checkpoints"] = sorted(only_checkpoints)
-        with replacing(self.directory / _INDEX_FILE) as file:
-            file.write(json.dumps(index).encode())
+        write_record(self.directory / _INDEX_FILE, json.dumps(index).encode())
         return names
 
     def _delete_unused(self, used: set[str]) -> None:
@@ -305,8 +304,7 @@ class StateFiles:
         with suppress(OSError):
             for path in self.directory.iterdir():
                 if path.name not in used:
-                    with suppress(PermissionError):  # on Windows, while it is still mapped
-                        path.unlink()
+                    discard(path)
 
     def mark_finished(self, history: StateHistory) -> None:
         """Keep the final states for an extension of the run, until later runs need the space."""
@@ -314,7 +312,7 @@ class StateFiles:
             if _size_of(self.directory) > _LARGE_RUN_BYTES:
                 history.forget_checkpoints()
                 self.save(history)
-            (self.directory / _SPARE_FILE).unlink(missing_ok=True)
+            discard(self.directory / _SPARE_FILE)
             (self.directory / _FINISHED_FILE).touch()
         self._needed = ()
 
@@ -344,7 +342,7 @@ class StateFiles:
         draft = self.directory / f"{stem}.draft"
         header = {"descr": vector.dtype.str, "fortran_order": False, "shape": (len(vector),)}
         checksum = xxh3_64()
-        with suppress(FileNotFoundError):
+        with suppress(OSError):  # there is no spare, or a reader has it open
             (self.directory / _SPARE_FILE).replace(draft)
         with open_synced(draft, in_place=True) as file:
             np.lib.format.write_array_header_1_0(file, header)
@@ -353,7 +351,7 @@ class StateFiles:
                 checksum.update(values.data)
 
         name = f"{stem}-{checksum.hexdigest()}.npy"
-        draft.replace(self.directory / name)
+        move(draft, self.directory / name)
         return name
 
     def _read(self, name: str) -> NDArray[Any]:

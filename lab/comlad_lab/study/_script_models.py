@@ -20,7 +20,7 @@ from comlad.arrays.tensor_files import TensorFiles
 from comlad.arrays.tensors import read_layout
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
-from comlad.system.files import writing
+from comlad.system.files import move, remove, writing
 from comlad_deploy.script_model import save_script_model
 from comlad_device.launcher.process import ScriptError
 from comlad_lab.study._run_result import script_files, sha256_of
@@ -69,9 +69,9 @@ class ScriptModels:
             if is_kept and _fits(path, first, second) and _fits(first, path, kept_second):
                 return
 
-            path.unlink(missing_ok=True)  # an interruption must not leave a mixed pair
-            second.replace(kept_second)
-            first.replace(path)
+            remove(path)  # an interruption must not leave a mixed pair
+            move(second, kept_second)
+            move(first, path)
 
 
 def _fits(model: Path, first: Path, second: Path) -> bool:

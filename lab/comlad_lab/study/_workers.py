@@ -256,7 +256,7 @@ def _simulate(prepared: PreparedRun) -> RunResult:
 
 
 def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer | None) -> RunResult:
-    with TemporaryDirectory() as scratch:
+    with TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
         directory = job.out or Path(scratch)
         if job.federation is None:
             # Overwriting is safe: a job runs only if it has no stored result.

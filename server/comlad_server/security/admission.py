@@ -23,7 +23,7 @@ import grpc.aio
 from cryptography import x509
 
 from comlad.errors import ConfigError, MessageError, Notice, Status, log_notice
-from comlad.system.files import replacing
+from comlad.system.files import remove, replacing
 from comlad.system.invitations import acceptance_deadline
 from comlad.system.portability import sync_directory
 from comlad.system.tcp import Address, parse_peer
@@ -211,8 +211,8 @@ class Peers:
         if self._directory is None or self._revoked_by_audit.get(serial_number) != finding.sentence:
             return
         del self._revoked_by_audit[serial_number]
-        with suppress(FileNotFoundError, NotADirectoryError):  # it could not be saved
-            _caught_file(self._directory, serial_number).unlink()
+        with suppress(NotADirectoryError):  # it could not be saved
+            remove(_caught_file(self._directory, serial_number))
         logger.info("lifted the revocation of the certificate of device %d", finding.device)
 
     async def monitor(self, observe: Observer, on_revoked: _OnRevoked) -> None:

@@ -24,7 +24,7 @@ import msgspec
 
 from comlad.config import format_ranges
 from comlad.errors import MessageError, Notice, Status, log_notice
-from comlad.system.files import open_synced, state_home
+from comlad.system.files import discard, move, open_synced, state_home
 from comlad.system.portability import if_supported, sync_directory
 from comlad.system.tls import PeerIdentity
 
@@ -189,7 +189,7 @@ def _create_record(file: Path, acceptance: Acceptance) -> bool:
     except FileExistsError:
         return False
     finally:
-        draft.unlink(missing_ok=True)
+        discard(draft)
 
     try:
         sync_directory(file.parent)
@@ -210,7 +210,7 @@ def _publish(draft: Path, file: Path) -> None:
     # Only a crash between these two steps leaves an empty record.
     file.touch(exist_ok=False)
     try:
-        draft.replace(file)
+        move(draft, file)
     except OSError:
         file.unlink()
         raise

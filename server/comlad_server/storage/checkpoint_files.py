@@ -13,7 +13,7 @@ import os
 import shutil
 import zipfile
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from math import prod
@@ -28,7 +28,7 @@ from comlad.arrays.memory import is_large, pooled, recycled
 from comlad.config import OUTDATED
 from comlad.errors import ConfigError
 from comlad.rounds import LastAccepted
-from comlad.system.files import replacing
+from comlad.system.files import discard, replacing
 
 _FORMAT_VERSION = 8
 _OUTDATED_FORMATS = range(8)
@@ -73,10 +73,9 @@ def write_checkpoint(
         encoded_header = np.frombuffer(json.dumps(header).encode(), np.uint8)
         _write_arrays(path, {_HEADER_KEY: encoded_header, **arrays})
     except OSError:
-        with suppress(OSError):  # frees space for other files
-            path.with_suffix(".draft").unlink(missing_ok=True)
-            if not path.exists():
-                remove_checkpoint(path)
+        discard(path.with_suffix(".draft"))  # frees space for other files
+        if not path.exists():
+            discard(path.with_suffix(".npy"))
         raise
 
 
@@ -129,9 +128,14 @@ def last_accepted_in(directory: Path, rounds: int) -> dict[int, LastAccepted] | 
     return None
 
 
-def remove_checkpoint(path: Path) -> None:
-    path.unlink(missing_ok=True)
-    path.with_suffix(".npy").unlink(missing_ok=True)
+def discard_checkpoints(directory: Path, kept: Collection[Path]) -> None:
+    """Delete all other checkpoints. If a reader has one open, it stays until the next call."""
+    for path in list_checkpoints(directory):
+        if path not in kept:
+            discard(path)
+    for model in directory.glob(f"{ROUND_PATTERN}.npy"):
+        if not model.with_suffix(".npz").exists():
+            discard(model)
 
 
 def remove_device_states(directory: Path) -> None:
@@ -164,9 +168,7 @@ def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> 
         saved = checkpoint.with_suffix(".npy")
         if checkpoint.exists() and _file_equals(saved, model):
             if is_final:
-                for other in list_checkpoints(checkpoint.parent):
-                    if other != checkpoint:
-                        remove_checkpoint(other)
+                discard_checkpoints(checkpoint.parent, kept=[checkpoint])
             os.link(saved, path)
             return
 

@@ -5,7 +5,7 @@ import math
 import re
 import time
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,9 +26,9 @@ from comlad_server.setup import PreparedRun, check_membership_change, with_earli
 from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoint_files import (
     checkpoint_path,
+    discard_checkpoints,
     list_checkpoints,
     read_checkpoint,
-    remove_checkpoint,
     write_checkpoint,
 )
 from comlad_server.storage.checkpoint_schedule import CheckpointSchedule
@@ -157,9 +157,11 @@ class Checkpoints:
         return math.ceil(self._schedule.stretched_interval_s or 0)
 
     def rounds(self) -> set[int]:
-        """The rounds of the checkpoints on the disk."""
-        paths = list_checkpoints(self._directory)
-        return {int(path.stem.removeprefix("round-")) for path in paths}
+        """The rounds of the checkpoints that are kept on the disk."""
+        return {int(path.stem.removeprefix("round-")) for path in self._newest()}
+
+    def _newest(self) -> list[Path]:
+        return list_checkpoints(self._directory)[:_KEPT_CHECKPOINTS]
 
     def save(self, checkpoint: Checkpoint, sync_rounds: Callable[[], None] = lambda: None) -> Path:
         """Write a checkpoint, delete all but the newest two, and return the new one's path.
@@ -197,8 +199,7 @@ class Checkpoints:
             write_checkpoint(path, header, snapshot.arrays)
         self._last_saved_round = snapshot.round
 
-        for old in list_checkpoints(self._directory)[_KEPT_CHECKPOINTS:]:
-            remove_checkpoint(old)
+        discard_checkpoints(self._directory, kept=self._newest())
         return path
 
 
@@ -259,12 +260,12 @@ def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
     return ""
 
 
-def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
-    """Remove partly written files, and the checkpoints from after `rounds` rounds."""
+def newer_checkpoint_files(directory: Path, rounds: int) -> Iterator[Path]:
+    """The partly written files, and the checkpoints from after `rounds` rounds, newest first."""
     for path in sorted(directory.glob("checkpoints/round-*"), reverse=True):
         match = re.fullmatch(r"round-(?P<round>\d{10})\.(npy|npz|draft)", path.name)
         if match and (path.suffix == ".draft" or int(match["round"]) > rounds):
-            path.unlink()
+            yield path
 
 
 def file_digests(experiment: Experiment) -> dict[str, str]:

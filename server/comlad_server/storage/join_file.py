@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from comlad.system.files import replacing
+from comlad.system.files import write_record
 from comlad_server.records import (
     JoinedDevices,
     JoinRecord,
@@ -47,9 +47,8 @@ class JoinFile:
             file.write(_encode(records))
 
     def rewrite(self, records: Mapping[int, JoinRecord]) -> None:
-        """Replace the file atomically with the records of all devices."""
-        with replacing(self.path) as file:
-            file.write(_encode(records))
+        """Replace the file with the records of all devices."""
+        write_record(self.path, _encode(records))
 
 
 def _encode(records: Mapping[int, JoinRecord]) -> bytes:

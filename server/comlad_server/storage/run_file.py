@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from comlad.errors import Notice
 from comlad.experiment import Experiment, fixed_settings
-from comlad.system.files import replacing
+from comlad.system.files import write_record
 from comlad.wire import RUN_ID_BYTES, is_run_id
 from comlad_server.coordinator import Membership
 from comlad_server.records import ScriptPeriod, Summary, from_json_values, to_json_values
@@ -143,8 +143,7 @@ def write_run_file(
         table["resumed"] = restarts
     if facts is not None:
         table |= to_json_values(facts)
-    with replacing(directory / RUN_FILE) as file:
-        file.write(json.dumps(table, indent=2).encode() + b"\n")
+    write_record(directory / RUN_FILE, json.dumps(table, indent=2).encode() + b"\n")
 
 
 def _settings_digest(experiment: Experiment) -> str:
