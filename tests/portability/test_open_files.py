@@ -21,8 +21,9 @@ from support.loopback import LoopbackServer, loopback_server
 from comlad import run
 from comlad.rounds import StateHistory
 from comlad.system import files
+from comlad.wire import encode_dataset
 from comlad_device.client import Client, ClientOptions
-from comlad_device.connection.downloads import FinalModelRequest
+from comlad_device.connection.downloads import Datasets, FinalModelRequest
 from comlad_device.storage.state_files import StateFiles
 from comlad_server.events.training import CheckpointFailed
 from comlad_server.records import read_summary
@@ -229,3 +230,34 @@ def test_a_device_saves_its_state_while_the_index_is_open(readers: Readers, tmp_
 
     assert not state.has_failed
     assert json.loads(index.read_bytes())["only_checkpoints"] == [3]
+
+
+def test_an_open_best_model_stays_complete(readers: Readers, tmp_path: Path) -> None:
+    def export(version: bytes) -> None:
+        with result_files._exporting(tmp_path / "best") as draft:
+            draft.mkdir()
+            (draft / "model.npy").write_bytes(version)
+            (draft / "model.json").write_bytes(version)
+
+    export(b"provisional")
+    before = contents(tmp_path / "best")
+    readers.open(tmp_path / "best" / "model.npy")
+
+    with raises("unavailable", "--out"):
+        export(b"final")
+
+    assert contents(tmp_path / "best") == before
+
+
+def test_a_full_cache_stays_in_use_while_an_old_dataset_is_open(
+    readers: Readers, tmp_path: Path
+) -> None:
+    old = tmp_path / f"{'0' * 64}-{2**32}"  # the name claims the size of the whole cache
+    old.touch()
+    readers.open(old)
+    cache = Datasets(tmp_path)
+    dataset = encode_dataset({"features": np.ones((1, 1))})
+
+    cache.store(dataset)
+
+    assert cache.load(dataset.digest()) is not None
