@@ -9,7 +9,6 @@ Every coordinate is computed independently, so the size of the blocks never chan
 
 import mmap
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -18,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.arrays.blocks import blocks
+from comlad.system.allocator import can_drop_pages, drop_pages
 
 # This size keeps the operands in the CPU cache, and makes Python's overhead per block negligible.
 _BLOCK_VALUES = 2**17
@@ -89,8 +89,7 @@ def unmap_pages(vector: NDArray[Any]) -> None:
     """If a vector maps a read-only file, remove its pages from memory until they are read again."""
     file = _read_only_file(vector)
     if file is not None:
-        with suppress(OSError):  # the pages then stay mapped
-            file.madvise(mmap.MADV_DONTNEED)
+        drop_pages(file)
 
 
 def _read_only_file(vector: NDArray[Any]) -> mmap.mmap | None:
@@ -98,7 +97,7 @@ def _read_only_file(vector: NDArray[Any]) -> mmap.mmap | None:
     source = vector.base
     if not isinstance(source, np.memmap) or source.mode != "r":
         return None
-    is_supported = isinstance(source.base, mmap.mmap) and hasattr(mmap, "MADV_DONTNEED")
+    is_supported = isinstance(source.base, mmap.mmap) and can_drop_pages()
     return source.base if is_supported else None  # type: ignore[return-value]
 
 
@@ -113,6 +112,5 @@ def _read_mapped(vector: NDArray[Any], file: mmap.mmap, block: slice) -> NDArray
     # The kernel maps neighboring pages too, so the range has a margin on both sides.
     start = max(first_window - 1, 0) * _WINDOW_BYTES
     end = (last_window + 2) * _WINDOW_BYTES
-    with suppress(OSError):  # the pages then stay mapped
-        file.madvise(mmap.MADV_DONTNEED, start, end - start)
+    drop_pages(file, start, end - start)
     return values

@@ -7,19 +7,17 @@ evict when memory is scarce.
 
 import logging
 import mmap
-import os
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.errors import Notice, log_notice
-from comlad.system.allocator import MAX_KEPT_BYTES
+from comlad.system.allocator import MAX_KEPT_BYTES, drop_pages, map_temporary_file
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +45,7 @@ def spool_to(directory: Path | None) -> None:
     """
     global _spool_directory  # noqa: PLW0603 (a setting of the process, like those of malloc)
     if directory is not None:
-        _mapped_file(directory, size=1).close()  # fail now if the directory is unusable
+        map_temporary_file(directory, size=1).close()  # fail now if the directory is unusable
     _spool_directory = directory
 
 
@@ -62,7 +60,7 @@ def reserve(size: int) -> memoryview:
     """
     if _spool_directory is not None and size >= _MIN_SPOOLED_BYTES:
         try:
-            return memoryview(_mapped_file(_spool_directory, size))
+            return memoryview(map_temporary_file(_spool_directory, size))
         except OSError as error:  # a device must not be rejected for the server's full disk
             notice = Notice(
                 "spool-failed",
@@ -213,8 +211,7 @@ def release(view: NDArray[Any] | memoryview) -> None:
         return
     file = _file_of(view)
     if file is not None:
-        with suppress(AttributeError, OSError):  # the pages then stay mapped
-            file.madvise(mmap.MADV_DONTNEED)
+        drop_pages(file)
 
 
 def load_mapped(path: Path) -> NDArray[Any]:
@@ -233,15 +230,6 @@ def _file_of(view: object) -> mmap.mmap | None:
     while isinstance(view, np.ndarray | memoryview):
         view = view.base if isinstance(view, np.ndarray) else view.obj
     return view if isinstance(view, mmap.mmap) else None
-
-
-def _mapped_file(directory: Path, size: int) -> mmap.mmap:
-    if not hasattr(os, "posix_fallocate"):
-        raise OSError("spooling requires Linux")
-    with TemporaryFile(dir=directory) as file:
-        # Otherwise a write to the mapping on a full disk would kill the process.
-        os.posix_fallocate(file.fileno(), 0, size)
-        return mmap.mmap(file.fileno(), size)
 
 
 def read_only(array: T) -> T:

@@ -1,12 +1,16 @@
-"""Tune Python's garbage collector and glibc's malloc.
+"""Tune Python's garbage collector and glibc's malloc, and move memory to files.
 
-These settings affect the whole process, so only a program's `main` function may change them.
+The settings affect the whole process, so only a program's `main` function may change them.
 """
 
 import atexit
 import ctypes
 import gc
+import mmap
+import os
 from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryFile
 
 # These are the parameter numbers of `mallopt`, from malloc.h. Once a threshold is set explicitly,
 # glibc no longer adapts the thresholds itself.
@@ -65,3 +69,23 @@ def _mallopt(parameter: int, value: int) -> None:
     """Call mallopt; does nothing if the C library lacks it."""
     with suppress(AttributeError, OSError, TypeError):
         ctypes.CDLL(None).mallopt(parameter, value)
+
+
+def map_temporary_file(directory: Path, size: int) -> mmap.mmap:
+    """Map a new file of `size` bytes that has no name; raises OSError."""
+    if not hasattr(os, "posix_fallocate"):
+        raise OSError("spooling requires Linux")
+    with TemporaryFile(dir=directory) as file:
+        # Otherwise a write to the mapping on a full disk would kill the process.
+        os.posix_fallocate(file.fileno(), 0, size)
+        return mmap.mmap(file.fileno(), size)
+
+
+def can_drop_pages() -> bool:
+    return hasattr(mmap, "MADV_DONTNEED")
+
+
+def drop_pages(file: mmap.mmap, *start_and_length: int) -> None:
+    """Remove the pages of a mapped file from memory until they are read again, if possible."""
+    with suppress(AttributeError, OSError):
+        file.madvise(mmap.MADV_DONTNEED, *start_and_length)
