@@ -3,12 +3,14 @@
 # Redeclaring an inherited field as a ClassVar removes it from the dataclass and from [problem].
 # mypy: disable-error-code="misc"
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, Self
 
 import numpy as np
 
-from comlad.config import DEVICE_ID, is_reference
+from comlad.config import DEVICE_ID, is_reference, require
 from comlad.errors import ConfigError
 from comlad.problems._interface import Objective
 from comlad.problems._neural_network import NeuralNetwork, importing_extra
@@ -131,6 +133,12 @@ class LanguageModel(Pretrained):
         """Return the settings that the server sends to devices, without its local paths."""
         data = self.data if is_on_devices(self) else ""  # hide the server's path
         return replace(Pretrained.announced(self), data=data)
+
+    def on_device(self, code: Sequence[Path]) -> Self:
+        requirement = "must not be a path when a server sends it"
+        hint = "ask its operator to run an unmodified version of comlad"
+        require(not self.data or is_on_devices(self), "data", self.data, requirement, hint)
+        return Pretrained.on_device(self, code)
 
     def read_source(self, source: str) -> Samples:
         return read_tokens(source, self.length, self._tokenizer)

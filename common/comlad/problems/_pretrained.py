@@ -60,6 +60,15 @@ _EXTERNAL_REFERENCE = re.compile(
     r"|checkpoint_path"
     r')"'
 )
+# Maps configuration files to their keys that would make transformers open a file by its path.
+# Many tokenizers record a special_tokens_map_file, which is never opened.
+_TOKENIZER_PATH_KEY = r"(?!special_tokens_map_file$)\w+_files?|init_inputs|merges|vocab"
+_PATH_KEYS = {
+    "config.json": "configuration_files",
+    "special_tokens_map.json": _TOKENIZER_PATH_KEY,
+    "tokenizer_config.json": _TOKENIZER_PATH_KEY,
+}
+_HUB_NAME = re.compile(r"\w[\w.-]*(/[\w.-]+)?")
 _Layers = Annotated[tuple[str, ...], lambda names: len(names) > 0, "must name at least one layer"]
 
 
@@ -189,7 +198,8 @@ class Pretrained(NeuralNetwork):
         A key is absent if its setting is unset or references a function.
 
         Raises:
-            ConfigError: A directory is missing, a download fails, or `sha256` does not match.
+            ConfigError: A directory is missing, a download fails, a configuration names a
+                different file, or `sha256` does not match.
         """
         files = {}
         for key, name in self._source_names.items():
@@ -199,12 +209,16 @@ class Pretrained(NeuralNetwork):
             else:
                 revision = self.revision if key == "model" else None
                 files[key] = _downloaded(key, name, revision)
+            _check_names_no_files(key, name, files[key])
 
         digest = _files_digest(files)
         if self.sha256 is not None and self.sha256 != digest:
             directories = " and ".join(str(directory) for directory in files.values())
             problem = f"does not match the files in {directories}"
-            fix = "all hosts must use the same model and tokenizer for the whole run"
+            fix = (
+                "all hosts must use the same model and tokenizer for the whole run, with the same "
+                "line endings, which Git on Windows may convert"
+            )
             raise setting_error("sha256", self.sha256, f"{problem}; {fix}", "mismatch")
         return files
 
@@ -236,8 +250,8 @@ class Pretrained(NeuralNetwork):
 
 
 def _is_directory(name: str) -> bool:
-    """Return True if the name is a path; names on the Hub never start with a dot or a slash."""
-    return name.startswith((".", "/")) and not is_reference(name)
+    """Return True if the name is a path on any system, and cannot be a name on the Hub."""
+    return not _HUB_NAME.fullmatch(name) and not is_reference(name)
 
 
 def _find_directory(name: str, code: Sequence[Path]) -> str:
@@ -281,12 +295,26 @@ def check_model_files(name: str, directory: Path) -> None:
         raise setting_error("model", name, problem)
 
 
+def _check_names_no_files(key: str, name: str, directory: Path) -> None:
+    """Raise ConfigError if a configuration names a file, which could be anywhere on this host."""
+    for file, pattern in _PATH_KEYS.items():
+        try:
+            settings = json.loads((directory / file).read_bytes()).items()
+        except (AttributeError, OSError, RecursionError, ValueError):
+            continue  # it is missing, or transformers cannot use it either
+        for setting, value in settings:
+            if value and re.fullmatch(pattern, setting):
+                problem = f"sets {setting[:100]!r} in {file}, which can name any file of a device"
+                fix = "use a local copy of the directory without that key"
+                raise setting_error(key, name, f"{problem}; {fix}")
+
+
 def _files_in(directory: Path, key: str) -> list[Path]:
     """The files of the "model" or the "tokenizer" in a directory."""
     paths: set[Path] = set()
     for pattern in _FILE_PATTERNS[key]:
         paths.update(directory.glob(pattern))
-    return sorted(paths)
+    return sorted(paths, key=lambda path: path.name)  # on Windows, paths would ignore the case
 
 
 def _files_digest(directories: Mapping[str, Path]) -> str:
@@ -296,16 +324,18 @@ def _files_digest(directories: Mapping[str, Path]) -> str:
         for path in _files_in(directory, key):
             try:
                 status = path.stat()
+                # On Windows, the ctime is the time of the file's creation.
+                version = (status.st_size, status.st_ctime_ns, status.st_mtime_ns)
                 digest.update(path.name.encode())
-                digest.update(_contents_digest(path, status.st_size, status.st_ctime_ns))
+                digest.update(_contents_digest(path, version))
             except OSError as error:
                 raise unreadable_file_error(path, error) from error
     return digest.hexdigest()
 
 
 @lru_cache(256)
-def _contents_digest(path: Path, _size: int, _change_time: int) -> bytes:
-    """The SHA-256 of a file. The unused arguments invalidate the cache if the file changes."""
+def _contents_digest(path: Path, _version: tuple[int, ...]) -> bytes:
+    """The SHA-256 of a file. The unused argument invalidates the cache if the file changes."""
     with path.open("rb") as file:
         return file_digest(file, "sha256").digest()
 
@@ -321,7 +351,7 @@ def _downloaded(key: str, name: str, revision: str | None) -> Path:
         name,
         revision=revision,
         allow_patterns=list(_FILE_PATTERNS[key]),
-        ignore_patterns=["*/*"],
+        ignore_patterns=["*/*", "*\\*", "*:*"],  # names that are paths on any system
     )
 
     # Show progress only on a terminal, and only if the files are not cached yet.

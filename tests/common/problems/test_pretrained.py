@@ -1,5 +1,6 @@
 """The settings of pretrained models, which work without PyTorch."""
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -52,3 +53,40 @@ def test_the_parents_of_the_servers_directory_may_have_any_name(tmp_path: Path) 
     problem = LanguageModel(model="/aux/12:00/my base", sha256="0")
 
     assert problem.announced().on_device([tmp_path]).model == str(tmp_path / "my base")
+
+
+def test_a_device_refuses_a_path_as_its_text() -> None:
+    problem = LanguageModel(data="private.txt", sha256="0")
+
+    with raises("invalid-value", "data"):
+        problem.on_device([])
+
+
+@pytest.mark.parametrize("key", ["model", "tokenizer"])
+@pytest.mark.parametrize(
+    ("file", "setting"),
+    [
+        ("config.json", "configuration_files"),
+        ("special_tokens_map.json", "vocab_file"),
+        ("tokenizer_config.json", "fast_tokenizer_files"),
+        ("tokenizer_config.json", "init_inputs"),
+        ("tokenizer_config.json", "merges"),
+    ],
+)
+def test_refuses_a_configuration_that_names_a_file(
+    key: str, file: str, setting: str, tmp_path: Path
+) -> None:
+    (tmp_path / file).write_text(json.dumps({setting: "any"}))
+    sources: dict[str, Any] = {"model": "model.py:build", key: str(tmp_path)}
+
+    with raises("invalid-value", key) as caught:
+        LanguageModel(**sources).files()
+
+    assert caught.match(f"sets '{setting}' in {file}")
+
+
+def test_accepts_the_unused_paths_that_many_tokenizers_record(tmp_path: Path) -> None:
+    settings = {"special_tokens_map_file": "/home/author/map.json", "tokenizer_file": None}
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
+
+    assert LanguageModel(model=str(tmp_path)).files() == {"model": tmp_path}

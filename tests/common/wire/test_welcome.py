@@ -255,6 +255,7 @@ class TestRejects:
         [
             ("script", {"initial": "/home/guest/private.safetensors"}),
             ("script", {"initial": "private.safetensors"}),
+            ("linear-regression", {"arrays": "private.npz"}),
             ("softmax-regression", {"data": "private.csv"}),
             ("softmax-regression", {"validation": "private.csv"}),
             ("softmax-regression", {"data": "devices", "test": "private.csv"}),
