@@ -5,6 +5,7 @@ each part of a pod's memory that comlad cannot estimate.
 """
 
 import math
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ from typing import Any
 from comlad.config import error_context, invalid_value_error, require, unknown_name_error
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, read_experiment, write_experiment
+from comlad.system.paths import container_path
 from comlad_deploy.launch import attacker_ids
 from comlad_deploy.limits import (
     GIB,
@@ -171,8 +173,8 @@ def _prepare_here(experiment: Experiment, local_copies: Path | None) -> Prepared
     def localized(value: Any) -> Any:
         if isinstance(value, dict):
             return {key: localized(item) for key, item in value.items()}
-        if local_copies and isinstance(value, str) and value.startswith(f"{DATA_MOUNT}/"):
-            copy = local_copies.absolute() / Path(value).relative_to(DATA_MOUNT)
+        if local_copies and isinstance(value, str) and (name := name_on_volume(value)):
+            copy = local_copies.absolute() / name
             return str(copy) if copy.exists() else value
         return value
 
@@ -180,6 +182,12 @@ def _prepare_here(experiment: Experiment, local_copies: Path | None) -> Prepared
     tables.pop("network", None)  # as in the pods
     local = read_experiment(localized(tables))
     return prepare(replace(local, script_model=experiment.script_model))
+
+
+def name_on_volume(value: str) -> str | None:
+    """The path of a file within the data volume; None if the value is not such a path."""
+    path = container_path(value)
+    return str(path.relative_to(DATA_MOUNT)) if path.is_relative_to(DATA_MOUNT) else None
 
 
 def _unknown_model_warnings(
@@ -197,7 +205,7 @@ def _unknown_model_warnings(
     if not options:
         return
     fix = f"set {', '.join(options)}"
-    if f"{DATA_MOUNT}/" in str(error):
+    if os.path.normpath(DATA_MOUNT) + os.sep in str(error):
         fix = f"put a copy of this file next to the experiment file, or {fix}"
     yield Notice(
         "model-size-unknown",

@@ -2,8 +2,7 @@
 
 A path on this machine follows the rules of this system. A path from a peer must satisfy the rules
 of both Windows and POSIX on every system. All devices of a run therefore accept the same paths, and
-tests on Linux cover Windows. Code that builds paths for a Linux host or a container uses
-`PurePosixPath` instead of this module.
+tests on Linux cover Windows. A path on a Linux host or in a container is a `PurePosixPath`.
 
 Nothing here accesses the file system, because on Windows, merely looking up a network path sends
 the user's credentials to its host.
@@ -11,7 +10,7 @@ the user's credentials to its host.
 
 import os
 import re
-from pathlib import PurePosixPath, PureWindowsPath
+from pathlib import PurePath, PurePosixPath, PureWindowsPath
 
 from comlad.errors import ConfigError
 
@@ -28,6 +27,17 @@ _MAX_QUOTED_LENGTH = 200
 def is_path(word: str) -> bool:
     """Return True if a word has a directory part on this system, unlike a program on the PATH."""
     return os.path.dirname(word) != ""
+
+
+def is_absolute(word: str) -> bool:
+    """Return True if a path starts at a root. On Windows, a container's /usr/bin counts too."""
+    return PurePath(word).root != ""
+
+
+def container_path(word: str) -> PurePosixPath:
+    """Recover a container's path such as /data/x, to which Windows has added a drive."""
+    _, path = os.path.splitdrive(word)
+    return PurePosixPath(PurePath(path).as_posix())
 
 
 def peer_path(text: str, *, subject: str, fix: str, key: str = "") -> PurePosixPath:

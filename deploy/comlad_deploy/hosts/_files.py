@@ -29,6 +29,7 @@ from comlad.experiment import (
 )
 from comlad.problems import Pretrained
 from comlad.problems.datasets import is_on_devices
+from comlad.system.paths import is_absolute, is_path
 from comlad_deploy.agent.messages import FILES, HOME_DIRECTORY, RUN_DIRECTORY
 from comlad_deploy.hosts._listed_files import listed_paths
 from comlad_server.messages import shared_welcome
@@ -223,7 +224,7 @@ def _named_code(command: Sequence[str], directory: Path) -> list[Path]:
     """The scripts among the words of a command, and its program if that has a relative path."""
     program, *arguments = command
     words = [word for word in arguments if word.endswith(CODE_SUFFIXES)]
-    is_relative = "/" in program and not os.path.isabs(program)
+    is_relative = is_path(program) and not is_absolute(program)
     if is_relative or program.endswith(CODE_SUFFIXES):
         words.append(program)
     return [_resolved(directory / word) for word in words if os.path.isfile(directory / word)]
@@ -244,7 +245,7 @@ def _filter_command(command: Sequence[str], directory: Path, files: HostFiles) -
     words = []
     for position, word in enumerate(command):
         path = _resolved(directory / word)
-        is_on_search_path = position == 0 and "/" not in word
+        is_on_search_path = position == 0 and not is_path(word)
         if path in files.paths and not is_on_search_path:
             words.append("./" + os.path.relpath(files.relative(path), start))
         else:

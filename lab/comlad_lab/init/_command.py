@@ -76,7 +76,9 @@ def _init_digits() -> Iterator[str]:
 
 def _init_table(path: Path, label: str | None) -> Iterator[str]:
     plan = plan_table(path, label)
-    write_file(_EXPERIMENT, _render("table.toml.in", name=path.stem, data=str(path), plan=plan))
+    # With forward slashes, the experiment also works on a different system.
+    text = _render("table.toml.in", name=path.stem, data=path.as_posix(), plan=plan)
+    write_file(_EXPERIMENT, text)
 
     yield f"Wrote {_EXPERIMENT}: a linear model predicts {plan.label!r} ({plan.task})."
     if plan.classes is None:
@@ -98,7 +100,7 @@ def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:
         write_file(script, _render("train.py.in"))
         yield f"Wrote {script}: an example. Replace its data, model and optimizer with yours."
 
-    command = ["python", str(script), *arguments]
+    command = ["python", script.as_posix(), *arguments]
     text = _render("script.toml.in", name=script.stem, command=command)
     experiment = read_experiment(tomllib.loads(text), Path.cwd())
     inspect_script(experiment, model_file=None)  # fails if the script does not reach comlad.join
