@@ -26,7 +26,6 @@ from comlad_device.client import Client, ClientOptions
 from comlad_device.connection.downloads import Datasets, FinalModelRequest
 from comlad_device.storage.state_files import StateFiles
 from comlad_server.events.training import CheckpointFailed
-from comlad_server.records import read_summary
 from comlad_server.storage import checkpoint_files, result_files
 
 EXPERIMENT = SMALL | {"rounds": 4, "devices": SMALL["devices"] | {"count": 1}}
@@ -147,7 +146,7 @@ def test_the_final_summary_replaces_an_open_provisional_one(
         server.finish()
 
     assert provisional == [True, False]
-    assert not read_summary(tmp_path / "out").provisional
+    assert "provisional" not in server.summary()
 
 
 @pytest.mark.usefixtures("model_size")

@@ -9,10 +9,13 @@ and SHA-256, and it searches only the --code directories. The lookup functions n
 so a network message cannot make a process run code that its user did not provide.
 
 Two versions of a file count as identical only if the local files that they import are also equal.
+Line endings do not count, because Git on Windows converts them, and Python ignores them.
 """
 
 import ast
+import os
 import sys
+from codecs import BOM_UTF8
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
@@ -23,7 +26,7 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec, module_from_spec
 from inspect import getmodule
 from itertools import count
-from os.path import isfile
+from os.path import isdir, isfile
 from pathlib import Path, PurePath
 from traceback import walk_tb
 from types import CodeType, ModuleType
@@ -48,7 +51,7 @@ class _LoadedFile(NamedTuple):
 class _SourceFile(NamedTuple):
     root: Path  # the directory that `import_root` returns for the referenced file
     name: str  # the path relative to `root`
-    digest: bytes  # the SHA-256 of the contents
+    digest: bytes  # see `source_digest`
 
 
 class _Import(NamedTuple):
@@ -309,7 +312,7 @@ def _find_in_code_directories(
             candidates.append(path)
 
     for path in candidates:
-        if sha256(read_file(path)).digest() == digest:
+        if source_digest(read_file(path)) == digest:
             return path
 
     if candidates:
@@ -407,7 +410,7 @@ def _check_local_imports(path: Path, digests: Mapping[str, bytes]) -> None:
         for other in other_roots:
             if root / name == path or not isfile(other / name):
                 continue
-            is_different = sha256(read_file(other / name)).digest() != digest
+            is_different = source_digest(read_file(other / name)) != digest
             top_files = _module_files(other, (top_name,))
             if is_different and any(_import_spec(top_name, file) for file in top_files):
                 problem = f"{path} imports {root / name}, but Python would use {other / name}"
@@ -517,6 +520,16 @@ def import_root(path: Path) -> Path:
     return directory
 
 
+def normalized_source(source: bytes) -> bytes:
+    """Python code as its compiler sees it: with LF line endings, and without a byte order mark."""
+    return source.removeprefix(BOM_UTF8).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+
+
+def source_digest(source: bytes) -> bytes:
+    """The SHA-256 of Python code, which is equal for its copies on all systems."""
+    return sha256(normalized_source(source)).digest()
+
+
 def source_digests(path: Path) -> dict[str, bytes]:
     """Compute the SHA-256 of a file and of the local files that it imports, even indirectly.
 
@@ -542,7 +555,7 @@ def source_digests(path: Path) -> dict[str, bytes]:
         if relative.as_posix() in digests:
             continue
         source = read_file(file)
-        digests[relative.as_posix()] = sha256(source).digest()
+        digests[relative.as_posix()] = source_digest(source)
 
         pending_files += _module_files(root, relative.parent.parts)  # the packages around the file
         for level, parts in _imports(source):
@@ -558,10 +571,21 @@ def _module_files(start: Path, parts: tuple[str, ...]) -> Iterator[Path]:
     """The files that importing a dotted name executes, including those of its packages."""
     directory = start
     for part in parts:
-        for file in (directory / f"{part}.py", directory / part / _INIT):
-            if isfile(file):
-                yield file
+        module = directory / f"{part}.py"
+        if isfile(module) and _has_exact_name(module):
+            yield module
         directory /= part
+        if not isdir(directory) or not _has_exact_name(directory):
+            return
+        if isfile(directory / _INIT):
+            yield directory / _INIT
+
+
+def _has_exact_name(path: Path) -> bool:
+    """Like an import, tell the class Net from net.py, even on Windows and macOS."""
+    with suppress(OSError):  # Python cannot import from such a directory either
+        return path.name in os.listdir(path.parent)
+    return False
 
 
 @lru_cache(256)

@@ -15,7 +15,7 @@ _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 def read_toml(path: Path) -> dict[str, Any]:
     """Read a TOML file; raises ConfigError if it cannot be read or parsed."""
     try:
-        return tomllib.loads(read_file(path).decode())
+        return tomllib.loads(read_file(path).decode("utf-8-sig"))  # Windows tools may add a BOM
     except ValueError as error:  # bad syntax or encoding, or an integer with thousands of digits
         raise ConfigError(f"{path} is not valid TOML: {error}", code="unreadable") from error
 

@@ -22,7 +22,14 @@ from comlad.algorithms.attacks import (
     Schedule,
     runs_program,
 )
-from comlad.config import is_plugin, is_reference, referenced_files, source_digests, write_fields
+from comlad.config import (
+    is_plugin,
+    is_reference,
+    normalized_source,
+    referenced_files,
+    source_digests,
+    write_fields,
+)
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
 from comlad.rounds import AttackOptions, devices_with_copies
@@ -31,10 +38,11 @@ from comlad.system.paths import is_path
 # A longer value is replaced by its start and its digest.
 _MAX_VALUE_LENGTH = 60
 _DIGEST_LENGTH = 12
-# The directory in a path, which may follow an option, as in --config=/etc/flip.json.
-_DIRECTORY = re.compile(r"[^=]*/(?=[^/=]+/?$)")
+# The directory in a path, which may follow an option, as in --config=/etc/flip.json. It may
+# come from a different system, so both kinds of slash count.
+_DIRECTORY = re.compile(r"[^=]*[/\\](?=[^/\\=]+[/\\]?$)")
 _FRACTION = re.compile(r"[\d.]+/[\d.]+$")
-_PYTHON = re.compile(r"python[\d.]*")
+_PYTHON = re.compile(r"python[\d.]*(\.exe)?")
 _SCRIPT_SUFFIXES = (".py", ".sh", ".js", ".mjs", ".ts", ".rb", ".pl", ".lua", ".jl", ".R")
 
 
@@ -167,14 +175,14 @@ def _read_script(path: Path) -> bytes | None:
     """A script's code and the digests of its local Python imports; None for any other file."""
     with suppress(OSError, ConfigError), path.open("rb") as file:
         code = file.read(2)
-        if code == b"#!":
-            file.readline()  # the interpreter's path differs between machines
-            code = file.read()
-        elif path.suffix in _SCRIPT_SUFFIXES:
-            code += file.read()
-        else:
+        if code != b"#!" and path.suffix not in _SCRIPT_SUFFIXES:
             return None
+        code += file.read()
 
+        if path.suffix == ".py":  # a shell, for example, does not ignore line endings
+            code = normalized_source(code)
+        if code.startswith(b"#!"):  # the interpreter's path differs between machines
+            _, _, code = code.partition(b"\n")
         if path.suffix == ".py":
             _, *imported = source_digests(path).values()  # the first file is the script
             code += b"".join(sorted(imported))

@@ -17,6 +17,7 @@ The identity is a URI in the certificate's subject alternative names: urn:comlad
 urn:comlad:watcher, or urn:comlad:devices:0-4,7.
 """
 
+from codecs import BOM_UTF8
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -236,4 +237,4 @@ def _read_pem(path: Path) -> bytes:
     if b"-----BEGIN " not in data:
         message = f"{path} is not a PEM file; create it with comlad keys"
         raise ConfigError(message, code="unreadable")
-    return data
+    return data.removeprefix(BOM_UTF8)  # Notepad may add it, and gRPC would find no certificate

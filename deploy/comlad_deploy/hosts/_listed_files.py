@@ -100,7 +100,7 @@ def _is_experiment_file(file: Path) -> bool:
     if file.suffix != ".toml":
         return False
     try:
-        tables = tomllib.loads(file.read_text("utf-8"))
+        tables = tomllib.loads(file.read_text("utf-8-sig"))
     except ValueError:
         return False
     return tables.keys() >= {"rounds", "devices", "problem"}

@@ -11,13 +11,12 @@ import sys
 from hashlib import sha256
 from pathlib import Path
 
-from comlad.config import import_root, require, source_digests
+from comlad.config import import_root, require, source_digest, source_digests
 from comlad.errors import ConfigError
 from comlad.wire import VERSION_REQUIREMENT, is_version
 
 _DIGEST_LENGTH = 8  # hexadecimal digits; the digest detects mistakes, not attacks
 _OWN_PACKAGES = ("comlad", "comlad_device")
-_BYTE_ORDER_MARK = b"\xef\xbb\xbf"
 
 
 def script_version(version: str | None) -> str:
@@ -53,19 +52,14 @@ def source_version(caller: Path, main: Path | None = None) -> str:
         if caller in main_files:
             files |= main_files
 
-    digests = sorted(sha256(_normalized(file.read_bytes())).digest() for file in files)
+    # Editors differ in whether they end the last line.
+    digests = sorted(source_digest(file.read_bytes().rstrip()) for file in files)
     return sha256(b"".join(digests)).hexdigest()[:_DIGEST_LENGTH]
 
 
 def _with_imports(file: Path) -> set[Path]:
     root = import_root(file)
     return {root / name for name in source_digests(file)}
-
-
-def _normalized(source: bytes) -> bytes:
-    """Remove the differences that a checkout or an editor on a different platform introduces."""
-    lines = source.removeprefix(_BYTE_ORDER_MARK).splitlines()
-    return b"\n".join(lines).rstrip()
 
 
 def _calling_file() -> Path | None:

@@ -20,6 +20,7 @@ from comlad.config import (
     import_root,
     is_reference,
     loaded_function,
+    source_digest,
     source_digests,
     without_directories,
     without_removed_keys,
@@ -421,6 +422,8 @@ def save_result(file: Path, experiment: Mapping[str, Any], result: RunResult) ->
 def sha256_of(path: Path) -> str:
     """The digest of a file; empty if it is unreadable, in which case the run reports the error."""
     with suppress(OSError), path.open("rb") as file:
+        if path.suffix == ".py":
+            return source_digest(file.read()).hex()
         return file_digest(file, "sha256").hexdigest()
     return ""
 
