@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -55,7 +56,11 @@ def write(name: str, tables: dict[str, Any]) -> None:
 
 def wait_while_running(process: "subprocess.Popen[str]", condition: Callable[[], bool]) -> None:
     """Wait for a condition, and show the output of the process if it exits first."""
-    wait_until(lambda: condition() or process.poll() is not None, "a step of the run")
+    # Under Wine, each of a run's processes needs several seconds to start.
+    deadline = time.monotonic() + 5 * PATIENCE_S
+    while not condition() and process.poll() is None:
+        assert time.monotonic() < deadline, "the run makes no progress"
+        time.sleep(0.05)
     assert process.poll() is None, output_of(process)
 
 

@@ -15,6 +15,7 @@ import pytest
 from support.cluster import PATIENCE_S, wait_for_exits
 
 from comlad.system import programs
+from comlad.system.paths import shell_command
 
 # Each program prints a line when it is ready.
 WITH_CHILD = """
@@ -114,3 +115,16 @@ for index, each in enumerate(received_sockets()):
             far.close()
             with near:
                 assert near.recv(4096).decode() == f"{index} {sys.prefix}"
+
+
+@pytest.mark.parametrize("word", [r"out\run", "my run", "a&b", "it's"])
+def test_the_systems_shell_reads_a_suggested_command_as_it_is_meant(
+    word: str, tmp_path: Path
+) -> None:
+    script = tmp_path / "echo.py"
+    script.write_text("import sys; print(*sys.argv[1:], sep='|')")
+    command = shell_command(sys.executable, str(script), word)
+
+    done = subprocess.run(command, shell=True, capture_output=True, text=True, check=True)
+
+    assert done.stdout.strip() == word

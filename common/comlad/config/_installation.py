@@ -6,15 +6,15 @@ on PyPI, so advice that reinstalls it names the source from which it was install
 """
 
 import json
-import os
 import re
-import shlex
 import sys
 import tomllib
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
+
+from comlad.system.paths import shell_command
 
 _Installer = Literal["image", "pipx", "pipx run", "uv tool", "uvx", "uv run", "uv pip", "pip"]
 
@@ -33,7 +33,7 @@ def install_advice(*packages: str) -> str:
         case "image":
             return f"add {' '.join(packages)} to the build argument PACKAGES, and rebuild the image"
         case "pipx":
-            return f"run {_join('pipx', 'inject', Path(sys.prefix).name, *packages)}"
+            return f"run {shell_command('pipx', 'inject', Path(sys.prefix).name, *packages)}"
         case "uvx" | "pipx run" | "uv run":
             return _temporary_environment_advice(installer, packages)
         case "uv tool":
@@ -70,13 +70,13 @@ def _temporary_environment_advice(installer: _Installer, packages: Sequence[str]
     """Say how to change the command that creates the environment."""
     source = _source(extras=["lab"])
     if installer == "uv run" or not source or not _LAB_PACKAGES.issuperset(packages):
-        return f"start the command with {installer} {_join(*_with_options(packages))}"
+        return f"start the command with {installer} {shell_command(*_with_options(packages))}"
 
     source_option = "--from" if installer == "uvx" else "--spec"
     program = Path(sys.argv[0]).name
     if not program.startswith("comlad-"):
         program = "comlad"
-    return f"start the command with {installer} {_join(source_option, source, program)}"
+    return f"start the command with {installer} {shell_command(source_option, source, program)}"
 
 
 def _uv_tool_command(packages: Sequence[str]) -> str:
@@ -96,17 +96,17 @@ def _uv_tool_command(packages: Sequence[str]) -> str:
     options = _with_options(other_packages)
     if "editable" in tool:
         options.append("--editable")
-    return _join("uv", "tool", "install", *options, source)
+    return shell_command("uv", "tool", "install", *options, source)
 
 
 def _uv_pip_command(packages: Sequence[str]) -> str:
-    return _join("uv", "pip", "install", *packages, "--python", sys.executable)
+    return shell_command("uv", "pip", "install", *packages, "--python", sys.executable)
 
 
 def _pip_command(packages: Sequence[str]) -> str:
     if find_spec("pip") is None:
-        return _join("pip", "--python", sys.executable, "install", *packages)
-    return _join(sys.executable, "-m", "pip", "install", *packages)
+        return shell_command("pip", "--python", sys.executable, "install", *packages)
+    return shell_command(sys.executable, "-m", "pip", "install", *packages)
 
 
 def _source(extras: Sequence[str]) -> str:
@@ -137,10 +137,3 @@ def _installation_record(name: str) -> str:
 
 def _with_options(packages: Sequence[str]) -> list[str]:
     return [word for package in packages for word in ("--with", package)]
-
-
-def _join(*words: str) -> str:
-    """Join the words of a command, with the quotes that this system's shells understand."""
-    if os.name == "nt":
-        return " ".join(f'"{word}"' if " " in word else word for word in words)
-    return shlex.join(words)

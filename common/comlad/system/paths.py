@@ -10,6 +10,7 @@ the user's credentials to its host.
 
 import os
 import re
+import shlex
 from pathlib import PurePath, PurePosixPath, PureWindowsPath
 
 from comlad.errors import ConfigError
@@ -22,6 +23,8 @@ _RESERVED_NAME = re.compile(
     r"(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE
 )
 _MAX_QUOTED_LENGTH = 200
+# The characters that end a word or start a quotation in cmd.exe or in PowerShell.
+_SPECIAL_ON_WINDOWS = re.compile(r"[\s&|<>^(),;']")
 
 
 def is_path(word: str) -> bool:
@@ -38,6 +41,15 @@ def container_path(word: str) -> PurePosixPath:
     """Recover a container's path such as /data/x, to which Windows has added a drive."""
     _, path = os.path.splitdrive(word)
     return PurePosixPath(PurePath(path).as_posix())
+
+
+def shell_command(*words: str) -> str:
+    """Join a command for a user to copy, with the quotes that this system's shells understand."""
+    if os.name != "nt":
+        return shlex.join(words)
+    # Single quotes would work only in PowerShell.
+    quoted = [f'"{word}"' if _SPECIAL_ON_WINDOWS.search(word) else word for word in words]
+    return " ".join(quoted)
 
 
 def peer_path(text: str, *, subject: str, fix: str, key: str = "") -> PurePosixPath:

@@ -4,7 +4,6 @@ The table is never changed. Every decision goes into the experiment, where the u
 """
 
 import re
-import shlex
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -30,6 +29,7 @@ from comlad.problems.datasets import (
     open_table,
     read_samples,
 )
+from comlad.system.paths import shell_command
 
 _LABEL_NAMES = ("label", "target", "class", "y")
 # Matches "id", "customer_id" and "PassengerId", but not "paid" or "PAID".
@@ -128,7 +128,7 @@ def _label_column(table: Table, label: str | None) -> str:
 
     if all(is_number(name) for name in table.header[:-1]):
         problem += "; if the first line is a sample, add a line of column names above it"
-    example = shlex.join(["comlad", "init", table.source, "--label", table.header[-1]])
+    example = shell_command("comlad", "init", table.source, "--label", table.header[-1])
     choices = join_names([name for name in table.header if name], max_count=100)
     message = f"{table.source}: {problem}; choose from {choices}, as in:\n  {example}"
     raise ConfigError(message, key="--label", code="missing")

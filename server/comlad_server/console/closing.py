@@ -4,13 +4,13 @@ They give the verdict, the main metric, the attackers' influence, the bytes with
 the path of the results. An incident adds a line only if it changes the meaning of these numbers.
 """
 
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from comlad.errors import ConfigError, counted
 from comlad.rounds import SITE_PREFIX, Evaluation
+from comlad.system.paths import shell_command
 from comlad.system.printable import printable
 from comlad.wire import readable_bytes
 from comlad_server.records import (
@@ -69,7 +69,7 @@ def closing_lines(summary: Summary, directory: Path) -> list[str]:
     path = str(directory)
     if (directory / "dashboard.html").exists():
         lines.append(str(_Entry("dashboard", str(directory / "dashboard.html"))))
-    results = _Entry("results", f"{path} (details: comlad report {shlex.quote(path)})")
+    results = _Entry("results", f"{path} (details: {shell_command('comlad', 'report', path)})")
     return [*lines, str(results)]
 
 
