@@ -220,6 +220,20 @@ def test_the_python_api_and_the_reports_work() -> None:
     assert "trimmed-mean" in python(*COMLAD, "list")  # which prints Greek letters
 
 
+def test_a_notebook_can_start_the_processes_of_a_run() -> None:
+    # A cell runs inside an event loop, which on Windows is of a kind without subprocesses.
+    code = """
+import asyncio, comlad
+asyncio.events.new_event_loop = asyncio.SelectorEventLoop
+async def cell():
+    comlad.run("run.toml", engine="processes", out="out")
+asyncio.run(cell())
+"""
+    python("-c", code)
+
+    assert_usual_model("out")
+
+
 def test_a_study_runs_in_worker_processes() -> None:
     python(*COMLAD, "study", "demo.toml", "--engine=inprocess", "--set=rounds=3", "--jobs=2")
 
