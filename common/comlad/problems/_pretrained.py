@@ -52,10 +52,11 @@ _MODEL_FILES = (
 _FILE_PATTERNS = {"model": (*_TOKENIZER_FILES, *_MODEL_FILES), "tokenizer": _TOKENIZER_FILES}
 
 # This matches the keys of config.json that would make transformers load unchecked files: kernels
-# from the Hub, which are code, or weights from a different path.
+# from the Hub, which are code, or weights or a configuration from a different path.
 _EXTERNAL_REFERENCE = re.compile(
     r'"('
-    r'\w*_implementation\w*(?=": (?:\{|"[^"]*/))'  # if its value is a table or contains a slash
+    r'\w*_implementation\w*(?=": (?:\{|"[^"]*[/\\]))'  # with a table, a slash or an escape
+    r'|backbone(?=": ")'
     r"|transformers_weights"
     r"|checkpoint_path"
     r')"'

@@ -32,6 +32,21 @@ def test_refuses_a_malformed_index_of_weight_files(index: str, tmp_path: Path) -
         check_model_files("./model", tmp_path)
 
 
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"attn_implementation": 'a quote " before a /'},
+        {"vision_config": {"backbone": "any"}},
+    ],
+)
+def test_refuses_a_model_that_refers_to_the_hub(config: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    (tmp_path / "model.safetensors").touch()
+
+    with raises("invalid-value", "model"):
+        check_model_files("./model", tmp_path)
+
+
 @pytest.mark.parametrize("key", ["model", "tokenizer", "revision"])
 @pytest.mark.parametrize("path", ["/base", "../base", "./..", ".", "./C:", "./.. ", "\\\\host\\a"])
 def test_a_device_refuses_an_unsafe_path(key: str, path: str, tmp_path: Path) -> None:
