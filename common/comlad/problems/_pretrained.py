@@ -28,6 +28,7 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, importing_extra, setting_error
+from comlad.problems._tokenizer_checks import check_configurations
 from comlad.system.paths import peer_path
 
 _TOKENIZER_FILES = (
@@ -61,14 +62,6 @@ _EXTERNAL_REFERENCE = re.compile(
     r"|checkpoint_path"
     r')"'
 )
-# Maps configuration files to their keys that would make transformers open a file by its path.
-# Many tokenizers record a special_tokens_map_file, which is never opened.
-_TOKENIZER_PATH_KEY = r"(?!special_tokens_map_file$)\w+_files?|init_inputs|merges|vocab"
-_PATH_KEYS = {
-    "config.json": "configuration_files",
-    "special_tokens_map.json": _TOKENIZER_PATH_KEY,
-    "tokenizer_config.json": _TOKENIZER_PATH_KEY,
-}
 _HUB_NAME = re.compile(r"\w[\w.-]*(/[\w.-]+)?")
 _Layers = Annotated[tuple[str, ...], lambda names: len(names) > 0, "must name at least one layer"]
 
@@ -210,7 +203,7 @@ class Pretrained(NeuralNetwork):
             else:
                 revision = self.revision if key == "model" else None
                 files[key] = _downloaded(key, name, revision)
-            _check_names_no_files(key, name, files[key])
+            check_configurations(key, name, files[key])
 
         digest = _files_digest(files)
         if self.sha256 is not None and self.sha256 != digest:
@@ -294,20 +287,6 @@ def check_model_files(name: str, directory: Path) -> None:
     if match := _EXTERNAL_REFERENCE.search(json.dumps(config)):
         problem = f"sets {match[1]} in config.json; if you trust it, load it with FILE.py:FUNCTION"
         raise setting_error("model", name, problem)
-
-
-def _check_names_no_files(key: str, name: str, directory: Path) -> None:
-    """Raise ConfigError if a configuration names a file, which could be anywhere on this host."""
-    for file, pattern in _PATH_KEYS.items():
-        try:
-            settings = json.loads((directory / file).read_bytes()).items()
-        except (AttributeError, OSError, RecursionError, ValueError):
-            continue  # it is missing, or transformers cannot use it either
-        for setting, value in settings:
-            if value and re.fullmatch(pattern, setting):
-                problem = f"sets {setting[:100]!r} in {file}, which can name any file of a device"
-                fix = "use a local copy of the directory without that key"
-                raise setting_error(key, name, f"{problem}; {fix}")
 
 
 def _files_in(directory: Path, key: str) -> list[Path]:

@@ -396,6 +396,13 @@ def test_refuses_random_weights_and_code(change: dict[str, Any], message: str) -
         prepared()
 
 
+def test_refuses_a_string_as_the_vocabulary() -> None:
+    Path("base/tokenizer.json").write_text(json.dumps({"model": {"vocab": ""}}))
+
+    with pytest.raises(ConfigError, match="a string instead of a vocabulary"):
+        prepared()
+
+
 def test_refuses_pickles() -> None:
     Path("base/model.safetensors").rename("base/pytorch_model.bin")
 

@@ -75,33 +75,3 @@ def test_a_device_refuses_a_path_as_its_text() -> None:
 
     with raises("invalid-value", "data"):
         problem.on_device([])
-
-
-@pytest.mark.parametrize("key", ["model", "tokenizer"])
-@pytest.mark.parametrize(
-    ("file", "setting"),
-    [
-        ("config.json", "configuration_files"),
-        ("special_tokens_map.json", "vocab_file"),
-        ("tokenizer_config.json", "fast_tokenizer_files"),
-        ("tokenizer_config.json", "init_inputs"),
-        ("tokenizer_config.json", "merges"),
-    ],
-)
-def test_refuses_a_configuration_that_names_a_file(
-    key: str, file: str, setting: str, tmp_path: Path
-) -> None:
-    (tmp_path / file).write_text(json.dumps({setting: "any"}))
-    sources: dict[str, Any] = {"model": "model.py:build", key: str(tmp_path)}
-
-    with raises("invalid-value", key) as caught:
-        LanguageModel(**sources).files()
-
-    assert caught.match(f"sets '{setting}' in {file}")
-
-
-def test_accepts_the_unused_paths_that_many_tokenizers_record(tmp_path: Path) -> None:
-    settings = {"special_tokens_map_file": "/home/author/map.json", "tokenizer_file": None}
-    (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
-
-    assert LanguageModel(model=str(tmp_path)).files() == {"model": tmp_path}
