@@ -13,9 +13,11 @@ from typing import Any
 from comlad.problems._neural_network import setting_error
 from comlad.system.paths import peer_path
 
+# Older versions of transformers saved the author's local paths under these keys.
+_STALE_KEYS = ("merges_file", "special_tokens_map_file", "tokenizer_file", "vocab_file")
 # The keys of tokenizer_config.json, and of the tables in it, whose values are opened as files.
 _PATH_KEY = re.compile(
-    r"(?!special_tokens_map_file$)\w+_files?|\w+_spm|init_inputs|merges|vocab"
+    r"\w+_files?|\w+_spm|init_inputs|merges|vocab"
     r"|mecab_option|sudachi_(config_path|dict_type|resource_dir)"
 )
 _TOKEN_KEY = re.compile(r"\w+_tokens?")
@@ -52,6 +54,12 @@ def check_vocabulary(directory: Path) -> None:
         raise setting_error("tokenizer", str(directory), f"{problem}; {fix}")
 
 
+def stale_path_overrides(directory: Path) -> dict[str, None]:
+    """The arguments with which `from_pretrained` ignores the paths that a tokenizer records."""
+    settings = _read_table(directory / "tokenizer_config.json")
+    return {key: None for key in _STALE_KEYS if settings.get(key)}
+
+
 def _unsafe_settings(directory: Path) -> Iterator[tuple[str, str]]:
     """Yield the file name and the key of each setting that must be refused."""
     config = _read_table(directory / "config.json")
@@ -64,7 +72,7 @@ def _unsafe_settings(directory: Path) -> Iterator[tuple[str, str]]:
     if _names_foreign_class(settings):
         yield "tokenizer_config.json", "tokenizer_class"
     for setting, value in settings.items():
-        if _is_path(setting, value):
+        if setting not in _STALE_KEYS and _is_path(setting, value):
             yield "tokenizer_config.json", setting
 
     # This file must hold only tokens.

@@ -403,6 +403,22 @@ def test_refuses_a_string_as_the_vocabulary() -> None:
         prepared()
 
 
+def test_ignores_the_paths_that_a_tokenizer_records() -> None:
+    from comlad.problems._pytorch.huggingface import load_tokenizer
+
+    expected = initial_metrics()
+    Path("unrelated.txt").touch()
+    keys = ("merges_file", "special_tokens_map_file", "tokenizer_file", "vocab_file")
+    paths = dict.fromkeys(keys, "unrelated.txt")
+    config = Path("base/tokenizer_config.json")
+    config.write_text(json.dumps(json.loads(config.read_text()) | paths))
+
+    tokenizer = load_tokenizer(LanguageModel(model="./base").pinned())
+
+    assert "unrelated.txt" not in tokenizer.init_kwargs.values()
+    assert initial_metrics() == expected
+
+
 def test_refuses_pickles() -> None:
     Path("base/model.safetensors").rename("base/pytorch_model.bin")
 

@@ -56,7 +56,7 @@ def test_accepts_the_settings_of_published_tokenizers(tmp_path: Path) -> None:
         "sp_model_kwargs": {},
         "special_tokens_map_file": "/home/author/map.json",
         "tokenizer_class": "GPT2TokenizerFast",
-        "tokenizer_file": None,
+        "tokenizer_file": "/home/author/tokenizer.json",
     }
     tokens = {"additional_special_tokens": ["<a>"], "eos_token": {"content": "</s>"}, "pad_id": 0}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))

@@ -17,7 +17,7 @@ from comlad.errors import join_names
 from comlad.problems._neural_network import blaming, setting_error
 from comlad.problems._pretrained import Lora, Pretrained, check_model_files
 from comlad.problems._pytorch.network import new_module
-from comlad.problems._tokenizer_checks import check_vocabulary
+from comlad.problems._tokenizer_checks import check_vocabulary, stale_path_overrides
 
 _LOCAL_FILES_ONLY = {"local_files_only": True, "trust_remote_code": False}
 # A model whose files are at least this large stays in bfloat16.
@@ -125,8 +125,9 @@ def _tokenizer(directory: Path, _digest: str | None) -> Any:
     from transformers import AutoTokenizer
 
     check_vocabulary(directory)
+    overrides = stale_path_overrides(directory)
     with _reporting_load_errors("tokenizer", str(directory), "AutoTokenizer"):
-        return AutoTokenizer.from_pretrained(directory, **_LOCAL_FILES_ONLY)
+        return AutoTokenizer.from_pretrained(directory, **overrides, **_LOCAL_FILES_ONLY)
 
 
 def _head_parameters(module: Any) -> dict[str, Any]:
