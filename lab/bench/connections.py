@@ -5,7 +5,6 @@ client starves itself at that number.
 """
 
 import asyncio
-import resource
 import struct
 from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
@@ -36,6 +35,8 @@ _FETCH = "/comlad.v1.TrainingService/FetchDataset"
 
 
 def measure() -> Rows:
+    import resource  # missing on Windows, where pytest also imports this module
+
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     files = min(hard_limit, _MAX_FILES)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))

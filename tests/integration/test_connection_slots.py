@@ -1,6 +1,5 @@
 """Devices connect and reconnect while a peer on their address holds idle connections."""
 
-import resource
 import selectors
 import socket
 import ssl
@@ -19,6 +18,7 @@ from comlad_deploy.local import server_command
 from comlad_server.security.slots import SPARE_CONNECTIONS
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
+resource = pytest.importorskip("resource")
 
 # Handshakes are slow, so most cases use a server whose file limit allows only 236 connections.
 FEW_FILES = 600

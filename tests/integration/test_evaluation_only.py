@@ -17,6 +17,7 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.notices import codes, only_notice
+from support.systems import needs_posix
 
 import comlad
 from comlad_lab.cli import main
@@ -145,16 +146,15 @@ def test_fails_without_enough_reports(tables: dict[str, Any], reason: str) -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-def test_a_restarted_server_repeats_an_unfinished_evaluation(
-    tmp_path: Path, number: signal.Signals
-) -> None:
+@pytest.mark.parametrize("name", ["SIGKILL", "SIGTERM"])
+@needs_posix("signals to a process")
+def test_a_restarted_server_repeats_an_unfinished_evaluation(tmp_path: Path, name: str) -> None:
     tables = scripts(count=1)
     options = ["--device=0", "--state=none", "--", sys.executable, "evaluate.py", "wait"]
 
     with serving(tables, tmp_path) as first, devices(first.address, None, options=options) as sites:
         wait_until(Path("evaluating").exists, "the evaluation")
-        first.process.send_signal(number)
+        first.process.send_signal(signal.Signals[name])
         assert first.end()[0] != 0
 
         with serving(tables, tmp_path, "--resume", listen=first.address) as second:

@@ -1,15 +1,12 @@
 """Runs on a full disk, simulated by a limit on the size of files."""
 
 import re
-import resource
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.cluster import read_rounds, summary_in, write_experiment_file
+from support.disk import file_size_limit
 from support.loopback import loopback_server
 from support.parity import run_simulated
 
@@ -27,21 +24,6 @@ EXPERIMENT: dict[str, Any] = {
     "aggregator": {"kind": "centered-clipping"},
     "step": {"learning_rate": 1e-3},
 }
-
-
-@contextmanager
-def file_size_limit(size: int) -> Iterator[None]:
-    """Let this process, and those that it starts, write at most `size` bytes to a file."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    with pytest.MonkeyPatch.context() as patch:
-        # Python would leave incomplete .pyc files, which cannot be imported.
-        patch.setattr(sys, "dont_write_bytecode", True)
-        patch.setenv("PYTHONDONTWRITEBYTECODE", "1")
-        resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
-        try:
-            yield
-        finally:
-            resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 # A checkpoint has the model and the aggregate: twice the size of model.npy, 16 kB.

@@ -338,14 +338,14 @@ def interfaces(holder: int) -> list[str]:
 @pytest.mark.parametrize(
     ("end", "number"),
     [
-        ("sys.stdin.read()", signal.SIGINT),
-        ("sys.stdin.read()", signal.SIGTERM),
-        ("sys.stdin.read()", signal.SIGKILL),
+        ("sys.stdin.read()", "SIGINT"),
+        ("sys.stdin.read()", "SIGTERM"),
+        ("sys.stdin.read()", "SIGKILL"),
         ("raise OSError", None),
         ("pass", None),
     ],
 )
-def test_leaves_no_namespace_behind(end: str, number: signal.Signals | None, host: int) -> None:
+def test_leaves_no_namespace_behind(end: str, name: str | None, host: int) -> None:
     before = interfaces(host)
     script = HOLD.replace("{end}", f"sys.stdin.readline(); {end}")
     with ExitStack() as stack, subprocess.Popen(
@@ -363,8 +363,8 @@ def test_leaves_no_namespace_behind(end: str, number: signal.Signals | None, hos
 
         launcher.stdin.write("\n")
         launcher.stdin.flush()
-        if number is not None:
-            launcher.send_signal(number)
+        if name is not None:
+            launcher.send_signal(signal.Signals[name])
         launcher.wait(PATIENCE_S)
 
         wait_until(lambda: not any(map(processes_in, namespaces)), "the holders to exit")

@@ -1,6 +1,9 @@
-"""Find out which files would survive a power failure, by observing fsync and renames."""
+"""Simulate a full disk, and find out which files would survive a power failure."""
 
 import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -65,3 +68,19 @@ class Disk:
 
     def _name(self, path: Path) -> str:
         return path.relative_to(self._root).as_posix()
+
+
+@contextmanager
+def file_size_limit(size: int) -> Iterator[None]:
+    """Let this process, and those that it starts, write at most `size` bytes to a file."""
+    resource = pytest.importorskip("resource")
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with pytest.MonkeyPatch.context() as patch:
+        # Python would leave incomplete .pyc files, which cannot be imported.
+        patch.setattr(sys, "dont_write_bytecode", True)
+        patch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+        resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
+        try:
+            yield
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))

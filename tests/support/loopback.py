@@ -14,8 +14,6 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any
 
-from uvloop import new_event_loop
-
 from comlad.errors import RoundError
 from comlad.experiment import (
     ExternalAttack,
@@ -31,6 +29,7 @@ from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from comlad_server.advice import before_run
+from comlad_server.cli import new_event_loop
 from comlad_server.events import Event
 from comlad_server.events.startup import ServerListening
 from comlad_server.events.training import RoundRecorded

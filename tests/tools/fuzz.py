@@ -11,7 +11,6 @@ ensures that no claimed length causes an allocation. The same seed gives the sam
 import argparse
 import random
 import re
-import resource
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -356,12 +355,16 @@ def _next_plan(base: RoundPlan, prepared: PreparedRun, downlink: Downlink) -> Ro
 
 def _limit_growth(size: int) -> None:
     """Limit the address space to its current size and `size` more bytes."""
+    import resource  # the tests import this module on Windows too
+
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[0])
     used = pages * resource.getpagesize()
     resource.setrlimit(resource.RLIMIT_AS, (used + size, used + size))
 
 
 def _main() -> None:
+    import resource
+
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--messages", type=int, default=10**6)
     parser.add_argument("--seed", type=int, default=0)

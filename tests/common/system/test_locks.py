@@ -1,5 +1,4 @@
 import errno
-import fcntl
 import os
 import signal
 import subprocess
@@ -13,6 +12,7 @@ from support.refusals import refusing
 from comlad.system.locks import LocksUnavailableError, is_locked, lock, lock_if_supported
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has OFD locks")
+fcntl = pytest.importorskip("fcntl")
 
 # Locks a file, forks a worker, and waits. Both processes exit when their stdin closes.
 HOLDER = """

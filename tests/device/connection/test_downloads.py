@@ -2,13 +2,14 @@
 
 import asyncio
 import os
-import resource
 from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from support.disk import file_size_limit
 
 from comlad.errors import MessageError
 from comlad.wire import DatasetDigest, encode_arrays, encode_dataset
@@ -144,9 +145,9 @@ def test_warns_once_and_continues_if_the_cache_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str
 ) -> None:
     datasets = Datasets(tmp_path)
-    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    limit: AbstractContextManager[None] = nullcontext()
     if fault == "not a directory":
-        datasets = Datasets(Path(os.devnull, "cache"))
+        datasets = Datasets(Path(__file__, "cache"))
     elif fault == "no home":
         datasets = Datasets("auto")
         monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
@@ -154,13 +155,11 @@ def test_warns_once_and_continues_if_the_cache_fails(
     elif fault == "too large":
         monkeypatch.setattr(downloads, "_MAX_CACHE_BYTES", 2500)
     else:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (2500, limits[1]))
+        limit = file_size_limit(2500)
 
-    try:
+    with limit:
         Server(0)(datasets)
         Server(1)(datasets)
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert not any(tmp_path.iterdir())

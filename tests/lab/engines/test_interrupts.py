@@ -5,7 +5,7 @@ import pytest
 
 from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]
 
 
 @pytest.mark.parametrize("number", SIGNALS)

@@ -1,5 +1,4 @@
 import errno
-import fcntl
 import json
 import subprocess
 import sys
@@ -99,7 +98,8 @@ def test_does_not_guess_if_the_lock_cannot_be_tested(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = RunFiles(tmp_path)
-    monkeypatch.setattr(fcntl, "fcntl", refusing(errno.EINVAL))
+    if sys.platform == "linux":  # other systems can never test it
+        monkeypatch.setattr("fcntl.fcntl", refusing(errno.EINVAL))
 
     assert status_of(RunReader(tmp_path)).state == "unknown"
     run.finish(provisional=True)

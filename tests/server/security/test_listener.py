@@ -3,8 +3,8 @@
 import logging
 import os
 import re
-import resource
 import shutil
+import sys
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from pathlib import Path
@@ -15,6 +15,7 @@ from support.cluster import SMALL
 from support.expected_errors import raises
 from support.loopback import loopback_server
 from support.samples import small
+from support.systems import needs_posix
 
 from comlad.errors import ConfigError, ErrorCode, RoundError
 from comlad.system.tls import SERVER_IDENTITY, read_keys
@@ -191,6 +192,12 @@ class TestTransportOptions:
         assert {name for name in names if name.encode() not in library} == set()
 
 
+if sys.platform == "win32":
+    UNLIMITED = None
+else:
+    from resource import RLIM_INFINITY as UNLIMITED
+
+
 @pytest.mark.parametrize(
     ("soft", "hard", "connections", "files"),
     [
@@ -198,35 +205,38 @@ class TestTransportOptions:
         (100, 4096, 5 + 1536, 2 * 1541 + 128),
         (200, 200, 36, 200),
         (130, 130, 1, 130),
-        (256, resource.RLIM_INFINITY, 5 + 1536, 2 * 1541 + 128),
-        (resource.RLIM_INFINITY, resource.RLIM_INFINITY, 5 + 1536, resource.RLIM_INFINITY),
+        (256, UNLIMITED, 5 + 1536, 2 * 1541 + 128),
+        (UNLIMITED, UNLIMITED, 5 + 1536, UNLIMITED),
     ],
 )
+@needs_posix("a limit on open files")
 def test_limits_connections_to_the_files_that_can_be_open(
     monkeypatch: pytest.MonkeyPatch, soft: int, hard: int, connections: int, files: int
 ) -> None:
     limits = [(soft, hard)]
-    monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
-    monkeypatch.setattr(resource, "setrlimit", lambda _, pair: limits.append(pair))
+    monkeypatch.setattr("resource.getrlimit", lambda _: limits[-1])
+    monkeypatch.setattr("resource.setrlimit", lambda _, pair: limits.append(pair))
 
     assert connection_limit(small()) == connections
     assert limits[-1] == (files, hard)
 
 
+@needs_posix("a limit on open files")
 def test_refuses_to_start_without_files_for_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 100))
-    monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
+    monkeypatch.setattr("resource.getrlimit", lambda _: (100, 100))
+    monkeypatch.setattr("resource.setrlimit", lambda *_: None)
 
     with pytest.raises(ConfigError, match="ulimit -n 3210"):
         connection_limit(small())
 
 
 @pytest.mark.long
+@needs_posix("a limit on open files")
 def test_ends_a_run_only_if_its_processes_need_more_connections(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (132, 132))
-    monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
+    monkeypatch.setattr("resource.getrlimit", lambda _: (132, 132))
+    monkeypatch.setattr("resource.setrlimit", lambda *_: None)
 
     with loopback_server(SMALL, tmp_path) as server, server.devices([0, 1], [2, 3]):
         assert server.finish()["rounds"] == 10
@@ -238,11 +248,12 @@ def test_ends_a_run_only_if_its_processes_need_more_connections(
 
 
 @pytest.mark.parametrize("error", [ValueError, PermissionError])
+@needs_posix("a limit on open files")
 def test_keeps_the_open_file_limit_if_raising_it_is_forbidden(
     monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 4096))
-    monkeypatch.setattr(resource, "setrlimit", Mock(side_effect=error))
+    monkeypatch.setattr("resource.getrlimit", lambda _: (1024, 4096))
+    monkeypatch.setattr("resource.setrlimit", Mock(side_effect=error))
 
     # 128 of the 1,024 files are reserved, and a connection needs two.
     assert connection_limit(small()) == 448
