@@ -1,5 +1,6 @@
 """A sample of every attack, and views for them to act on."""
 
+import os
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
@@ -86,8 +87,9 @@ ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "norm-hiding"},
     {"kind": "norm-hiding", "beta": 0.4, "f": 1},
     {"kind": "quantizer-range"},
-    filter_table(),
 ]
+if os.name == "posix":  # Windows refuses filters
+    ATTACKS_TO_TRY.append(filter_table())
 
 
 class GivenGradients(Objective):

@@ -1,4 +1,4 @@
-"""Marks for the tests that cannot apply to every operating system."""
+"""Marks for the tests that cannot apply to every operating system, and portable paths."""
 
 import os
 import sys
@@ -14,3 +14,9 @@ def needs_linux(reason: str) -> pytest.MarkDecorator:
 def needs_posix(reason: str) -> pytest.MarkDecorator:
     """Skip a test on Windows. The `reason` names the feature that it lacks."""
     return pytest.mark.skipif(os.name != "posix", reason=f"needs Linux or macOS: {reason}")
+
+
+def native(path: str) -> str:
+    """Spell a POSIX path as this system does. On Windows, an absolute path needs a drive."""
+    drive = "C:" if os.name == "nt" and path.startswith("/") else ""
+    return drive + path.replace("/", os.sep)

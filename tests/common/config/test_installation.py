@@ -1,6 +1,7 @@
 """The advice for each installer. tests/deploy/test_installers.py follows it with uv and pipx."""
 
 import json
+import os
 import sys
 import tomllib
 from pathlib import Path
@@ -13,7 +14,9 @@ from comlad.config import _installation, install_advice
 
 ROOT = Path(__file__).parents[3]
 CLONE = {"url": "file:///my%20clone", "dir_info": {}}
-LAB = "'comlad[lab] @ file:///my%20clone'"
+QUOTE = '"' if os.name == "nt" else "'"  # cmd.exe knows only double quotes
+LAB = f"{QUOTE}comlad[lab] @ file:///my%20clone{QUOTE}"
+PYTHON = f"{QUOTE}/my env/python{QUOTE}"
 REPOSITORY = {"url": "https://example.org/comlad", "vcs_info": {"vcs": "git", "commit_id": "abc"}}
 
 
@@ -40,18 +43,18 @@ class TestAdvice:
     def test_names_the_python_of_a_pip_environment(self) -> None:
         self.install(".venv", {"pip.py": ""})
 
-        assert install_advice("rich") == "run '/my env/python' -m pip install rich"
+        assert install_advice("rich") == f"run {PYTHON} -m pip install rich"
 
     def test_uses_a_different_pip_if_the_environment_has_none(self) -> None:
         self.install(".venv", {})
         self.monkeypatch.setitem(sys.modules, "pip", None)
 
-        assert install_advice("rich") == "run pip --python '/my env/python' install rich"
+        assert install_advice("rich") == f"run pip --python {PYTHON} install rich"
 
     def test_uses_uv_if_uv_installed_comlad(self) -> None:
         self.install(".venv", {"comlad-1.dist-info/INSTALLER": "uv"})
 
-        assert install_advice("rich") == "run uv pip install rich --python '/my env/python'"
+        assert install_advice("rich") == f"run uv pip install rich --python {PYTHON}"
 
     def test_injects_into_a_pipx_environment(self) -> None:
         self.install("pipx/venvs/comlad-old", {"pipx_metadata.json": "{}"})
@@ -85,8 +88,9 @@ class TestAdvice:
 
     def test_names_the_commit_of_a_repository(self) -> None:
         self.install("uv/archive-v0/x", {}, origin=REPOSITORY)
+        source = "comlad[lab] @ git+https://example.org/comlad@abc"
 
-        assert "'comlad[lab] @ git+https://example.org/comlad@abc'" in install_advice("rich")
+        assert f"{QUOTE}{source}{QUOTE}" in install_advice("rich")
 
     def test_never_asks_an_index_for_comlad(self) -> None:
         self.install("uv/archive-v0/x", {}, origin=None)
@@ -102,7 +106,7 @@ class TestAdvice:
             (
                 "{name='comlad'}, {name='x'}",
                 "rich",
-                "uv pip install rich --python '/my env/python'",
+                f"uv pip install rich --python {PYTHON}",
             ),
         ],
     )

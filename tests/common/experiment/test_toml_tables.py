@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.expected_errors import raises
 from support.samples import repeatable, tables, texts
+from support.systems import native
 
 from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
 from comlad.algorithms.attacks._faults import Zero
@@ -342,28 +343,32 @@ class TestRelativePaths:
     """They start at the directory of the experiment file."""
 
     @pytest.mark.parametrize(
-        ("arrays", "found"), [("mine.npz", "/exp/mine.npz"), ("/data/mine.npz", "/data/mine.npz")]
+        ("arrays", "found"),
+        [
+            ("mine.npz", native("/exp/mine.npz")),
+            (native("/data/mine.npz"), native("/data/mine.npz")),
+        ],
     )
     def test_of_data(self, arrays: str, found: str) -> None:
         given = tables(problem={"kind": "linear-regression", "arrays": arrays})
 
-        problem = read_experiment(given, PurePath("/exp")).problem
+        problem = read_experiment(given, PurePath(native("/exp"))).problem
 
         assert problem == LinearRegression(arrays=found)
 
     @pytest.mark.parametrize(
         ("program", "found"),
         [
-            ("./attacker", "/exp/attacker"),
-            ("bin/attacker", "/exp/bin/attacker"),
-            ("/bin/attacker", "/bin/attacker"),
+            ("./attacker", native("/exp/attacker")),
+            ("bin/attacker", native("/exp/bin/attacker")),
+            (native("/bin/attacker"), native("/bin/attacker")),
             ("python3", "python3"),  # to be looked up on the PATH
         ],
     )
     def test_of_an_attack_program(self, program: str, found: str) -> None:
         given = tables(attack={"command": [program, "./argument"]})
 
-        attack = read_experiment(given, PurePath("/exp")).attack
+        attack = read_experiment(given, PurePath(native("/exp"))).attack
 
         assert attack == ExternalAttack((found, "./argument"))
 

@@ -8,6 +8,7 @@ import pytest
 from numpy.typing import NDArray
 from support.expected_errors import raises
 from support.samples import fresh_rng
+from support.systems import native
 
 from comlad.errors import ConfigError
 from comlad.problems import Data, LinearRegression
@@ -189,9 +190,11 @@ class TestArraysFile:
     def test_path_is_relative_to_the_experiment(self) -> None:
         problem = LinearRegression(arrays="data/mine.npz")
 
-        assert problem.resolve_paths(PurePath("/exp")).arrays == "/exp/data/mine.npz"
+        assert problem.resolve_paths(PurePath(native("/exp"))).arrays == native(
+            "/exp/data/mine.npz"
+        )
 
     def test_absolute_path_stays(self) -> None:
-        problem = LinearRegression(arrays="/data/mine.npz")
+        problem = LinearRegression(arrays=native("/data/mine.npz"))
 
-        assert problem.resolve_paths(PurePath("/exp")) == problem
+        assert problem.resolve_paths(PurePath(native("/exp"))) == problem

@@ -7,6 +7,7 @@ import pytest
 from numpy.typing import NDArray
 from support.expected_errors import raises
 from support.samples import fresh_rng
+from support.systems import native
 
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Data
@@ -199,12 +200,12 @@ class TestPath:
     def test_is_relative_to_the_experiment(self) -> None:
         problem = as_in_paper(data="data/a9a")
 
-        assert problem.resolve_paths(PurePath("/exp")).data == "/exp/data/a9a"
+        assert problem.resolve_paths(PurePath(native("/exp"))).data == native("/exp/data/a9a")
 
     def test_stays_if_absolute(self) -> None:
-        problem = as_in_paper(data="/data/a9a")
+        problem = as_in_paper(data=native("/data/a9a"))
 
-        assert problem.resolve_paths(PurePath("/exp")) == problem
+        assert problem.resolve_paths(PurePath(native("/exp"))) == problem
 
     def test_is_named_in_errors(self, tmp_path: Path) -> None:
         path = str(tmp_path / "a9a")

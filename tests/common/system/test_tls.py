@@ -1,8 +1,10 @@
+import re
 import tracemalloc
 from pathlib import Path
 
 import pytest
 from support.expected_errors import raises
+from support.systems import native
 
 from comlad.errors import ConfigError
 from comlad.system.tls import (
@@ -104,7 +106,7 @@ def place(directory: Path, *names: str) -> Path:
     for name in names:
         (directory / name).mkdir(parents=True)
         for file in ("ca.pem", "cert.pem", "key.pem"):
-            (directory / name / file).write_text(f"{PEM}{file} of {name}")
+            (directory / name / file).write_bytes(f"{PEM}{file} of {name}".encode())
     (directory / "ca.pem").write_text(PEM)
     return directory
 
@@ -168,7 +170,7 @@ def test_lists_the_keys_that_are_there(tmp_path: Path, identity: PeerIdentity) -
 def test_names_a_missing_file(tmp_path: Path, name: str) -> None:
     (place(tmp_path, "server") / "server" / name).unlink()
 
-    with pytest.raises(ConfigError, match=f"server/{name}"):
+    with pytest.raises(ConfigError, match=re.escape(native(f"server/{name}"))):
         read_keys(tmp_path, SERVER_IDENTITY)
 
 
@@ -178,7 +180,7 @@ def test_names_a_file_that_is_not_pem(tmp_path: Path) -> None:
     with raises("unreadable", "--keys") as caught:
         read_keys(tmp_path, SERVER_IDENTITY)
 
-    assert "server/key.pem" in str(caught.value)
+    assert native("server/key.pem") in str(caught.value)
 
 
 def test_names_a_missing_directory(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import comlad.v1.watch_pb2  # noqa: F401
 from comlad.algorithms.compression import TopK
 
 PROTOS = Path(__file__).parents[3] / "proto"
-NAMES = sorted(str(path.relative_to(PROTOS)) for path in PROTOS.rglob("*.proto"))
+NAMES = sorted(path.relative_to(PROTOS).as_posix() for path in PROTOS.rglob("*.proto"))
 
 
 @pytest.fixture(scope="module")

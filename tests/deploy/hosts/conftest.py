@@ -8,6 +8,11 @@ from filelock import FileLock
 from support.local_hosts import Laptop, new_laptop
 from support.ssh_hosts import Bed, ssh_bed
 from support.ssh_runs import SIX_DEVICES, run_on_hosts
+from support.systems import needs_posix
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    item.add_marker(needs_posix("--hosts"))
 
 
 @pytest.fixture(scope="session")

@@ -19,6 +19,7 @@ from support.attack_samples import (
 )
 from support.expected_errors import raises
 from support.samples import dense, fresh_rng, name_of
+from support.systems import needs_posix
 
 from comlad.algorithms.attacks import (
     ATTACKS,
@@ -54,6 +55,7 @@ def bytes_of(message: NDArray[np.float64] | None) -> bytes | None:
     return None if message is None else message.tobytes()
 
 
+@needs_posix("filter programs")
 def test_there_is_a_sample_of_every_kind() -> None:
     assert {table["kind"] for table in ATTACKS_TO_TRY} == ATTACKS.builtin.keys() - BACKDOORS
 

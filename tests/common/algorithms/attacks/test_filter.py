@@ -14,6 +14,7 @@ from support.attack_samples import attack_of, regression_view, view_of
 from support.cluster import wait_until
 from support.expected_errors import raises
 from support.samples import fresh_rng, tables
+from support.systems import native, needs_posix
 
 from comlad.algorithms.attacks import Filter, attack, closing_attack
 from comlad.config import parse_overrides
@@ -50,6 +51,7 @@ def pids_in(file: Path) -> list[int]:
     return [int(line) for line in file.read_text("utf-8").split()]
 
 
+@needs_posix("filter programs")
 class TestMessages:
     def test_the_header_has_the_round_the_device_and_the_length(self, filter_of: Start) -> None:
         sent = filter_of("shows the header")(regression_view(round=70_000))
@@ -84,6 +86,7 @@ class TestMessages:
         np.testing.assert_array_equal(sent, attack(honest, "sign-flip", f=1))
 
 
+@needs_posix("filter programs")
 class TestFailures:
     @pytest.mark.parametrize(
         ("mode", "problem"),
@@ -174,6 +177,7 @@ class TestFailures:
             attack_of(FLIP | {key: value})
 
 
+@needs_posix("filter programs")
 class TestLifetime:
     def test_each_device_keeps_one_program(self, filter_of: Start) -> None:
         configured = filter_of("shows the header")
@@ -218,10 +222,10 @@ class TestLifetime:
 
 class TestSettings:
     def test_the_program_runs_in_the_directory_of_the_experiment(self) -> None:
-        experiment = read_experiment(tables(attack=FLIP), PurePath("/exp"))
+        experiment = read_experiment(tables(attack=FLIP), PurePath(native("/exp")))
 
-        assert experiment.attack == Filter(("./flip",), directory="/exp")
-        assert read_experiment(write_experiment(experiment), PurePath("/out")) == experiment
+        assert experiment.attack == Filter(("./flip",), directory=native("/exp"))
+        assert read_experiment(write_experiment(experiment), PurePath(native("/out"))) == experiment
 
     def test_a_resumed_run_may_move_and_wait_longer_but_not_change_its_program(self) -> None:
         def fixed(directory: str, **changes: object) -> dict[str, Any]:
@@ -234,23 +238,25 @@ class TestSettings:
     @pytest.mark.parametrize(
         ("before", "assignments", "after"),
         [
-            (FLIP, ["attack.command=['./a']"], Filter(("./a",), directory="/exp")),
-            (FLIP, ["attack={command=['./a']}"], ExternalAttack(("/exp/a",))),
+            (FLIP, ["attack.command=['./a']"], Filter(("./a",), directory=native("/exp"))),
+            (FLIP, ["attack={command=['./a']}"], ExternalAttack((native("/exp/a"),))),
             (FLIP | {"statistics": True}, ["attack.kind=zero"], attack_of({"kind": "zero"})),
-            ({"kind": "zero"}, ["attack.command=['./a']"], ExternalAttack(("/exp/a",))),
+            ({"kind": "zero"}, ["attack.command=['./a']"], ExternalAttack((native("/exp/a"),))),
             (
                 {"kind": "sign-flip", "factor": -1},
                 ["attack.command=['./a']", "attack.kind=filter"],
-                Filter(("./a",), directory="/exp"),
+                Filter(("./a",), directory=native("/exp")),
             ),
         ],
     )
     def test_a_command_keeps_its_meaning_when_it_is_set(
         self, before: dict[str, Any], assignments: list[str], after: object
     ) -> None:
-        changed = changed_tables(tables(attack=before), parse_overrides(assignments), Path("/exp"))
+        changed = changed_tables(
+            tables(attack=before), parse_overrides(assignments), Path(native("/exp"))
+        )
 
-        assert read_experiment(changed, PurePath("/exp")).attack == after
+        assert read_experiment(changed, PurePath(native("/exp"))).attack == after
 
     def test_a_command_with_a_different_kind_points_to_the_filter(self) -> None:
         with raises("unknown-name", "attack.command") as caught:

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.systems import native
 
 from comlad.problems.datasets import SampleData
 
@@ -136,13 +137,13 @@ def test_real_labels_are_no_classes(tmp_path: Path) -> None:
     [
         ("digits", "digits"),
         ("fashion-mnist", "fashion-mnist"),
-        ("a9a", "/exp/a9a"),
-        ("./nets.py:data", "/exp/nets.py:data"),
-        ("/data/a9a", "/data/a9a"),
+        ("a9a", native("/exp/a9a")),
+        ("./nets.py:data", native("/exp/nets.py:data")),
+        (native("/data/a9a"), native("/data/a9a")),
     ],
 )
 def test_paths_are_relative_to_the_experiment(data: str, resolved: str) -> None:
-    assert SampleData(data=data).resolve_paths(PurePath("/exp")).data == resolved
+    assert SampleData(data=data).resolve_paths(PurePath(native("/exp"))).data == resolved
 
 
 def test_splits_60000_samples_into_1000_subsets(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.systems import native
 
 from comlad.config import load_references
 from comlad.errors import ErrorCode
@@ -65,7 +66,7 @@ class TestIdxDirectory:
         write_set(tmp_path, "emnist-digits-", test="test")
         write_set(tmp_path, "emnist-letters-", test="test")
 
-        choices = f"{tmp_path}/emnist-digits, {tmp_path}/emnist-letters"
+        choices = f"{tmp_path / 'emnist-digits'}, {tmp_path / 'emnist-letters'}"
         assert choices in error_for(tmp_path, "invalid-value")
         assert read_samples(f"{tmp_path}/emnist-letters").test is not None
 
@@ -209,7 +210,7 @@ def test_a_single_idx_file_is_an_error(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["my.npz", "my.csv", "nothing/my.txt"])
 def test_missing_file_is_an_error(tmp_path: Path, name: str) -> None:
-    assert name in error_for(tmp_path / name, "unreadable")
+    assert native(name) in error_for(tmp_path / name, "unreadable")
 
 
 def test_another_file_is_no_npz_file(tmp_path: Path) -> None:
