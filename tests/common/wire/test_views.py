@@ -1,6 +1,7 @@
 """Messages above protobuf's limit of 2 GiB. Their zeros are holes in a file, and use no memory."""
 
 import mmap
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -29,6 +30,8 @@ Join = Callable[[Sequence[Buffer]], memoryview]
 
 
 def zeros(path: Path, size: int) -> memoryview:
+    if os.name != "posix":
+        pytest.skip("needs Linux or macOS: sparse files; Windows would write 17 GB of zeros")
     with path.open("w+b") as file:
         file.truncate(size)
         return memoryview(mmap.mmap(file.fileno(), size))

@@ -141,7 +141,7 @@ def test_names_only_functions_that_devices_need(tmp_path: Path) -> None:
     problem: Any = decode_welcome(welcome, code=(tmp_path,)).problem
 
     assert [file.name for file in welcome.problem.files] == ["problem.py", "scale.py"]
-    assert (problem.data, problem.scale) == ("", f"{tmp_path}/scale.py:half")
+    assert (problem.data, problem.scale) == ("", str(tmp_path / "scale.py:half"))
     assert loaded_function(problem.scale)() == 0.5
 
 

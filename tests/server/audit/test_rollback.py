@@ -181,7 +181,7 @@ class OneAfterAnother:
 
 
 def test_each_attacker_forces_at_most_one_rollback() -> None:
-    attack = f'attack={{kind="{__file__}:OneAfterAnother"}}'
+    attack = f"attack={{kind='{__file__}:OneAfterAnother'}}"
 
     simulation = Simulation(experiment([0], attack, "devices.byzantine=[0, 1]"))
 

@@ -136,7 +136,7 @@ def test_an_outage_interrupts_the_servers_shared_link() -> None:
 def test_follows_a_trace(tmp_path: Path) -> None:
     (tmp_path / "trace").write_text("".join(f"{500 * i}\n" for i in range(1, 100)))
 
-    settings = f'network.uplink={{trace="{tmp_path / "trace"}"}}', "seed=7"
+    settings = f"network.uplink={{trace='{tmp_path / 'trace'}'}}", "seed=7"
     network = experiment(*settings).experiment.network
     assert network is not None
 
