@@ -7,7 +7,7 @@ and CSV files are copied. The pages of the plugin interfaces exist only on the s
 python docs/site/pages.py DIRECTORY
 """
 
-import os
+import posixpath
 import re
 import shutil
 import sys
@@ -91,7 +91,7 @@ def page_of(source: PurePosixPath) -> str:
         contents = path.read_text("utf-8").rstrip()
         return f"{head}````{language}\n{contents}\n````\n"
 
-    inside = [file.relative_to(path) for file in sorted(path.rglob("*"))]
+    inside = [PurePosixPath(*file.relative_to(path).parts) for file in sorted(path.rglob("*"))]
     sources = [file for file in inside if OUTPUT.isdisjoint(file.parts)]
     listed = [file for file in sources if file.name.endswith(SHOWN) or file.name in RESULTS]
     return head + "".join(f"- [{file}]({source.name}/{file})\n" for file in listed)
@@ -106,11 +106,11 @@ def with_site_links(text: str, source: PurePosixPath) -> tuple[str, set[PurePosi
         if target is None:  # a code block
             return match[0]
 
-        linked = PurePosixPath(os.path.normpath(source.parent / target))
+        linked = PurePosixPath(posixpath.normpath(source.parent / target))
         if not (ROOT / linked).exists():
             sys.exit(f"{source}: links to {target}, which does not exist")
         links.add(linked)
-        return os.path.relpath(address(linked), address(source).parent)
+        return posixpath.relpath(address(linked), address(source).parent)
 
     return _LINK.sub(replace, text), links
 
