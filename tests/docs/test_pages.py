@@ -1,6 +1,7 @@
 """All pages of the documentation: their examples, commands, links, length and navigation."""
 
 import re
+import shutil
 import subprocess
 from pathlib import Path, PurePosixPath
 
@@ -71,6 +72,7 @@ def test_a_marker_that_shows_no_file_is_refused(text: str) -> None:
 
 
 @pytest.mark.skipif(not (pages.ROOT / ".git").exists(), reason="needs a Git clone")
+@pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 def test_links_and_mentions_of_pages_lead_somewhere() -> None:
     # The tracked text files that contain a link, or the name of a page.
     command = ["git", "grep", "-I", "--name-only", "-E", r"\]\(|src=|\.md"]

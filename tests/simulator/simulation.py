@@ -28,7 +28,7 @@ from simulator.scenario import VERY_SLOW_S, Scenario, draw_scenario
 from simulator.trace import Trace
 
 # A file system in memory, where there is one.
-_DISKS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+_DISKS = "/dev/shm" if os.name == "posix" and os.access("/dev/shm", os.W_OK) else None
 
 
 class Result(NamedTuple):

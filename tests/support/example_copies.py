@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 __all__ = ["EXAMPLES", "copy_examples", "run_script"]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -17,7 +19,7 @@ def copy_examples(clone: Path, rounds: int | None = None) -> Path:
     downloads = ("node_modules", "minilm", "smollm")
     generated = shutil.ignore_patterns("out", "data", "keys", "*.csv", "*.jsonl", *downloads)
     copy = shutil.copytree(EXAMPLES, clone / "examples", ignore=generated)
-    (clone / "proto").symlink_to(EXAMPLES.parent / "proto")
+    shutil.copytree(EXAMPLES.parent / "proto", clone / "proto")
     for file in copy.glob("*/*.toml") if rounds else ():
         text = re.sub(r"(?m)^rounds = \d+$", f"rounds = {rounds}", file.read_text("utf-8"))
         file.write_text(re.sub(r"(?m)^seeds = \d+$", "seeds = 1", text), "utf-8")
@@ -26,6 +28,8 @@ def copy_examples(clone: Path, rounds: int | None = None) -> Path:
 
 def run_script(script: str, directory: Path) -> str:
     """Run shell commands with comlad on the path, and return their output."""
+    if os.name != "posix":
+        pytest.skip("needs Linux or macOS: the commands are written for bash")
     done = subprocess.run(
         ["bash", "-euc", script],
         cwd=directory,

@@ -73,7 +73,7 @@ def written(directory: Path, tables: str = "", name: str = "rules", **keys: Any)
     """Write the small experiment with further `tables` and top-level `keys`; return the path."""
     path = directory / f"{name}.toml"
     head = "\n".join(f"{key} = {json.dumps(value)}" for key, value in ({"seeds": 2} | keys).items())
-    path.write_text(f"{head}\n{EXPERIMENT}{tables}")
+    path.write_text(f"{head}\n{EXPERIMENT}{tables}", "utf-8")
     return path
 
 

@@ -112,8 +112,8 @@ def test_functions_are_found_next_to_the_file(tmp_path: Path) -> None:
 
     study = study_of(tmp_path, AXES + table, claims="own.py")
 
-    assert study.claims == f"{tmp_path}/own.py:claims"
-    assert study.tables[0].value == (f"{tmp_path}/own.py:best", "loss")
+    assert study.claims == str(tmp_path / "own.py:claims")
+    assert study.tables[0].value == (str(tmp_path / "own.py:best"), "loss")
 
 
 class TestTuning:

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from support.notices import codes
 from support.study_samples import AXES, result, run_study, written
+from support.systems import needs_posix
 
 from comlad.config import Override
 from comlad.errors import ConfigError
@@ -13,6 +14,8 @@ from comlad_lab.study import Changes, Runner, RunOptions
 from comlad_lab.study._hosts import prepare_hosts
 from comlad_lab.study._run_result import save_result
 from comlad_server.setup import PreparedRun
+
+pytestmark = needs_posix("--hosts")
 
 
 def plan(file: Path, *hosts: str) -> Runner:
