@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.systems import has_mode, needs_posix
 
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
@@ -45,12 +46,13 @@ def test_is_a_private_and_temporary_copy_of_its_own_files(keys: Path) -> None:
     with attacker_keys(keys, 2, byzantine=[2], device_count=10) as copy:
         assert contents(copy) == contents(keys / "device-2")
         assert keys not in copy.resolve().parents
-        assert copy.stat().st_mode & 0o777 == 0o700
-        assert (copy / "key.pem").stat().st_mode & 0o777 == 0o600
+        assert has_mode(copy, 0o700)
+        assert has_mode(copy / "key.pem", 0o600)
 
     assert not copy.exists()
 
 
+@needs_posix("symbolic links")
 def test_has_neither_links_nor_additional_files(keys: Path, tmp_path: Path) -> None:
     (tmp_path / "device-2").mkdir()
     for name in KEY_FILES:
@@ -73,7 +75,7 @@ def test_must_not_be_shared_with_an_honest_device(tmp_path: Path) -> None:
     make_keys(tmp_path, 4, ["2-3"])
 
     assert refusal(tmp_path, 3) == (
-        f"{tmp_path}/devices-2-3/cert.pem is for devices 2-3, so attacker 3 could impersonate "
+        f"{tmp_path / 'devices-2-3/cert.pem'} is for devices 2-3, so attacker 3 could impersonate "
         "other devices; create one key per device with comlad keys NEW_DIR --devices 4"
     )
 

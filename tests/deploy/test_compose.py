@@ -13,6 +13,7 @@ import yaml
 from support.example_copies import run_script
 from support.expected_errors import raises
 from support.notices import codes
+from support.systems import needs_posix
 
 from comlad_deploy.compose import AttackerServices, compose_file, write_compose
 from comlad_deploy.launch import DeviceLaunch
@@ -299,6 +300,7 @@ def test_refuses_an_invalid_number_of_devices(count: int) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "#9 12.3 "], ids=["classic builder", "BuildKit"])
+@needs_posix("demo.sh is a shell script")
 def test_demo_shows_the_progress_and_the_error_of_a_build(tmp_path: Path, prefix: str) -> None:
     docker = tmp_path / "docker"
     docker.write_text(f"""#!/bin/sh
@@ -322,6 +324,7 @@ def test_demo_shows_the_progress_and_the_error_of_a_build(tmp_path: Path, prefix
     assert done.returncode == 1
 
 
+@needs_posix("demo.sh is a shell script")
 def test_demo_names_a_missing_experiment_file(tmp_path: Path) -> None:
     done = subprocess.run(
         [COMPOSE / "demo.sh"],
@@ -336,6 +339,7 @@ def test_demo_names_a_missing_experiment_file(tmp_path: Path) -> None:
     assert f"{tmp_path}/typo.toml does not exist" in done.stderr
 
 
+@needs_posix("demo.sh is a shell script")
 def test_demo_warns_about_unknown_variables() -> None:
     guide = (DEPLOY.parent / "docs/guides/docker-compose.md").read_text("utf-8")
     rows = re.findall(r"^\| (`[A-Z].*?) \|", guide, re.MULTILINE)
@@ -355,6 +359,7 @@ def test_demo_warns_about_unknown_variables() -> None:
     assert sorted(re.findall(r"unknown variable (\w+)", done.stderr)) == ["ATACK", "devices"]
 
 
+@needs_posix("demo.sh is a shell script")
 def test_demo_reports_a_missing_docker_engine_in_one_line(tmp_path: Path) -> None:
     socket = f"unix://{tmp_path}/none.sock"
     settings = {"DOCKER_HOST": socket, "OUT": str(tmp_path), "MAKEFLAGS": ""}

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from support.expected_errors import raises
+from support.systems import has_mode
 
 from comlad.system.invitations import read_invitation
 from comlad.system.tls import SERVER_IDENTITY, read_keys
@@ -31,7 +32,7 @@ def test_one_command_prepares_the_server_and_writes_a_secret_file(tmp_path: Path
     file = tmp_path / "devices-0-6.invitation"
     assert f"{file}. It is a SECRET" in output
     assert "SECRET" in file.read_text().splitlines()[0]
-    assert file.stat().st_mode & 0o777 == 0o600
+    assert has_mode(file, 0o600)
     server_keys = read_keys(tmp_path, SERVER_IDENTITY)
     check_keys(server_keys, SERVER_IDENTITY)
     assert (server_keys.directory / "crl.pem").exists()

@@ -9,6 +9,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from support.expected_errors import raises
+from support.systems import native, needs_posix
 
 from comlad.errors import ConfigError, ErrorCode
 from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, read_keys
@@ -28,7 +29,7 @@ def names_in(directory: Path) -> list[str]:
 
 def file_contents(directory: Path) -> dict[str, bytes]:
     return {
-        str(path.relative_to(directory)): path.read_bytes()
+        path.relative_to(directory).as_posix(): path.read_bytes()
         for path in directory.rglob("*")
         if path.is_file()
     }
@@ -58,6 +59,7 @@ def test_creates_one_key_for_a_host_with_several_devices(tmp_path: Path) -> None
     ]
 
 
+@needs_posix("permission bits")
 def test_makes_private_keys_readable_by_the_owner_only(tmp_path: Path) -> None:
     mask = os.umask(0)
     try:
@@ -191,7 +193,7 @@ def test_refuses_files_that_do_not_match(tmp_path: Path, kind: str) -> None:
     with pytest.raises(ConfigError) as caught:
         make_keys(tmp_path, 1)
 
-    assert name in str(caught.value)
+    assert native(name) in str(caught.value)
     assert code in (None, caught.value.code)
     assert file_contents(tmp_path) == before
 
@@ -254,8 +256,8 @@ def test_prints_expiry_dates_and_what_to_copy(
 
     shown = capsys.readouterr().out
     until = load_certificate(tmp_path / "server" / "cert.pem").not_valid_after_utc
-    assert f"{tmp_path}/device-1  new, valid until {until:%Y-%m-%d}" in shown
-    assert f"Keep {tmp_path}/ca.key secret" in shown
+    assert f"{tmp_path / 'device-1'}  new, valid until {until:%Y-%m-%d}" in shown
+    assert f"Keep {tmp_path / 'ca.key'} secret" in shown
 
 
 def test_prints_which_keys_have_expired(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -264,7 +266,7 @@ def test_prints_which_keys_have_expired(tmp_path: Path, capsys: pytest.CaptureFi
     main(["keys", str(tmp_path), "--devices", "1"])
 
     # The key expired 999 days before NOW.
-    assert f"{tmp_path}/server    kept, expired on 2023-06-06" in capsys.readouterr().out
+    assert f"{tmp_path / 'server'}    kept, expired on 2023-06-06" in capsys.readouterr().out
 
 
 def test_prints_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -273,7 +275,7 @@ def test_prints_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     main(["keys", str(tmp_path), "--devices", "2", "--json"])
 
     printed = json.loads(capsys.readouterr().out)
-    assert printed["ca"] == f"{tmp_path}/ca.pem"
+    assert printed["ca"] == str(tmp_path / "ca.pem")
     assert [(key["name"], key["new"]) for key in printed["keys"]] == [
         ("urn:comlad:server", False),
         ("urn:comlad:devices:0", False),

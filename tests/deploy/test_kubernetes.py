@@ -21,6 +21,7 @@ from support.command_lines import commands_in, unknown_options
 from support.expected_errors import raises
 from support.notices import codes
 from support.simulated_rounds import simulate
+from support.systems import needs_posix
 
 from comlad.config import parse_overrides
 from comlad.experiment import read_experiment_file
@@ -152,6 +153,7 @@ def test_byzantine_devices_read_the_servers_experiment() -> None:
 
 
 @pytest.mark.parametrize("job", [DEVICES, BYZANTINE], ids=["honest", "byzantine"])
+@needs_posix("runs a shell script")
 def test_a_pod_gets_only_the_key_of_its_index(job: dict[str, Any], tmp_path: Path) -> None:
     spec = job["spec"]["template"]["spec"]
     (step,) = spec["initContainers"]
@@ -289,6 +291,7 @@ def test_a_container_mounts_only_its_own_files(own_data: bool) -> None:
     }
 
 
+@needs_posix("runs a shell script")
 def test_a_secret_has_only_the_keys_of_its_pods(written: Path) -> None:
     script = 'kubectl() { echo "$@"; }\n' + (written / "secrets.sh").read_text("utf-8")
     expected = {"comlad-server": ["KEYS/server"], "comlad-watcher": ["KEYS/watcher"]}
@@ -603,6 +606,7 @@ def test_writes_nothing_that_cannot_run(
     assert not Path("kubernetes").exists()
 
 
+@needs_posix("filter programs")
 def test_only_attackers_get_the_files_of_a_filter(tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/flip").touch(mode=0o755)
@@ -624,6 +628,7 @@ def test_only_attackers_get_the_files_of_a_filter(tmp_path: Path) -> None:
     assert "the image must be able to run the filter" in description
 
 
+@needs_posix("filter programs")
 def test_refuses_a_filter_that_has_not_been_built(tmp_path: Path) -> None:
     experiment = sized_experiment(
         None, 10, 2, parse_overrides(["attack={kind='filter', command=['./flip']}"])

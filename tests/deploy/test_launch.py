@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 import yaml
 from support.command_lines import unknown_options
+from support.systems import needs_posix
 
 from comlad import save_initial
 from comlad.experiment import read_experiment_file
@@ -26,6 +27,8 @@ from comlad_lab.cli import main
 from comlad_lab.cluster._plan import load_data, read_plan
 from comlad_lab.cluster._setup import _attacker_services, _write_plan
 from comlad_lab.cluster._volumes import Volumes
+
+pytestmark = needs_posix("runs the shell scripts of containers and of Slurm")
 
 # Device 1 attacks, so device 2 has the index 1 in the honest devices' Kubernetes Job.
 BASE = """

@@ -6,10 +6,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.systems import needs_posix
 
 from comlad_deploy import mirror
 from comlad_deploy.copies import Copies
 from comlad_deploy.mirror import MODEL_BYTES, mirror_project
+
+pytestmark = needs_posix("symbolic links in a container")
 
 MEBIBYTE = 2**20
 START_SCRIPT = Path(__file__).parents[2] / "deploy/docker/bin/cluster-script"

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shutil
-import stat
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.expected_errors import raises
 from support.long_cases import long_except
+from support.systems import has_mode, needs_posix
 
 from comlad.errors import ErrorCode, MessageError
 from comlad.system.tls import (
@@ -59,6 +59,8 @@ def enroll(site: str, holder: str, **options: Any) -> None:
 
 
 def openssl_request(site: str, algorithm: str, *options: str) -> None:
+    if os.name != "posix":
+        pytest.skip("needs Linux or macOS: Windows has no openssl command")
     Path(site).mkdir()
     words = f"openssl req -new -nodes -subj /CN=x -newkey {algorithm} -keyout key.pem".split()
     subprocess.run([*words, "-out", "request.csr", *options], cwd=site, check=True)
@@ -108,10 +110,9 @@ def test_issues_a_certificate_for_each_role(holder: str, identity: PeerIdentity)
 
     check_keys(read_keys(Path("site")), identity)
     assert [each["name"] for each in keys("ca", list=True)["certificates"]] == [identity.uri]
-    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in Path().glob("site/*")}
-    assert modes.pop("key.pem") == 0o600
-    assert set(modes.values()) == {0o644}
-    assert stat.S_IMODE(Path("site").stat().st_mode) == 0o700
+    assert has_mode(Path("site/key.pem"), 0o600)
+    assert all(has_mode(path, 0o644) for path in Path().glob("site/*") if path.name != "key.pem")
+    assert has_mode(Path("site"), 0o700)
 
 
 @pytest.mark.parametrize(
@@ -391,6 +392,7 @@ def test_a_site_does_not_need_the_lab_extra() -> None:
     subprocess.run([*command, "--install", "site/request.crt"], check=True)
 
 
+@needs_posix("bash and openssl")
 def test_the_documented_openssl_command_works() -> None:
     page = (Path(__file__).parents[2] / "docs/guides/keys.md").read_text("utf-8")
     (script,) = re.findall(r"^mkdir .*\nopenssl req .*\n.*", page, re.MULTILINE)

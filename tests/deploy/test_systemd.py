@@ -46,7 +46,7 @@ def test_every_program_has_a_unit() -> None:
     ]
     for unit, program in zip(UNITS, programs, strict=True):
         assert program == f"/opt/comlad/bin/{unit.stem.rstrip('@')}"
-        assert (BIN / Path(program).name).exists()
+        assert shutil.which(Path(program).name, path=BIN)
 
 
 @needs_systemd

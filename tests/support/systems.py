@@ -1,7 +1,9 @@
 """Marks for the tests that cannot apply to every operating system, and portable paths."""
 
 import os
+import stat
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -20,3 +22,9 @@ def native(path: str) -> str:
     """Spell a POSIX path as this system does. On Windows, an absolute path needs a drive."""
     drive = "C:" if os.name == "nt" and path.startswith("/") else ""
     return drive + path.replace("/", os.sep)
+
+
+def has_mode(path: Path, mode: int) -> bool:
+    """Return True if a file has these permission bits. Windows has none to compare."""
+    actual = stat.S_IMODE(path.stat().st_mode)
+    return actual == mode or os.name == "nt"

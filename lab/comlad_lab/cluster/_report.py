@@ -1,6 +1,5 @@
 """Wait for the end of a cluster's run, replay it, and write the report and the comparison."""
 
-import fcntl
 import json
 import os
 import shutil
@@ -153,6 +152,8 @@ def _print_baselines(run: RunReader) -> None:
 
 
 def _is_locked(path: Path) -> bool:
+    import fcntl  # missing on Windows, where pytest also imports this module
+
     with path.open() as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -1,6 +1,7 @@
 """`comlad bandwidth --parameters`: the estimate, its inputs and its errors."""
 
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -28,7 +29,9 @@ def _in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def estimate(arguments: str) -> str:
-    options = vars(_parser().parse_args(["bandwidth", *shlex.split(arguments)]))
+    options = vars(
+        _parser().parse_args(["bandwidth", *shlex.split(arguments.replace(os.sep, "/"))])
+    )
     del options["log_level"], options["command"]
     return bandwidth(**options) or ""
 

@@ -21,6 +21,7 @@ from support.command_lines import unknown_options
 from support.document_text import code_blocks, read_page
 from support.example_copies import run_script
 from support.summaries import summary_with
+from support.systems import needs_posix
 
 from comlad.algorithms.attacks import Filter
 from comlad.config import read_toml
@@ -43,6 +44,8 @@ from comlad_lab.cluster._setup import (
 from comlad_lab.cluster._volumes import OutsideRootError, Volumes
 from comlad_lab.study import study_file
 from comlad_server.dashboard import Baselines
+
+pytestmark = needs_posix("this code runs in Linux containers")
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = sorted(

@@ -66,7 +66,7 @@ def report(capsys: pytest.CaptureFixture[str]) -> Report:
 
 def change(run: Path, number: int, **keys: object) -> None:
     """Change keys of a line of rounds.jsonl."""
-    lines = (run / "rounds.jsonl").read_text().splitlines()
+    lines = (run / "rounds.jsonl").read_text("utf-8").splitlines()
     lines[number] = json.dumps(json.loads(lines[number]) | keys)
     (run / "rounds.jsonl").write_text("\n".join(lines) + "\n")
 
@@ -75,9 +75,9 @@ def test_writes_a_page_text_and_json(run: Path, report: Report, tmp_path: Path) 
     printed = report(run, "--out", tmp_path / "out")
 
     summary = summary_in(run)
-    text = (tmp_path / "out" / "report.txt").read_text()
-    assert (tmp_path / "out" / "dashboard.html").read_text().startswith("<!doctype html>")
-    assert json.loads((tmp_path / "out" / "report.json").read_text()) == printed
+    text = (tmp_path / "out" / "report.txt").read_text("utf-8")
+    assert (tmp_path / "out" / "dashboard.html").read_text("utf-8").startswith("<!doctype html>")
+    assert json.loads((tmp_path / "out" / "report.json").read_text("utf-8")) == printed
     assert printed["model_sha256"] == summary["model_sha256"]
     assert printed["bytes"] == summary["bytes"]
     assert summary["model_sha256"] in text
@@ -91,7 +91,7 @@ def report_lines(run: Path, report: Report, **keys: Any) -> list[str]:
     """The lines of report.txt with single spaces, after replacing these keys of the summary."""
     (run / "summary.json").write_text(json.dumps(summary_in(run) | keys))
     report(run)
-    return [" ".join(line.split()) for line in (run / "report.txt").read_text().splitlines()]
+    return [" ".join(line.split()) for line in (run / "report.txt").read_text("utf-8").splitlines()]
 
 
 def test_shows_the_median_device_and_the_purposes(tmp_path: Path, report: Report) -> None:
@@ -131,7 +131,7 @@ def test_shows_what_devices_claim(run: Path, report: Report) -> None:
     printed = report(run)
 
     assert printed["by_device"][9]["claimed"] == {"samples": 10**12, **lies["9"]}
-    sites, table = (run / "report.txt").read_text().split("of the devices, not verified:")
+    sites, table = (run / "report.txt").read_text("utf-8").split("of the devices, not verified:")
     assert "1.00e+12" in sites
     assert "[red]x�" in table
     assert "9        4   1e+300" in table
@@ -149,7 +149,7 @@ def test_lists_the_most_frequent_reasons_first(run: Path, report: Report) -> Non
         {"device": 7, "kind": "rejected", "reason": "not finite", "times": 1, "rounds": [0, 0]},
         {"device": 9, "kind": "stray", "reason": "too long", "times": 1, "rounds": [2, 2]},
     ]
-    assert "rejected: too long 9 2 2–4" in " ".join((run / "report.txt").read_text().split())
+    assert "rejected: too long 9 2 2–4" in " ".join((run / "report.txt").read_text("utf-8").split())
 
 
 def test_reports_a_run_without_rounds(run: Path, report: Report) -> None:
@@ -174,7 +174,7 @@ class TestReplay:
             "divergence": "",
             "limitation": "",
         }
-        assert "the same model, bit for bit" in (run / "report.txt").read_text()
+        assert "the same model, bit for bit" in (run / "report.txt").read_text("utf-8")
 
     def test_leaves_out_missing_replies_and_fails_if_the_model_differs(
         self, run: Path, capsys: pytest.CaptureFixture[str]
@@ -186,7 +186,7 @@ class TestReplay:
 
         assert caught.value.code == 1
         assert str(run) in capsys.readouterr().err
-        text = (run / "report.txt").read_text()
+        text = (run / "report.txt").read_text("utf-8")
         assert "1 missing or rejected replies: A DIFFERENT MODEL" in text
 
     @pytest.mark.parametrize("was_networked", [False, True])
@@ -194,7 +194,7 @@ class TestReplay:
         self, was_networked: bool, run: Path
     ) -> None:
         file = run / "resolved.toml"
-        tables = tomllib.loads(file.read_text())
+        tables = tomllib.loads(file.read_text("utf-8"))
         tables["resolved"]["attack"] = {"kind": "sign-flip", "factor": -7.0}
         file.write_text(tomli_w.dumps(tables))
         if was_networked:
@@ -204,7 +204,7 @@ class TestReplay:
             comlad(["report", str(run), "--replay"])
 
         attackers = format_ids(summary_in(run)["configured_byzantine"])
-        text = (run / "report.txt").read_text()
+        text = (run / "report.txt").read_text("utf-8")
         assert re.search(f"first differ in round 0, for devices {attackers}[;\n]", text)
         assert ("comlad-byzantine" in text) == was_networked
 
@@ -212,7 +212,7 @@ class TestReplay:
         self, run: Path, report: Report, caplog: pytest.LogCaptureFixture
     ) -> None:
         file = run / "experiment.toml"
-        file.write_text(tomli_w.dumps(tomllib.loads(file.read_text()) | {"seed": 99}))
+        file.write_text(tomli_w.dumps(tomllib.loads(file.read_text("utf-8")) | {"seed": 99}))
 
         assert report(run, "--replay")["replay"]["equal"]
         assert "experiment.toml was changed after the run" in caplog.text
@@ -223,7 +223,7 @@ class TestReplay:
         attack = {"kind": "sign-flip", "factor": -1e6}
         changes = {"rounds": 2, "attack": attack, "aggregator": {"kind": "krum"}}
         out = run_in_process(DIGITS | changes, tmp_path)
-        tables = tomllib.loads((out / "resolved.toml").read_text())
+        tables = tomllib.loads((out / "resolved.toml").read_text("utf-8"))
         tables["resolved"]["attack"]["factor"] = -2e6
         (out / "resolved.toml").write_text(tomli_w.dumps(tables))
 
@@ -231,7 +231,9 @@ class TestReplay:
 
         assert replay["equal"]
         assert "first differ in round 0" in replay["divergence"]
-        assert "the same model, but from DIFFERENT UPDATES" in (out / "report.txt").read_text()
+        assert "the same model, but from DIFFERENT UPDATES" in (out / "report.txt").read_text(
+            "utf-8"
+        )
 
     @pytest.mark.parametrize("generator", ["view.rng", "np.random.default_rng()"])
     def test_tells_a_random_attack_where_to_draw_its_numbers(
@@ -251,7 +253,7 @@ class TestReplay:
         shorter = run.parent / "shorter"
         words = ["--set", "rounds=4", "--engine", "inprocess", "--json", "--out", str(shorter)]
         comlad(["run", str(run / "experiment.toml"), *words])
-        (shorter / "resolved.toml").write_text((run / "resolved.toml").read_text())
+        (shorter / "resolved.toml").write_text((run / "resolved.toml").read_text("utf-8"))
 
         assert report(shorter, "--replay")["replay"]["equal"]
 
@@ -278,7 +280,7 @@ def test_explains_shared_bytes_only_if_there_are_any(per_process: int, tmp_path:
 
     comlad(["report", str(out)])
 
-    assert ("shared: bytes of several devices" in (out / "report.txt").read_text()) == (
+    assert ("shared: bytes of several devices" in (out / "report.txt").read_text("utf-8")) == (
         per_process > 1
     )
 

@@ -12,6 +12,7 @@ import pytest
 from support.clients import attacker_options
 from support.cluster import write_experiment_file
 from support.samples import tables
+from support.systems import needs_posix
 
 from comlad.experiment import read_experiment
 from comlad_deploy.hosts._files import attacker_experiment, select_files
@@ -241,6 +242,7 @@ def test_identifies_a_plugin_by_its_contents(
     ],
     ids=["moved", "argument", "option", "edited", "edited import"],
 )
+@needs_posix("filter programs")
 def test_identifies_a_filter_by_its_arguments_and_scripts(
     tmp_path: Path, command: list[str], files: dict[str, str], settings: list[str]
 ) -> None:
@@ -259,6 +261,7 @@ def test_identifies_a_filter_by_its_arguments_and_scripts(
     [(b"\x7fELF x86", b"\x7fELF arm"), (b"#!/a/sh\ncat", b"#!/b/sh\ncat"), (None, b"#!/a/sh\ncat")],
     ids=["compiled twice", "interpreter", "only on the attacker"],
 )
+@needs_posix("filter programs")
 def test_accepts_a_filter_program_that_depends_on_the_machine(
     tmp_path: Path, own: bytes | None, other: bytes
 ) -> None:
@@ -279,6 +282,7 @@ def test_accepts_a_filter_program_that_depends_on_the_machine(
     ["{kind='stated.py:Scaled'}", f"{{kind='filter', command=['{sys.executable}', 'link.py']}}"],
     ids=["plugin", "filter"],
 )
+@needs_posix("--hosts")
 def test_accepts_the_code_that_a_host_gets(tmp_path: Path, attack: str) -> None:
     here = machine(tmp_path / "server", stated=PLUGIN, stated_helper="")
     (here / "link.py").symlink_to("stated.py")
