@@ -73,7 +73,7 @@ class DashboardServer:
     @contextmanager
     def serving(self, listener: socket) -> Iterator[None]:
         """Serve in a background thread while the block runs, then close the listener."""
-        loop = asyncio.new_event_loop()
+        loop = asyncio.SelectorEventLoop()  # the default loop of Windows has no add_reader
         loop.set_default_executor(ThreadPoolExecutor(_MAX_CONNECTIONS))  # reading a view blocks
         task = loop.create_task(self._accept(listener))
         thread = threading.Thread(target=loop.run_until_complete, args=(asyncio.wait([task]),))
