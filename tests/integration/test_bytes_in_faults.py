@@ -308,7 +308,7 @@ def test_a_lossy_link_without_bbr_has_retransmissions_and_a_warning(tmp_path: Pa
 @pytest.mark.long
 @pytest.mark.usefixtures("namespaces")
 @pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("tcpdump") or not shutil.which("ss"),
+    not shutil.which("ss") or not shutil.which("tcpdump") or os.geteuid() != 0,
     reason="NOT TESTED HERE: needs root, tcpdump and ss",
 )
 def test_the_counts_agree_with_a_packet_capture(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from support.cluster import (
 )
 from support.loopback import LoopbackServer, loopback_server
 from support.notices import codes, only_notice
+from support.systems import needs_posix
 
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment
@@ -176,8 +177,9 @@ def test_an_attacker_says_that_it_has_lost_its_state(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["Ctrl-C", "kill -9"])
-def test_a_signal_to_comlad_run_loses_no_state(number: signal.Signals, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["SIGINT", "SIGKILL"], ids=["Ctrl-C", "kill -9"])
+@needs_posix("process groups")
+def test_a_signal_to_comlad_run_loses_no_state(name: str, tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, MOMENTUM | {"rounds": 10**6})
     out = tmp_path / "out"
     command = comlad("run", file, "--out", out, "--per-process", 3)
@@ -186,7 +188,7 @@ def test_a_signal_to_comlad_run_loses_no_state(number: signal.Signals, tmp_path:
         wait_until(lambda: rounds.exists() and rounds.read_text().count("\n") > 5, "some rounds")
         children = descendants_of(process)
 
-        os.killpg(process.pid, number)
+        os.killpg(process.pid, signal.Signals[name])
         process.wait(PATIENCE_S)
     wait_for_exits(children)
     stopped = summary_in(out)["rounds"]

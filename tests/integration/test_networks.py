@@ -336,7 +336,7 @@ def interfaces(holder: int) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("end", "number"),
+    ("end", "name"),
     [
         ("sys.stdin.read()", "SIGINT"),
         ("sys.stdin.read()", "SIGTERM"),

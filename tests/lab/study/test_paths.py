@@ -305,7 +305,7 @@ def test_refuses_a_plugin_that_would_import_the_module_of_another_folder() -> No
         Path(folder, "parts.py").write_text(f"from factor_of_folder import FACTOR\n{PLUGINS}")
     read_experiment(BASE | RULE, Path("base"))
 
-    with pytest.raises(ConfigError, match=r"Python would use .*base/factor_of_folder\.py"):
+    with pytest.raises(ConfigError, match=r"Python would use .*base.factor_of_folder\.py"):
         read_experiment(BASE | RULE, Path("mine"))
 
 
@@ -366,7 +366,7 @@ def test_a_reader_can_extend_figure_4(name: str, root: Path) -> None:
     variants = list(study.variants())
     assert len(variants) == 2 * (11 + 1)  # two trimmings of the paper's methods and the new one
     kind = read_experiment(variants[-1].tables).chosen["aggregator"]["kind"]
-    assert kind == f"{root}/mine/my_aggregators.py:Closest"
+    assert kind == str(root / "mine/my_aggregators.py:Closest")
     assert study.claims == f"{study_file('fig4').with_name('lad.py').resolve()}:fig4_claims"
 
 

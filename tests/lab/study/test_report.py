@@ -68,13 +68,13 @@ def test_writes_a_table_for_a_page_a_paper_and_a_program(
     out, _ = complete
 
     # `outcome` adds 0 and 0.01 for the two seeds, which gives 0.005 ± 0.005.
-    assert (out / "table.md").read_text().splitlines() == [
+    assert (out / "table.md").read_text("utf-8").splitlines() == [
         "| rule | d = 1 | d = 2 |",
         "| --- | ---: | ---: |",
         "| mean | 0.505 ± 0.005 | failed |",
         "| median | **0.755 ± 0.005** | **0.755 ± 0.005** |",
     ]
-    latex = (out / "table.tex").read_text()
+    latex = (out / "table.tex").read_text("utf-8")
     assert r"\begin{tabular}{lrr}" in latex
     assert r"median & \textbf{0.755 $\pm$ 0.005} & \textbf{0.755 $\pm$ 0.005} \\" in latex
     rows = read_csv(out / "table.csv")
@@ -104,7 +104,7 @@ def test_writes_a_row_for_each_run(complete: tuple[Path, StudyResults]) -> None:
 def test_writes_everything_as_json(complete: tuple[Path, StudyResults]) -> None:
     out, results = complete
 
-    found = json.loads((out / "results.json").read_text())
+    found = json.loads((out / "results.json").read_text("utf-8"))
     assert (found["name"], found["title"], found["seeds"]) == ("rules", "The title", [0, 1])
     assert [(c["claim"], c["holds"], c["measured"]) for c in found["claims"]] == [
         ("Yes", True, "a: 0.500 ± 0.000 (2 of 2 seeds)"),
@@ -119,11 +119,11 @@ def test_writes_everything_as_json(complete: tuple[Path, StudyResults]) -> None:
 def test_writes_a_page(complete: tuple[Path, StudyResults]) -> None:
     out, _ = complete
 
-    page = (out / "rules.md").read_text()
+    page = (out / "rules.md").read_text("utf-8")
     assert page.startswith("# The title\n\nThe text.\n\n1 of 2 claims hold.\n")
     assert "| No | **no** | b: 2.000 ± 0.000 (0 of 2 seeds) |" in page
     assert "- *No*: Because." in page
-    assert (out / "table.md").read_text() in page
+    assert (out / "table.md").read_text("utf-8") in page
     assert "Accuracy after 1 rounds: mean ± standard error over 2 seeds." in page
     assert "Failed runs:\n\n- mean, d = 2 (seed 0, 1): It diverged.\n" in page
     assert "`comlad study rules.toml`: 8 runs;" in page  # 4 variants × 2 seeds
@@ -157,7 +157,7 @@ def test_writes_several_tables(tmp_path: Path) -> None:
 
     out, _ = written(tmp_path, tables, curves=["loss", "accuracy"])
 
-    page = (out / "rules.md").read_text()
+    page = (out / "rules.md").read_text("utf-8")
     assert page.index("**First**") < page.index("| rule | load |") < page.index("**Second**")
     assert "| rule | d = 1 |" not in page  # drawn instead
     assert "(heatmap-2.png)" in page
@@ -170,7 +170,7 @@ def test_writes_several_tables(tmp_path: Path) -> None:
 def test_draws_a_table_as_points(tmp_path: Path) -> None:
     out, _ = written(tmp_path, '[table]\nvalue = ["accuracy", "loss"]\nform = "points"\n', pdf=True)
 
-    assert "(points.png)" in (out / "rules.md").read_text()
+    assert "(points.png)" in (out / "rules.md").read_text("utf-8")
     assert (out / "points.png").read_bytes().startswith(b"\x89PNG")
     pdf = (out / "points.pdf").read_bytes()
     assert pdf.startswith(b"%PDF")
@@ -239,7 +239,7 @@ class TestFinishedRuns:
     def test_are_tabulated_by_experiment(self, runs: list[Path], tmp_path: Path) -> None:
         compare_runs(runs, tmp_path / "out")
 
-        lines = (tmp_path / "out" / "table.md").read_text().splitlines()
+        lines = (tmp_path / "out" / "table.md").read_text("utf-8").splitlines()
         assert [line.split(" | ")[0] for line in lines[2:]] == ["| d = 1", "| d = 2"]
         assert " ± " in lines[2]
 
@@ -250,13 +250,13 @@ class TestFinishedRuns:
         copies = [tmp_path / "one", tmp_path / "other"]
         for copy, run in zip(copies, runs[::2], strict=True):
             shutil.copytree(run, copy)
-            summary = json.loads((copy / "summary.json").read_text())
+            summary = json.loads((copy / "summary.json").read_text("utf-8"))
             summary["experiment"]["name"] = "same"
             (copy / "summary.json").write_text(json.dumps(summary))
 
         compare_runs(copies, tmp_path / "out")
 
-        lines = (tmp_path / "out" / "table.md").read_text().splitlines()
+        lines = (tmp_path / "out" / "table.md").read_text("utf-8").splitlines()
         assert [line.split(" | ")[0] for line in lines[2:]] == [f"| {copy}" for copy in copies]
 
     @pytest.mark.long
@@ -266,13 +266,13 @@ class TestFinishedRuns:
         copies = [tmp_path / "one", tmp_path / "other"]
         for copy in copies:
             shutil.copytree(runs[0], copy)
-            summary = json.loads((copy / "summary.json").read_text())
+            summary = json.loads((copy / "summary.json").read_text("utf-8"))
             summary["experiment"]["name"] = copy.name
             (copy / "summary.json").write_text(json.dumps(summary))
 
         compare_runs(copies, tmp_path / "out")
 
-        lines = (tmp_path / "out" / "table.md").read_text().splitlines()
+        lines = (tmp_path / "out" / "table.md").read_text("utf-8").splitlines()
         assert [line.split(" | ")[0] for line in lines[2:]] == ["| one", "| other"]
 
     @pytest.mark.long
@@ -306,7 +306,7 @@ def test_ends_with_an_error_if_every_run_failed(
             path, tmp_path, overrides=parse_overrides(["step.learning_rate=1e200"]), jobs=1
         )
 
-    assert "Failed runs" in (tmp_path / "rules.md").read_text()
+    assert "Failed runs" in (tmp_path / "rules.md").read_text("utf-8")
 
 
 def test_adds_the_attack_success_rate_to_a_default_table(tmp_path: Path) -> None:
