@@ -300,7 +300,7 @@ class TestStudy:
         assert comlad.load_results("out/study").drop(columns="study").equals(result.runs)
         assert result.runs["loss"][1] == comlad.run(tables(rounds=2)).metrics["loss"]
         assert result.table["mean"][0] == result.runs["loss"][:2].mean()
-        assert Path("out/study/table.md").read_text() in repr(result)
+        assert Path("out/study/table.md").read_text("utf-8") in repr(result)
 
     @pytest.mark.usefixtures("no_figures")
     def test_an_empty_dict_turns_a_feature_on(self) -> None:

@@ -4,6 +4,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.systems import needs_posix
 
 from comlad_lab.cli import completion_script
 
@@ -19,6 +20,7 @@ from comlad_lab.cli import completion_script
         ("comlad run digits.toml --out dig", ["digits"]),
     ],
 )
+@needs_posix("bash")
 def test_completes_in_bash(line: str, expected: list[str], tmp_path: Path) -> None:
     (tmp_path / "digits.toml").touch()
     (tmp_path / "digits").mkdir()

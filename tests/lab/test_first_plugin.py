@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.systems import needs_posix
 
 import comlad
 from comlad.algorithms.aggregation import Aggregation
@@ -111,6 +112,7 @@ def test_a_data_frame_gets_one_problem_for_each_fix() -> None:
     assert all(word in str(caught.value) for word in ("'plan'", "'income'", "to_csv"))
 
 
+@needs_posix("Windows reports a path that is too long as missing")
 def test_the_text_of_a_table_is_not_echoed_as_a_path() -> None:
     problem = {"kind": "logistic-regression", "data": "x,label\n" * 2000}
 

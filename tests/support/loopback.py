@@ -7,7 +7,7 @@ processes, which `cluster` starts.
 import asyncio
 from collections.abc import Coroutine, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from queue import SimpleQueue
@@ -207,17 +207,20 @@ def run_on_loopback(prepared: PreparedRun, out: Path, per_process: int = 1) -> d
 @contextmanager
 def _event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     """An event loop in a thread; its tasks are cancelled when the block ends."""
-    runner = asyncio.Runner(loop_factory=new_event_loop)
+    loops: SimpleQueue[asyncio.AbstractEventLoop] = SimpleQueue()
     end = asyncio.Event()
 
     def run() -> None:
-        with runner:
+        # On Windows, a loop that the main thread creates takes over the signals' wakeup descriptor.
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            loops.put(runner.get_loop())
             runner.run(end.wait())
 
-    loop = runner.get_loop()
     thread = Thread(target=run)
-    with ExitStack() as stack:
-        stack.callback(thread.join)
-        stack.callback(loop.call_soon_threadsafe, end.set)
-        thread.start()
+    thread.start()
+    loop = loops.get(timeout=PATIENCE_S)
+    try:
         yield loop
+    finally:
+        loop.call_soon_threadsafe(end.set)
+        thread.join()

@@ -9,6 +9,7 @@ from support.loopback import run_on_loopback
 from support.parity import run_simulated
 from support.run_files import RunFiles
 from support.samples import small
+from support.systems import needs_linux
 
 from comlad.rounds import byzantine_devices
 from comlad_lab.study._run_result import read_run
@@ -59,6 +60,7 @@ def test_a_silent_device_saves_nothing(tmp_path: Path) -> None:
     assert RunContents(tmp_path).view()["traffic"]["saving"] == 1
 
 
+@needs_linux("TCP counters")
 def test_adds_the_setup_bytes_to_both_sides(tmp_path: Path) -> None:
     prepared = small()
     purposes = run_on_loopback(prepared, tmp_path)["traffic"]["purposes"]

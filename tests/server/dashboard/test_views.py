@@ -1,5 +1,6 @@
 import itertools
 import json
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from support.cluster import wait_until
 from support.run_events import experiment_of, tracker_after
 from support.run_files import RunFiles
 from support.samples import small
+from support.systems import needs_linux
 
 from comlad.system.locks import lock
 from comlad_lab.engines.run import RunSettings, run_prepared
@@ -38,7 +40,8 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     prepared = prepare(experiment_of(2, rounds=3))
     for directory in (root / "a", root / "b", root / "study" / "c", outside / "secret"):
         run_prepared(prepared, directory, RunSettings())
-    (root / "link").symlink_to(outside / "secret")
+    if os.name == "posix":  # on Windows, a link needs privileges
+        (root / "link").symlink_to(outside / "secret")
     return root
 
 
@@ -51,6 +54,7 @@ def test_list_has_the_runs_below_the_root(runs: Path) -> None:
     assert views.find("../outside/secret") is None
 
 
+@needs_linux("testing a lock without taking it")
 def test_list_notices_that_a_run_was_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

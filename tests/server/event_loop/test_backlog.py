@@ -1,4 +1,5 @@
 import asyncio
+import os
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -81,7 +82,8 @@ def test_continues_the_run_if_a_checkpoint_cannot_be_written(tmp_path: Path) -> 
 
     rounds = [(event.name(), event.to_json()["round"]) for event in events]
     assert rounds == [("no_checkpoint", round) for round in (1, 2, 3, 3)]
-    assert "Not a directory" in events[0].to_json()["reason"]
+    cause = "No such file or directory" if os.name == "nt" else "Not a directory"
+    assert cause in events[0].to_json()["reason"]
     assert (tmp_path / "rounds.jsonl").read_text().count("\n") == 3
 
 
