@@ -70,5 +70,9 @@ def has_graphical_browser() -> bool:
 
 def escape_unencodable_output() -> None:
     """Escape characters such as ε if stdout cannot encode them, as in a pipe on Windows."""
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+    if not isinstance(sys.stdout, io.TextIOWrapper):
+        return
+    # "surrogateescape", the default on Windows, raises an error for every other character too.
+    can_fail = sys.stdout.errors == "surrogateescape" and sys.stdout.encoding != "utf-8"
+    if can_fail or sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")
