@@ -112,7 +112,8 @@ class TestCertificatesThatAreRefused:
         # The device refuses the server's certificate; then only the server refuses the device's.
         assert re.match("UNAUTHENTICATED: .*different CA", refusal(waiting, other))
         shutil.copy(keys / "ca.pem", other)
-        assert re.match(f"UNAUTHENTICATED: .*{other}/cert.pem", refusal(waiting, other))
+        certificate = re.escape(str(other / "cert.pem"))
+        assert re.match(f"UNAUTHENTICATED: .*{certificate}", refusal(waiting, other))
 
     def test_not_yet_valid_is_tried_again(
         self, waiting: LoopbackServer, keys: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -131,7 +132,8 @@ class TestCertificatesThatAreRefused:
         reason = refusal(waiting, own)
 
         dates = f"from {first:%Y-%m-%d %H:%M} to {first + DAY:%Y-%m-%d %H:%M} UTC"
-        assert re.match(f"UNAUTHENTICATED: .*{own}/cert.pem.*{dates}", reason)
+        certificate = re.escape(str(own / "cert.pem"))
+        assert re.match(f"UNAUTHENTICATED: .*{certificate}.*{dates}", reason)
 
     def test_of_another_device(self, waiting: LoopbackServer, keys: Path) -> None:
         reason = refusal(waiting, keys / "device-0", 1)

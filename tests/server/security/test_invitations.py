@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from support.notices import codes, only_notice
+from support.systems import native
 
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
@@ -130,7 +131,7 @@ def test_a_damaged_record_does_not_reopen_the_invitation(
     (tmp_path / "accepted/a1.json").write_text("")
 
     assert refusal(tmp_path, COPY) is Status.UNAVAILABLE
-    assert "accepted/a1.json" in only_notice(caplog, "invitation-record-damaged").text
+    assert native("accepted/a1.json") in only_notice(caplog, "invitation-record-damaged").text
 
 
 @pytest.mark.parametrize("has_hard_links", [True, False])

@@ -64,12 +64,12 @@ class TestServerCredentials:
         make_keys(tmp_path / "other", 1)
         shutil.copy(tmp_path / "other" / "ca.pem", own)
 
-        assert f"{own}/cert.pem" in error_of(own)
+        assert str(own / "cert.pem") in error_of(own)
 
     def test_must_belong_together(self, own: Path, keys: Path) -> None:
         shutil.copy(keys / "device-0" / "key.pem", own)
 
-        assert f"{own}/key.pem" in error_of(own)
+        assert str(own / "key.pem") in error_of(own)
 
     def test_must_be_the_server_s(self, keys: Path) -> None:
         own = keys / "device-0"
@@ -87,10 +87,11 @@ class TestServerCredentials:
         last = now + begin + DAY
         dates = f"is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}"
         name = "cert.pem" if begin < timedelta() else "ca.pem"
-        assert f"{tmp_path}/server/{name} is valid from {first:%Y-%m-%d %H:%M} to" in message
+        assert f"{tmp_path / 'server' / name} is valid from {first:%Y-%m-%d %H:%M} to" in message
         assert (dates in message) == (name == "cert.pem")
         assert "comlad keys --sign or --renew" in message
 
+    @needs_posix("permission bits")
     def test_warn_if_every_user_can_read_the_key(
         self, own: Path, caplog: pytest.LogCaptureFixture
     ) -> None:
@@ -185,7 +186,7 @@ class TestTransportOptions:
         sources = [
             path for root in ("server", "device", "common") for path in (ROOT / root).rglob("*.py")
         ]
-        names = {name for path in sources for name in OPTION.findall(path.read_text())}
+        names = {name for path in sources for name in OPTION.findall(path.read_text("utf-8"))}
 
         # gRPC ignores unknown options without an error.
         assert len(names) > 10
