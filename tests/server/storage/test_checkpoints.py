@@ -11,6 +11,7 @@ import pytest
 from support.disk import Disk
 from support.expected_errors import raises
 from support.samples import fresh_rng, small
+from support.systems import needs_posix
 
 from comlad.problems import Data
 from comlad_lab.engines.run import RunSettings, run_inprocess
@@ -146,6 +147,7 @@ def test_restores_every_field_of_a_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_large", [False, True], ids=["small model", "large model"])
+@needs_posix("flushing a directory")
 def test_a_file_reaches_the_disk_after_the_files_that_it_needs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_large: bool
 ) -> None:
@@ -168,6 +170,7 @@ def test_a_file_reaches_the_disk_after_the_files_that_it_needs(
     assert disk.durable() >= {"model.npy", "summary.json"}
 
 
+@needs_posix("flushing a directory")
 def test_both_older_checkpoints_stay_until_the_new_one_is_complete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
