@@ -96,7 +96,8 @@ def test_refuses_invalid_checkpoints_and_participation(tmp_path: Path, refusal: 
     assert "--checkpoint-every" in refusal(*serve, "--checkpoint-every", -1)
     assert f"--replay {nothing}" in refusal(*run, "--replay", nothing)
     nothing.write_text("{}")
-    assert re.search(f"--replay {nothing}.*line 1.*round", refusal(*run, "--replay", nothing))
+    option = re.escape(f"--replay {nothing}")
+    assert re.search(f"{option}.*line 1.*round", refusal(*run, "--replay", nothing))
     other_engine = refusal(deploy, "run", file, "--replay", nothing)
     assert "--engine inprocess" in other_engine
     assert not (tmp_path / "out").exists()
@@ -209,7 +210,7 @@ def test_server_warns_of_an_attack_without_effect(tmp_path: Path) -> None:
     ("engine", "error"),
     [
         ("inprocess", "--engine processes"),
-        ("processes", "/missing"),
+        ("processes", f"{os.sep}missing"),
     ],
 )
 def test_refuses_an_attack_program_that_cannot_run(
@@ -460,6 +461,7 @@ def test_installs_in_less_than_160_mb() -> None:
                 if each.marker is None or each.marker.evaluate({"extra": ""}):
                     wanted.append(each.name)
 
-    assert {"numpy", "grpcio", "protobuf", "uvloop"} < set(sizes)
+    assert {"numpy", "grpcio", "protobuf"} < set(sizes)
+    assert ("uvloop" in sizes) == (sys.platform != "win32")
     assert not {"matplotlib", "scikit-learn", "rich"} & set(sizes)
     assert sum(sizes.values()) < 160e6

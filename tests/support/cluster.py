@@ -50,7 +50,7 @@ SMALL: dict[str, Any] = {
 def write_experiment_file(directory: Path, tables: dict[str, Any]) -> Path:
     """Write an experiment file and return its path."""
     path = directory / f"{tables['name']}.toml"
-    path.write_text(tomli_w.dumps(tables))
+    path.write_text(tomli_w.dumps(tables), "utf-8")
     return path
 
 
@@ -162,7 +162,7 @@ class Server:
 
     def log(self) -> str:
         """Its stderr so far."""
-        return self._log.read_text()
+        return self._log.read_text("utf-8")
 
     def logged(self, event: str, **fields: Any) -> list[dict[str, Any]]:
         """The log entries of an event with these field values; requires --log-format json."""
@@ -243,7 +243,10 @@ def running(
     if can_fork(command, env) and not fresh:
         process = Fork(command, env=env, **options)
     else:
-        process = subprocess.Popen(command, env=env, text=True, start_new_session=True, **options)
+        env = {"PYTHONIOENCODING": "utf-8", **env}  # a pipe on Windows would have a code page
+        process = subprocess.Popen(
+            command, env=env, encoding="utf-8", start_new_session=True, **options
+        )
     with process:
         try:
             yield process

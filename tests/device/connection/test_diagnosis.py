@@ -15,6 +15,7 @@ import pytest
 from support.expected_errors import raises
 from support.refusals import refusing
 from support.system_hosts import resolve_names
+from support.systems import native
 
 from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_deploy.keys._authority import make_keys
@@ -206,5 +207,5 @@ def test_warns_every_day_before_its_certificate_expires(
 
     end = f"{now + timedelta(days=days):%Y-%m-%d %H:%M} UTC"
     assert len(caplog.messages) == lines
-    assert all(end in line and "device-0/cert.pem" in line for line in caplog.messages)
+    assert all(end in line and native("device-0/cert.pem") in line for line in caplog.messages)
     assert slept == [86400.0] * 2

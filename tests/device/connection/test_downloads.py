@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.disk import file_size_limit
+from support.systems import has_mode
 
 from comlad.errors import MessageError
 from comlad.wire import DatasetDigest, encode_arrays, encode_dataset
@@ -80,7 +81,8 @@ def test_caches_privately_in_the_xdg_directory(
 
     (file,) = (tmp_path / "comlad/datasets").iterdir()
     assert server.offsets == [0]
-    assert file.stat().st_mode & 0o077 == file.parent.stat().st_mode & 0o077 == 0
+    assert has_mode(file, 0o600)
+    assert has_mode(file.parent, 0o700)
 
 
 @pytest.mark.parametrize(("size", "offsets"), [(10**5, [0]), (500, [500, 0])])

@@ -17,6 +17,7 @@ from support.disk import Disk
 from support.expected_errors import raises
 from support.notices import codes
 from support.samples import exchanging, first_plan
+from support.systems import needs_posix
 
 from comlad.arrays.lazy import LazyVector
 from comlad.experiment import read_experiment
@@ -272,6 +273,9 @@ def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) ->
 def test_writes_deleted_files_again(
     pattern: str, mapped_bytes: int, tmp_path: Path, monkeypatch: Any, caplog: Any
 ) -> None:
+    is_in_use = pattern == ".." or (mapped_bytes == 0 and pattern != "history.json")
+    if is_in_use and os.name == "nt":
+        pytest.skip("needs Linux or macOS: deleting files that are in use")
     monkeypatch.setattr(state_files, "_MAPPED_BYTES", mapped_bytes)
     expected = replies(tmp_path / "intact", range(6))
     directory = tmp_path / "deleted"
@@ -298,6 +302,7 @@ def test_locks_a_directory_that_it_has_created_again(tmp_path: Path) -> None:
             StateFiles(tmp_path, "a run")
 
 
+@needs_posix("deleting files that are in use")
 def test_leaves_a_deleted_directory_to_the_process_that_took_it(tmp_path: Path) -> None:
     with closing(StateFiles(tmp_path, "a run")) as first:
         shutil.rmtree(first.directory)

@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support.samples import first_plan, small
+from support.systems import needs_posix
 
 from comlad.rounds import device_messages
 from comlad.v1 import training_pb2 as pb
@@ -43,6 +44,7 @@ def momentum_after_a_round(states: KeptStates) -> np.ndarray:
     return kept
 
 
+@needs_posix("files without a name")
 def test_leaves_no_file_that_could_outlive_a_crash(tmp_path: Path) -> None:
     momentum = momentum_after_a_round(start(KeptStates("auto")))
 
