@@ -128,7 +128,7 @@ class RunViews:
             if directory == self._root:
                 runs[directory.name] = directory
             elif directory.is_relative_to(self._root):
-                runs[str(directory.relative_to(self._root))] = directory
+                runs[directory.relative_to(self._root).as_posix()] = directory
         return runs
 
     def _read_entry(self, id: str, directory: Path) -> _ListedRun:
