@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from support.expected_errors import raises
 from support.notices import codes
+from support.systems import has_mode
 
 from comlad.system.invitations import read_invitation
 from comlad.system.tls import read_keys
@@ -41,7 +42,7 @@ def test_an_invitation_sets_only_the_address_and_the_keys(file: Path) -> None:
     changed = {name for name, value in vars(options).items() if value != defaults[name]}
     assert changed == {"invitation", "server", "keys"}
     assert read_keys(options.keys).key == read_invitation(file).key
-    assert options.keys.stat().st_mode & 0o777 == 0o700
+    assert has_mode(options.keys, 0o700)
 
 
 def test_the_address_has_the_precedence_of_its_invitation(

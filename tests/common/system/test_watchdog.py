@@ -10,8 +10,11 @@ from uuid import uuid4
 import psutil
 import pytest
 from support.cluster import PATIENCE_S
+from support.systems import needs_posix
 
 from comlad.system.watchdog import end_marked_processes, watchdog
+
+pytestmark = needs_posix("fork, sh and signals")
 
 # The owner's forked child outlives it, and must not delay the watchdog.
 OWNER = """

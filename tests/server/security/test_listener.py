@@ -190,7 +190,9 @@ class TestTransportOptions:
 
         # gRPC ignores unknown options without an error.
         assert len(names) > 10
-        assert {name for name in names if name.encode() not in library} == set()
+        unknown = {name for name in names if name.encode() not in library}
+        # Windows has no SO_REUSEPORT to turn off.
+        assert unknown == ({"grpc.so_reuseport"} if sys.platform == "win32" else set())
 
 
 if sys.platform == "win32":
