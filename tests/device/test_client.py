@@ -10,6 +10,7 @@ import pytest
 from support.clients import new_client
 from support.reply_samples import messages_to
 from support.samples import small
+from support.systems import fails_under_wine
 
 from comlad.wire import encode_dataset, encode_finished
 from comlad_device.connection.reconnect import ServerRefusedError
@@ -40,7 +41,11 @@ async def take_part(train: Any, fetch: Callable[..., Any] | None = None) -> int:
 @pytest.mark.parametrize(
     ("answer", "error"),
     [
-        (bytes(2**24 + 1), "RESOURCE_EXHAUSTED: .* larger than max"),
+        pytest.param(
+            bytes(2**24 + 1),
+            "RESOURCE_EXHAUSTED: .* larger than max",
+            marks=fails_under_wine("gRPC expects Windows to accept a large write in one piece"),
+        ),
         (b"\xff\xff", "TrainResponse"),
     ],
     ids=["too large", "no message"],

@@ -1,5 +1,6 @@
 """Marks for the tests that cannot apply to every operating system, and portable paths."""
 
+import ctypes
 import os
 import stat
 import sys
@@ -16,6 +17,14 @@ def needs_linux(reason: str) -> pytest.MarkDecorator:
 def needs_posix(reason: str) -> pytest.MarkDecorator:
     """Skip a test on Windows. The `reason` names the feature that it lacks."""
     return pytest.mark.skipif(os.name != "posix", reason=f"needs Linux or macOS: {reason}")
+
+
+def fails_under_wine(reason: str) -> pytest.MarkDecorator:
+    """Skip a test under Wine, but not on Windows. The `reason` names the difference."""
+    is_wine = False
+    if sys.platform == "win32":
+        is_wine = hasattr(ctypes.windll.ntdll, "wine_get_version")
+    return pytest.mark.skipif(is_wine, reason=f"NOT APPLICABLE under Wine: {reason}")
 
 
 def native(path: str) -> str:
