@@ -14,6 +14,7 @@ from support.loopback import loopback_server, run_on_loopback
 from support.parity import run_simulated
 from support.retransmissions import pin_retransmissions
 from support.summaries import purpose_bytes
+from support.systems import needs_linux
 
 from comlad.experiment import read_experiment
 from comlad_device.connection.downloads import Datasets
@@ -56,6 +57,7 @@ def test_a_device_that_timed_out_reconnects_and_finishes(
         assert server.finish()["rounds"] == TABLES["rounds"]
 
 
+@needs_linux("TCP counters")
 def test_devices_download_the_digits_compactly_and_train_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,6 +81,7 @@ def test_devices_download_the_digits_compactly_and_train_the_same_model(
     assert model.tobytes() == np.load(tmp_path / "simulated" / "model.npy").tobytes()
 
 
+@needs_linux("TCP counters")
 @pytest.mark.parametrize("option", ["--cache", "--local-copy"])
 def test_a_second_seed_trains_the_same_model_without_the_download(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str

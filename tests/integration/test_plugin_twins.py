@@ -1,6 +1,7 @@
 """A copy of a built-in component's source file, loaded as a plugin, behaves like the original."""
 
 import inspect
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -107,6 +108,8 @@ def test_covers_every_family_that_plugins_can_extend() -> None:
 
 @pytest.mark.parametrize(("family", "kind"), [case for case in _CASES if case[1] not in _NEED_MORE])
 def test_a_twin_runs_like_the_original(family: str, kind: str, tmp_path: Path) -> None:
+    if kind == "filter" and os.name != "posix":
+        pytest.skip("needs Linux or macOS: filter programs")
     twin = twin_of(family, kind, tmp_path)
     results = []
 

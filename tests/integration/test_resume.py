@@ -29,6 +29,7 @@ from support.cluster import (
 from support.expected_errors import raises
 from support.loopback import loopback_server
 from support.summaries import purpose_bytes
+from support.systems import needs_linux
 
 from comlad.config import format_ids
 from comlad.experiment import read_experiment
@@ -252,6 +253,7 @@ def test_an_interrupted_command_can_be_resumed(
             assert summary[key] == uninterrupted[key]
 
 
+@needs_linux("TCP counters")
 def test_a_finished_run_can_be_resumed_with_more_rounds(tmp_path: Path) -> None:
     ten, twenty = (run(prepared(BASE, rounds), tmp_path / f"{rounds}") for rounds in (10, 20))
     shutil.copytree(tmp_path / "10", tmp_path / "networked" / "out")

@@ -12,6 +12,7 @@ from support.cluster import PATIENCE_S, SMALL, devices, serving, wait_until, wri
 from support.loopback import LoopbackServer, loopback_server, run_on_loopback
 from support.notices import codes, only_notice
 from support.parity import run_simulated
+from support.systems import needs_linux
 
 from comlad import __version__
 from comlad.errors import Notice
@@ -101,6 +102,7 @@ def test_a_different_attack_is_named_and_the_advice_gives_the_right_model(tmp_pa
     assert fixed["model_sha256"] == simulated["model_sha256"] != wrong["model_sha256"]
 
 
+@needs_linux("TCP counters")
 def test_a_stated_attack_changes_neither_the_model_nor_the_message_bytes(tmp_path: Path) -> None:
     attacker = attacker_options("--attack=sign-flip")
     false_claim = '{"attack.kind": "zero"}' + " " * 10_000

@@ -9,6 +9,7 @@ from support.expected_errors import raises
 from support.refusals import refusing
 from support.run_files import RunFiles
 from support.system_hosts import unshared
+from support.systems import needs_linux
 
 from comlad.system.locks import lock
 from comlad_server.records import RunReader, RunStatus
@@ -53,6 +54,7 @@ def test_counts_the_same_with_and_without_a_summary(tmp_path: Path) -> None:
     assert status_of(reader).devices[0].bytes["up"]["message"] == 3 * 120
 
 
+@needs_linux("testing a lock without taking it")
 def test_knows_how_a_run_ended(tmp_path: Path) -> None:
     run = RunFiles(tmp_path)
     reader = RunReader(tmp_path)
