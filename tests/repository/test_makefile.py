@@ -6,12 +6,16 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.systems import needs_posix
 
 ROOT = Path(__file__).parents[2]
 MAKEFILE = (ROOT / "Makefile").read_text("utf-8")
 RECIPES = sorted(ROOT.glob("lab/studies/*/run.sh"))
 
-pytestmark = pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("make"), reason="needs make"),
+    needs_posix("the Makefile is written for sh"),
+]
 
 
 def make(*arguments: str, directory: Path = ROOT) -> subprocess.CompletedProcess[str]:

@@ -67,7 +67,7 @@ def test_a_probe_neither_takes_nor_releases_the_lock(
     query = fcntl.fcntl
 
     def lock_during_the_probe(descriptor: int, command: int, argument: bytes) -> bytes:
-        answer = query(descriptor, command, argument)
+        answer: bytes = query(descriptor, command, argument)
         monkeypatch.undo()
         lock(file).close()
         return answer
