@@ -39,7 +39,7 @@ Write = Callable[..., Path]
 def write(tmp_path: Path) -> Write:
     def write(text: str = MIRROR, name: str = "my_attack.py") -> Path:
         path = tmp_path / name
-        path.write_text(text)
+        path.write_text(text, newline="\n")
         return path
 
     return write
