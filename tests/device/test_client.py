@@ -44,7 +44,7 @@ async def take_part(train: Any, fetch: Callable[..., Any] | None = None) -> int:
         pytest.param(
             bytes(2**24 + 1),
             "RESOURCE_EXHAUSTED: .* larger than max",
-            marks=fails_under_wine("gRPC expects Windows to accept a large write in one piece"),
+            marks=fails_under_wine("gRPC relies on a property of sockets that Wine lacks"),
         ),
         (b"\xff\xff", "TrainResponse"),
     ],
