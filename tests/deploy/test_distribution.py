@@ -30,7 +30,10 @@ def test_the_constraints_pin_an_allowed_version_of_every_dependency_except_pytor
         own = [pin.specifier for pin in pins if pin.name == canonicalize_name(wanted.name)]
         versions = [str(specifier).removeprefix("==") for specifier in own]
         assert bool(versions) == (wanted.name != "torch"), f"run make constraints for {wanted}"
-        assert all(each in wanted.specifier for each in versions), f"run make constraints: {wanted}"
+        allowed = [each in wanted.specifier for each in versions]
+        # A requirement with a marker does not restrict the pins for the other platforms.
+        is_met = any(allowed) if wanted.marker else all(allowed)
+        assert is_met, f"run make constraints: {wanted}"
 
 
 def test_the_workflows_test_every_supported_python() -> None:

@@ -193,7 +193,8 @@ async def download(wheel: Wheel, scratch: Path) -> Mapping[str, Path | bytes]:
 
 def _dependencies_on(target: Target) -> list[Requirement]:
     system = "darwin" if target.platform.endswith("darwin") else "linux"
-    environment = {"sys_platform": system, "extra": ""}
+    machine, _, _ = target.platform.partition("-")
+    environment = {"sys_platform": system, "platform_machine": machine, "extra": ""}
 
     dependencies = []
     for requirement in map(_parsed, metadata.requires("comlad") or ()):

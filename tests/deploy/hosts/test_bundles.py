@@ -175,6 +175,19 @@ def test_the_oldest_supported_numpy_is_kept() -> None:
     assert "scipy>=1.11" in needs.requirements
 
 
+@pytest.mark.parametrize(
+    ("platform", "is_limited"), [("x86_64-apple-darwin", True), ("aarch64-apple-darwin", False)]
+)
+def test_a_requirement_for_one_cpu_type_depends_on_the_hosts_cpu(
+    platform: str, is_limited: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metadata, "requires", lambda _: ["array<2; platform_machine == 'x86_64'"])
+
+    needs = Needs.of(Target("3.11", platform), extras=[], own={})
+
+    assert bool(needs.requirements) == is_limited
+
+
 def test_a_script_keeps_a_version_of_an_optional_package_that_the_lab_does_not_support() -> None:
     needs = Needs.of(LINUX, extras=["scikit-learn"], own={"scikit-learn": "1.3.2"})
 
