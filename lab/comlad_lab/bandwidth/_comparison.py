@@ -32,6 +32,7 @@ from comlad_server.records import finite
 _TIME_NOISE = 0.1
 _QUALITY_NOISE = 0.01
 _LOOPBACK = "loopback"
+_NO_COUNTERS = "This system has no TCP counters; measure on Linux to count joins and datasets."
 
 _LAYER_NAMES = {
     "message": "Message bytes",
@@ -113,6 +114,11 @@ class _Method:
         """The name within a sentence, where a name of several words needs quotes."""
         return f'"{self.name}"' if " " in self.name else self.name
 
+    @property
+    def scope(self) -> str:
+        """A phrase that says which bytes `total` covers."""
+        return "without joins and datasets" if _lacks_tcp(self.run) else "including the setup"
+
 
 def print_comparison(results: StudyResults, goal: Goal) -> None:
     """Print one row per method, the meaning of the columns, and the conclusion."""
@@ -124,6 +130,8 @@ def print_comparison(results: StudyResults, goal: Goal) -> None:
         layer += " (with TLS)"
     place = f" on {links[0]}" if len(links) == 1 else ""
     print(paragraph([f"{layer} per device{place}, seed {results.study.seeds[0]}"]), end="\n\n")
+    if _lacks_tcp(results.finished[0]):
+        print(_NO_COUNTERS, end="\n\n")
 
     headings = ["method", "up per\nround", "down per\nround", "setup\nonce", "total"]
     if len(links) == 1:  # several columns of times leave no room
@@ -150,6 +158,7 @@ def comparison_json(results: StudyResults, goal: Goal) -> dict[str, Any]:
     return {
         "metric": goal.metric,
         "target": goal.target,
+        "layer": results.finished[0].layer if results.finished else None,
         "methods": costs,
         "conclusion": _conclusion(methods, goal) if results.finished else None,
     }
@@ -162,13 +171,19 @@ def _methods(results: StudyResults, goal: Goal) -> list[_Method]:
     return [_Method.of(name, runs_by_link, goal) for name, runs_by_link in runs.items()]
 
 
+def _lacks_tcp(run: RunResult) -> bool:
+    """Return True if a run has no TCP bytes, which are the only count of joins and datasets."""
+    return run.layer == "message"
+
+
 def _row(method: _Method, goal: Goal) -> list[str]:
     run = method.run
     sizes = ["–"] * 4
     if run.failure is None and run.round_bytes:
         figures = [run.round_bytes[direction][run.layer] for direction in ("up", "down")]
         sizes = [figure_marks(figure) + readable_bytes(figure.median) for figure in figures]
-        for size in (run.setup(run.layer), method.total):
+        setup = math.nan if _lacks_tcp(run) else run.setup(run.layer)
+        for size in (setup, method.total):
             sizes.append(readable_bytes(size) if math.isfinite(size) else "–")
 
     if len(method.runs_by_link) == 1:
@@ -193,9 +208,7 @@ def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Ite
     if goal.remark:
         yield goal.remark
 
-    if results.finished[0].layer == "message":
-        yield "This system has no TCP counters, so joins and datasets are not counted."
-    else:
+    if not _lacks_tcp(results.finished[0]):
         files = "files, " if results.study.hosts else ""
         parts = f"joining, {files}dataset, first and final model"
         yield f"The setup ({parts}) is in the total, but only the first model is timed."
@@ -227,7 +240,7 @@ def _conclusion(methods: Sequence[_Method], goal: Goal) -> str:
     cheapest, *others = sorted(trained or successful, key=lambda method: method.total)
     if others:
         baseline = others[0].label if len(others) == 1 else f"the runner-up {others[0].label}"
-        saving = f"{fewer_bytes(others[0].total / cheapest.total)} including the setup"
+        saving = f"{fewer_bytes(others[0].total / cheapest.total)} {cheapest.scope}"
     else:
         baseline = "uncompressed float32"
         saving = _saving_over_float32(cheapest)
@@ -261,7 +274,7 @@ def _saving_over_float32(method: _Method) -> str:
     with_setup = fewer_bytes(uncompressed_total / method.total)
     return (
         f"{fewer_bytes(ratio)} per round ({readable_bytes(per_round)} instead of "
-        f"{readable_bytes(ratio * per_round)}), and {with_setup} including the setup"
+        f"{readable_bytes(ratio * per_round)}), and {with_setup} {method.scope}"
     )
 
 

@@ -25,7 +25,7 @@ _INTRODUCTION = (
 )
 _CAPTION = (
     "Test accuracy after {rounds} rounds, seed {seed}. Bytes: payload per round and device.\n"
-    "Saving: in payload, compared with float32. Setup: one-time TCP bytes.\n"
+    "Saving: payload compared with float32. Setup: one-time TCP bytes (Linux only).\n"
     "This attack is weak, and can even help Com-LAD. The README also has the results\n"
     "without attackers and under stronger attacks."
 )

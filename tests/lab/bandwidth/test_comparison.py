@@ -96,6 +96,25 @@ def test_a_total_includes_the_setup(compare: Compare) -> None:
     assert "Choose small: compared with dense, it needs 3.7× fewer bytes" in prose(output)
 
 
+@pytest.mark.parametrize("names", [["small"], ["small", "other"]])
+def test_says_in_one_line_that_tcp_counters_are_missing(compare: Compare, names: list[str]) -> None:
+    messages = figures(payload=10, message=15)
+    run = replace(
+        run_of(15),
+        round_bytes={"up": messages, "down": messages},
+        setup_bytes={"up": figures(payload=0, message=0), "down": messages},
+    )
+
+    output = compare("--loopback", **dict.fromkeys(names, run))
+
+    (line,) = [line for line in output.splitlines() if "TCP" in line]
+    assert line.startswith("This system has no TCP counters; measure on Linux")
+    # The first model alone must not pass for the setup, which is mostly the dataset.
+    assert row(output, "small").startswith("4 15 B 15 B – 120 B")
+    assert "bytes without joins and datasets." in prose(output)
+    assert "including the setup" not in prose(output)
+
+
 def test_the_report_has_the_same_total_for_all_devices(compare: Compare) -> None:
     compare("--link=lte", dense=run_of(410), small=run_of(20))
 
@@ -181,6 +200,7 @@ def test_json_has_the_answer_of_the_table(compare: Compare) -> None:
 
     comparison = json.loads(output)["comparison"]
     assert comparison["target"] == 0.9
+    assert comparison["layer"] == "tcp"
     assert comparison["methods"]["small"] == {"total_bytes_per_device": 1160, "seconds": {"lte": 4}}
     assert comparison["conclusion"].startswith("Choose small")
 
