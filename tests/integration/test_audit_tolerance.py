@@ -94,6 +94,28 @@ def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
         before_run(experiment(**changes | LISTED))
 
 
+def test_a_refused_host_can_join_without_audits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claim(monkeypatch, fingerprint=bytes(32))
+    tables = {
+        "rounds": 2,
+        "devices": {"count": 3},
+        "problem": {"kind": "softmax-regression", "data": "iris"},
+        "aggregator": {"kind": "majority-vote"},
+        "step": {"learning_rate": 0.01},
+    }
+    refusal = r"a new run without \[audit\].* because MajorityVote may amplify rounding errors"
+
+    with loopback_server(tables | {"audit": {"per_round": 1}}, tmp_path) as server:
+        with pytest.raises(ServerRefusedError, match=refusal):
+            server.connect([2]).result(PATIENCE_S)
+        server.stop()
+    summary = run_on_loopback(prepare(read_experiment(tables)), tmp_path / "unaudited")
+
+    assert summary["accepted"] == 2 * 3
+
+
 @pytest.mark.long
 def test_allows_different_arithmetic_in_float64_with_sgd(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -55,16 +55,14 @@ def _why_honest_hosts_may_fail(method: Method) -> str | None:
         return "the network draws random numbers, which may differ between builds"
     if getattr(objective, "has_half_precision", False):
         return "the network computes with fewer than 32 bits, and rounds too coarsely"
-    if undeclared := _undeclared_rounding(method):
-        return f"the effect of rounding on a custom component is unknown ({undeclared})"
-    return None
+    return _undeclared_rounding(method)
 
 
 def _undeclared_rounding(method: Method) -> str | None:
-    """Name a component that says nothing about rounding, and the capability that it lacks."""
+    """Name a component that promises nothing about rounding, and the capability that it lacks."""
     for stage in chain_stages(method.compressor):
         if not CompressorCapabilities.of(stage).checks_intervals:
-            return f"{type(stage).__name__} does not declare checks_intervals"
+            return f"{type(stage).__name__} cannot check a tolerance (it lacks checks_intervals)"
 
     aggregation = method.aggregator.aggregation
     declarations: list[tuple[object, Any]] = [
@@ -74,7 +72,8 @@ def _undeclared_rounding(method: Method) -> str | None:
     ]
     for component, capabilities in declarations:
         if not capabilities.tolerates_rounding:
-            return f"{type(component).__name__} does not declare tolerates_rounding"
+            name = type(component).__name__
+            return f"{name} may amplify rounding errors (it lacks tolerates_rounding)"
     return None
 
 

@@ -144,7 +144,7 @@ class AuditEnforcement(ServerHook):
         elif not self._auditor.heterogeneous_ids.issuperset(devices):
             ids = sorted({*self._auditor.heterogeneous_ids, *devices})
             if risk := why_tolerance_is_unsafe(self._method):
-                fix = f" (audits cannot allow a tolerance, because {risk})"
+                fix = f", or start a new run without [audit]. A tolerance is unsafe, because {risk}"
             else:
                 fix = f", or start the server with audit.heterogeneous = {ids}"
             reason = (
