@@ -25,7 +25,7 @@ BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
 # The markers of the tests that have their own targets.
-ORDINARY := not (torch or docker or examples or flower or nvflare or installers)
+ORDINARY := not (torch or docker or examples or flower or nvflare or installers or platforms)
 QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)"
 # The first three of the four parts of make test. All four should take about the same time.
 QUICK_common := tests/common
@@ -48,8 +48,8 @@ OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRA
 
 .PHONY: help demo cluster-demo docs clean test check format hooks coverage simulate same-results \
   central-test long-test torch-test torch-long-test examples-test flower-test \
-  nvflare-test compose-test cluster-test kubernetes-test install-test audit-trials check-results \
-  proto proto-baseline reference constraints dist install-dev
+  nvflare-test compose-test cluster-test kubernetes-test install-test platforms-test \
+  audit-trials check-results proto proto-baseline reference constraints dist install-dev
 
 help:
 	@echo "Try comlad"
@@ -141,6 +141,10 @@ install-test: $(VENV)/.dev
 	$(BIN)/python $(INSTALL) --group installers
 	$(BIN)/pytest -m installers tests/deploy/test_installers.py
 
+# Needs x86-64 Linux with micromamba, QEMU and Wine. Only one test can use Wine at a time.
+platforms-test: $(VENV)/.dev .venv-arm64/.installed .venv-windows/.installed
+	$(BIN)/pytest -m platforms tests/platforms
+
 check: $(VENV)/.dev
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
@@ -229,7 +233,7 @@ proto: $(VENV)/.dev
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m hatchling build --target wheel --hooks-only
 
 clean:
-	rm -rf $(VENV) $(VENV)-docs $(VENV)-flower $(VENV)-oldest out
+	rm -rf $(VENV) $(VENV)-docs $(VENV)-flower $(VENV)-oldest .venv-arm64 .venv-windows out
 
 # An environment from uv has no pip, and its Python may differ from $(PYTHON).
 $(BIN)/pip:
@@ -291,6 +295,11 @@ $(VENV)-oldest/.numpy:
 
 $(VENV)-oldest/.torch: $(VENV)-oldest/.numpy
 	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile safetensors torch==2.4.1
+	@touch $@
+
+.venv-arm64/.installed .venv-windows/.installed: .venv-%/.installed: \
+  $(SOURCES) tests/platforms/install.sh | $(VENV)/.lab
+	PATH="$(abspath $(BIN)):$$PATH" tests/platforms/install.sh $*
 	@touch $@
 
 $(VENV)-docs/.installed: $(VENV)/.python pyproject.toml $(CONSTRAINTS)

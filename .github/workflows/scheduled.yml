@@ -29,20 +29,21 @@ jobs:
           - { python: "3.12", stages: installers }
           - { python: "3.12", stages: cluster }
           - { python: "3.12", stages: kubernetes }
+          - { python: "3.12", stages: platforms }
     uses: ./.github/workflows/stages.yml
     with:
       python: ${{ matrix.python }}
       stages: ${{ matrix.stages }}
 
-  # Much of the test suite reads /proc or uses network namespaces, so these jobs run a subset.
+  # The slower tests need Linux. macos-15-intel is an Intel Mac.
   portable:
     name: ${{ matrix.os }} (Python ${{ matrix.python }})
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 30
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        os: [macos-latest, windows-latest]
+        os: [macos-latest, macos-15-intel, windows-latest]
         python: ["3.11", "3.13", "3.15"]
     steps:
       - uses: actions/checkout@v5
@@ -53,12 +54,23 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
-      - name: Install
+      # Windows starts the programs of a virtual environment differently, so use one, as users do.
+      - name: Create and activate a virtual environment
+        shell: python
+        run: |
+          import os, pathlib, venv
+          venv.create(".venv", with_pip=True)
+          programs = pathlib.Path(".venv", "Scripts" if os.name == "nt" else "bin")
+          with open(os.environ["GITHUB_PATH"], "a", encoding="utf-8") as path:
+              print(programs.absolute(), file=path)
+      - name: Install without a compiler
         run: |
           python -m pip install --upgrade "pip>=25.1"
-          python -m pip install --constraint constraints.txt --editable ".[lab]" --group dev
-      - name: Test the in-process engine, the devices and the client API
-        run: python -m pytest -m "" tests/portability
-      - name: Run the demo with a server and ten device processes
-        if: runner.os == 'macOS'
-        run: comlad demo --rounds 50
+          python -m pip install --only-binary :all: --constraint constraints.txt \
+            --editable ".[lab]" --group dev
+      - name: Run the demo
+        run: comlad demo
+      - name: Run the quick tests
+        run: python -m pytest -n auto --dist worksteal
+      - name: Run the long portability tests
+        run: python -m pytest -m long tests/portability
