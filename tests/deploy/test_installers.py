@@ -17,13 +17,20 @@ pytestmark = pytest.mark.installers
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
 PYTHON_VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["project"]["classifiers"]))
+PLATFORMS = [
+    "x86_64-manylinux_2_28",
+    "aarch64-manylinux_2_28",
+    "x86_64-apple-darwin",
+    "aarch64-apple-darwin",
+    "x86_64-pc-windows-msvc",
+]
 
 
 class Shell:
     """A user's shell in a new clone, with uv and pipx, but without an active environment."""
 
-    def __init__(self, home: Path) -> None:
-        self.clone = clone_working_tree(home / "my clone")
+    def __init__(self, home: Path, *, whole: bool = False) -> None:
+        self.clone = clone_working_tree(home / "my clone", whole=whole)
         tools = home / "tools"
         tools.mkdir()
         for name in ("uv", "uvx", "pipx"):
@@ -93,6 +100,21 @@ def test_uv_and_conda_python_train_over_an_emulated_link(shell: Shell, conda_pyt
     assert (shell.clone / "out/demo/curves.png").exists()
 
 
+def test_the_readmes_commands_work_without_make(tmp_path: Path) -> None:
+    shell = Shell(tmp_path, whole=True)
+    shell.variables["HOME"] = str(tmp_path)
+    # pytest imports all test modules, but runs only one of them.
+    shell.variables["PYTEST_ADDOPTS"] = "-k test_readme.py"
+    shell.variables.pop("COMLAD_TEST_STRICT", None)  # optional packages are missing
+    demo, tests = re.findall(r"`(uv run [^`]+)`", (ROOT / "README.md").read_text("utf-8"))
+
+    shell.run(demo)
+    output = shell.run(tests)
+
+    assert (shell.clone / "out/demo/curves.png").exists()
+    assert re.search(r"\d+ passed", output)
+
+
 def test_make_adds_pip_to_an_environment_from_uv(shell: Shell) -> None:
     shell.run("uv venv")
 
@@ -101,12 +123,28 @@ def test_make_adds_pip_to_an_environment_from_uv(shell: Shell) -> None:
     shell.run(".venv/bin/python -m pip --version")
 
 
-def test_the_pinned_versions_have_wheels_for_the_newest_python(shell: Shell) -> None:
+@pytest.mark.parametrize("platform", PLATFORMS)
+def test_every_supported_python_has_wheels_for_the_pinned_versions(
+    shell: Shell, platform: str
+) -> None:
     (shell.clone / "build.txt").write_text("\n".join(PROJECT["build-system"]["requires"]))
-    resolve = f"uv pip compile --quiet --only-binary :all: --python-version {PYTHON_VERSIONS[-1]}"
+    shell.variables["MACOSX_DEPLOYMENT_TARGET"] = "14.0"
+    wheels = f"uv pip compile --quiet --only-binary :all: --python-platform {platform}"
 
-    shell.run(f"{resolve} build.txt")
-    shell.run(f"{resolve} pyproject.toml --extra lab --group dev --constraints constraints.txt")
+    for version in PYTHON_VERSIONS:
+        resolve = f"{wheels} --python-version {version}"
+        shell.run(f"{resolve} build.txt")
+        shell.run(f"{resolve} pyproject.toml --extra lab --group dev --constraints constraints.txt")
+
+
+def test_an_intel_mac_gets_wheels_without_the_pins(shell: Shell) -> None:
+    """Installers select the newest allowed version of a package, even if it needs a compiler."""
+    resolve = "uv pip compile --quiet --no-header --python-platform x86_64-apple-darwin"
+    shell.variables["MACOSX_DEPLOYMENT_TARGET"] = "14.0"
+
+    shell.run(f"{resolve} pyproject.toml --extra lab --group dev --output-file newest.txt")
+
+    shell.run(f"{resolve} newest.txt --only-binary :all:")
 
 
 @pytest.mark.skipif(

@@ -9,9 +9,11 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).parents[2]
 
 
-def clone_working_tree(target: Path, *, umask: int = 0o022, autocrlf: bool = False) -> Path:
-    """Check out the tracked files, with uncommitted changes, but without docs/ and tests/."""
-    pathspec = [".", ":!docs", ":!tests"]
+def clone_working_tree(
+    target: Path, *, umask: int = 0o022, autocrlf: bool = False, whole: bool = False
+) -> Path:
+    """Check out the tracked files, with uncommitted changes; docs/ and tests/ only if `whole`."""
+    pathspec = ["."] if whole else [".", ":!docs", ":!tests"]
     listing = subprocess.check_output(["git", "ls-files", *pathspec], cwd=ROOT, text=True)
 
     # A separate repository applies .gitattributes and leaves the user's index alone.
