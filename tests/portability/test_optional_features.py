@@ -204,6 +204,15 @@ def test_reads_a_vector_that_cannot_be_mapped(
     assert memory.load_mapped(tmp_path / "vector.npy").tolist() == [1.0, 2.0]
 
 
+def test_refuses_to_spool_without_reserving_disk_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(os, "posix_fallocate")
+
+    with pytest.raises(ConfigError, match="--spool requires Linux; remove it"):
+        memory.spool_to(tmp_path)
+
+
 def test_keeps_pages_that_cannot_be_evicted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,7 +41,8 @@ def spool_to(directory: Path | None) -> None:
     """Spool large buffers to files in a directory from now on. None turns spooling off.
 
     Raises:
-        OSError: The directory is unusable, or the system does not support spooling.
+        ConfigError: The system does not support spooling.
+        OSError: The directory is unusable.
     """
     global _spool_directory  # noqa: PLW0603 (a setting of the process, like those of malloc)
     if directory is not None:

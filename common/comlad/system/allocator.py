@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 
+from comlad.errors import ConfigError
+
 # These are the parameter numbers of `mallopt`, from malloc.h. Once a threshold is set explicitly,
 # glibc no longer adapts the thresholds itself.
 _TRIM_THRESHOLD = -1
@@ -72,9 +74,10 @@ def _mallopt(parameter: int, value: int) -> None:
 
 
 def map_temporary_file(directory: Path, size: int) -> mmap.mmap:
-    """Map a new file of `size` bytes that has no name; raises OSError."""
+    """Map a new file of `size` bytes that has no name; raises OSError or ConfigError."""
     if not hasattr(os, "posix_fallocate"):
-        raise OSError("spooling requires Linux")
+        message = "--spool requires Linux; remove it, and use a compressor to save memory"
+        raise ConfigError(message, key="--spool", code="unavailable")
     with TemporaryFile(dir=directory) as file:
         # Otherwise a write to the mapping on a full disk would kill the process.
         os.posix_fallocate(file.fileno(), 0, size)
