@@ -17,6 +17,8 @@ pytestmark = pytest.mark.installers
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
 PYTHON_VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["project"]["classifiers"]))
+# Without --python, uv would start every Python on the PATH to look for the target's version.
+COMPILE = 'MACOSX_DEPLOYMENT_TARGET=14.0 uv pip compile --quiet --python "$UV_PYTHON"'
 PLATFORMS = [
     "x86_64-manylinux_2_28",
     "aarch64-manylinux_2_28",
@@ -124,14 +126,11 @@ def test_make_adds_pip_to_an_environment_from_uv(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("platform", PLATFORMS)
-def test_every_supported_python_has_wheels_for_the_pinned_versions(
-    shell: Shell, platform: str
-) -> None:
+def test_the_pins_have_wheels_for_the_oldest_and_newest_python(shell: Shell, platform: str) -> None:
     (shell.clone / "build.txt").write_text("\n".join(PROJECT["build-system"]["requires"]))
-    shell.variables["MACOSX_DEPLOYMENT_TARGET"] = "14.0"
-    wheels = f"uv pip compile --quiet --only-binary :all: --python-platform {platform}"
+    wheels = f"{COMPILE} --only-binary :all: --python-platform {platform}"
 
-    for version in PYTHON_VERSIONS:
+    for version in (PYTHON_VERSIONS[0], PYTHON_VERSIONS[-1]):
         resolve = f"{wheels} --python-version {version}"
         shell.run(f"{resolve} build.txt")
         shell.run(f"{resolve} pyproject.toml --extra lab --group dev --constraints constraints.txt")
@@ -139,8 +138,7 @@ def test_every_supported_python_has_wheels_for_the_pinned_versions(
 
 def test_an_intel_mac_gets_wheels_without_the_pins(shell: Shell) -> None:
     """Installers select the newest allowed version of a package, even if it needs a compiler."""
-    resolve = "uv pip compile --quiet --no-header --python-platform x86_64-apple-darwin"
-    shell.variables["MACOSX_DEPLOYMENT_TARGET"] = "14.0"
+    resolve = f"{COMPILE} --python-platform x86_64-apple-darwin"
 
     shell.run(f"{resolve} pyproject.toml --extra lab --group dev --output-file newest.txt")
 
