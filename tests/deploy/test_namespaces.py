@@ -23,12 +23,13 @@ def test_refuses_a_process_with_two_links() -> None:
 
 
 def test_needs_linux(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "platform", "darwin")
+    if sys.platform == "linux":
+        monkeypatch.setattr(sys, "platform", "darwin")
 
     with raises("unavailable", "network") as caught, emulate({}, 1):
         pass
 
-    assert "darwin" in str(caught.value)
+    assert sys.platform in str(caught.value)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="NOT TESTED HERE: requires Linux")

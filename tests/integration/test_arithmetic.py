@@ -45,8 +45,9 @@ Run = Callable[[dict[str, Any]], tuple[LoopbackServer, float]]
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     """Run with AVX disabled on device 8; returns the server and the model's relative error."""
-    if platform.machine() != "x86_64":
-        pytest.skip("NOT APPLICABLE: a different CPU type is simulated on x86-64 only")
+    # The numpy of macOS uses Accelerate, which cannot select the kernels of an older CPU.
+    if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
+        pytest.skip("NOT APPLICABLE: a different CPU type is simulated on x86-64 Linux only")
 
     def run(changes: dict[str, Any]) -> tuple[LoopbackServer, float]:
         prepared = prepare(read_experiment(NINE | changes))

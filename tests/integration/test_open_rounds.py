@@ -34,10 +34,13 @@ def terminal_output(command: list[str], directory: Path) -> str:
         os.close(terminal)
         try:
             while select.select([reader], [], [], PATIENCE_S)[0]:
-                output += os.read(reader, 2**16)
+                data = os.read(reader, 2**16)
+                if not data:  # only Linux raises an error at the end
+                    raise EOFError
+                output += data
                 if WARNING.encode() in output:
                     (directory / "release").touch()
-        except OSError:  # the command has closed the terminal
+        except (OSError, EOFError):  # the command has closed the terminal
             process.wait(PATIENCE_S)
         finally:
             process.terminate()
