@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.platforms, pytest.mark.integration]
 
 def accuracies(out: Path) -> dict[str, float]:
     """The final accuracy of each method of a demo."""
-    summaries = [summary_in(run) for run in (out / "runs").iterdir()]
+    summaries = [summary_in(file.parent) for file in out.glob("runs/*/summary.json")]
     return {summary["experiment"]["name"]: summary["accuracy"] for summary in summaries}
 
 
