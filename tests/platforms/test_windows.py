@@ -34,6 +34,7 @@ def test_the_demo_gives_the_same_accuracies_as_on_linux(windows: Windows, tmp_pa
     assert accuracies(tmp_path / "windows") == pytest.approx(expected, abs=1.5 / 359)
 
 
+@pytest.mark.timeout(0)  # each of those tests has its own limit
 def test_the_portability_tests_pass(windows: Windows) -> None:
     options = ["--quiet", "-p", "no:cacheprovider", "-m", ""]
 
