@@ -39,13 +39,15 @@ install_windows() {
   install_interpreter win-64
   add_random_generator
 
+  # These parts of Wine would open windows, or slow down every access to a file.
+  local unused=mountmgr.sys,mscoree,mshtml,winedbg.exe,winemenubuilder.exe
   # Wine maps / to Z:. This PATH is that of an activated virtual environment. conda-forge's Python
   # brings Microsoft's C runtime, which is more complete than Wine's.
   write_program "$root/wine" <<END
 export WINEPREFIX="$root/prefix"
 export WINEDEBUG=-all
 export WINEPATH="Z:$root/venv/Scripts;Z:$root/base;Z:$root/base/Library/bin"
-export WINEDLLOVERRIDES="ucrtbase=native,builtin;mscoree,mshtml,winedbg.exe,winemenubuilder.exe="
+export WINEDLLOVERRIDES="ucrtbase=native,builtin;$unused="
 # Under Wine 8, Python cannot start if its output is a regular file.
 exec wine "\$@" > >(cat) 2> >(cat >&2)
 END
