@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -16,6 +17,7 @@ from support.cluster import PATIENCE_S, wait_for_exits
 
 from comlad.system import programs
 from comlad.system.paths import shell_command
+from comlad.system.watchdog import marked_processes
 
 # Each program prints a line when it is ready.
 WITH_CHILD = """
@@ -128,3 +130,32 @@ def test_the_systems_shell_reads_a_suggested_command_as_it_is_meant(
     done = subprocess.run(command, shell=True, capture_output=True, text=True, check=True)
 
     assert done.stdout.strip() == word
+
+
+def listed_process(pid: int, *, parent: int, started: float, is_marked: bool = False) -> Mock:
+    info = {"ppid": parent, "create_time": started, "status": psutil.STATUS_RUNNING}
+    environment = {"MARKER": "1"} if is_marked else {}
+    return Mock(pid=pid, info=info, environ=Mock(return_value=environment))
+
+
+def test_an_older_orphan_is_not_the_child_of_a_process_that_reuses_a_pid(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # On Windows, the desktop is such an orphan, and most programs are its descendants.
+    desktop = listed_process(1, parent=2, started=10)
+    marked = listed_process(2, parent=0, started=20, is_marked=True)
+    child = listed_process(3, parent=2, started=20)
+    monkeypatch.setattr(psutil, "process_iter", lambda _: [desktop, marked, child])
+
+    assert marked_processes("MARKER") == {marked, child}
+
+
+def test_an_unreadable_process_does_not_hide_the_marked_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    unreadable = listed_process(1, parent=0, started=10)
+    unreadable.environ.side_effect = OSError("its memory is protected")
+    marked = listed_process(2, parent=0, started=20, is_marked=True)
+    monkeypatch.setattr(psutil, "process_iter", lambda _: [unreadable, marked])
+
+    assert marked_processes("MARKER") == {marked}

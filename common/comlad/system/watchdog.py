@@ -112,7 +112,7 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
 
     processes = _find_running(marker, known=set())
     # A server starts before its devices. It must stop first, or it may close rounds without them.
-    for process in sorted(processes, key=lambda each: (each.info["create_time"] or 0, each.pid)):
+    for process in sorted(processes, key=lambda each: (_start_time(each), each.pid)):
         send_signal(process.pid, signal.SIGTERM)
 
     kill_at = time.monotonic() + grace_s
@@ -162,7 +162,7 @@ def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Proc
     import psutil
 
     try:
-        processes = list(psutil.process_iter(["create_time", "environ", "ppid", "status"]))
+        processes = list(psutil.process_iter(["create_time", "ppid", "status"]))
     except OSError:  # /proc is unavailable
         return set()
 
@@ -172,14 +172,29 @@ def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Proc
         if process.info["status"] == psutil.STATUS_ZOMBIE:
             continue
         children.setdefault(process.info["ppid"], []).append(process)
-        environment = process.info["environ"] or {}  # None if access is denied
-        if process in known or marker in environment:
+        if process in known or _is_marked(process, marker):
             matches.append(process)
 
     # The list grows during this loop, which therefore reaches descendants at any depth.
     for process in matches:
-        matches.extend(children.pop(process.pid, ()))
+        # On Windows, an orphan keeps the PID of its dead parent, which a later process can reuse.
+        for child in children.pop(process.pid, ()):
+            if _start_time(child) >= _start_time(process):
+                matches.append(child)
     return set(matches)
+
+
+def _is_marked(process: "psutil.Process", marker: str) -> bool:
+    import psutil
+
+    with suppress(psutil.Error, OSError):  # one unreadable process must not hide the others
+        return marker in process.environ()
+    return False
+
+
+def _start_time(process: "psutil.Process") -> float:
+    """The creation time of a process from `_find_running`; 0 if access to it is denied."""
+    return float(process.info["create_time"] or 0)
 
 
 if __name__ == "__main__":
