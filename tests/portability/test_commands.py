@@ -6,12 +6,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
 import numpy as np
+import psutil
 import pytest
 import tomli_w
 from scripts import training_script
@@ -185,6 +186,25 @@ def test_ctrl_c_stops_the_server_of_a_study_before_the_command_exits() -> None:
 
     assert not marked_processes(marker)
     assert not any(scratch.iterdir())
+
+
+def test_ctrl_c_stops_a_study_whose_workers_are_starting() -> None:
+    # Such a worker dies of Ctrl-C, and must not be replaced by one that runs for hours.
+    marker = new_marker()
+    study = *COMLAD, "study", "demo.toml", "--engine=inprocess", "--set=rounds=10000000", "--jobs=2"
+
+    def has_worker() -> bool:
+        with suppress(psutil.Error):
+            return any("spawn_main" in str(each.cmdline()) for each in marked_processes(marker))
+        return False
+
+    with started(*study, **{marker: "1"}) as process:
+        wait_while_running(process, has_worker)
+        press_ctrl_c(process)
+        process.communicate(timeout=5 * PATIENCE_S)
+
+    assert process.returncode == 130
+    assert not marked_processes(marker)
 
 
 def test_bandwidth_counts_the_messages_on_loopback() -> None:

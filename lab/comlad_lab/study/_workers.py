@@ -323,6 +323,7 @@ def worker_processes(count: int) -> Iterator[Submit]:
 
     cores = usable_cores()
     is_terminated = Event()
+    starting = Lock()  # a worker that started during the termination would be missed
     core_shares = iter([_core_share(cores, worker, count) for worker in range(count)])
     unrelated_processes = set(multiprocessing.active_children())  # started by the calling program
     per_thread = local()  # each thread drives one process
@@ -342,12 +343,12 @@ def worker_processes(count: int) -> Iterator[Submit]:
     def compute_in_process(job: RunJob) -> RunResult:
         for _attempt in range(2):
             try:
-                with _hiding_main_module():  # the first job of a pool starts its process
+                with starting, _hiding_main_module():  # the first job of a pool starts its process
+                    if is_terminated.is_set():
+                        break
                     future: Future[RunResult] = per_thread.pool.submit(_compute_in_worker, job)
                 return future.result()
             except BrokenProcessPool:
-                if is_terminated.is_set():
-                    break
                 start_pool()
         return RunResult(failure="the worker process died twice; it may have run out of memory")
 
@@ -361,7 +362,8 @@ def worker_processes(count: int) -> Iterator[Submit]:
         try:
             yield lambda job: threads.submit(compute_in_process, job)
         except BaseException:
-            is_terminated.set()
+            with starting:
+                is_terminated.set()
             for process in set(multiprocessing.active_children()) - unrelated_processes:
                 assert process.pid is not None
                 send_signal(process.pid, signal.SIGTERM)
