@@ -2,7 +2,6 @@
 
 import logging
 import os
-import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
@@ -11,7 +10,7 @@ from pathlib import Path
 from comlad.config import RESOLVED_FILE, require
 from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, code_directories
-from comlad.system.programs import process_environment, program_search_path
+from comlad.system.programs import find_program, process_environment, program_search_path
 from comlad_deploy.fork_server import RUN_MODULE
 from comlad_deploy.launch import (
     PROGRAM_MODULES,
@@ -126,8 +125,10 @@ def check_can_run(prepared: PreparedRun, per_process: int = 1) -> None:
         prepared.fleet.network.check_emulated()
     if isinstance(experiment.attack, ExternalAttack):
         arguments = list(experiment.attack.command)
-        is_found = shutil.which(arguments[0]) is not None
-        require(is_found, "[attack] command", arguments, "must start with an executable program")
+        is_found = find_program(arguments[0], search_path=os.getenv("PATH")) is not None
+        requirement = "must start with an executable program"
+        hint = "check its path, or put a script's interpreter first"
+        require(is_found, "[attack] command", arguments, requirement, hint)
 
 
 def check_per_process(experiment: Experiment, per_process: int) -> None:

@@ -159,3 +159,9 @@ def test_an_unreadable_process_does_not_hide_the_marked_ones(
     monkeypatch.setattr(psutil, "process_iter", lambda _: [unreadable, marked])
 
     assert marked_processes("MARKER") == {marked}
+
+
+def test_a_script_that_needs_an_interpreter_is_not_a_program(tmp_path: Path) -> None:
+    (tmp_path / "device.js").touch()
+
+    assert programs.find_program("./device.js", tmp_path) is None

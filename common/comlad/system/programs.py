@@ -44,6 +44,7 @@ if sys.platform == "win32":
 else:
     OWN_GROUP = {"start_new_session": True}
 
+_WINDOWS_PROGRAM_SUFFIXES = (".bat", ".cmd", ".com", ".exe")
 # From the Windows API.
 _EVENT_MODIFY_STATE = 2
 _INFINITE = -1
@@ -60,13 +61,17 @@ def find_program(
         directory: The start of a relative path (default: the working directory).
         search_path: The PATH for a bare name (default: `program_search_path`).
     """
-    if not is_path(name):
+    if is_path(name):
+        name = str(Path(directory or "", name).absolute())
+    if not _IS_WINDOWS:
         return shutil.which(name, path=search_path or program_search_path())
 
-    path = str(Path(directory or "", name).absolute())
-    if _IS_WINDOWS and os.path.isfile(f"{path}.exe"):
-        return f"{path}.exe"
-    return shutil.which(path)
+    # `which` also accepts scripts there, which only a shell can start.
+    for candidate in (f"{name}.exe", name):
+        path = shutil.which(candidate, path=search_path or program_search_path())
+        if path and path.lower().endswith(_WINDOWS_PROGRAM_SUFFIXES):
+            return path
+    return None
 
 
 def program_search_path() -> str:
@@ -175,7 +180,7 @@ def at_fork(**callbacks: Callable[[], object]) -> None:
 def send_signal(pid: int, number: int, *, to_group: bool = False) -> None:
     """Send a signal to a process, or to the group that it leads, unless it has exited.
 
-    On Windows, only SIGTERM has an effect; see `CAN_FORWARD_CTRL_C`.
+    On Windows, only SIGTERM has an effect, and it always covers the process's descendants.
     """
     if not _IS_WINDOWS:
         send = os.killpg if to_group else os.kill
@@ -184,9 +189,10 @@ def send_signal(pid: int, number: int, *, to_group: bool = False) -> None:
             send(pid, number)
     elif number == signal.SIGTERM:
         # The first program that accepts the signal is responsible for its own children.
-        is_accepted = any(_set_sigterm_event(process.pid) for process in _family(pid))
-        if not is_accepted:
-            kill_family(pid)
+        for process in _family(pid):
+            if _set_sigterm_event(process.pid):
+                return
+        kill_family(pid)
 
 
 def signal_self(number: int) -> None:
