@@ -166,8 +166,7 @@ class ServerProcess:
 
 
 def _link_or_copy(source: Path, target: Path) -> None:
-    """A symbolic link would need privileges on Windows, and not every file system has hard ones."""
     try:
-        target.hardlink_to(source)
-    except OSError:
+        target.symlink_to(source)
+    except OSError:  # on Windows, ordinary users cannot create symbolic links
         shutil.copyfile(source, target)
