@@ -56,8 +56,8 @@ def check_requirements() -> None:
     """Raise a ConfigError that names the fix if this machine cannot emulate links."""
     if sys.platform != "linux":
         fix = (
-            "model the links instead with --engine inprocess, or compare only bytes with "
-            "comlad bandwidth --loopback"
+            "compare only bytes with comlad bandwidth --loopback, or model the links with "
+            "comlad run --engine inprocess"
         )
         raise _unavailable(f"it requires Linux, but this is {sys.platform}; {fix}")
     for program, package in _PACKAGE_BY_PROGRAM.items():

@@ -347,7 +347,7 @@ with exit_in_time(130, stop=lambda number: stopped.set()), handle_signals():
         ("run run.toml --hosts=a,b,c,d", "comlad keys --invite"),
         ("bandwidth run.toml --hosts=a,b,c,d", "comlad keys --invite"),
         ("run filter.toml", "a built-in attack or a Python plug-in"),
-        ("run network.toml", "--engine inprocess"),
+        ("run network.toml", "comlad run --engine inprocess"),
         ("bandwidth run.toml", "comlad bandwidth --loopback"),
     ],
 )

@@ -130,7 +130,8 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
     """
     if path.exists() and path.read_bytes() == data:
         return
-    # mkstemp uses O_EXCL and mode 600, so a private key is never readable by other users.
+    # mkstemp uses O_EXCL and mode 600, so other users can never read a private key. On Windows,
+    # the file inherits the permissions of its directory instead.
     descriptor, draft = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -44,10 +44,10 @@ def container_path(word: str) -> PurePosixPath:
 
 
 def shell_command(*words: str) -> str:
-    """Join a command for a user to copy, with the quotes that this system's shells understand."""
+    """Join a command for a user to copy, with the quotes of sh, or of cmd.exe on Windows."""
     if os.name != "nt":
         return shlex.join(words)
-    # Single quotes would work only in PowerShell.
+    # Single quotes would work in PowerShell, but not in cmd.exe.
     quoted = [f'"{word}"' if _SPECIAL_ON_WINDOWS.search(word) else word for word in words]
     return " ".join(quoted)
 

@@ -22,10 +22,7 @@ _UNSUPPORTED = {
 
 
 def require_posix(feature: str, fix: str) -> None:
-    """Raise ConfigError unless the system is a POSIX system, unlike Windows.
-
-    The message names the `feature` that needs one, and ends with the advice `fix`.
-    """
+    """Raise ConfigError on Windows. The message names the `feature`, and ends with the `fix`."""
     if os.name != "posix":
         message = f"{feature} requires Linux, macOS or WSL; {fix}"
         raise ConfigError(message, code="unavailable")

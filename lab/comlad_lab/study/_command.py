@@ -3,7 +3,6 @@
 import json
 import logging
 import re
-import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from comlad.config import Override, require
 from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad.experiment import override_warnings
+from comlad.system.paths import shell_command
 from comlad_lab.engines.run import Engine
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._file import Study, Tables, find_study, read_study
@@ -104,7 +104,7 @@ class Changes:
             words += self.federation.options()
         if self.hosts:
             words += ["--hosts", ",".join(self.hosts)]
-        return shlex.join(words)
+        return shell_command(*words)
 
 
 def run_studies(

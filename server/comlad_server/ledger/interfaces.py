@@ -73,7 +73,8 @@ class LinkCounter:
                 Fix: Make the file in the message readable, or remove --count-link.
         """
         if sys.platform != "linux":
-            raise ConfigError("--count-link requires Linux", key="--count-link", code="unavailable")
+            message = "--count-link requires Linux; remove it, and compare message bytes"
+            raise ConfigError(message, key="--count-link", code="unavailable")
         self._is_available = True
         try:
             self._initial_counters = _read_counters()
