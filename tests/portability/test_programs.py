@@ -15,7 +15,7 @@ import psutil
 import pytest
 from support.cluster import PATIENCE_S, wait_for_exits
 
-from comlad.system import programs
+from comlad.system import programs, watchdog
 from comlad.system.paths import shell_command
 from comlad.system.watchdog import marked_processes
 
@@ -119,7 +119,9 @@ for index, each in enumerate(received_sockets()):
                 assert near.recv(4096).decode() == f"{index} {sys.prefix}"
 
 
-@pytest.mark.parametrize("word", [r"out\run", "my run", "a&b", "it's"])
+@pytest.mark.parametrize(
+    "word", [r"out\run", "my run", "a&b", "it's", "my runs\\", 'command=["python","a&b.py"]']
+)
 def test_the_systems_shell_reads_a_suggested_command_as_it_is_meant(
     word: str, tmp_path: Path
 ) -> None:
@@ -146,8 +148,36 @@ def test_an_older_orphan_is_not_the_child_of_a_process_that_reuses_a_pid(
     marked = listed_process(2, parent=0, started=20, is_marked=True)
     child = listed_process(3, parent=2, started=20)
     monkeypatch.setattr(psutil, "process_iter", lambda _: [desktop, marked, child])
+    monkeypatch.setattr(watchdog, "ADOPTS_ORPHANS", False)
 
     assert marked_processes("MARKER") == {marked, child}
+
+
+def test_a_child_is_found_after_the_clock_was_set_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    marked = listed_process(2, parent=0, started=20, is_marked=True)
+    child = listed_process(3, parent=2, started=15)
+    monkeypatch.setattr(psutil, "process_iter", lambda _: [marked, child])
+    monkeypatch.setattr(watchdog, "ADOPTS_ORPHANS", True)
+
+    assert marked_processes("MARKER") == {marked, child}
+
+
+def test_killing_spares_an_orphan_whose_parents_pid_a_child_reuses(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with (
+        running(WITH_HANDLER) as (script, _),
+        running(WITH_HANDLER) as (editor, _),
+        running(WITH_HANDLER) as (worker, _),
+    ):
+        parents = {worker.pid: script.pid, editor.pid: worker.pid}
+        with monkeypatch.context() as patches:
+            patches.setattr(psutil, "_ppid_map", lambda: parents)
+            programs.kill_family(script.pid)
+
+        worker.wait(PATIENCE_S)
+        programs.send_signal(editor.pid, signal.SIGTERM)
+        assert editor.wait(PATIENCE_S) == 100 + signal.SIGTERM
 
 
 def test_an_unreadable_process_does_not_hide_the_marked_ones(
@@ -161,7 +191,10 @@ def test_an_unreadable_process_does_not_hide_the_marked_ones(
     assert marked_processes("MARKER") == {marked}
 
 
-def test_a_script_that_needs_an_interpreter_is_not_a_program(tmp_path: Path) -> None:
-    (tmp_path / "device.js").touch()
+def test_a_script_that_needs_an_interpreter_is_not_a_program_on_windows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "device.js").touch(mode=0o755)
+    monkeypatch.setattr(programs, "_IS_WINDOWS", True)
 
     assert programs.find_program("./device.js", tmp_path) is None

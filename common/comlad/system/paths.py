@@ -24,7 +24,7 @@ _RESERVED_NAME = re.compile(
 )
 _MAX_QUOTED_LENGTH = 200
 # The characters that end a word or start a quotation in cmd.exe or in PowerShell.
-_SPECIAL_ON_WINDOWS = re.compile(r"[\s&|<>^(),;']")
+_SPECIAL_ON_WINDOWS = re.compile(r"[\s&|<>^(),;'\"]")
 
 
 def is_path(word: str) -> bool:
@@ -47,9 +47,17 @@ def shell_command(*words: str) -> str:
     """Join a command for a user to copy, with the quotes of sh, or of cmd.exe on Windows."""
     if os.name != "nt":
         return shlex.join(words)
-    # Single quotes would work in PowerShell, but not in cmd.exe.
-    quoted = [f'"{word}"' if _SPECIAL_ON_WINDOWS.search(word) else word for word in words]
-    return " ".join(quoted)
+    return " ".join(_quote_on_windows(word) for word in words)
+
+
+def _quote_on_windows(word: str) -> str:
+    """Use double quotes, because single quotes would work in PowerShell but not in cmd.exe."""
+    if not _SPECIAL_ON_WINDOWS.search(word):
+        return word
+
+    word = re.sub(r'(\\+)(?="|$)', r"\1\1", word)  # otherwise, they would escape the quote
+    word = word.replace('"', '""')
+    return f'"{word}"'
 
 
 def peer_path(text: str, *, subject: str, fix: str, key: str = "") -> PurePosixPath:

@@ -36,6 +36,8 @@ T = TypeVar("T")
 _IS_WINDOWS = sys.platform == "win32"
 # Windows cannot send Ctrl-C to a chosen program. Its console sends it to all programs instead.
 CAN_FORWARD_CTRL_C = not _IS_WINDOWS
+# On Windows, an orphan keeps the PID of its dead parent, which a later process can reuse.
+ADOPTS_ORPHANS = not _IS_WINDOWS
 
 # The options of `Popen` that start a program in its own group, out of reach of a terminal's Ctrl-C.
 OWN_GROUP: Mapping[str, Any]
@@ -67,7 +69,7 @@ def find_program(
         return shutil.which(name, path=search_path or program_search_path())
 
     # `which` also accepts scripts there, which only a shell can start.
-    for candidate in (f"{name}.exe", name):
+    for candidate in (name, f"{name}.exe"):
         path = shutil.which(candidate, path=search_path or program_search_path())
         if path and path.lower().endswith(_WINDOWS_PROGRAM_SUFFIXES):
             return path
@@ -260,7 +262,13 @@ def _family(pid: int) -> "list[psutil.Process]":
     """A process and its descendants, parents first; empty if the process has exited."""
     import psutil
 
-    with suppress(psutil.Error, OSError):  # OSError: /proc is unavailable
-        process = psutil.Process(pid)
-        return [process, *process.children(recursive=True)]
-    return []
+    try:
+        family = [psutil.Process(pid)]
+        # A child must be younger than its parent, or it is the orphan of a reused PID. With
+        # `recursive=True`, psutil would compare each descendant only with the first process.
+        for process in family:
+            with suppress(psutil.Error):
+                family.extend(process.children())
+    except (psutil.Error, OSError):  # OSError: /proc is unavailable
+        return []
+    return family

@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Protocol
 
-from comlad.system.programs import OWN_GROUP, at_fork, kill_group, send_signal
+from comlad.system.programs import ADOPTS_ORPHANS, OWN_GROUP, at_fork, kill_group, send_signal
 
 if TYPE_CHECKING:  # only the watchdog process needs it
     import psutil
@@ -177,9 +177,9 @@ def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Proc
 
     # The list grows during this loop, which therefore reaches descendants at any depth.
     for process in matches:
-        # On Windows, an orphan keeps the PID of its dead parent, which a later process can reuse.
         for child in children.pop(process.pid, ()):
-            if _start_time(child) >= _start_time(process):
+            # Start times are compared only where necessary, because the clock can be set back.
+            if ADOPTS_ORPHANS or _start_time(child) >= _start_time(process):
                 matches.append(child)
     return set(matches)
 
