@@ -5,6 +5,7 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from subprocess import PIPE
 from tempfile import TemporaryDirectory
@@ -166,7 +167,7 @@ class ServerProcess:
 
 
 def _link_or_copy(source: Path, target: Path) -> None:
-    try:
+    with suppress(OSError):  # on Windows, ordinary users cannot create symbolic links
         target.symlink_to(source)
-    except OSError:  # on Windows, ordinary users cannot create symbolic links
+    if not target.exists():  # Wine reports success without creating the link
         shutil.copyfile(source, target)
