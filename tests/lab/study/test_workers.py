@@ -1,14 +1,19 @@
 """Computing and caching the runs of a study."""
 
+import multiprocessing
 import subprocess
 import sys
 import tomllib
 from collections.abc import Mapping
+from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
+from threading import Event
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import tomli_w
+from support.cluster import PATIENCE_S
 from support.expected_errors import raises
 from support.study_samples import (
     AXES,
@@ -23,7 +28,7 @@ from support.study_samples import (
 
 from comlad.errors import Notice
 from comlad.experiment import read_experiment
-from comlad_lab.study import RunOptions, RunResult, StudyResults, _runner, complete_study
+from comlad_lab.study import RunOptions, RunResult, StudyResults, _runner, _workers, complete_study
 from comlad_lab.study._file import read_study
 from comlad_lab.study._run_result import load_result, result_key, save_result, to_json
 from comlad_lab.study._workers import RunJob, compute, run_jobs, worker_processes
@@ -312,6 +317,41 @@ def test_device_processes_are_not_for_a_cluster(tmp_path: Path) -> None:
 
     with raises("conflict", "--on"):
         complete_study(study, tmp_path / "out", RunOptions(on="dask://localhost:1"))
+
+
+def test_a_worker_that_died_is_not_replaced_after_ctrl_c(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Nothing would terminate the replacement, so the command would wait for its whole run.
+    is_replacing = Event()
+    is_terminating = Event()
+    dead_pool = MagicMock()
+    dead_pool.submit.side_effect = BrokenProcessPool
+    replacement = MagicMock()
+
+    def create_pool(**_options: object) -> MagicMock:
+        if not dead_pool.submit.called:
+            return dead_pool
+        is_replacing.set()
+        is_terminating.wait(PATIENCE_S)
+        return replacement
+
+    def list_workers() -> list[object]:
+        if is_replacing.is_set():
+            is_terminating.set()
+        return []
+
+    def press_ctrl_c_during_the_replacement() -> None:
+        with worker_processes(1) as submit:
+            submit(job(TABLES))
+            assert is_replacing.wait(PATIENCE_S)
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(_workers, "ProcessPoolExecutor", create_pool)
+    monkeypatch.setattr(multiprocessing, "active_children", list_workers)
+
+    with pytest.raises(KeyboardInterrupt):
+        press_ctrl_c_during_the_replacement()
+
+    replacement.submit.assert_not_called()
 
 
 @pytest.mark.long
