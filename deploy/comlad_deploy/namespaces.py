@@ -57,7 +57,7 @@ def check_requirements() -> None:
     if sys.platform != "linux":
         fix = (
             "compare only bytes with comlad bandwidth --loopback, or model the links with "
-            "--engine inprocess of comlad run or comlad study"
+            "comlad run --engine inprocess or comlad study --engine inprocess"
         )
         raise _unavailable(f"it requires Linux, but this is {sys.platform}; {fix}")
     for program, package in _PACKAGE_BY_PROGRAM.items():
