@@ -33,6 +33,29 @@ with handle_signals(lambda number: sys.exit(100 + number)):
     while True:
         time.sleep(0.01)
 """
+WITH_BUSY_EVENT_LOOP = """
+import asyncio, os, time
+from comlad.system.signals import exit_in_time, handle_signals, run_coroutine
+
+async def compute():
+    print(flush=True)
+    time.sleep(1000)
+
+with exit_in_time(1, stop=lambda number: os._exit(100 + number)), handle_signals():
+    run_coroutine(asyncio.sleep(0))
+    run_coroutine(compute())
+"""
+WITH_IDLE_EVENT_LOOP = """
+import asyncio, sys
+from comlad.system.signals import handle_signals, run_coroutine
+
+async def wait():
+    print(flush=True)
+    await asyncio.Event().wait()
+
+with handle_signals(lambda number: sys.exit(100 + number)):
+    run_coroutine(wait())
+"""
 
 
 @contextmanager
@@ -49,8 +72,13 @@ def running(code: str) -> Iterator[tuple["subprocess.Popen[str]", str]]:
             process.kill()
 
 
-def test_sigterm_calls_the_handler_of_a_program() -> None:
-    with running(WITH_HANDLER) as (process, _):
+@pytest.mark.parametrize(
+    "code",
+    [WITH_HANDLER, WITH_BUSY_EVENT_LOOP, WITH_IDLE_EVENT_LOOP],
+    ids=["plain", "busy", "idle"],
+)
+def test_sigterm_calls_the_handler_of_a_program(code: str) -> None:
+    with running(code) as (process, _):
         programs.send_signal(process.pid, signal.SIGTERM)
 
         assert process.wait(PATIENCE_S) == 100 + signal.SIGTERM

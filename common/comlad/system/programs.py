@@ -17,12 +17,12 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from comlad.system.paths import is_path
 
@@ -30,8 +30,6 @@ if TYPE_CHECKING:  # these modules are slow to import
     import asyncio
 
     import psutil
-
-T = TypeVar("T")
 
 _IS_WINDOWS = sys.platform == "win32"
 # Windows cannot send Ctrl-C to a chosen program. Its console sends it to all programs instead.
@@ -146,20 +144,6 @@ def new_event_loop() -> "asyncio.AbstractEventLoop":
     except ImportError:  # uvloop does not support Windows
         from asyncio import new_event_loop as create  # type: ignore[assignment]
     return create()
-
-
-def run_launcher(work: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.run`, but with an event loop that can start processes.
-
-    On Windows, Jupyter makes a kind of loop the default that cannot.
-    """
-    import asyncio
-
-    loop_factory = None
-    if sys.platform == "win32":
-        loop_factory = asyncio.ProactorEventLoop
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
-        return runner.run(work)
 
 
 def lower_priority(niceness: int) -> None:

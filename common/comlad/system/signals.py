@@ -7,12 +7,16 @@ computation. A thread therefore reads the signals from the interpreter's wakeup 
 import os
 import signal
 import socket
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from threading import Event, Lock, Thread, Timer, current_thread, local, main_thread
+from typing import Any, TypeVar
 
 from comlad.system.programs import accept_sigterm, at_fork, signal_self
+
+T = TypeVar("T")
 
 # On Windows, Ctrl-C cannot interrupt a wait for a lock, a queue or a process. The main thread must
 # therefore split such a wait into steps of this length, between which the handlers run.
@@ -97,6 +101,45 @@ def exit_in_time(
         if not is_interrupted and not deadline.has_received_signal:
             signal.set_wakeup_fd(previous_descriptor)
             socket.close(writer)
+
+
+def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.run`, but `work` can always start processes, and `exit_in_time` stays in force.
+
+    On Windows, only a proactor loop can start processes, but Jupyter changes the default. Such a
+    loop also replaces the wakeup descriptor when it is created, and again when it is closed.
+    """
+    import asyncio  # slow to import
+
+    if sys.platform != "win32":
+        return asyncio.run(work)
+
+    runner = asyncio.Runner(loop_factory=asyncio.ProactorEventLoop)
+    with _keep_wakeup_descriptor():
+        loop = runner.get_loop()
+
+    def wake_for_handlers() -> None:
+        loop.call_later(SIGNAL_POLL_S, wake_for_handlers)
+
+    wake_for_handlers()
+    try:
+        return runner.run(work)
+    finally:
+        with _keep_wakeup_descriptor():
+            runner.close()
+
+
+@contextmanager
+def _keep_wakeup_descriptor() -> Iterator[None]:
+    if current_thread() is not main_thread():  # only the main thread can replace it
+        yield
+        return
+
+    descriptor = signal.set_wakeup_fd(-1)
+    try:
+        yield
+    finally:
+        signal.set_wakeup_fd(descriptor)
 
 
 class _Deadline:

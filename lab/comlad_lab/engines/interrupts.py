@@ -7,8 +7,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
-from comlad.system.programs import run_launcher
-from comlad.system.signals import SIGNAL_POLL_S, handle_signals
+from comlad.system.signals import SIGNAL_POLL_S, handle_signals, run_coroutine
 
 T = TypeVar("T")
 
@@ -70,10 +69,10 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
             raise KeyboardInterrupt from error
 
     if not _has_running_loop():
-        return run_launcher(run())
+        return run_coroutine(run())
     with ThreadPoolExecutor(1) as thread:  # a notebook's main thread already runs an event loop
         try:
-            future = thread.submit(run_launcher, run())
+            future = thread.submit(run_coroutine, run())
             while not future.done():
                 wait([future], timeout=SIGNAL_POLL_S)
             return future.result()
