@@ -169,5 +169,5 @@ class ServerProcess:
 def _link_or_copy(source: Path, target: Path) -> None:
     with suppress(OSError):  # on Windows, ordinary users cannot create symbolic links
         target.symlink_to(source)
-    if not target.exists():  # Wine reports success without creating the link
+    if not target.is_symlink():  # Wine reports success without creating the link
         shutil.copyfile(source, target)
