@@ -111,22 +111,26 @@ def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
     """
     import asyncio  # slow to import
 
-    if sys.platform != "win32":
-        return asyncio.run(work)
+    loop_factory = None
+    if sys.platform == "win32":
 
-    runner = asyncio.Runner(loop_factory=asyncio.ProactorEventLoop)
-    with _keep_wakeup_descriptor():
-        loop = runner.get_loop()
+        class PollingLoop(asyncio.ProactorEventLoop):
+            def __init__(self) -> None:
+                with _keep_wakeup_descriptor():
+                    super().__init__()
+                self._wake_for_handlers()
 
-    def wake_for_handlers() -> None:
-        loop.call_later(SIGNAL_POLL_S, wake_for_handlers)
+            def close(self) -> None:
+                with _keep_wakeup_descriptor():
+                    super().close()
 
-    wake_for_handlers()
-    try:
+            def _wake_for_handlers(self) -> None:
+                self.call_later(SIGNAL_POLL_S, self._wake_for_handlers)
+
+        loop_factory = PollingLoop
+
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
         return runner.run(work)
-    finally:
-        with _keep_wakeup_descriptor():
-            runner.close()
 
 
 @contextmanager
