@@ -45,6 +45,25 @@ with exit_in_time(1, stop=lambda number: os._exit(100 + number)), handle_signals
     run_coroutine(asyncio.sleep(0))
     run_coroutine(compute())
 """
+WITH_CLOSING_EVENT_LOOP = """
+import asyncio, os, time
+from comlad.system.signals import exit_in_time, handle_signals, run_coroutine
+
+async def clean_up_slowly():
+    try:
+        await asyncio.Event().wait()
+    finally:
+        print(flush=True)
+        time.sleep(1000)
+
+async def leave_a_task():
+    task = asyncio.create_task(clean_up_slowly())
+    await asyncio.sleep(0)
+    return task
+
+with exit_in_time(1, stop=lambda number: os._exit(100 + number)), handle_signals():
+    run_coroutine(leave_a_task())
+"""
 WITH_IDLE_EVENT_LOOP = """
 import asyncio, sys
 from comlad.system.signals import handle_signals, run_coroutine
@@ -74,8 +93,8 @@ def running(code: str) -> Iterator[tuple["subprocess.Popen[str]", str]]:
 
 @pytest.mark.parametrize(
     "code",
-    [WITH_HANDLER, WITH_BUSY_EVENT_LOOP, WITH_IDLE_EVENT_LOOP],
-    ids=["plain", "busy", "idle"],
+    [WITH_HANDLER, WITH_BUSY_EVENT_LOOP, WITH_CLOSING_EVENT_LOOP, WITH_IDLE_EVENT_LOOP],
+    ids=["plain", "busy", "closing", "idle"],
 )
 def test_sigterm_calls_the_handler_of_a_program(code: str) -> None:
     with running(code) as (process, _):
@@ -201,6 +220,7 @@ def test_killing_spares_an_orphan_whose_parents_pid_a_child_reuses(
         parents = {worker.pid: script.pid, editor.pid: worker.pid}
         with monkeypatch.context() as patches:
             patches.setattr(psutil, "_ppid_map", lambda: parents)
+            patches.setattr(programs, "ADOPTS_ORPHANS", False)
             programs.kill_family(script.pid)
 
         worker.wait(PATIENCE_S)
@@ -226,3 +246,18 @@ def test_a_script_that_needs_an_interpreter_is_not_a_program_on_windows(
     monkeypatch.setattr(programs, "_IS_WINDOWS", True)
 
     assert programs.find_program("./device.js", tmp_path) is None
+
+
+def test_on_windows_the_first_folder_of_the_path_wins_and_not_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("tool.exe", "first/tool.js", "second/tool.cmd", "third/tool.exe"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    folders = [str(tmp_path / name) for name in ("first", "second", "third")]
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(programs, "_IS_WINDOWS", True)
+
+    path = programs.find_program("tool", search_path=os.pathsep.join(folders))
+
+    assert path == str(tmp_path / "second" / "tool.cmd")

@@ -20,6 +20,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import product
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Any
@@ -44,7 +45,7 @@ if sys.platform == "win32":
 else:
     OWN_GROUP = {"start_new_session": True}
 
-_WINDOWS_PROGRAM_SUFFIXES = (".bat", ".cmd", ".com", ".exe")
+_WINDOWS_PROGRAM_SUFFIXES = (".com", ".exe", ".bat", ".cmd")  # in the order of cmd.exe
 # From the Windows API.
 _EVENT_MODIFY_STATE = 2
 _INFINITE = -1
@@ -63,14 +64,19 @@ def find_program(
     """
     if is_path(name):
         name = str(Path(directory or "", name).absolute())
+    search_path = search_path or program_search_path()
     if not _IS_WINDOWS:
-        return shutil.which(name, path=search_path or program_search_path())
+        return shutil.which(name, path=search_path)
 
-    # `which` also accepts scripts there, which only a shell can start.
-    for candidate in (name, f"{name}.exe"):
-        path = shutil.which(candidate, path=search_path or program_search_path())
-        if path and path.lower().endswith(_WINDOWS_PROGRAM_SUFFIXES):
-            return path
+    # `which` would look in the working directory first, and accept scripts that need a shell.
+    names = [name + suffix for suffix in _WINDOWS_PROGRAM_SUFFIXES]
+    if name.lower().endswith(_WINDOWS_PROGRAM_SUFFIXES):
+        names = [name]
+    for folder, file_name in product(search_path.split(os.pathsep), names):
+        path = Path(folder, file_name)
+        with suppress(OSError):  # an unreadable folder
+            if path.is_file():
+                return str(path)
     return None
 
 
@@ -247,9 +253,13 @@ def _family(pid: int) -> "list[psutil.Process]":
     import psutil
 
     try:
-        family = [psutil.Process(pid)]
+        root = psutil.Process(pid)
+        if ADOPTS_ORPHANS:
+            return [root, *root.children(recursive=True)]
+
         # A child must be younger than its parent, or it is the orphan of a reused PID. With
-        # `recursive=True`, psutil would compare each descendant only with the first process.
+        # `recursive=True`, psutil would compare each descendant only with the root.
+        family = [root]
         for process in family:
             with suppress(psutil.Error):
                 family.extend(process.children())
