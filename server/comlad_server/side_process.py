@@ -17,6 +17,7 @@ from typing import IO
 
 from comlad.errors import describe_exception
 from comlad.system.programs import (
+    SIGNAL_POLL_S,
     accept_sigterm,
     kill_group,
     lower_priority,
@@ -24,7 +25,6 @@ from comlad.system.programs import (
     send_signal,
     start_with_sockets,
 )
-from comlad.system.signals import SIGNAL_POLL_S
 
 
 class SideProcess:

@@ -35,7 +35,8 @@ with handle_signals(lambda number: sys.exit(100 + number)):
 """
 WITH_BUSY_EVENT_LOOP = """
 import asyncio, os, time
-from comlad.system.signals import exit_in_time, handle_signals, run_coroutine
+from comlad.system.programs import run_coroutine
+from comlad.system.signals import exit_in_time, handle_signals
 
 async def compute():
     print(flush=True)
@@ -47,7 +48,8 @@ with exit_in_time(1, stop=lambda number: os._exit(100 + number)), handle_signals
 """
 WITH_CLOSING_EVENT_LOOP = """
 import asyncio, os, time
-from comlad.system.signals import exit_in_time, handle_signals, run_coroutine
+from comlad.system.programs import run_coroutine
+from comlad.system.signals import exit_in_time, handle_signals
 
 async def clean_up_slowly():
     try:
@@ -66,7 +68,8 @@ with exit_in_time(1, stop=lambda number: os._exit(100 + number)), handle_signals
 """
 WITH_IDLE_EVENT_LOOP = """
 import asyncio, sys
-from comlad.system.signals import handle_signals, run_coroutine
+from comlad.system.programs import run_coroutine
+from comlad.system.signals import handle_signals
 
 async def wait():
     print(flush=True)

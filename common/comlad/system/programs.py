@@ -17,13 +17,13 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import product
 from pathlib import Path
-from threading import Thread
-from typing import TYPE_CHECKING, Any
+from threading import Thread, current_thread, main_thread
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from comlad.system.paths import is_path
 
@@ -32,11 +32,16 @@ if TYPE_CHECKING:  # these modules are slow to import
 
     import psutil
 
+T = TypeVar("T")
+
 _IS_WINDOWS = sys.platform == "win32"
 # Windows cannot send Ctrl-C to a chosen program. Its console sends it to all programs instead.
 CAN_FORWARD_CTRL_C = not _IS_WINDOWS
 # On Windows, an orphan keeps the PID of its dead parent, which a later process can reuse.
 ADOPTS_ORPHANS = not _IS_WINDOWS
+# On Windows, Ctrl-C cannot interrupt a wait for a lock, a queue or a process. The main thread must
+# therefore split such a wait into steps of this length, between which the handlers run.
+SIGNAL_POLL_S = 0.2
 
 # The options of `Popen` that start a program in its own group, out of reach of a terminal's Ctrl-C.
 OWN_GROUP: Mapping[str, Any]
@@ -152,6 +157,36 @@ def new_event_loop() -> "asyncio.AbstractEventLoop":
     return create()
 
 
+def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.run`, but `work` can always start processes, and `exit_in_time` stays in force.
+
+    On Windows, only a proactor loop can start processes, but Jupyter changes the default. Such a
+    loop also replaces the wakeup descriptor when it is created, and again when it is closed.
+    """
+    import asyncio
+
+    loop_factory = None
+    if sys.platform == "win32":
+
+        class PollingLoop(asyncio.ProactorEventLoop):
+            def __init__(self) -> None:
+                with _keep_wakeup_descriptor():
+                    super().__init__()
+                self._wake_for_handlers()
+
+            def close(self) -> None:
+                with _keep_wakeup_descriptor():
+                    super().close()
+
+            def _wake_for_handlers(self) -> None:
+                self.call_later(SIGNAL_POLL_S, self._wake_for_handlers)
+
+        loop_factory = PollingLoop
+
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        return runner.run(work)
+
+
 def lower_priority(niceness: int) -> None:
     """Give this process less CPU time than others, unless a sandbox forbids that."""
     with suppress(OSError):
@@ -226,6 +261,19 @@ def accept_sigterm() -> None:
             signal_self(signal.SIGTERM)
 
     Thread(target=raise_on_event, daemon=True).start()
+
+
+@contextmanager
+def _keep_wakeup_descriptor() -> Iterator[None]:
+    if current_thread() is not main_thread():  # only the main thread can replace it
+        yield
+        return
+
+    descriptor = signal.set_wakeup_fd(-1)
+    try:
+        yield
+    finally:
+        signal.set_wakeup_fd(descriptor)
 
 
 def _set_sigterm_event(pid: int) -> bool:

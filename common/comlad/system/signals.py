@@ -7,20 +7,12 @@ computation. A thread therefore reads the signals from the interpreter's wakeup 
 import os
 import signal
 import socket
-import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from threading import Event, Lock, Thread, Timer, current_thread, local, main_thread
-from typing import Any, TypeVar
 
 from comlad.system.programs import accept_sigterm, at_fork, signal_self
-
-T = TypeVar("T")
-
-# On Windows, Ctrl-C cannot interrupt a wait for a lock, a queue or a process. The main thread must
-# therefore split such a wait into steps of this length, between which the handlers run.
-SIGNAL_POLL_S = 0.2
 
 _NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")  # the last is Ctrl-Break on Windows
 _SIGNALS = [number for number in signal.Signals if number.name in _NAMES]
@@ -101,49 +93,6 @@ def exit_in_time(
         if not is_interrupted and not deadline.has_received_signal:
             signal.set_wakeup_fd(previous_descriptor)
             socket.close(writer)
-
-
-def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.run`, but `work` can always start processes, and `exit_in_time` stays in force.
-
-    On Windows, only a proactor loop can start processes, but Jupyter changes the default. Such a
-    loop also replaces the wakeup descriptor when it is created, and again when it is closed.
-    """
-    import asyncio  # slow to import
-
-    loop_factory = None
-    if sys.platform == "win32":
-
-        class PollingLoop(asyncio.ProactorEventLoop):
-            def __init__(self) -> None:
-                with _keep_wakeup_descriptor():
-                    super().__init__()
-                self._wake_for_handlers()
-
-            def close(self) -> None:
-                with _keep_wakeup_descriptor():
-                    super().close()
-
-            def _wake_for_handlers(self) -> None:
-                self.call_later(SIGNAL_POLL_S, self._wake_for_handlers)
-
-        loop_factory = PollingLoop
-
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
-        return runner.run(work)
-
-
-@contextmanager
-def _keep_wakeup_descriptor() -> Iterator[None]:
-    if current_thread() is not main_thread():  # only the main thread can replace it
-        yield
-        return
-
-    descriptor = signal.set_wakeup_fd(-1)
-    try:
-        yield
-    finally:
-        signal.set_wakeup_fd(descriptor)
 
 
 class _Deadline:

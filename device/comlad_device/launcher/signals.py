@@ -25,8 +25,7 @@ from threading import Event, Thread, current_thread, main_thread
 import psutil
 
 from comlad.errors import Notice, log_notice
-from comlad.system.programs import OWN_GROUP, accept_sigterm
-from comlad.system.signals import SIGNAL_POLL_S
+from comlad.system.programs import OWN_GROUP, SIGNAL_POLL_S, accept_sigterm
 from comlad.system.watchdog import end_marked_processes, marked_processes
 from comlad_device import INTERRUPTED
 from comlad_device.launcher._signal_targets import (

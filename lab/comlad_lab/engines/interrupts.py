@@ -7,7 +7,8 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
-from comlad.system.signals import SIGNAL_POLL_S, handle_signals, run_coroutine
+from comlad.system.programs import SIGNAL_POLL_S, run_coroutine
+from comlad.system.signals import handle_signals
 
 T = TypeVar("T")
 

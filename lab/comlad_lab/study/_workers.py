@@ -38,8 +38,7 @@ from comlad.errors import (
 from comlad.experiment import Experiment, describe_default_defense, read_experiment
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.files import FILES_FOLDER
-from comlad.system.programs import send_signal, signal_self
-from comlad.system.signals import SIGNAL_POLL_S
+from comlad.system.programs import SIGNAL_POLL_S, send_signal, signal_self
 from comlad.system.threads import pin_to_cores, usable_cores
 from comlad.system.watchdog import watchdog
 from comlad_deploy.fork_server import ForkServer, libraries_of
