@@ -222,8 +222,9 @@ def _tap_pair(holder: int, *names: str) -> Iterator[None]:
 def _add_mirror(holder: int, interface: str, direction: str) -> None:
     """Copy the packets that arrive at an interface to a mirror, in MTU-sized segments."""
     mirror = f"mirror-{direction}"
+    # Linux 6.18 does not apply the limit on segments to packets from a tap interface.
     commands = [
-        f"link add {mirror} gso_max_segs 1 up type veth peer sink-{direction}",
+        f"link add {mirror} gso_max_segs 1 gso_max_size 576 up type veth peer sink-{direction}",
         f"link set sink-{direction} up",
     ]
     run_ip(holder, commands)
