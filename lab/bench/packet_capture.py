@@ -222,7 +222,8 @@ def _tap_pair(holder: int, *names: str) -> Iterator[None]:
 def _add_mirror(holder: int, interface: str, direction: str) -> None:
     """Copy the packets that arrive at an interface to a mirror, in MTU-sized segments."""
     mirror = f"mirror-{direction}"
-    # Linux 6.18 does not apply the limit on segments to packets from a tap interface.
+    # Linux 6.18 does not apply the limit on segments to packets from a tap interface, so their size
+    # is limited too, to the smallest MTU of the conditions.
     commands = [
         f"link add {mirror} gso_max_segs 1 gso_max_size 576 up type veth peer sink-{direction}",
         f"link set sink-{direction} up",

@@ -26,6 +26,7 @@ from comlad.system import programs, tcp, watchdog
 from comlad.system.files import replacing, write_key_file
 from comlad.system.threads import usable_cores
 from comlad_deploy.namespaces import check_requirements
+from comlad_deploy.server_process import _link_or_copy
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the features are those of Linux")
 
@@ -224,3 +225,15 @@ def test_keeps_pages_that_cannot_be_evicted(
 
     assert memory.spooled(vector).all()
     assert all(values.all() for _, values in lazy.LazyVector.of(mapped).blocks())
+
+
+@pytest.mark.parametrize("symlink", [refusing(errno.EPERM), Mock()], ids=["refused", "ignored"])
+def test_copies_the_initial_model_without_symbolic_links(
+    symlink: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "source").write_bytes(b"model")
+    monkeypatch.setattr(os, "symlink", symlink)
+
+    _link_or_copy(tmp_path / "source", tmp_path / "target")
+
+    assert (tmp_path / "target").read_bytes() == b"model"

@@ -19,7 +19,7 @@ from comlad.system import programs, watchdog
 from comlad.system.paths import shell_command
 from comlad.system.watchdog import marked_processes
 
-# Each program prints a line when it is ready.
+# Each program prints a line when it is ready. A long sleep stands for work that only a signal ends.
 WITH_CHILD = """
 import subprocess, sys
 child = "import os, time; print(os.getpid(), flush=True); time.sleep(1000)"
@@ -251,8 +251,11 @@ def test_a_script_that_needs_an_interpreter_is_not_a_program_on_windows(
     assert programs.find_program("./device.js", tmp_path) is None
 
 
+@pytest.mark.parametrize(
+    ("program", "expected"), [("tool", "second/tool.cmd"), ("tool.exe", "third/tool.exe")]
+)
 def test_on_windows_the_first_folder_of_the_path_wins_and_not_the_working_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    program: str, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("tool.exe", "first/tool.js", "second/tool.cmd", "third/tool.exe"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -261,6 +264,7 @@ def test_on_windows_the_first_folder_of_the_path_wins_and_not_the_working_direct
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(programs, "_IS_WINDOWS", True)
 
-    path = programs.find_program("tool", search_path=os.pathsep.join(folders))
+    # A stray separator leaves an empty entry, which cmd.exe ignores.
+    path = programs.find_program(program, search_path=os.pathsep.join(["", *folders]))
 
-    assert path == str(tmp_path / "second" / "tool.cmd")
+    assert path == str(tmp_path / expected)

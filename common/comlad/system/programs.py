@@ -77,7 +77,8 @@ def find_program(
     names = [name + suffix for suffix in _WINDOWS_PROGRAM_SUFFIXES]
     if name.lower().endswith(_WINDOWS_PROGRAM_SUFFIXES):
         names = [name]
-    for folder, file_name in product(search_path.split(os.pathsep), names):
+    folders = [folder for folder in search_path.split(os.pathsep) if folder]
+    for folder, file_name in product(folders, names):
         path = Path(folder, file_name)
         with suppress(OSError):  # an unreadable folder
             if path.is_file():
@@ -160,8 +161,9 @@ def new_event_loop() -> "asyncio.AbstractEventLoop":
 def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but `work` can always start processes, and `exit_in_time` stays in force.
 
-    On Windows, only a proactor loop can start processes, but Jupyter changes the default. Such a
-    loop also replaces the wakeup descriptor when it is created, and again when it is closed.
+    On Windows, only a proactor loop can start processes, but Jupyter changes the default. A
+    proactor loop would take over the wakeup descriptor of `exit_in_time`, so ours restores the
+    descriptor, and instead wakes up regularly to let signal handlers run.
     """
     import asyncio
 
@@ -302,7 +304,7 @@ def _family(pid: int) -> "list[psutil.Process]":
 
     try:
         root = psutil.Process(pid)
-        if ADOPTS_ORPHANS:
+        if ADOPTS_ORPHANS:  # one scan of all processes is then enough
             return [root, *root.children(recursive=True)]
 
         # A child must be younger than its parent, or it is the orphan of a reused PID. With
