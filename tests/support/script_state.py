@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from comlad.algorithms.estimators import StateVectors
+from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
 from comlad.errors import Notice
 from comlad_device.script import Message, Readings, ScriptFacts, ScriptNotes, SnapshotVersions
@@ -82,11 +83,12 @@ class Script(Communicator):
         if is_accepted:
             self.accepted = self._latest
 
-    def send(self, event: str, *vectors: Array, **fields: Any) -> None:
+    def send(self, event: str, *vectors: Array | LazyVector, **fields: Any) -> None:
+        arrays = [vector[:].copy() for vector in vectors]
         if event == "note":
-            self.notes.save(fields["name"], vectors[0])
+            self.notes.save(fields["name"], arrays[0])
         else:
-            self._latest = self._versions.received(vectors)
+            self._latest = self._versions.received(arrays)
 
     def receive(self) -> Message:
         return self._inbox.popleft()

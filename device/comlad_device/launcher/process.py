@@ -114,7 +114,7 @@ class ScriptProcess:
         self._facts: ScriptFacts | None = None
         self._seen_facts: Readings = {}  # the facts on which the latest result depends
         self._is_outdated = False
-        # The number of the latest round, and the digests of the model and state that it began with.
+        # The number of the latest round, and the ids of the model and state that it began with.
         self._task: tuple[int, bytes, bytes] | None = None
         self.snapshots = SnapshotVersions()  # replaced in `welcome`
         self.notes = ScriptNotes()  # replaced in `welcome`

@@ -12,7 +12,6 @@ because its structure may contain functions that pickle does not support.
 Saved values are pickles. They stay on the site, and never come from the network.
 """
 
-import io
 import pickle
 import random
 import sys
@@ -25,16 +24,20 @@ from collections.abc import (
     MutableSet,
 )
 from dataclasses import fields, is_dataclass
+from hashlib import sha256
 from numbers import Number
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import is_torch
 from comlad.errors import ConfigError, describe_exception
+from comlad_device.script._serialization import ArrayPickler, ArrayUnpickler, to_bytes
 
 _CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
 _CONSTANTS = (Number, str, bytes, np.generic, type(None))
+_CONSTANT_TYPES = frozenset({int, float, str})
 
 
 class _Tree(NamedTuple):
@@ -54,6 +57,7 @@ class Anchors:
     Attributes:
         by_path: The anchors, by paths such as "state['optimizer']".
         trees: The trees by path, as they were before the loop.
+        model_device: The PyTorch device of the model when the loop started.
     """
 
     def __init__(self, name: str, root: Any, *, mismatch_fix: str) -> None:
@@ -64,9 +68,11 @@ class Anchors:
             problem = f"{name} must be a dict, but is a {type(root).__name__}"
             raise self.error(f"{problem}; pass {name}={{'name': value}}")
         self.by_path, self.trees = _find_anchors(name, root)
+        self.model_device = "cpu"
 
-    def refresh(self) -> None:
+    def begin(self, model_device: str) -> None:
         """Include the values that the script has added between `comlad.join` and its loop."""
+        self.model_device = model_device
         self.by_path, self.trees = _find_anchors(self._name, self._root)
 
     def require_no_new_objects(self) -> None:
@@ -98,16 +104,18 @@ class Anchors:
                 problem = f"the saved state does not fit {path} ({describe_exception(error)})"
                 raise self.error(f"{problem}; {self._mismatch_fix}") from error
 
-    def pickled(self, value: Any) -> bytes:
-        """Pickle a value, which may refer to the anchors."""
-        file = io.BytesIO()
+    def serialized(self, value: Any) -> LazyVector:
+        """Pickle a value, which may refer to the anchors. Read the result before they change."""
         try:
-            _Pickler(file, self).dump(value)
+            return _Pickler(self).serialize(value)
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             problem = f"cannot save {self._name} ({describe_exception(error)})"
             fix = "state_dict() must return values that pickle supports"
             raise self.error(f"{problem}; {fix}") from error
-        return file.getvalue()
+
+    def pickled(self, value: Any) -> bytes:
+        """Like `serialized`, but return a copy."""
+        return to_bytes(self.serialized(value))
 
     def unpickled(self, data: bytes) -> Any:
         """Read a result of `pickled`, which may come from an earlier process."""
@@ -122,35 +130,39 @@ class Anchors:
         return ConfigError(message, key=self._name, code="wrong-type")
 
 
-class _Pickler(pickle.Pickler):
+class _Pickler(ArrayPickler):
     """Writes an anchor's path in place of the anchor, and a path and leaves in place of a tree."""
 
-    def __init__(self, file: io.BytesIO, anchors: Anchors) -> None:
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+    def __init__(self, anchors: Anchors) -> None:
+        super().__init__(anchors.model_device)
         self._paths = {id(anchor): path for path, anchor in anchors.by_path.items()}
         self._trees = anchors.trees
 
-    def persistent_id(self, value: Any) -> str | tuple[str, list[Any]] | None:
+    def persistent_id(self, value: Any) -> Any:
+        if type(value) in _CONSTANT_TYPES:  # a long list would otherwise take several times as long
+            return None
         for path, original in self._trees.items():
             if type(value) is type(original.value):
                 tree = _flatten(value)
                 if tree.structure == original.structure:
                     return path, tree.leaves
-        return self._paths.get(id(value))
+        return self._paths.get(id(value)) or super().persistent_id(value)
 
 
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(ArrayUnpickler):
     """Replaces each path that `_Pickler` has written by this process's anchor."""
 
     def __init__(self, data: bytes, anchors: Anchors) -> None:
-        super().__init__(io.BytesIO(data))
+        super().__init__(data, anchors.model_device)
         self._anchors = anchors
 
-    def persistent_load(self, key: str | tuple[str, list[Any]]) -> Any:
+    def persistent_load(self, key: Any) -> Any:
         if isinstance(key, str):
             return self._anchors.by_path[key]
-        path, leaves = key
-        return self._anchors.trees[path].structure.unflatten(leaves)
+        if type(key) is tuple:
+            path, leaves = key
+            return self._anchors.trees[path].structure.unflatten(leaves)
+        return super().persistent_load(key)
 
 
 def _find_anchors(name: str, root: Any) -> tuple[dict[str, Any], dict[str, _Tree]]:
@@ -209,7 +221,9 @@ def contents_of(anchor: Any) -> Any:
     if isinstance(anchor, random.Random):
         return anchor.getstate()
     if is_array(anchor) or is_variable(anchor):
-        return copy_of(anchor)
+        values = values_of(anchor)
+        # From the CPU, a tensor is restored without a second copy on its accelerator.
+        return values.cpu() if is_torch(values) else values
     if is_object(anchor):
         return anchor.get_state()
     return dict(anchor) if isinstance(anchor, Mapping) else list(anchor)
@@ -224,6 +238,8 @@ def set_contents(anchor: Any, contents: Any) -> None:
         anchor.setstate(contents)
     elif is_variable(anchor):
         anchor.assign(contents)
+    elif _is_torch_generator(anchor):
+        _set_generator_state(anchor, contents)
     elif is_object(anchor):
         anchor.set_state(contents)
     elif is_torch(anchor):
@@ -238,6 +254,9 @@ def set_contents(anchor: Any, contents: Any) -> None:
 
 def _load_state_dict(anchor: Any, contents: Any) -> None:
     """Restore an object. An optimizer keeps its parameter groups, to which scripts often refer."""
+    if not contents and is_from_module(anchor, "torch.amp"):
+        return  # this gradient scaler was disabled on a machine without a GPU
+
     groups = list(getattr(anchor, "param_groups", ()))
     anchor.load_state_dict(contents)
     for index, group in enumerate(groups):
@@ -247,13 +266,28 @@ def _load_state_dict(anchor: Any, contents: Any) -> None:
         anchor.param_groups[index] = group
 
 
-def copy_of(array: Any) -> Any:
-    """A copy in main memory of an array, or of this rank's part of a tensor."""
+def _set_generator_state(generator: Any, state: Any) -> None:
+    """Restore a generator of PyTorch. The state of a different backend can only serve as a seed."""
+    if len(state) == len(generator.get_state()):
+        generator.set_state(state)
+    else:
+        digest = sha256(state.numpy().data).digest()
+        generator.manual_seed(int.from_bytes(digest[:8]))
+
+
+def values_of(array: Any) -> Any:
+    """A new object with the values of an array, or of this rank's part of a tensor.
+
+    It shares the memory, except with a slice of a tensor, whose pickle would contain all of it.
+    """
     if is_torch(array):
-        return shard_of(array).to("cpu", copy=True)
+        tensor = shard_of(array)
+        is_strided = tensor.layout == sys.modules["torch"].strided
+        is_slice = is_strided and tensor.nbytes < tensor.untyped_storage().nbytes()
+        return tensor.clone() if is_slice else tensor
     if is_variable(array):
-        return np.asarray(array.numpy()).copy()
-    return array.copy() if isinstance(array, np.ndarray) else array
+        return np.asarray(array.numpy())
+    return array.view() if isinstance(array, np.ndarray) else array
 
 
 def shard_of(array: Any) -> Any:
@@ -298,8 +332,11 @@ def is_from_module(value: Any, *prefixes: str) -> bool:
 def is_random_generator(value: Any) -> bool:
     """Return True for a random generator of Python, numpy or PyTorch."""
     is_standard = isinstance(value, np.random.Generator | np.random.RandomState | random.Random)
-    is_pytorch = "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
-    return is_standard or is_pytorch
+    return is_standard or _is_torch_generator(value)
+
+
+def _is_torch_generator(value: Any) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
 
 
 def is_data_loader(value: Any) -> bool:

@@ -41,13 +41,15 @@ with which the script skips a round or leaves early also has a `Failure` in the 
 import json
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from multiprocessing.connection import Client, Connection, Listener
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import numpy as np
 
+from comlad.arrays.blocks import blocks
+from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
 from comlad_device.script._shared import create_file, map_vector, receive_file, send_file
 
@@ -96,7 +98,7 @@ class ScriptChannel:
         finally:
             os.close(descriptor)
 
-    def send(self, event: str, *vectors: Array, **fields: Any) -> None:
+    def send(self, event: str, *vectors: Array | LazyVector, **fields: Any) -> None:
         """Send one-dimensional `vectors`, and `fields` that JSON can encode."""
         sizes = [
             None if vector is self.shared else (vector.dtype.name, len(vector))
@@ -106,9 +108,8 @@ class ScriptChannel:
         for vector in vectors:
             if vector is self.shared:
                 continue
-            data = np.ascontiguousarray(vector).view(np.uint8).data
-            for start in range(0, len(data), _PIECE_BYTES):
-                self._connection.send_bytes(data[start : start + _PIECE_BYTES])
+            for piece in _pieces(vector):
+                self._connection.send_bytes(np.ascontiguousarray(vector[piece]).view(np.uint8).data)
 
     def receive(self) -> Message:
         event, fields, sizes = json.loads(self._connection.recv_bytes())
@@ -123,8 +124,11 @@ class ScriptChannel:
             return self.shared
         dtype, length = size
         vector = np.empty(length, dtype)
-        for start in range(0, vector.nbytes, _PIECE_BYTES):
-            self._connection.recv_bytes_into(vector.view(np.uint8).data, start)
+        for piece in _pieces(vector):
+            data = self._connection.recv_bytes()
+            if len(data) != vector[piece].nbytes:  # an exception has interrupted the sender
+                raise EOFError("the channel delivered an incomplete vector")
+            vector[piece] = np.frombuffer(data, dtype)
         return vector
 
     def _receive_shared(self, dtype: str) -> None:
@@ -137,6 +141,10 @@ class ScriptChannel:
     def close(self) -> None:
         self._connection.close()
         self.shared = None
+
+
+def _pieces(vector: Array | LazyVector) -> Iterable[slice]:
+    return blocks(len(vector), _PIECE_BYTES // vector.dtype.itemsize)
 
 
 def listen() -> tuple[Listener, str]:

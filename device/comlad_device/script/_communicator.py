@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array, Shapes, total_size
 from comlad.errors import ComladError
 from comlad.system.programs import OWN_GROUP, at_fork
@@ -64,7 +65,7 @@ class Communicator:
         """Open the channel to the device; `cleanup` closes it."""
         self._channel = _connect(cleanup)
 
-    def send(self, event: str, *vectors: Array, **fields: Any) -> None:
+    def send(self, event: str, *vectors: Array | LazyVector, **fields: Any) -> None:
         """Send the leader's message to the device."""
         assert self._channel is not None
         try:
@@ -118,7 +119,7 @@ class Communicator:
         """Return the small values of all ranks, in rank order, on every rank."""
         return [value]
 
-    def gather(self, blob: bytes) -> list[bytes]:
+    def gather(self, blob: LazyVector) -> list[LazyVector]:
         """Return the blobs of all ranks on the leader, and an empty list on the other ranks."""
         return [blob]
 

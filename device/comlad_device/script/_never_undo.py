@@ -44,12 +44,12 @@ class NeverUndone:
             raise ConfigError(message, key="never_undo", code="wrong-type")
         self._values = {} if values is None else values
         self.anchors = Anchors("never_undo", self._values, mismatch_fix=_MISMATCH_FIX)
-        self.anchors.pickled(self.anchors.contents())  # fail now, and not after the first round
+        self.anchors.serialized(self.anchors.contents())  # fail now, and not after a round
         self.saves = 0
 
     def begin(self, state: Anchors) -> None:
         """Take the values at the start of the loop, none of which may also be in `state`."""
-        self.anchors.refresh()
+        self.anchors.begin(state.model_device)
         state_paths = {id(anchor): path for path, anchor in state.by_path.items()}
         for path, anchor in self.anchors.by_path.items():
             if id(anchor) in state_paths:

@@ -19,10 +19,12 @@ from typing import Self
 
 import numpy as np
 
+from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
 from comlad.errors import ConfigError, describe_exception
 from comlad.system.files import replacing
 from comlad_device.script._communicator import Communicator
+from comlad_device.script._serialization import to_bytes
 
 NEVER_UNDO = "never-undo"
 FAILED_ROUNDS = "failed-rounds"
@@ -125,7 +127,8 @@ class NoteSender:
 
     def send(self, name: str, part: bytes) -> None:
         """Replace a note."""
-        parts = self._communicator.gather(part)
+        vectors = self._communicator.gather(LazyVector.of(np.frombuffer(part, np.uint8)))
+        parts = [to_bytes(vector) for vector in vectors]
         self._communicator.send("note", np.frombuffer(pickle.dumps(parts), np.uint8), name=name)
 
 

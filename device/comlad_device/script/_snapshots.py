@@ -9,8 +9,8 @@ still change the state. The device holds the update back until then, so that the
 accepts an update whose snapshot could be lost.
 """
 
+import os
 from collections.abc import Sequence
-from hashlib import sha256
 
 import numpy as np
 
@@ -25,7 +25,7 @@ class SnapshotVersions:
     """Knows the snapshot that the script holds, and the one that it needs.
 
     In a device's state, the snapshot of rank r is the vector "script-SIGNATURE-r". The vector
-    "script-SIGNATURE-version" is a digest of all ranks' snapshots.
+    "script-SIGNATURE-version" is a random id of these snapshots; a digest would have to read them.
 
     Args:
         signature: Tells which snapshots fit the script; empty if the script has no state. It comes
@@ -68,10 +68,6 @@ class SnapshotVersions:
 
     def received(self, snapshots: Sequence[Array]) -> StateVectors:
         """Note that the script now holds these snapshots, and return them as state vectors."""
-        digest = sha256()
-        vectors = {}
-        for rank, snapshot in enumerate(snapshots):
-            digest.update(snapshot.data)
-            vectors[f"{self._prefix}{rank}"] = snapshot
-        self._held = digest.digest()
+        vectors = {f"{self._prefix}{rank}": snapshot for rank, snapshot in enumerate(snapshots)}
+        self._held = os.urandom(16)
         return {**vectors, self._version_name: np.frombuffer(self._held, np.uint8)}

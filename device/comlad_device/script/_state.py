@@ -8,16 +8,18 @@ from collections.abc import Mapping, MutableMapping
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from comlad.arrays.lazy import LazyVector
 from comlad_device.script._anchors import (
     Anchors,
-    copy_of,
     format_of,
     is_variable,
     is_writable_array,
     set_contents,
     shard_of,
+    values_of,
 )
 from comlad_device.script._facts import Readings
+from comlad_device.script._serialization import to_bytes
 from comlad_device.script._settings import Origin, find_settings
 from comlad_device.script.model import ModelTensors
 
@@ -67,7 +69,7 @@ class ScriptState:
         self.signature = ""
         if keep_local or state is not None:
             self.signature = self._compute_signature()
-            self.anchors.pickled(self.anchors.contents())  # fail now, and not after the first round
+            self.anchors.serialized(self.anchors.contents())  # fail now, and not after a round
 
     def begin(self, facts: Readings) -> None:
         """Take the current state as the initial one.
@@ -75,19 +77,23 @@ class ScriptState:
         Args:
             facts: The facts about the run that the script has read so far.
         """
-        self.anchors.refresh()
+        self.anchors.begin(ModelTensors(self._model, keep_local=()).device)
         self.own_origin = Origin(dict(facts), find_settings(self.anchors))
         self.origin = self.own_origin
-        self._initial = self.capture()
+        self._initial = to_bytes(self.capture())
 
-    def capture(self, round: int | None = None, never_undo_saves: int = 0) -> bytes:
-        """Return a snapshot; raises ConfigError if the script has added an unsupported value."""
+    def capture(self, round: int | None = None, never_undo_saves: int = 0) -> LazyVector:
+        """Return the bytes of a snapshot, which must be read before the script continues.
+
+        Raises:
+            ConfigError: The script has added an unsupported value.
+        """
         self.anchors.require_no_new_objects()
         self.round = round
         self.never_undo_saves = never_undo_saves
-        local = {name: copy_of(tensor) for name, tensor in self._local_tensors().items()}
+        local = {name: values_of(tensor) for name, tensor in self._local_tensors().items()}
         snapshot = _Snapshot(self.anchors.contents(), local, self.origin, round, never_undo_saves)
-        return self.anchors.pickled(snapshot)
+        return self.anchors.serialized(snapshot)
 
     def restore(self, snapshot: bytes | None) -> None:
         """Return to a result of `capture`, or to the initial state if `snapshot` is None.

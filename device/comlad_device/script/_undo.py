@@ -13,8 +13,6 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Any
 
-import numpy as np
-
 from comlad.errors import Notice
 from comlad_device.script._channel import Message
 from comlad_device.script._communicator import Communicator
@@ -165,9 +163,7 @@ class StateKeeper:
             self._check_optimizers()  # the loop has unfrozen or added a tensor
         if is_snapshot_due:
             snapshot = self._state.capture(self._round, self._never_undone.saves)
-            snapshots = self._communicator.gather(snapshot)
-            vectors = [np.frombuffer(snapshot, np.uint8) for snapshot in snapshots]
-            self._communicator.send("snapshot", *vectors)
+            self._communicator.send("snapshot", *self._communicator.gather(snapshot))
 
     def non_finite_advice(self) -> str:
         """The advice for an update that contains NaN or infinity, before `round_failed`."""

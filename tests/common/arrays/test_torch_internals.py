@@ -57,6 +57,24 @@ def test_inner_tensors_are_those_of_a_sharded_tensor(torch: Any, default_group: 
     assert torch_internals.inner_tensors(values) is None
 
 
+def test_storage_contents_are_a_view_of_the_bytes(torch: Any) -> None:
+    tensor = torch.tensor([1, 2], dtype=torch.int16)
+    _, (storage, *_) = tensor.__reduce_ex__(5)
+
+    data, dtype = torch_internals.storage_contents(storage)
+
+    assert (data.data_ptr(), len(data), dtype) == (tensor.data_ptr(), 4, torch.int16)
+
+
+def test_storage_of_bytes_rebuilds_a_tensor(torch: Any) -> None:
+    tensor = torch.tensor([1, 2], dtype=torch.int16)
+    rebuild, (_, *layout) = tensor.__reduce_ex__(5)
+
+    storage = torch_internals.storage_of(tensor.view(torch.uint8).clone(), torch.int16)
+
+    assert rebuild(storage, *layout).equal(tensor)
+
+
 def test_tree_leaves_are_in_order() -> None:
     assert torch_internals.tree_leaves({"a": (1, [2]), "b": 3}) == [1, 2, 3]
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from comlad.arrays.lazy import LazyVector
 from comlad_device.script import _channel
 from comlad_device.script._channel import ScriptChannel
 
@@ -75,3 +76,32 @@ def test_copies_vectors_if_the_system_cannot_share_memory(ends: Ends, monkeypatc
 
     assert script.receive().vectors[0].tolist() == [0, 1, 2]
     assert device.shared is None
+
+
+def test_sends_a_lazy_vector_in_pieces(ends: Ends, monkeypatch: Any) -> None:
+    monkeypatch.setattr(_channel, "_PIECE_BYTES", 16)
+    device, script = ends
+    lengths = []
+
+    def compute(block: slice) -> Any:
+        lengths.append(block.stop - block.start)
+        return np.arange(5.0)[block]
+
+    script.send("snapshot", LazyVector(5, np.dtype(np.float64), compute))
+
+    assert device.receive().vectors[0].tolist() == [0, 1, 2, 3, 4]
+    assert lengths == [2, 2, 1]
+
+
+def test_does_not_take_the_next_message_for_the_end_of_an_interrupted_vector(ends: Ends) -> None:
+    device, script = ends
+
+    def interrupt(_: slice) -> Any:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        script.send("snapshot", LazyVector(1000, np.dtype(np.uint8), interrupt))
+    script.send("error", reason="the script raised KeyboardInterrupt")
+
+    with pytest.raises(EOFError, match="incomplete vector"):
+        device.receive()

@@ -10,6 +10,7 @@ from scripts.stateful_script import Schedule
 from support.expected_errors import raises
 
 from comlad.errors import ConfigError
+from comlad_device.script._serialization import to_bytes
 from comlad_device.script._state import ScriptState
 
 
@@ -24,7 +25,7 @@ def test_restores_an_array_in_place_for_the_variables_that_refer_to_it() -> None
     saved = begun({"control": {"c": before}})
     before += 3
 
-    begun({"control": {"c": after}}).restore(saved.capture())
+    begun({"control": {"c": after}}).restore(to_bytes(saved.capture()))
 
     assert after.tolist() == [3, 3]
 
@@ -36,7 +37,7 @@ def test_does_not_write_a_rebound_entry_into_the_array_that_it_has_replaced() ->
     zeros = np.zeros(2)
     second = {"m": zeros, "v": zeros}
 
-    begun(second).restore(saved.capture())
+    begun(second).restore(to_bytes(saved.capture()))
 
     assert second["m"].tolist() == [1, 1]
     assert second["v"] is zeros
@@ -50,7 +51,7 @@ def test_restores_added_and_removed_entries_and_returns_to_the_initial_ones() ->
     state.update(steps=5, pair=(np.float32(1), None))
     del state["old"]
     losses.extend([3.0, 2.0, 1.0])
-    snapshot = script_state.capture()
+    snapshot = to_bytes(script_state.capture())
 
     script_state.restore(None)
     assert state == {"steps": 0, "old": "x", "losses": deque()}
@@ -91,7 +92,7 @@ def test_restores_local_arrays_even_if_they_have_grown_and_no_shared_ones() -> N
     first.update(w=np.ones(2), head=np.ones(2), head_classes=np.ones(3))
     head = second["head"]
 
-    begun(None, second, keep_local=("head*",)).restore(saved.capture())
+    begun(None, second, keep_local=("head*",)).restore(to_bytes(saved.capture()))
 
     assert (head.tolist(), second["head_classes"].tolist()) == ([1, 1], [1, 1, 1])
     assert not second["w"].any()
@@ -145,7 +146,7 @@ def test_pytorch_training_repeats_exactly_after_each_restoration(saved_steps: in
 
     first, second = Script(), Script()
     first.train(saved_steps)
-    snapshot = first.state.capture()
+    snapshot = to_bytes(first.state.capture())
     expected = first.train(2)
 
     for script in (second, second, first):

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from comlad.errors import ConfigError
+from comlad_device.script._serialization import to_bytes
 from comlad_device.script._state import ScriptState
 
 
@@ -73,7 +74,7 @@ def test_restores_replaced_values_with_their_types() -> None:
     saved = begun(before)
     before["optimizer"] = (Moments(3, {"w": Frozen(0.5)}),)
 
-    begun(after).restore(saved.capture())
+    begun(after).restore(to_bytes(saved.capture()))
 
     assert after["optimizer"][0].mean == {"w": Frozen(0.5)}
 
@@ -85,7 +86,7 @@ def test_a_restored_tree_has_the_saved_leaves_and_the_functions_of_its_own_proce
     saved = begun(before)
     before["tree"] = Node(0.5, before["tree"].activation)
 
-    begun(after).restore(saved.capture())
+    begun(after).restore(to_bytes(saved.capture()))
 
     assert after["tree"] == Node(0.5, own_activation)
 
@@ -108,6 +109,8 @@ def test_restores_variables_in_place_in_the_state_and_among_the_local_tensors() 
     head = Weight(0)
     saved = ScriptState({"head": Weight(2)}, ["head"], {"optimizer": [Variable(3)]})
 
-    ScriptState({"head": head}, ["head"], {"optimizer": [moment]}).restore(saved.capture())
+    ScriptState({"head": head}, ["head"], {"optimizer": [moment]}).restore(
+        to_bytes(saved.capture())
+    )
 
     assert (head.value, moment.value) == (2, 3)

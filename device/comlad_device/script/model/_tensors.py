@@ -24,6 +24,9 @@ _RECREATE_HINT = (
 )
 # A tensor is read in blocks of this many values. Smaller transfers from an accelerator are slow.
 _BLOCK_VALUES = 2**20
+# Bit patterns come in pieces of this many values, which limits the temporary memory of their sums.
+_PIECE_VALUES = 2**22
+_INTEGER_TYPES = {1: "int8", 2: "int16", 4: "int32", 8: "int64"}  # by their size in bytes
 
 # A method of `ModelTensors` that reads the tensors, and updates a flat vector.
 Reader = Callable[["ModelTensors", Shapes, Array], Array]
@@ -78,6 +81,12 @@ class ModelTensors:
             for name, tensor in all_tensors.items()
             if (name in self.frozen or name not in self.by_name) and id(tensor) not in local_ids
         }
+
+    @property
+    def device(self) -> str:
+        """The PyTorch device of the first tensor that is sent; "cpu" for other kinds of arrays."""
+        sent = (self.by_name[names[0]] for names in self.sent_names)
+        return next((str(tensor.device) for tensor in sent if is_torch(tensor)), "cpu")
 
     def modules_with(self, parameter: Any) -> list[Any]:
         """The modules that hold a parameter themselves, and that can take a forward hook."""
@@ -182,9 +191,14 @@ class ModelTensors:
         return vector
 
     def read_rounded_into(self, shapes: Shapes, vector: Array) -> Array:
-        """Like `read_into` after `load`, but skip the tensors that cannot have rounded a value."""
+        """Like `read_into` after `load`, but read only the tensors whose rounding is unknown."""
         for name, view in views(shapes, vector):
-            if name not in self.local and not _holds_exactly(self.by_name[name], vector.dtype):
+            tensor = self.by_name[name]
+            if name in self.local or _holds_exactly(tensor, vector.dtype):
+                continue
+            if is_torch(tensor) and is_plain(tensor) and is_floating(tensor):
+                _round_in_place(view, tensor.dtype)  # saves a download from an accelerator
+            else:
                 self._read_tensor(name, view)
         return vector
 
@@ -226,6 +240,12 @@ def _holds_exactly(tensor: Any, dtype: np.dtype[Any]) -> bool:
     return is_plain(tensor) and str(tensor.dtype).removeprefix("torch.") == dtype.name
 
 
+def _round_in_place(values: Array, torch_dtype: Any) -> None:
+    flat = sys.modules["torch"].from_numpy(values.reshape(-1))
+    for block in flat.split(_BLOCK_VALUES):
+        block.copy_(block.to(torch_dtype))
+
+
 def plain_parts(tensor: Any) -> Iterator[Any]:
     """Yield the ordinary real-valued PyTorch tensors that store a tensor's values.
 
@@ -249,6 +269,14 @@ def plain_parts(tensor: Any) -> Iterator[Any]:
         yield torch.view_as_real(part.resolve_conj())
     elif not part.is_meta:  # an offloaded weight has no values here
         yield part
+
+
+def bit_patterns(tensor: Any) -> Iterator[Any]:
+    """Yield the values of a PyTorch tensor as flat pieces of integers, on the tensor's device."""
+    torch = sys.modules["torch"]
+    for part in plain_parts(tensor):
+        integer_type = getattr(torch, _INTEGER_TYPES[part.element_size()])
+        yield from part.reshape(-1).view(integer_type).split(_PIECE_VALUES)
 
 
 def _mismatch_error(problem: str, fix: str = _RECREATE_HINT) -> ConfigError:

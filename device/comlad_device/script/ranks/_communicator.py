@@ -10,6 +10,7 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
+from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array, Shapes, views
 from comlad.errors import ComladError, ConfigError
 from comlad_device.script._channel import INVITATION, Message
@@ -44,7 +45,7 @@ class RankCommunicator(Communicator):
         connect = super().connect
         self.decide(lambda: connect(cleanup))
 
-    def send(self, event: str, *vectors: Array, **fields: Any) -> None:
+    def send(self, event: str, *vectors: Array | LazyVector, **fields: Any) -> None:
         self._agreement.check_message(event, fields)
         send = super().send
 
@@ -115,7 +116,7 @@ class RankCommunicator(Communicator):
     def exchange(self, value: T) -> list[T]:
         return self._group.exchange("compare a value", value)
 
-    def gather(self, blob: bytes) -> list[bytes]:
+    def gather(self, blob: LazyVector) -> list[LazyVector]:
         return self._group.gather(blob)
 
     def scatter(self, blobs: Sequence[bytes]) -> bytes:

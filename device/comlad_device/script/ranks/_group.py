@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
+from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
 from comlad.arrays.torch_internals import gloo_group
 from comlad.errors import ComladError
@@ -54,21 +55,22 @@ class RankGroup:
         """Overwrite a contiguous array with the array that rank 0 passes."""
         self._complete(lambda: self._gloo.broadcast([torch.from_numpy(array)]))
 
-    def gather(self, blob: bytes) -> list[bytes]:
+    def gather(self, blob: LazyVector) -> list[LazyVector]:
         """Return the blobs of all ranks on rank 0, and an empty list on the other ranks."""
         sizes = self.exchange("gather data", len(blob))
         if self.rank != 0:
-            self._send(blob, 0)
+            self._send(torch.from_numpy(blob.to_array()), 0)
             return []
-        return [blob, *(self._receive(sizes[rank], rank) for rank in range(1, self.size))]
+        others = [self._receive(sizes[rank], rank) for rank in range(1, self.size)]
+        return [blob, *map(LazyVector.of, others)]
 
     def scatter(self, blobs: Sequence[bytes]) -> bytes:
         """Return this rank's entry of the blobs that rank 0 passes."""
         sizes = self.exchange("scatter data", [len(blob) for blob in blobs])[0]
         if self.rank != 0:
-            return self._receive(sizes[self.rank], 0)
+            return self._receive(sizes[self.rank], 0).tobytes()
         for rank in range(1, self.size):
-            self._send(blobs[rank], rank)
+            self._send(_to_tensor(blobs[rank]), rank)
         return blobs[0]
 
     def close(self) -> None:
@@ -80,19 +82,19 @@ class RankGroup:
         self._complete(lambda: self._gloo.allgather([rows], [tensor]))
         return rows
 
-    def _send(self, blob: bytes, rank: int) -> None:
+    def _send(self, tensor: Any, rank: int) -> None:
         try:
-            self._gloo.send([_to_tensor(blob)], rank, 0).wait()
+            self._gloo.send([tensor], rank, 0).wait()
         except RuntimeError as error:
             raise _lost_rank_error() from error
 
-    def _receive(self, size: int, rank: int) -> bytes:
+    def _receive(self, size: int, rank: int) -> Array:
         array = np.empty(size, np.uint8)
         try:
             self._gloo.recv([torch.from_numpy(array)], rank, 0).wait()
         except RuntimeError as error:
             raise _lost_rank_error() from error
-        return array.tobytes()
+        return array
 
     def _complete(self, start: Callable[[], Any]) -> None:
         """Start a collective, and wait for it."""

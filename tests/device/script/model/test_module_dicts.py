@@ -10,6 +10,7 @@ from support.expected_errors import raises
 import comlad
 from comlad.arrays.tensors import read_layout, total_size
 from comlad_device.script._scores import Scores
+from comlad_device.script._serialization import to_bytes
 from comlad_device.script._state import ScriptState
 from comlad_device.script.model import ModelTensors
 
@@ -74,7 +75,9 @@ def test_restores_the_local_tensors_of_a_member() -> None:
     before = gan()
     after = gan()
 
-    ScriptState(after, ["D.1.*"], None).restore(ScriptState(before, ["D.1.*"], None).capture())
+    ScriptState(after, ["D.1.*"], None).restore(
+        to_bytes(ScriptState(before, ["D.1.*"], None).capture())
+    )
 
     assert after["D"][1].weight.equal(before["D"][1].weight)
 

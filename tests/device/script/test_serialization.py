@@ -1,0 +1,158 @@
+"""Pickles whose arrays are not copied. tests/gpu has the tests of their devices."""
+
+import pickle
+import tracemalloc
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+import pytest
+
+from comlad.arrays.blocks import blocks
+from comlad_device.script._serialization import ArrayPickler, ArrayUnpickler, to_bytes
+from comlad_device.script._state import ScriptState
+
+
+@pytest.fixture
+def torch() -> Any:
+    return import_module("torch")
+
+
+def serialized(value: Any) -> bytes:
+    return to_bytes(ArrayPickler("cpu").serialize(value))
+
+
+def round_trip(value: Any) -> Any:
+    return ArrayUnpickler(serialized(value), "cpu").load()
+
+
+def test_restores_arrays_of_every_layout_with_their_own_memory() -> None:
+    matrix = np.arange(6.0).reshape(2, 3)
+    arrays = [matrix, matrix.T, matrix[:, ::2], np.zeros(0), np.array(3), np.array([None, "a"])]
+
+    restored = round_trip(arrays)
+
+    for original, copy in zip(arrays, restored, strict=True):
+        np.testing.assert_array_equal(copy, original, strict=True)
+        assert copy.flags.writeable
+        assert not np.shares_memory(copy, original)
+    assert restored[1].flags.f_contiguous
+
+
+@pytest.mark.parametrize("block_size", [1, 2, 3, 7, 64, 10_000])
+def test_the_bytes_do_not_depend_on_the_blocks_in_which_they_are_read(block_size: int) -> None:
+    rng = np.random.default_rng(0)
+    arrays = [rng.integers(256, size=size, dtype=np.uint8) for size in (0, 1, 5, 0, 0, 64, 3, 0)]
+    vector = ArrayPickler("cpu").serialize(arrays)
+
+    data = b"".join(vector[block].tobytes() for block in blocks(len(vector), block_size))
+
+    restored = ArrayUnpickler(data, "cpu").load()
+    assert [each.tolist() for each in restored] == [each.tolist() for each in arrays]
+
+
+def test_reads_the_plain_pickle_of_an_earlier_version() -> None:
+    data = pickle.dumps({"moment": np.ones(2)}, pickle.HIGHEST_PROTOCOL)
+
+    assert ArrayUnpickler(data, "cpu").load()["moment"].tolist() == [1, 1]
+
+
+@pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.torch)])
+def test_a_snapshot_reads_the_arrays_of_a_state_without_copying_them(library: str) -> None:
+    zeros = import_module(library).zeros
+    model = {"w": zeros(1), "head": zeros(2**22)}
+    state = {"anchor": zeros(2**22)}
+    script_state = ScriptState(model, ["head"], state)
+    script_state.begin(facts={})
+    state["added"] = zeros(2**22)
+    arrays = [model["head"], *state.values()]
+
+    tracemalloc.start()
+    snapshot = script_state.capture()
+    for array in arrays:
+        array[:] = 1  # only a snapshot that has copied nothing sees this
+    nonzero_bytes = sum(np.count_nonzero(values) for _, values in snapshot.blocks())
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert nonzero_bytes > 3 * 2 * 2**22  # the number 1.0 has two nonzero bytes
+    assert peak < 2**22  # each array has at least 2**24 bytes
+
+
+@pytest.mark.torch
+class TestTensors:
+    def test_keep_their_bits_types_and_strides(self, torch: Any) -> None:
+        values = torch.randn(2, 3, 4, 5)
+        dtypes = [torch.bfloat16, torch.float64, torch.bool, torch.int64, torch.float8_e4m3fn]
+        tensors = [values.to(dtype) for dtype in dtypes]
+        tensors += [values.to(memory_format=torch.channels_last), values[1, :, ::2], values.sum()]
+        tensors += [torch.randn(3, dtype=torch.complex64).conj(), torch.ones(1).expand(4)]
+
+        for original, copy in zip(tensors, round_trip(tensors), strict=True):
+            assert (copy.dtype, copy.stride()) == (original.dtype, original.stride())
+            assert copy.tolist() == original.tolist()
+
+    def test_keep_their_class_and_layout(self, torch: Any) -> None:
+        parameter = torch.nn.Parameter(torch.ones(2))
+        parameter.note = "kept"
+        meta = torch.empty(3, device="meta")
+
+        restored = round_trip([parameter, torch.eye(2).to_sparse(), meta, meta.device])
+
+        assert isinstance(restored[0], torch.nn.Parameter)
+        assert (restored[0].requires_grad, restored[0].note) == (True, "kept")
+        assert restored[1].to_dense().tolist() == [[1, 0], [0, 1]]
+        assert restored[2].is_meta
+        assert restored[3] == meta.device
+
+    def test_views_of_one_buffer_are_saved_once_and_stay_views(self, torch: Any) -> None:
+        flat = torch.zeros(10_000)
+        value = [flat, *flat.split(1000)]
+
+        restored = round_trip(value)
+        restored[2] += 1
+
+        assert len(serialized(value)) < 1.1 * flat.nbytes
+        assert restored[0][999:1001].tolist() == [0, 1]
+
+    def test_empty_tensors_can_grow_separately(self, torch: Any) -> None:
+        first, second = round_trip([torch.empty(0), torch.empty(0)])
+
+        first.resize_(2).fill_(1)
+        second.resize_(2).fill_(2)
+
+        assert first.tolist() == [1, 1]
+
+    def test_a_slice_in_a_state_is_saved_without_the_rest(self, torch: Any) -> None:
+        dataset = torch.zeros(100_000)
+        script_state = ScriptState({"w": np.zeros(1)}, [], {"first": dataset[:10]})
+
+        assert len(script_state.capture()) < 1000
+
+
+@pytest.mark.torch
+class TestStateOfADifferentMachine:
+    def restore(self, state: Any, contents: dict[str, Any]) -> None:
+        anchors = ScriptState({"w": np.zeros(1)}, [], state).anchors
+        anchors.restore(contents, paths=contents)
+
+    def test_a_cuda_generator_seeds_a_cpu_generator(self, torch: Any) -> None:
+        def draw(offset: int) -> float:
+            # CUDA's state consists of a seed and an offset, with eight bytes each.
+            cuda_state = torch.tensor([7, offset]).view(torch.uint8)
+            generator = torch.Generator().manual_seed(7)
+            self.restore({"noise": generator}, {"state['noise']": cuda_state})
+            return float(torch.rand(1, generator=generator))
+
+        first_draw = float(torch.rand(1, generator=torch.Generator().manual_seed(7)))
+
+        assert draw(offset=4) == draw(offset=4)
+        assert len({first_draw, draw(offset=4), draw(offset=8)}) == 3
+
+    def test_a_disabled_scaler_leaves_an_enabled_one_unchanged(self, torch: Any) -> None:
+        disabled = torch.amp.GradScaler("cpu", enabled=False)
+        scaler = torch.amp.GradScaler("cpu", init_scale=8)
+
+        self.restore({"scaler": scaler}, {"state['scaler']": disabled.state_dict()})
+
+        assert scaler.get_scale() == 8
