@@ -344,7 +344,7 @@ def to_numpy(value: Any) -> Array:
         array = np.asarray(value)
         return array.astype(np.float32) if is_half_precision(array) else array
     if value.is_floating_point() and value.element_size() < 4:
-        value = value.float()  # numpy has no bfloat16
+        value = value.cpu().float()  # numpy has no bfloat16
     return np.asarray(value.numpy(force=True))
 
 

@@ -3,7 +3,6 @@
 The guards only read the model. Checks that must perturb it belong to `comlad check`.
 """
 
-import sys
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,14 +11,11 @@ from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad.errors import ConfigError, Notice
 from comlad_device.script._communicator import Communicator
-from comlad_device.script.model import FrozenCopies, ModelTensors, plain_parts, unsent_differences
+from comlad_device.script.model import FrozenCopies, ModelTensors, bit_patterns, unsent_differences
 
 # `comlad check` recognizes the warnings about frozen tensors by the name of their logger.
 FROZEN_LOGGER = "comlad.frozen"
 
-# Frozen tensors are summed in pieces of this many values, which limits the temporary memory.
-_PIECE_VALUES = 2**22
-_INTEGER_TYPES = {1: "int8", 2: "int16", 4: "int32", 8: "int64"}  # by their size in bytes
 # Rounding is measured on at most about this many values of each tensor.
 _SAMPLED_VALUES = 2**16
 # Fewer changed values than this do not show why the other values of a tensor are unchanged.
@@ -245,13 +241,8 @@ def fingerprint(tensor: Any) -> Fingerprint:
     This reads each value once, as one forward pass does, and copies only the sums to the host.
     PyTorch's version counter would be cheaper, but it misses changes through `tensor.data`.
     """
-    torch = sys.modules["torch"]
-    sums = []
-    for part in plain_parts(tensor):
-        bits = part.reshape(-1).view(getattr(torch, _INTEGER_TYPES[part.element_size()]))
-        piece_sums = [piece.sum() for piece in bits.split(_PIECE_VALUES)]
-        sums += torch.stack(piece_sums).tolist()
-    return Fingerprint(str(tensor.dtype), sums)
+    sums = [piece.sum() for piece in bit_patterns(tensor)]
+    return Fingerprint(str(tensor.dtype), [int(piece_sum) for piece_sum in sums])
 
 
 def _sample(values: Array) -> Array:

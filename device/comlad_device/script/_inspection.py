@@ -21,7 +21,7 @@ import numpy as np
 
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._initial import write_initial
-from comlad_device.script.model import ModelTensors
+from comlad_device.script.model import ModelTensors, accelerator_states, has_accelerator
 
 TensorKind = Literal["sent", "buffer", "frozen", "local"]
 # Added to the seed of a generator to find out whether the update depends on its earlier state.
@@ -84,6 +84,8 @@ class Inspection:
         }
         if "torch" in sys.modules:
             seeders["torch"] = sys.modules["torch"].manual_seed
+            if has_accelerator():
+                _prefer_deterministic_kernels()
         for name, seed in seeders.items():
             seed(number + _SEED_OFFSET if name in varied else number)
 
@@ -107,11 +109,21 @@ class Inspection:
         self._communicator.exchange(None)  # wait for all ranks
 
 
+def _prefer_deterministic_kernels() -> None:
+    """Avoid the noise of a GPU, which would hide the effect of a restart."""
+    torch = sys.modules["torch"]
+    torch.backends.cudnn.benchmark = False
+    if not torch.are_deterministic_algorithms_enabled():
+        torch.use_deterministic_algorithms(True, warn_only=True)
+        torch.utils.deterministic.fill_uninitialized_memory = False  # it would fill in NaN
+
+
 def _generator_checksums() -> dict[str, int]:
     """A CRC-32 of each global random generator, which changes with every number drawn."""
     states = {"random": random.getstate(), "numpy.random": np.random.get_state()}  # noqa: NPY002 (scripts use it)
     if "torch" in sys.modules:
-        states["torch"] = sys.modules["torch"].get_rng_state().tolist()
+        torch_states = [sys.modules["torch"].get_rng_state(), *accelerator_states().values()]
+        states["torch"] = [state.tolist() for state in torch_states]
     return {name: zlib.crc32(pickle.dumps(state)) for name, state in states.items()}
 
 

@@ -9,17 +9,24 @@ The ranks of a device need not all report, so nothing here communicates with ano
 
 import logging
 import math
+import sys
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
-from comlad.arrays.tensors import is_torch, named_numbers, to_numpy
+from comlad.arrays.tensors import is_half_precision, is_torch, named_numbers, to_numpy
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import LOCAL_PREFIX
 from comlad.wire import check_metrics
-from comlad_device.script.model import ModelTensors, is_sharded, local_shard, without_side_effects
+from comlad_device.script.model import (
+    ModelTensors,
+    bit_patterns,
+    is_sharded,
+    local_shard,
+    without_side_effects,
+)
 
 logger = logging.getLogger("comlad")
 
@@ -59,6 +66,7 @@ class Scores:
         self._metrics: dict[str, float] = {}
         # The checksums of the global model as it was loaded; None if reports cannot be scores.
         self._global_checksums: dict[str, int] | None = None
+        self._checksum = _host_checksum  # as the model was loaded; the script may then move it
         self._sharded_tensors: ModelTensors | None = None  # as they were loaded
         self._has_warned = False
         self._not_finite: set[str] = set()  # the metrics that a warning has named
@@ -87,7 +95,8 @@ class Scores:
             tensors = ModelTensors(self._model, self._keep_local)
             has_shards = any(is_sharded(tensor) for tensor in tensors.by_name.values())
             self._sharded_tensors = tensors if has_shards else None
-            self._global_checksums = _checksums(tensors)
+            self._checksum = _host_checksum if tensors.device == "cpu" else _accelerator_checksum
+            self._global_checksums = self._checksums(tensors)
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Add numbers that the script has measured by itself."""
@@ -142,7 +151,15 @@ class Scores:
             tensors = self._sharded_tensors or ModelTensors(self._model, self._keep_local)
         except ConfigError:  # the script has removed the local tensors, for example
             return False
-        return _checksums(tensors) == self._global_checksums
+        return self._checksums(tensors) == self._global_checksums
+
+    def _checksums(self, tensors: ModelTensors) -> dict[str, int]:
+        """The checksum of each tensor that is not frozen, including buffers and local tensors."""
+        return {
+            name: self._checksum(local_shard(tensor))
+            for name, tensor in tensors.by_name.items()
+            if name not in tensors.frozen
+        }
 
     def _warn_of_local(self, name: str) -> None:
         """Explain why a metric is recorded as local.
@@ -170,16 +187,23 @@ def _local_name(name: str) -> str:
     return LOCAL_PREFIX + name.removeprefix(LOCAL_PREFIX)
 
 
-def _checksums(tensors: ModelTensors) -> dict[str, int]:
-    """The CRC-32 of each tensor that is not frozen, including buffers and local tensors."""
-    return {
-        name: _checksum(tensor)
-        for name, tensor in tensors.by_name.items()
-        if name not in tensors.frozen
-    }
+def _accelerator_checksum(tensor: Any) -> int:
+    """A checksum that is computed on the tensor's device. On a CPU, it is slower than CRC-32."""
+    if not is_torch(tensor):
+        return _host_checksum(tensor)
+    if is_half_precision(tensor):  # widening the model does not change it
+        tensor = tensor.detach().float()
+
+    torch = sys.modules["torch"]
+    sums = []
+    for piece in bit_patterns(tensor):
+        # A plain sum would miss swapped values, and steps of equal size in opposite directions.
+        odd_numbers = torch.arange(len(piece), device=piece.device) * 2 + 1
+        sums.append((piece * odd_numbers * odd_numbers).sum())
+    return zlib.crc32(repr([int(piece_sum) for piece_sum in sums]).encode())
 
 
-def _checksum(tensor: Any) -> int:
+def _host_checksum(tensor: Any) -> int:
     if is_torch(tensor):
-        tensor = local_shard(tensor).detach().to_dense()
+        tensor = tensor.detach().to_dense()
     return zlib.crc32(np.ascontiguousarray(to_numpy(tensor)).reshape(-1).view(np.uint8).data)

@@ -3,18 +3,28 @@
 Read `_tensors.py` first.
 """
 
+from comlad_device.script.model._accelerators import accelerator_states, has_accelerator
 from comlad_device.script.model._classification import is_module, modules_by_prefix
 from comlad_device.script.model._frozen_copies import FrozenCopies
 from comlad_device.script.model._sharded import full_value, is_sharded, local_shard, shard_position
 from comlad_device.script.model._side_effects import without_side_effects
-from comlad_device.script.model._tensors import ModelTensors, Reader, is_plain, plain_parts
+from comlad_device.script.model._tensors import (
+    ModelTensors,
+    Reader,
+    bit_patterns,
+    is_plain,
+    plain_parts,
+)
 from comlad_device.script.model._unsent import summarize_unsent, unsent_differences
 
 __all__ = [
     "FrozenCopies",
     "ModelTensors",
     "Reader",
+    "accelerator_states",
+    "bit_patterns",
     "full_value",
+    "has_accelerator",
     "is_module",
     "is_plain",
     "is_sharded",

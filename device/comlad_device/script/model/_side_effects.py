@@ -10,6 +10,7 @@ import numpy as np
 
 from comlad.arrays.tensors import is_torch
 from comlad.arrays.torch_internals import without_broadcasts
+from comlad_device.script.model._accelerators import restoring_torch_generators
 from comlad_device.script.model._classification import is_ddp, modules_by_prefix
 from comlad_device.script.model._tensors import ModelTensors
 
@@ -36,13 +37,8 @@ def _restore_generators_later(stack: ExitStack) -> None:
     # Even a DataLoader that does not shuffle draws a seed from PyTorch's generator.
     stack.callback(random.setstate, random.getstate())
     stack.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 (scripts use it)
-
-    torch = sys.modules.get("torch")
-    if torch is None:
-        return
-    stack.callback(torch.set_rng_state, torch.get_rng_state())
-    if torch.cuda.is_initialized():
-        stack.callback(torch.cuda.set_rng_state_all, torch.cuda.get_rng_state_all())
+    if "torch" in sys.modules:
+        stack.enter_context(restoring_torch_generators())
 
 
 @contextmanager
