@@ -16,6 +16,9 @@ _NOISE_FACTOR = 3
 _ROUNDING = 1e-5
 # A larger difference between two restarts could hide forgotten state.
 _MAX_NOISE = 0.01
+# Training can amplify any noise, such as that of a GPU's unordered sums, to this difference. The
+# noise grows in rare jumps, so two restarts may agree far more closely than a third one.
+_AMPLIFIED_NOISE = 0.2
 _SEEDING_FIX = (
     "at the start of every round, as in torch.manual_seed(round.seed), np.random.seed(round.seed) "
     "or random.seed(round.seed)"
@@ -130,8 +133,9 @@ def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
             "different random numbers, which can hide forgotten state. If a loader has "
             "persistent_workers=True, check again without it"
         )
-    if noise > _MAX_NOISE:
-        cause = f"is not deterministic: two restarts differ by {_percent(noise)}"
+    largest = max(noise, effect, restart.seed_effect)
+    if largest > _MAX_NOISE:
+        cause = f"is not deterministic: its restarts differ by up to {_percent(largest)}"
         return (
             "skipped",
             f"the script {cause}. That is not a fault, but it can hide forgotten state",
@@ -142,11 +146,16 @@ def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
 
 
 def _is_systematic(restart: RestartResult) -> bool:
-    return restart.effect > max(_NOISE_FACTOR * restart.noise, _ROUNDING)
+    return restart.effect > _noise_limit(restart.noise)
 
 
 def _depends_on_one_seed(restart: RestartResult) -> bool:
-    return restart.seed_effect > max(_NOISE_FACTOR * restart.noise, _ROUNDING)
+    return restart.seed_effect > _noise_limit(restart.noise)
+
+
+def _noise_limit(noise: float) -> float:
+    """The largest difference that a correct script may show, if two restarts differ by `noise`."""
+    return max(_NOISE_FACTOR * noise, _AMPLIFIED_NOISE) if noise else _ROUNDING
 
 
 def _judge_updates(observations: Observations) -> Iterator[CheckVerdict]:

@@ -20,7 +20,8 @@ def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
 @pytest.mark.parametrize(
     ("restart", "status", "named"),
     [
-        # An effect counts if it exceeds both 1e-5 and three times the noise (the second argument).
+        # An effect counts above 1e-5. With any noise (the second argument), it must exceed both
+        # 20% and three times that noise.
         (RestartResult(0, 0), "ok", "the same updates"),
         (RestartResult(2e-6, 0), "ok", "within 0.0002%"),
         (RestartResult(1e-3, 1e-3), "ok", "within 0.1%"),
@@ -29,6 +30,12 @@ def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
         (RestartResult(0.1, 0.1, seed_effect=0.5), "failed", "only once"),
         (RestartResult(1e-3, 1e-3, seed_effect=2e-3), "ok", "within 0.1%"),
         (RestartResult(0.4, 1e-3), "failed", "differ by 40%"),
+        (RestartResult(2e-5, 0), "failed", "differ by 0.002%"),
+        (RestartResult(0.21, 1e-7), "failed", "differ by 21%"),
+        (RestartResult(0.19, 1e-7), "skipped", "differ by up to 19%"),
+        (RestartResult(1e-4, 1e-4, seed_effect=0.05), "skipped", "differ by up to 5%"),
+        # A correct script with noisy convolutions has given this result.
+        (RestartResult(4e-5, 1e-4, seed_effect=5e-3), "ok", "within 0.004%"),
         (RestartResult(0.4, 0.3), "skipped", "not deterministic"),
         (RestartResult(0.4, 0, draws_differently=True), "skipped", "persistent_workers"),
         (RestartResult(0.4, 0, draws_differently=True), "skipped", "differ by 40%"),
