@@ -20,10 +20,11 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from subprocess import DEVNULL, Popen
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any
 
 import numpy as np
+from xxhash import xxh3_128
 
 from bench import large_script
 from bench.harness import Rows, describe_machine, markdown
@@ -32,6 +33,8 @@ _CHECKOUT = Path(__file__).resolve().parents[2]
 _PACKAGE_DIRECTORIES = ("common", "server", "device", "deploy", "lab")
 _TINY_VALUES = 4096
 _POLL_S = 0.2
+_STATE_MODELS = {"momentum": 1, "adamw": 2}  # the size of each state
+_CPU_TIME = "site: CPU time, ns"
 
 
 @dataclass(frozen=True)
@@ -45,7 +48,7 @@ class Workload:
     checkpoint_every: int
     dtype: str = "numpy"
     evaluate: bool = False
-    has_state: bool = False
+    state: str | None = None
     overrides: Sequence[str] = ()
     tensor_values: int = large_script.TENSOR_VALUES
 
@@ -60,9 +63,15 @@ def main() -> None:
     parser.add_argument("--checkpoint-every", type=int, default=4)
     parser.add_argument("--dtype", default="numpy", choices=["numpy", "float32", "bfloat16"])
     parser.add_argument("--evaluate", action="store_true", help="pass evaluate= to comlad.join")
-    parser.add_argument("--state", action="store_true", help="pass a state= of the model's size")
+    parser.add_argument(
+        "--state",
+        choices=_STATE_MODELS,
+        help="pass a state= of the model's size, or PyTorch's AdamW, which needs --dtype float32",
+    )
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     options = parser.parse_args()
+    if options.state == "adamw" and options.dtype != "float32":
+        parser.error("--state adamw needs --dtype float32")
 
     workload = Workload(
         preset=options.preset,
@@ -72,29 +81,61 @@ def main() -> None:
         checkpoint_every=options.checkpoint_every,
         dtype=options.dtype,
         evaluate=options.evaluate,
-        has_state=options.state,
+        state=options.state,
         overrides=options.set,
     )
     print(f"{markdown(_compare(workload, options.baseline))}\n\n{describe_machine()}")
 
 
 def _compare(workload: Workload, baseline: Path | None) -> Rows:
-    current = measure(workload)
+    current = _measure_with_state_cost(workload, _CHECKOUT)
     if baseline is None:
         yield workload.preset, "this checkout"
         yield from current.items()
         return
 
-    earlier = measure(workload, baseline.resolve())
+    earlier = _measure_with_state_cost(workload, baseline.resolve())
     yield workload.preset, "baseline", "this checkout", "ratio"
     for name, value in current.items():
         yield name, earlier[name], value, value / earlier[name] if earlier[name] else ""
 
 
+def _measure_with_state_cost(workload: Workload, checkout: Path) -> dict[str, float]:
+    """Like `measure`, but also compare the time for a state with the least work that saves it."""
+    costs = measure(workload, checkout)
+    if workload.state is None:
+        return costs
+
+    without_state = measure(replace(workload, state=None), checkout)[_CPU_TIME]
+    parameters = workload.tensors * workload.tensor_values
+    least_seconds = _seconds_to_save(_STATE_MODELS[workload.state] * parameters)
+    units = (costs[_CPU_TIME] - without_state) / (1e9 * least_seconds / parameters)
+    return costs | {
+        "site: CPU time without the state, ns": without_state,
+        "site: CPU time for the state, in units of one copy, hash and write": units,
+    }
+
+
+def _seconds_to_save(length: int) -> float:
+    """The median CPU time to copy, hash and write a float32 vector once."""
+    values = np.random.default_rng(0).random(length, np.float32)
+    copy = values.copy()
+    seconds = []
+    for _ in range(7):
+        started = time.process_time()
+        copy[:] = values
+        xxh3_128(copy.data).digest()
+        with TemporaryFile() as file:
+            file.write(copy.data)
+            os.fsync(file.fileno())
+        seconds.append(time.process_time() - started)
+    return median(seconds)
+
+
 def measure(workload: Workload, checkout: Path = _CHECKOUT) -> dict[str, float]:
     """Run a workload with the code of a checkout, and return its costs by name."""
     tiny = replace(workload, tensors=1, tensor_values=_TINY_VALUES, rounds=3, dtype="numpy")
-    idle_bytes = _run(tiny, checkout)["peak_bytes"]["rounds"]
+    idle_bytes = _run(replace(tiny, state=None), checkout)["peak_bytes"]["rounds"]
     run = _run(workload, checkout)
     idle_bytes["script"] = run["own_bytes"]
     parameters = workload.tensors * workload.tensor_values
@@ -114,7 +155,7 @@ def measure(workload: Workload, checkout: Path = _CHECKOUT) -> dict[str, float]:
         "site: memory, models": script_memory + memory("device"),
         "site: memory during rounds, models": script_memory + memory("device", ["rounds"]),
         "site: sum of both resident sizes, models": memory("script") + memory("device"),
-        "site: CPU time, ns": nanoseconds("script") + nanoseconds("device"),
+        _CPU_TIME: nanoseconds("script") + nanoseconds("device"),
         "site: CPU time of the script alone, ns": nanoseconds("script"),
         "site: disk, models": run["state_bytes"] / model_bytes,
         "server: memory, models": memory("server"),

@@ -34,8 +34,10 @@ def main() -> None:
         for index in range(settings["tensors"])
     }
     options: dict[str, Any] = {"evaluate": lambda _: {"loss": 0.0}} if settings["evaluate"] else {}
-    if settings["has_state"]:
+    if settings["state"] == "momentum":
         options["state"] = {"moments": copy.deepcopy(model)}
+    elif settings["state"] == "adamw":
+        options["state"] = {"optimizer": _adamw(list(model.values()))}
 
     join = comlad.join  # imports its modules, which are not counted
     own_bytes = status_bytes(os.getpid(), "VmRSS")
@@ -107,6 +109,18 @@ def _tensor(values: Any, dtype: str) -> Any:
     import torch
 
     return torch.from_numpy(values).to(getattr(torch, dtype))
+
+
+def _adamw(tensors: list[Any]) -> Any:
+    """An optimizer that has allocated its two moments, without changing the tensors."""
+    import torch
+
+    optimizer = torch.optim.AdamW(tensors, lr=0)
+    for tensor in tensors:
+        tensor.grad = tensor.detach()
+    optimizer.step()
+    optimizer.zero_grad()
+    return optimizer
 
 
 def _cpu_seconds(pid: int) -> float:
