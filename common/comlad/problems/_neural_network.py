@@ -29,7 +29,8 @@ class NeuralNetwork(SampleData):
         micro_batch: The maximum number of samples per forward pass, in training and evaluation
             (default: 128; up to 2,048 for a small model, and fewer if the activations would exceed
             2^26 values). It affects only speed, memory, rounding and dropout masks. Batches are not
-            split if samples interact, as in BatchNorm.
+            split if samples interact, as in BatchNorm. On a GPU, a split batch needs memory for one
+            more float32 copy of the trainable parameters.
         metric: A custom metric, FILE.py:FUNCTION. It takes the outputs and labels of all evaluated
             held-out samples at once, and returns a number or a dictionary of named numbers, which
             replace built-in metrics of the same name. Only the server needs it.
