@@ -23,7 +23,8 @@ class NeuralNetwork(SampleData):
 
     Args:
         device: "cpu", "cuda", or "auto" to use a GPU if there is one. Networked and simulated runs
-            are bitwise identical only on the CPU.
+            are bitwise identical only on the CPU. Only the module runs on the GPU: a custom `loss`
+            or `metric` always receives CPU tensors.
         all_cores: Use all cores for each gradient, which suits a host with a single device.
             Floating-point rounding then depends on the number of cores.
         micro_batch: The maximum number of samples per forward pass, in training and evaluation

@@ -63,6 +63,7 @@ def _load_from_files(problem: Pretrained) -> Any:
             config=config,
             dtype=_choose_dtype(problem, config, directory),
             use_safetensors=True,
+            use_kernels=False,  # they are code from the Hub
             ignore_mismatched_sizes=True,
             output_loading_info=True,
             **_LOCAL_FILES_ONLY,

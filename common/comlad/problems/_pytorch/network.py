@@ -90,8 +90,8 @@ class FlatModule:
     Args:
         problem: The settings of the network.
         build: Returns a new module.
-        run_example: Runs an example batch through a module on the CPU. The first call initializes
-            the module's lazy layers.
+        run_example: Runs an example batch through a module on the CPU, or on the `torch.device`
+            in its second argument. The first call initializes the module's lazy layers.
         check: Raises ConfigError if a module is unusable. It receives the module in evaluation
             mode, and a forward pass of the example batch that was run with gradients.
 
@@ -115,7 +115,7 @@ class FlatModule:
         self,
         problem: NeuralNetwork,
         build: Callable[[], Any],
-        run_example: Callable[[Any], ForwardPass],
+        run_example: Callable[..., ForwardPass],
         check: Callable[[Any, ForwardPass], Any],
     ) -> None:
         self._problem = problem
@@ -224,6 +224,10 @@ class FlatModule:
         # Small gradients become 0 in float16.
         if torch.float64 in dtypes or torch.float16 in trained_dtypes:
             module.float()
+        # On a GPU, transformers would download kernels from the Hub at each change of mode.
+        for layer in module.modules():
+            if hasattr(layer, "set_use_kernels"):
+                layer.set_use_kernels(False)
         self._set_mode(module, training=True)
 
         initial_buffers = snapshot(module)  # before the forward pass changes them
@@ -281,7 +285,17 @@ class FlatModule:
                     f"{self._name}: {problem}: {join_names(unreached)}; {fix}",
                 )
             )
-        return _Inspection(module.to(self.device), buffers, output_shape, check_result)
+        if self.device.type != "cpu":
+            self._move_to_gpu(module)
+        return _Inspection(module, buffers, output_shape, check_result)
+
+    def _move_to_gpu(self, module: Any) -> None:
+        """Move the module, and test it there in both modes. It ends in evaluation mode."""
+        module.to(self.device)
+        for training in (True, False):
+            self._set_mode(module, training=training)
+            with torch.no_grad():
+                self._run_example(module, self.device)
 
     def _run_in_mode(self, module: Any, *, training: bool) -> Snapshot:
         """Run the example batch, update `is_random_in_mode`, and return the resulting buffers."""
@@ -455,6 +469,7 @@ def run_seeded(seed: int, device: Any, function: Callable[[], T], threads: int =
     """Call a function with PyTorch's global generators seeded, and restore them afterwards.
 
     All such calls run one after another in a dedicated thread, because the generators are shared.
+    The generators of all GPUs are restored, because `torch.manual_seed` in a module seeds them all.
 
     Args:
         seed: The seed of the generators.
@@ -462,13 +477,14 @@ def run_seeded(seed: int, device: Any, function: Callable[[], T], threads: int =
         function: The function to call, whose result is returned.
         threads: The number of threads that PyTorch may use during the call.
     """
-    gpus = [torch.cuda.current_device()] if device.type == "cuda" else []
+    gpus = range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)
 
     def run() -> T:
         use_torch_threads(threads)
         with torch.random.fork_rng(gpus):
             torch.default_generator.manual_seed(seed)
-            if gpus:
+            if device.type == "cuda":
+                torch.cuda.set_device(device)  # each thread has its own current GPU
                 torch.cuda.manual_seed(seed)
             return function()
 
@@ -480,7 +496,7 @@ def _device(name: str) -> Any:
         name = "cuda" if torch.cuda.is_available() else "cpu"
     if name != "cpu" and not torch.cuda.is_available():
         raise setting_error("device", name, 'is not available; use "cpu" or "auto"', "unavailable")
-    return torch.device(name)
+    return torch.device(name, torch.cuda.current_device() if name == "cuda" else None)
 
 
 def _empty_aligned(shape: tuple[int, ...]) -> Vector:
