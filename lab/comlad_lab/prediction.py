@@ -344,6 +344,8 @@ class ModelDescription:
 
         table = read_saved_tables(directory).get("problem", {})
         settings = {key: value for key, value in table.items() if key not in _DATA_KEYS}
+        if settings.get("device") == "cuda":  # this machine may have no GPU
+            settings["device"] = "auto"
         return cls(settings, encoding, description.get("largest"))
 
     @restoring_torch_threads()

@@ -17,6 +17,7 @@ from comlad.algorithms.optimizers import ENDED_DECAY, ENDED_SCHEDULE
 from comlad.config import OUTDATED, refuse_outdated_run, without_removed_keys
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, fixed_settings, python_files
+from comlad.problems import NeuralNetwork
 from comlad.problems.datasets import columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
@@ -295,6 +296,8 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     if "split" in settings["problem"]:
         # A default split is not recorded. The checksum of the data shows whether it was the same.
         earlier["problem"].setdefault("split", settings["problem"]["split"])
+    if isinstance(experiment.problem, NeuralNetwork):  # it may resume on different hardware
+        earlier["problem"]["device"] = experiment.problem.device
 
     snapshot = Snapshot(header["round"], arrays, header["values"])
     devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())

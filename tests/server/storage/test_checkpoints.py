@@ -128,6 +128,16 @@ class TestCheckpoints:
         assert next(filter(checkpoints.due, range(start + 1, 10))) == 6
 
 
+@pytest.mark.torch
+def test_a_network_may_resume_on_a_different_device(tmp_path: Path) -> None:
+    network = 'problem={kind="torch",model="mlp",data="digits"}'
+    save(tmp_path, 1, prepared=small(network, "problem.device=auto"))
+
+    found = find(tmp_path, prepared=small(network, "problem.device=cpu"))
+
+    assert found.snapshot.round == 1
+
+
 def test_restores_every_field_of_a_checkpoint(tmp_path: Path) -> None:
     period = ScriptPeriod(from_round=1, rounds=100, device_count=5, config={"rate": 0.5})
     values: dict[str, Any] = {
