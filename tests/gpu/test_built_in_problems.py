@@ -75,6 +75,12 @@ def weighted(logits: Any, labels: Any) -> Any:
     return nn.functional.cross_entropy(logits, labels, weight=torch.linspace(1, 2, 10))
 
 
+def weighted_on_gpu(logits: Any, labels: Any) -> Any:
+    """A loss in the usual style of a script, which uses a GPU if there is one."""
+    weight = torch.linspace(1, 2, 10, device="cuda" if torch.cuda.is_available() else "cpu")
+    return nn.functional.cross_entropy(logits, labels, weight=weight)
+
+
 def regression_data() -> tuple[Any, Any]:
     features = np.random.default_rng(0).normal(size=(100, 4))
     return features, 10 * features.sum(axis=1)
@@ -93,6 +99,11 @@ def label_cases() -> dict[str, dict[str, Any]]:
             "problem.metric": numpy_mean,
         },
         "loss with a tensor": custom,
+        "functions with GPU tensors": {
+            "problem.model": lambda: network().cuda(),
+            "problem.loss": weighted_on_gpu,
+            "problem.metric": lambda outputs, labels: {"custom": weighted_on_gpu(outputs, labels)},
+        },
         "loss in micro-batches": {**custom, "problem.micro_batch": 4},
         "loss module": {"problem.loss": nn.CrossEntropyLoss(torch.linspace(1, 2, 10))},
         "nested outputs": {
@@ -217,6 +228,17 @@ def test_a_model_that_needs_the_cpu_is_refused_with_a_fix(tmp_path: Path) -> Non
     for error in errors:
         assert "register_buffer" in error
         assert 'device = "cpu"' in error
+
+
+def error_of_a_gpu_model() -> Outcome:
+    build = with_outputs(lambda logits, _: logits + torch.zeros(10, device="cuda"))
+    return outcome(DIGITS, {"problem.model": build})
+
+
+def test_a_model_that_names_the_gpu_is_refused_with_a_fix(tmp_path: Path) -> None:
+    error = Machine.create(tmp_path, "cuda").call(error_of_a_gpu_model)
+
+    assert "create new ones on its inputs' device" in error
 
 
 def count_copies() -> list[float]:

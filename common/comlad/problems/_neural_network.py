@@ -23,8 +23,8 @@ class NeuralNetwork(SampleData):
 
     Args:
         device: "cpu", "cuda", or "auto" to use a GPU if there is one. Networked and simulated runs
-            are bitwise identical only on the CPU. Only the module runs on the GPU: a custom `loss`
-            or `metric` always receives CPU tensors.
+            are bitwise identical only on the CPU. A custom `loss` or `metric` receives CPU tensors,
+            unless it works only with GPU tensors.
         all_cores: Use all cores for each gradient, which suits a host with a single device.
             Floating-point rounding then depends on the number of cores.
         micro_batch: The maximum number of samples per forward pass, in training and evaluation
@@ -69,8 +69,10 @@ class NeuralNetwork(SampleData):
         if metric is None:
             return {}
 
+        from comlad.problems._pytorch.placement import call_with_cpu_tensors
+
         with blaming("metric", metric, "failed, or returned neither a number nor named numbers"):
-            result = loaded_function(metric)(outputs, labels)
+            result = call_with_cpu_tensors(loaded_function(metric), outputs, labels)
             if not isinstance(result, Mapping):
                 _, _, function_name = metric.rpartition(":")
                 result = {function_name: result}
