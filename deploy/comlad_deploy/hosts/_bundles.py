@@ -25,8 +25,8 @@ from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 from comlad.system.files import write_file
 from comlad.wire import readable_bytes
 from comlad_deploy.agent.bootstrap import cache_directory, delete_unused, mark_as_used
-from comlad_deploy.hosts._files import CODE_SUFFIXES
 from comlad_deploy.hosts._packages import Needs, Target, Wheel, download, resolve
+from comlad_deploy.script_code import CODE_SUFFIXES
 
 # The agent's fork server also imports the server's package.
 _PACKAGES = ("comlad", "comlad_device", "comlad_deploy", "comlad_server")

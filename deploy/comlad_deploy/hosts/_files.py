@@ -19,7 +19,7 @@ from typing import Any
 import tomli_w
 
 from comlad.algorithms.attacks import ATTACKS, AttackCapabilities, runs_program
-from comlad.config import import_root, is_reference, source_digests
+from comlad.config import import_root, is_reference
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
@@ -29,13 +29,12 @@ from comlad.experiment import (
 )
 from comlad.problems import Pretrained
 from comlad.problems.datasets import is_on_devices
-from comlad.system.paths import is_absolute, is_path
+from comlad.system.paths import is_path
 from comlad_deploy.agent.messages import FILES, HOME_DIRECTORY, RUN_DIRECTORY
 from comlad_deploy.hosts._listed_files import listed_paths
+from comlad_deploy.script_code import code_of, named_code, real_path
 from comlad_server.messages import shared_welcome
 from comlad_server.setup import PreparedRun, subsets_for
-
-CODE_SUFFIXES = (".py", ".sh")
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,10 +87,10 @@ class HostFiles:
 
     def command(self, words: Sequence[str], directory: Path) -> tuple[str, ...]:
         """Rewrite a command that would run in a local directory."""
-        code = set(_named_code(words, directory))
+        code = set(named_code(words, directory))
         rewritten = []
         for word in words:
-            path = _resolved(directory / word)
+            path = real_path(directory / word)
             if path in code:
                 rewritten.append(self.remote(path))
             elif os.path.isabs(word) and Path(word) in self.listed | self.folders:
@@ -119,7 +118,7 @@ def select_files(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> H
         needed.update(experiment.problem.local_files)
     if experiment.devices.command is not None:
         folders.add(script_directory(experiment))
-        needed.update(_code_of(experiment.devices.command, script_directory(experiment)))
+        needed.update(code_of(experiment.devices.command, script_directory(experiment)))
     if attackers:
         needed.update(_attack_files(experiment))
     if attackers and isinstance(experiment.attack, ExternalAttack):
@@ -130,14 +129,14 @@ def select_files(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> H
 def _attack_files(experiment: Experiment) -> set[Path]:
     attack = experiment.attack
     if isinstance(attack, ExternalAttack):
-        return _code_of(attack.command, Path.cwd())
+        return code_of(attack.command, Path.cwd())
 
     paths = set(python_files(experiment))  # reading the experiment file loads all of them
     if runs_program(attack):
         directory = Path(attack.directory or "")
-        paths.update(_code_of(attack.command, directory))
+        paths.update(code_of(attack.command, directory))
         arguments = (directory / word for word in attack.command[1:] if not os.path.isabs(word))
-        paths.update(_resolved(path) for path in arguments if os.path.isfile(path))
+        paths.update(real_path(path) for path in arguments if os.path.isfile(path))
     return paths
 
 
@@ -171,8 +170,8 @@ def attacker_experiment(experiment: Experiment, files: HostFiles) -> str:
                 return [relocated(item) if isinstance(item, dict) else item for item in value]
             case str() if os.path.isabs(value):
                 path, _, name = value.rpartition(":") if is_reference(value) else (value, "", "")
-                if files.contains(_resolved(Path(path))):
-                    moved = f"./{files.relative(_resolved(Path(path)))}"
+                if files.contains(real_path(Path(path))):
+                    moved = f"./{files.relative(real_path(Path(path)))}"
                     return f"{moved}:{name}" if name else moved
         return value
 
@@ -183,7 +182,7 @@ def attacker_experiment(experiment: Experiment, files: HostFiles) -> str:
 
     attack = experiment.attack
     if runs_program(attack):
-        directory = _resolved(Path(attack.directory or ""))
+        directory = real_path(Path(attack.directory or ""))
         if not files.contains(directory):
             tables["attack"]["directory"] = "."
         tables["attack"]["command"] = _filter_command(attack.command, directory, files)
@@ -196,7 +195,7 @@ def remote_code_directories(experiment: Experiment, files: HostFiles) -> list[st
 
 
 def script_directory(experiment: Experiment) -> Path:
-    return _resolved(Path(experiment.devices.directory or ""))
+    return real_path(Path(experiment.devices.directory or ""))
 
 
 def _device_plugins(prepared: PreparedRun) -> list[Path]:
@@ -211,40 +210,12 @@ def _device_plugins(prepared: PreparedRun) -> list[Path]:
     return [path for path, digest in digests.items() if (path.name, digest) in announced]
 
 
-def _code_of(command: Sequence[str], directory: Path) -> set[Path]:
-    """The local code that a command runs, with the local modules that it imports."""
-    paths = {*_named_code(command, directory), *_named_modules(command, directory)}
-    for path in list(paths):
-        if path.suffix == ".py":
-            paths.update(import_root(path) / name for name in source_digests(path))
-    return paths
-
-
-def _named_code(command: Sequence[str], directory: Path) -> list[Path]:
-    """The scripts among the words of a command, and its program if that has a relative path."""
-    program, *arguments = command
-    words = [word for word in arguments if word.endswith(CODE_SUFFIXES)]
-    is_relative = is_path(program) and not is_absolute(program)
-    if is_relative or program.endswith(CODE_SUFFIXES):
-        words.append(program)
-    return [_resolved(directory / word) for word in words if os.path.isfile(directory / word)]
-
-
-def _named_modules(command: Sequence[str], directory: Path) -> list[Path]:
-    """The local file that a command such as `python -m package.train` runs."""
-    if "-m" not in command[:-1]:
-        return []
-    path = command[command.index("-m") + 1].replace(".", "/")
-    candidates = (directory / f"{path}.py", directory / path / "__main__.py")
-    return [_resolved(candidate) for candidate in candidates if os.path.isfile(candidate)]
-
-
 def _filter_command(command: Sequence[str], directory: Path, files: HostFiles) -> list[str]:
     """Rewrite the paths in the command of a filter, which runs in its `directory`."""
     start = files.relative(directory) if files.contains(directory) else "."
     words = []
     for position, word in enumerate(command):
-        path = _resolved(directory / word)
+        path = real_path(directory / word)
         is_on_search_path = position == 0 and not is_path(word)
         if path in files.paths and not is_on_search_path:
             words.append("./" + os.path.relpath(files.relative(path), start))
@@ -261,8 +232,3 @@ def _without_local_environment(command: Sequence[str]) -> tuple[str, ...]:
     elif os.path.dirname(program) == os.path.dirname(sys.executable):
         program = os.path.basename(program)
     return (program, *arguments)
-
-
-def _resolved(path: Path) -> Path:
-    """The real path of a file. Python also resolves a script's link to find its imports."""
-    return Path(os.path.realpath(path))
