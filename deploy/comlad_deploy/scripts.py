@@ -16,6 +16,7 @@ from comlad.experiment import Experiment
 from comlad.rng import device_key
 from comlad.rounds.stages import ScriptResult, ScriptUpdate
 from comlad.system.watchdog import watchdog
+from comlad_deploy.gpus import gpu_variables, local_gpus
 from comlad_deploy.local import script_environment
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script import ScriptFacts, ScriptNotes
@@ -119,8 +120,11 @@ def running_scripts(
         if files_home is None:
             files_home = Path(stack.enter_context(TemporaryDirectory(prefix="comlad-")))
         watchdog_variables = stack.enter_context(watchdog())
-        for device in experiment.devices.members:
-            script = _Script(prepared, device, failures, check_signals, watchdog_variables)
+        gpus = local_gpus(experiment)
+        members = experiment.devices.members
+        for position, device in enumerate(members):
+            variables = watchdog_variables | gpu_variables(gpus, position, len(members))
+            script = _Script(prepared, device, failures, check_signals, variables)
             scripts[device] = script
             stack.callback(script.stop, "the run has stopped")
 
@@ -190,7 +194,7 @@ class _Script(ScriptProcess):
         device: int,
         failures: ScriptFailures,
         check_signals: Callable[[], None],
-        watchdog_variables: dict[str, str],
+        variables: dict[str, str],
     ) -> None:
         self._check_signals = check_signals
         self._warn_at = time.monotonic() + JOIN_WARNING_S
@@ -199,7 +203,7 @@ class _Script(ScriptProcess):
         devices = prepared.experiment.devices
         super().__init__(
             devices.command or (),
-            script_environment(prepared.experiment, device) | watchdog_variables,
+            script_environment(prepared.experiment, device) | variables,
             stdin=subprocess.DEVNULL,
             stdout=STDERR,
             cwd=devices.directory,

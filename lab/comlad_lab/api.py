@@ -27,10 +27,17 @@ from comlad.experiment import (
     read_experiment,
     read_experiment_file,
 )
+from comlad.problems import as_launcher
 from comlad.problems.model_files import BEST
 from comlad.system.threads import restoring_torch_threads
 from comlad_deploy.script_model import with_script_model
-from comlad_lab.engines.run import Engine, RunSettings, ready_to_run, run_prepared
+from comlad_lab.engines.run import (
+    Engine,
+    RunSettings,
+    describe_hardware,
+    ready_to_run,
+    run_prepared,
+)
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.output.progress import progress as shown_progress
 from comlad_lab.output.text import describe_summary
@@ -146,7 +153,7 @@ def run(
             resolved = _read(experiment, objects.replaced(changes), is_inprocess=is_inprocess)
             if resume:
                 resolved = resumed_experiment(resolved, directory)
-            with with_script_model(resolved) as complete:
+            with with_script_model(resolved) as complete, as_launcher(not is_inprocess):
                 prepared = prepare(complete)
                 return _train(prepared, directory, settings, progress=progress, on_round=on_round)
 
@@ -163,6 +170,8 @@ def _train(
     line = describe_filled_in(prepared.experiment)
     if line and (progress or line.is_surprising):
         print(line.text, file=sys.stderr)
+    if progress and (hardware := describe_hardware(prepared.experiment, settings)):
+        print(hardware, file=sys.stderr)
 
     name = prepared.experiment.name
     with shown_progress(name, prepared.experiment.rounds, hidden=not progress) as show:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -12,9 +13,12 @@ from comlad.config import PositiveInt, install_advice, is_reference, loaded_func
 from comlad.errors import ConfigError, ErrorCode, brief
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems.datasets import Arrays, SampleData
+from comlad.system.gpus import describe_gpu
 
 # Neural networks need these optional modules, which are not installed with comlad by default.
 EXTRA_MODULES = ("torch", "huggingface_hub", "peft", "transformers")
+
+_is_launcher = ContextVar("is_launcher", default=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +49,25 @@ class NeuralNetwork(SampleData):
     all_cores: bool = False
     micro_batch: PositiveInt | None = None
     metric: Annotated[str, is_reference, "must be FILE.py:FUNCTION"] | None = None
+
+    def gpu_count(self) -> int:
+        """The number of GPUs that the network may use. Counting them allocates nothing there."""
+        with importing_extra():
+            import torch
+
+        if self.device == "cpu" or not torch.cuda.is_available():
+            return 0
+        return int(torch.cuda.device_count())
+
+    def is_kept_off_gpu(self) -> bool:
+        """Return True if the run uses a GPU, but this process must not; see `as_launcher`."""
+        return _is_launcher.get() and self.gpu_count() > 0
+
+    def describe_hardware(self) -> str:
+        """Say where this process computes, such as "GPU 2"."""
+        if self.gpu_count():
+            return describe_gpu(0)
+        return "the CPU" if self.device == "cpu" else "the CPU, because PyTorch finds no GPU"
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
         """Convert float64 arrays to float32, except for the labels of a custom loss."""
@@ -82,6 +105,19 @@ class NeuralNetwork(SampleData):
             problem = f"uses the name of the built-in metric {min(reserved)}; rename it"
             raise setting_error("metric", metric, problem, "conflict")
         return numbers
+
+
+@contextmanager
+def as_launcher(is_launcher: bool = True) -> Iterator[None]:
+    """Build all networks on the CPU in this block, because other processes will train them.
+
+    A launcher only checks a network, but CUDA would keep its GPU memory until the process exits.
+    """
+    token = _is_launcher.set(is_launcher)
+    try:
+        yield
+    finally:
+        _is_launcher.reset(token)
 
 
 def setting_error(

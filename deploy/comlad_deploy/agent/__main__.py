@@ -55,6 +55,7 @@ from comlad_deploy.agent.messages import (
 )
 from comlad_deploy.copies import Copies
 from comlad_deploy.fork_server import RUN_MODULE, ForkServer
+from comlad_deploy.gpus import gpu_variables, visible_gpus
 from comlad_deploy.launch import PROGRAM_MODULES
 from comlad_device import SHARES_GROUP
 
@@ -80,6 +81,8 @@ class Agent:
         self._marking = marking
         self._fork_server = fork_server
         self._server_host = ""
+        self._gpus: list[str] = []  # those to deal out
+        self._process_count = 0
         self._files = Install(bundles={}, folders=[])
         self._copies: Copies | None = None
         self._copy_error: OSError | None = None
@@ -141,11 +144,15 @@ class Agent:
 
         if request.experiment is not None:
             (self._directory / "experiment.toml").write_text(request.experiment, "utf-8")
-        import_error, versions = await _checks.import_modules(request.modules, self._marking)
+        imports = await _checks.import_modules(request.modules, self._marking)
+        gpus = visible_gpus(imports.gpu_count)
+        self._gpus = gpus if request.deals_gpus else []
+        self._process_count = request.process_count
         return Prepared(
             public_keys=_keys.create_keys(self._directory, request.process_count),
-            import_error=import_error,
-            versions=versions,
+            import_error=imports.error,
+            versions=dict(imports.versions),
+            gpu_count=len(gpus),
             missing_programs=_checks.missing_programs(request.programs),
             missing_data=_checks.missing_data(request.data),
         )
@@ -165,7 +172,7 @@ class Agent:
         path = self._directory / f"warnings-{index}.jsonl"
         self._warnings.setdefault(index, WarningFile(path, index))
         try:
-            process = await self._start(request, warnings=path)
+            process = await self._start(index, request, warnings=path)
         except OSError as error:
             _reply(Exited(process=index, failure=f"cannot start {request.name}: {error}"))
             return
@@ -179,13 +186,16 @@ class Agent:
                 _reply(warning)
         _reply(Exited(process=index, failure=failure.result()))
 
-    async def _start(self, request: ProcessRequest, warnings: Path) -> _subprocesses.Process:
+    async def _start(
+        self, index: int, request: ProcessRequest, warnings: Path
+    ) -> _subprocesses.Process:
         command = [self._filled_in(word) for word in request.command]
         if request.program is not None:
             command = [*RUN_MODULE, PROGRAM_MODULES[request.program], *command[1:]]
 
         variables = {name: self._filled_in(value) for name, value in request.variables.items()}
         variables[WARNINGS_FILE] = str(warnings)
+        variables |= gpu_variables(self._gpus, index, self._process_count)
         if "PYTHONPATH" in variables:
             variables["PYTHONPATH"] += os.pathsep + os.environ["PYTHONPATH"]
         if request.has_script:  # as on one machine, since the thread count affects rounding

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import shutil
 import socket
 import ssl
@@ -11,6 +12,7 @@ from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
+from typing import NamedTuple
 
 from comlad.problems.datasets import NAMED, source_files
 
@@ -18,36 +20,49 @@ from comlad.problems.datasets import NAMED, source_files
 _PROBE_TIMEOUT_S = 5.0
 # A handshake may compete with the traffic of the rounds.
 _HANDSHAKE_TIMEOUT_S = 20.0
+_PRINT_GPU_COUNT = "; print('\\ngpus:', torch.cuda.device_count())"
 
 
-async def import_modules(
-    modules: Sequence[str], variables: Mapping[str, str]
-) -> tuple[str, dict[str, str]]:
-    """Import modules in a separate process, which has these additional environment variables.
+class Imports(NamedTuple):
+    """The result of importing modules.
 
-    Returns:
-        The last line of the error, or "" if there is none, and the versions that are known.
+    Attributes:
+        error: The last line of the error, or "" if there is none.
+        versions: The versions that are known, by module.
+        gpu_count: The number of GPUs that PyTorch finds, if it is among the modules.
     """
-    if not modules:
-        return "", {}
 
+    error: str = ""
+    versions: Mapping[str, str] = {}
+    gpu_count: int | None = None
+
+
+async def import_modules(modules: Sequence[str], variables: Mapping[str, str]) -> Imports:
+    """Import modules in a separate process, which has these additional environment variables."""
+    if not modules:
+        return Imports()
+
+    code = f"import {', '.join(modules)}"
+    if "torch" in modules:
+        code += _PRINT_GPU_COUNT
     process = await asyncio.create_subprocess_exec(
-        *[sys.executable, "-P", "-c", f"import {', '.join(modules)}"],
+        *[sys.executable, "-P", "-c", code],
         stdin=DEVNULL,
-        stdout=DEVNULL,
+        stdout=PIPE,
         stderr=PIPE,
         env={**os.environ, **variables},
     )
-    _, output = await process.communicate()
+    output, errors = await process.communicate()
     if process.returncode != 0:
-        last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
-        return last_line or f"exit status {process.returncode}", {}
+        last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
+        return Imports(error=last_line or f"exit status {process.returncode}")
 
     versions = {}
     for module in modules:
         with suppress(metadata.PackageNotFoundError):
             versions[module] = metadata.version(module)
-    return "", versions
+    printed = re.search(rb"^gpus: (\d+)", output, re.MULTILINE)
+    return Imports(versions=versions, gpu_count=int(printed[1]) if printed else None)
 
 
 def missing_programs(programs: Sequence[str]) -> list[str]:

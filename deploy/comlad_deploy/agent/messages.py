@@ -58,6 +58,7 @@ class Prepare(Message, frozen=True):
 
     marker: str  # an environment variable that marks this run's processes on this host
     process_count: int
+    deals_gpus: bool  # false if the training script chooses its own GPU
     experiment: str | None  # the text of experiment.toml, which only attackers need
     modules: list[str]  # to import from the host's own environment
     programs: list[str]
@@ -68,6 +69,7 @@ class Prepared(Message, frozen=True):
     public_keys: list[bytes]  # of each process, as points on the curve P-256
     import_error: str  # empty if all modules can be imported
     versions: dict[str, str]  # of the modules
+    gpu_count: int  # the GPUs that the devices may use
     missing_programs: list[str]
     missing_data: list[str]
 

@@ -16,7 +16,7 @@ from itertools import chain
 from pathlib import Path, PurePosixPath
 
 from comlad.config import describe_devices, format_ids
-from comlad.errors import Notice, describe_exception, log_notice
+from comlad.errors import Notice, describe_exception, inflected, log_notice
 from comlad.experiment import ExternalAttack
 from comlad.system.files import RUN_ID_DIGITS, device_directory
 from comlad.system.printable import printable
@@ -157,6 +157,9 @@ class Host:
         line = f"{self.name}: {describe_devices(self.plan.devices)}"
         if self.plan.attackers:
             line += f" (attacker IDs: {format_ids(self.plan.attackers)})"
+        count = self._setup.gpu_count
+        if count is not None and "torch" in self.plan.modules:
+            line += f", with {count or 'no'} {inflected('GPU', count or 1)}"
         if self._route is not None and self._route.is_tunnel:
             line += ", through an SSH tunnel"
         return line

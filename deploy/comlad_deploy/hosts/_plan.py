@@ -25,6 +25,7 @@ from comlad_deploy.agent.messages import (
     STATE_DIRECTORY,
     ProcessRequest,
 )
+from comlad_deploy.gpus import script_names_a_gpu
 from comlad_deploy.hosts import _files
 from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._files import HostFiles
@@ -80,6 +81,7 @@ class HostPlan:
         modules: The modules that the host's own Python environment must have.
         programs: The programs that the host must have.
         data: The data sources that the host must have.
+        deals_gpus: Whether the host deals its GPUs out among the processes.
     """
 
     destination: Destination
@@ -94,6 +96,7 @@ class HostPlan:
     modules: frozenset[str]
     programs: tuple[str, ...]
     data: tuple[str, ...]
+    deals_gpus: bool
     placement: Placement
 
     @property
@@ -261,6 +264,7 @@ def _plan_host(
         modules=frozenset(modules),
         programs=_host_programs(remote, files, has_attackers=bool(attackers)),
         data=tuple(dict.fromkeys(data)),
+        deals_gpus=not script_names_a_gpu(experiment),
         placement=placement,
     )
 

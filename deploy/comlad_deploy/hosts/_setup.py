@@ -49,12 +49,14 @@ class HostSetup:
         packer: Provides the software.
         authority: Certifies the keys of the host's processes.
         marker: An environment variable that is unique to this host and run.
+        gpu_count: The number of GPUs that the host has reported; None until it has been checked.
     """
 
     plan: HostPlan
     packer: Packer
     authority: RunAuthority
     marker: str
+    gpu_count: int | None = None
     _target: Target | None = None
     _comlad: FileBundle | None = None
     _files: list[tuple[str, FileBundle]] = field(default_factory=list)  # each with its directory
@@ -195,6 +197,7 @@ class HostSetup:
         request = messages.Prepare(
             marker=self.marker,
             process_count=len(plan.processes),
+            deals_gpus=plan.deals_gpus,
             experiment=plan.attacker_experiment,
             modules=sorted(plan.modules),
             programs=list(plan.programs),
@@ -205,6 +208,7 @@ class HostSetup:
         reply = await connection.receive(messages.Prepared, timeout_s)
         if problems := _describe_problems(plan, reply):
             raise HostError("; ".join(problems))
+        self.gpu_count = reply.gpu_count
 
         try:
             keys = zip(reply.public_keys, plan.processes, strict=True)

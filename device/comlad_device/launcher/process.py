@@ -128,6 +128,7 @@ class ScriptProcess:
         self._evaluates = False  # true if the script has passed `evaluate=`
         self.has_answered = False  # true once the reply to the latest round has arrived
         self.may_be_saving = False  # if true, `stop` never kills a script that has left its loop
+        self._accelerators: list[str] | None = None  # those of the latest update
         self._is_in_own_group = in_own_group
 
         if command:
@@ -319,6 +320,7 @@ class ScriptProcess:
             self._seen_facts = reply.fields.get("seen_facts", {})
             self.wants_best = reply.fields.get("wants_best", False)
             failure = self.reports.of_message(reply.fields)
+            self._log_hardware(reply.fields.get("accelerators"))
             samples = reply.fields.get("samples", 0)
             change, buffers = reply.vectors or (None, None)
             self._result = ScriptResult(
@@ -330,6 +332,16 @@ class ScriptProcess:
                 failure=failure,
             )
         return self._result
+
+    def _log_hardware(self, accelerators: list[str] | None) -> None:
+        """Say where the script computes, whenever that changes."""
+        if accelerators is None or accelerators == self._accelerators:
+            return
+        self._accelerators = accelerators
+        hardware_logger = logger.getChild("accelerator") if accelerators else logger
+        if accelerators:  # shown regardless of --log-level, so that `comlad run` shows it
+            hardware_logger.setLevel(logging.INFO)
+        hardware_logger.info("the script computes on %s", ", ".join(accelerators) or "the CPU")
 
     def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
         """Send the final model to the script, and return the script's metrics for it.

@@ -33,7 +33,7 @@ from comlad_device.script._signs import SignGuard
 from comlad_device.script._subsets import SubsetReader
 from comlad_device.script._undo import StateKeeper
 from comlad_device.script._version import script_version
-from comlad_device.script.model import ModelTensors
+from comlad_device.script.model import ModelTensors, accelerators_of
 
 logger = logging.getLogger("comlad")
 frozen_logger = logging.getLogger(FROZEN_LOGGER)
@@ -581,7 +581,7 @@ class Round:
             self._warn(frozen_warning, frozen_logger)
         for warning in run._sign_guard.end_round(tensors, change):
             self._warn(warning)
-        self._reply(change, buffers, samples=count)
+        self._reply(change, buffers, samples=count, accelerators=accelerators_of(tensors))
         run._state.is_snapshot_due = True
 
     def skip(self, reason: str = "") -> None:

@@ -12,6 +12,7 @@ from typing import Any
 from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, describe_overridden, read_experiment, read_experiment_file
+from comlad.problems import as_launcher
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad_deploy.local import check_can_run
@@ -196,6 +197,7 @@ def _check_methods(study: Study, script_models: ScriptModels, *, needs_accuracy:
             _check_method(experiment, data, is_local=not study.hosts, needs_accuracy=needs_accuracy)
 
 
+@as_launcher()
 def _check_method(
     experiment: Experiment, data: str | None, *, is_local: bool, needs_accuracy: bool
 ) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, describe_surprises, read_experiment_file
-from comlad.problems import NeuralNetwork
+from comlad.problems import NeuralNetwork, as_launcher
 from comlad_deploy.script_model import with_script_model
 from comlad_lab.commands.dashboard import open_browser
 from comlad_lab.commands.track import Kind, check_installed, tracked
@@ -22,7 +22,7 @@ from comlad_lab.engines.replay import (
     undecoded_in,
     with_former_members,
 )
-from comlad_lab.engines.run import RunSettings, ready_to_run, run_prepared
+from comlad_lab.engines.run import RunSettings, describe_hardware, ready_to_run, run_prepared
 from comlad_lab.output.progress import progress
 from comlad_server.console.closing import closing_lines, saved_summary
 from comlad_server.events import Event
@@ -83,7 +83,7 @@ def run_file(
     if replay is not None and has_script_model(replay.parent):
         experiment = experiment.with_model_kept_in(replay.parent)
 
-    with with_script_model(experiment) as complete:
+    with with_script_model(experiment) as complete, as_launcher(settings.engine == "processes"):
         _run(complete, path, settings, out=out, replay=replay, track=track, as_json=as_json)
 
 
@@ -122,7 +122,7 @@ def _run(
         # The devices that reported the feature scales need not be those that the replay loads.
         prepared = with_earlier_scales(prepared, saved_settings["problem"])
     prepared, start_notices = ready_to_run(prepared, out, settings)
-    _print_description(prepared, as_json=as_json)
+    _print_description(prepared, settings, as_json=as_json)
     if experiment.uses_scripts and experiment.devices.count > 1 and not (settings.hosts or as_json):
         print(_SHARED_DIRECTORY_NOTE, flush=True)
 
@@ -153,13 +153,15 @@ def _run(
         raise error
 
 
-def _print_description(prepared: PreparedRun, *, as_json: bool) -> None:
+def _print_description(prepared: PreparedRun, settings: RunSettings, *, as_json: bool) -> None:
     if as_json:
         for surprise in describe_surprises(prepared.experiment):
             print(surprise, file=sys.stderr)
     else:
         for line in describe_run(prepared):
             print(line.text, flush=True)
+        if hardware := describe_hardware(prepared.experiment, settings):
+            print(hardware, flush=True)
 
 
 def _closing_text(summary: Summary, out: Path) -> str:

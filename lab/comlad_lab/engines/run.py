@@ -14,9 +14,12 @@ from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.attacks import closing_attack
 from comlad.errors import Notice, RoundError, log_notice
+from comlad.experiment import Experiment
+from comlad.problems import NeuralNetwork
 from comlad.rounds import process_groups
 from comlad.system.files import device_directory
 from comlad_deploy.fork_server import ForkServer
+from comlad_deploy.gpus import local_gpus
 from comlad_deploy.local import check_per_process
 from comlad_deploy.processes import run_processes
 from comlad_deploy.scripts import running_scripts
@@ -155,6 +158,19 @@ def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) 
     for warning in (*start_notices, *weight_warnings):
         log_notice(logger, warning.with_prefix("warning: "))
     return ReadyRun(prepared, start_notices)
+
+
+def describe_hardware(experiment: Experiment, settings: RunSettings) -> str | None:
+    """The line that says where a built-in network computes; None for other problems."""
+    problem = experiment.problem
+    if not isinstance(problem, NeuralNetwork):
+        return None
+    if settings.hosts:  # each host gets its own line
+        return f"hardware: the server computes on {problem.describe_hardware()}"
+    gpus = local_gpus(experiment)
+    if settings.engine == "inprocess" or len(gpus) < 2:
+        return f"hardware: computing on {problem.describe_hardware()}"
+    return f"hardware: GPUs {', '.join(gpus)} are dealt out among the processes"
 
 
 def with_local_data(prepared: PreparedRun, data: str, *, report: bool) -> PreparedRun:

@@ -36,6 +36,7 @@ from comlad.errors import (
     log_notice,
 )
 from comlad.experiment import Experiment, describe_default_defense, read_experiment
+from comlad.problems import as_launcher
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.files import FILES_FOLDER
 from comlad.system.programs import SIGNAL_POLL_S, send_signal, signal_self
@@ -99,11 +100,12 @@ class RunJob:
 
     def prepare(self) -> PreparedRun:
         """Load the data; raises ConfigError if the run cannot start."""
-        prepared = prepare(self.experiment())
-        if self.data is not None and self.hosts:
-            prepared = with_remote_data(prepared, self.data)
-        elif self.data is not None:
-            prepared = with_local_data(prepared, self.data, report=self.report)
+        with as_launcher(self.engine == "processes"):
+            prepared = prepare(self.experiment())
+            if self.data is not None and self.hosts:
+                prepared = with_remote_data(prepared, self.data)
+            elif self.data is not None:
+                prepared = with_local_data(prepared, self.data, report=self.report)
 
         if self.federation is None:
             check_device_data(prepared)
@@ -149,7 +151,8 @@ def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
     A networked run forks its processes from `fork_server` (default: one for this run).
     """
     try:
-        return _compute_or_raise(job, fork_server)
+        with as_launcher(job.engine == "processes"):
+            return _compute_or_raise(job, fork_server)
     except ComladError as error:
         return RunResult(failure=str(error))
     except Exception as error:  # for example from a custom aggregator

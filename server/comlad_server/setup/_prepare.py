@@ -47,6 +47,7 @@ from comlad.experiment import Experiment
 from comlad.problems import (
     Data,
     FiniteSumObjective,
+    NeuralNetwork,
     Objective,
     ObjectiveCapabilities,
     Pretrained,
@@ -114,6 +115,8 @@ def prepare(experiment: Experiment) -> PreparedRun:
     check_features(prepared)
     _ = prepared.data_digests  # reads the files before the run, and fails early
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
+    if isinstance(problem, NeuralNetwork) and problem.is_kept_off_gpu():
+        return prepared  # evaluating could take long on the CPU, and the server repeats it anyway
     _check_monitored_metric(prepared, buffers)
     if prepared.validation_loss is not None:
         check_initial_loss(prepared.validation_loss, prepared.initial_model(), buffers)

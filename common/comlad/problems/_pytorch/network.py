@@ -122,7 +122,7 @@ class FlatModule:
         self._name = problem.model
         self._build_module = build
         self._run_example = run_example
-        self.device = _device(problem.device)
+        self.device = _device("cpu" if problem.is_kept_off_gpu() else problem.device)
 
         # `_inspect` updates these three attributes while it runs the example batch.
         self.is_random_in_mode: dict[bool, bool] = {}
@@ -140,8 +140,9 @@ class FlatModule:
         self.has_half_precision = any(
             parameter.dtype.itemsize < _FLOAT32_BYTES for parameter in module.parameters()
         )
-        for warning in _warnings(module, self.buffers):
-            log_notice(logger, warning.with_prefix(f"{self._name}: "))
+        if not problem.is_kept_off_gpu():  # the warnings depend on the hardware
+            for warning in _warnings(module, self.buffers):
+                log_notice(logger, warning.with_prefix(f"{self._name}: "))
 
         parameters = _trainable(module)
         self.shapes = {
