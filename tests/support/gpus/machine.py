@@ -148,6 +148,8 @@ def gpu_environment(kind: str, count: int, *, is_noisy: bool = False) -> dict[st
 
     _skip_without_stand_in(f"{count} {kind} GPUs")
     environment.pop(_VISIBLE, None)
+    if kind == "cuda":
+        environment["PATH"] += os.pathsep + str(_HERE / "bin")
     library = str(_compile_stand_in())
     return environment | stand_in.variables(kind, count, library=library, is_noisy=is_noisy)
 

@@ -18,7 +18,8 @@ def accelerators_of(tensors: ModelTensors) -> list[str] | None:
         for place in places
         if place.type not in ("cpu", "meta")
     ]
+    # Lightning moves the model back to the CPU after training.
     cuda = sys.modules["torch"].cuda
-    if not names and cuda.is_initialized():  # Lightning moves the model back after training
+    if not names and cuda.is_initialized() and cuda.max_memory_allocated():
         names.append(describe_gpu(cuda.current_device()))
     return sorted(names)

@@ -1,0 +1,186 @@
+"""Dealing a machine's GPUs out among its devices. tests/gpu/test_placement.py has whole runs."""
+
+import subprocess
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comlad.experiment import Experiment, read_experiment
+from comlad.system.gpus import VISIBLE_GPUS, describe_gpu
+from comlad_deploy.gpus import (
+    _installed_gpus,
+    gpu_variables,
+    local_gpus,
+    script_names_a_gpu,
+    visible_gpus,
+)
+
+FOUR_GPUS = "".join(f"GPU {gpu}: NVIDIA A100 (UUID: GPU-{gpu}a-b)\n" for gpu in range(4))
+PARTITIONED = """GPU 0: NVIDIA A100 (UUID: GPU-0a-b)
+  MIG 3g.20gb     Device  0: (UUID: MIG-1c-d)
+  MIG 3g.20gb     Device  1: (UUID: MIG-2c-d)
+GPU 1: NVIDIA A100 (UUID: GPU-1a-b)
+"""
+
+Driver = Callable[[str | Exception], None]
+
+
+@pytest.fixture(autouse=True)
+def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Driver]:
+    """Sets the output or the error of nvidia-smi, which initially lists four GPUs."""
+
+    def answer_with(answer: str | Exception) -> None:
+        def check_output(*_: object, **__: object) -> str:
+            if isinstance(answer, Exception):
+                raise answer
+            return answer
+
+        monkeypatch.setattr(subprocess, "check_output", check_output)
+
+    monkeypatch.delenv(VISIBLE_GPUS, raising=False)
+    answer_with(FOUR_GPUS)
+    _installed_gpus.cache_clear()
+    yield answer_with
+    _installed_gpus.cache_clear()
+
+
+def dealt(gpus: list[str], process_count: int) -> list[str]:
+    positions = range(process_count)
+    return [gpu_variables(gpus, position, process_count)[VISIBLE_GPUS] for position in positions]
+
+
+def with_script(directory: Path, code: str, *arguments: str, **tables: Any) -> Experiment:
+    (directory / "train.py").write_text(code)
+    devices = {"count": 2, "command": ["python", "train.py", *arguments]}
+    tables |= {"rounds": 1, "preset": "fedavg", "devices": devices, "problem": {"kind": "script"}}
+    return read_experiment(tables, directory)
+
+
+def test_keeps_the_users_order() -> None:
+    assert dealt(["3", "1", "2"], 4) == ["3,1,2", "1,2,3", "2,3,1", "3,1,2"]
+
+
+def test_gives_spare_gpus_to_the_ranks_of_each_device() -> None:
+    assert dealt(["0", "1", "2", "3"], 2) == ["0,1,2,3", "2,3,0,1"]
+
+
+@pytest.mark.parametrize("gpu_count", range(2, 9))
+def test_balances_the_load_and_hides_no_gpu(gpu_count: int) -> None:
+    gpus = [str(gpu) for gpu in range(gpu_count)]
+    for process_count in range(1, 20):
+        lists = [text.split(",") for text in dealt(gpus, process_count)]
+
+        loads = Counter(first for first, *_ in lists)
+        assert len(loads) == min(gpu_count, process_count)
+        assert max(loads.values()) - min(loads.values()) <= 1
+        assert all(sorted(each) == gpus for each in lists)
+
+
+@pytest.mark.parametrize("gpus", [[], ["5"]])
+def test_changes_nothing_without_a_choice(gpus: list[str]) -> None:
+    assert gpu_variables(gpus, position=1, process_count=3) == {}
+
+
+@pytest.mark.parametrize(
+    ("listed", "expected"),
+    [
+        ("", []),
+        ("-1", []),
+        ("NoDevFiles", []),  # Slurm's value for a job without GPUs
+        ("3, 1", ["3", "1"]),
+        ("0,2,-1,1", ["0", "2"]),  # the example in CUDA's programming guide
+        ("2,3,4,0", ["2", "3"]),
+        ("GPU-1a,GPU-0a", ["GPU-1a", "GPU-0a"]),
+        ("MIG-1c-d,MIG-GPU-0a-b/1/0", ["MIG-1c-d", "MIG-GPU-0a-b/1/0"]),
+    ],
+)
+def test_reads_the_users_list_as_cuda_does(
+    listed: str, expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(VISIBLE_GPUS, listed)
+
+    assert visible_gpus() == expected
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (FOUR_GPUS, ["0", "1", "2", "3"]),
+        (PARTITIONED, ["MIG-1c-d", "MIG-2c-d"]),
+        (FileNotFoundError(), []),
+        (subprocess.CalledProcessError(9, "nvidia-smi"), []),
+        (subprocess.TimeoutExpired("nvidia-smi", 1), []),
+    ],
+    ids=["whole", "partitioned", "no driver", "broken driver", "stalled driver"],
+)
+def test_asks_the_driver_without_a_list(
+    answer: str | Exception, expected: list[str], driver: Driver
+) -> None:
+    driver(answer)
+
+    assert visible_gpus() == expected
+
+
+def test_prefers_the_count_of_pytorch(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert visible_gpus(count=0) == []  # a CPU build
+    assert visible_gpus(count=2) == ["0", "1"]
+    monkeypatch.setenv(VISIBLE_GPUS, "GPU-1a,GPU-0a,GPU-removed")
+    assert visible_gpus(count=2) == ["GPU-1a", "GPU-0a"]
+
+
+def test_names_a_gpu_as_the_machine_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert describe_gpu(1) == "GPU 1"
+    monkeypatch.setenv(VISIBLE_GPUS, "2,3,0,1")
+    assert describe_gpu(1) == "GPU 3"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        'model.to("cuda:1")',
+        'model.to(f"cuda:{run.device % 2}")',
+        'model.to("cuda:" + name)',
+        'model.to(f"cuda:{2 * device + local_rank}")',
+        "model.cuda(1)",
+        "model.cuda(device=gpu)",
+        'torch.device("cuda", gpu)',
+        "torch.cuda.set_device(gpu)",
+        "torch.accelerator.set_device_index(gpu)",
+        "model.to(device % torch.cuda.device_count())",
+        "L.Trainer(devices=[gpu])",
+        'gpu = os.environ["CUDA_VISIBLE_DEVICES"].split(",")[device]',
+    ],
+)
+def test_deals_nothing_to_a_script_that_chooses_its_gpu(code: str, tmp_path: Path) -> None:
+    assert local_gpus(with_script(tmp_path, code)) == []
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "model.cuda()",
+        "batch.cuda(non_blocking=True)",
+        'torch.device("cuda" if torch.cuda.is_available() else "cpu")',
+        'torch.device("cuda:0")',
+        'torch.device("cuda", 0)',
+        "if options.cuda:\n    pass",
+        'model.to(f"cuda:{local_rank}")',
+        'torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))',
+        "has_gpus = torch.cuda.device_count() >= 2",
+        "share = slice(run.device, None, run.device_count)",
+    ],
+)
+def test_deals_gpus_to_any_other_script(code: str, tmp_path: Path) -> None:
+    assert local_gpus(with_script(tmp_path, code)) == ["0", "1", "2", "3"]
+
+
+def test_finds_a_gpu_in_the_command_the_settings_and_local_modules(tmp_path: Path) -> None:
+    (tmp_path / "hardware.py").write_text('GPU = "cuda:1"')
+
+    assert script_names_a_gpu(with_script(tmp_path, "", "--gpu=cuda:1"))
+    assert script_names_a_gpu(with_script(tmp_path, "", script={"gpu": "cuda:1"}))
+    assert script_names_a_gpu(with_script(tmp_path, "import hardware"))
+    assert not script_names_a_gpu(with_script(tmp_path, ""))
