@@ -1,5 +1,7 @@
 """Train a digit classifier whose weights are sharded across several ranks with FSDP2."""
 
+import os
+
 import torch
 import torch.distributed as dist
 from sklearn.datasets import load_digits
@@ -9,6 +11,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import comlad  # comlad
+
+# NCCL needs a separate GPU for each rank.
+has_gpus = dist.is_nccl_available() and torch.cuda.device_count() >= int(os.environ["WORLD_SIZE"])
+accelerator = "cuda" if has_gpus else "cpu"
 
 images, labels = load_digits(return_X_y=True)
 images, labels = torch.tensor(images / 16).float(), torch.tensor(labels)
@@ -24,15 +30,18 @@ def build_model():
 def evaluate(model):
     """Each rank scores a part of the test set, and all ranks return the total."""
     part = slice(1500 + dist.get_rank(), None, dist.get_world_size())
-    correct = (model(images[part]).argmax(1) == labels[part]).sum()
+    predictions = model(images[part].to(accelerator)).argmax(1)
+    correct = (predictions == labels[part].to(accelerator)).sum()
     dist.all_reduce(correct)
     return {"accuracy": correct / len(labels[1500:])}
 
 
 def main():
-    dist.init_process_group("gloo")
-    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
-    model = build_model()
+    if has_gpus:
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl" if has_gpus else "gloo")
+    mesh = init_device_mesh(accelerator, (dist.get_world_size(),))
+    model = build_model().to(accelerator)
     for block in model[:-1]:
         fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
@@ -53,7 +62,8 @@ def main():
             sampler.set_epoch(round.number)  # comlad
             for batch, targets in loader:
                 optimizer.zero_grad()
-                nn.functional.cross_entropy(model(batch), targets).backward()
+                outputs = model(batch.to(accelerator))
+                nn.functional.cross_entropy(outputs, targets.to(accelerator)).backward()
                 optimizer.step()
             round.send(samples=len(dataset))  # comlad
     dist.destroy_process_group()

@@ -7,15 +7,23 @@ from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import comlad  # comlad
 
+if torch.cuda.is_available():
+    accelerator = "cuda"
+elif torch.backends.mps.is_available():
+    accelerator = "mps"
+else:
+    accelerator = "cpu"
+
 torch.manual_seed(0)
 images, labels = load_digits(return_X_y=True)
 images, labels = torch.tensor(images / 16).float(), torch.tensor(labels)
 model = nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 10))
+model.to(accelerator)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
 
 def evaluate(model):
-    predictions = model(images[1500:]).argmax(1)
+    predictions = model(images[1500:].to(accelerator)).argmax(1).cpu()
     return {"accuracy": (predictions == labels[1500:]).float().mean()}
 
 
@@ -30,7 +38,8 @@ if __name__ == "__main__":
             torch.manual_seed(round.seed)  # comlad
             for batch, targets in loader:
                 optimizer.zero_grad()
-                nn.functional.cross_entropy(model(batch), targets).backward()
+                outputs = model(batch.to(accelerator))
+                nn.functional.cross_entropy(outputs, targets.to(accelerator)).backward()
                 optimizer.step()
             round.send(samples=len(loader.dataset))  # comlad
         # The model now holds the final weights.

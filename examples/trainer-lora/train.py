@@ -15,7 +15,8 @@ transformers.logging.disable_progress_bar()
 
 
 def build_model():
-    base = AutoModelForCausalLM.from_pretrained(MODEL, dtype="float32")
+    # On a GPU, transformers would otherwise download kernels from the Hub.
+    base = AutoModelForCausalLM.from_pretrained(MODEL, dtype="float32", use_kernels=False)
     return get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"))
 
 
