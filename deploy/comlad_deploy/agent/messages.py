@@ -69,9 +69,9 @@ class Prepared(Message, frozen=True):
     public_keys: list[bytes]  # of each process, as points on the curve P-256
     import_error: str  # empty if all modules can be imported
     versions: dict[str, str]  # of the modules
-    gpu_count: int  # the GPUs that the devices may use
     missing_programs: list[str]
     missing_data: list[str]
+    gpu_count: int = 0  # the GPUs that the devices may use
 
 
 class Install(Message, frozen=True):
