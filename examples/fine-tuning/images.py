@@ -12,8 +12,6 @@ class Preprocess(nn.Module):
 
 
 def dinov2():
-    model = AutoModelForImageClassification.from_pretrained(
-        "facebook/dinov2-small", num_labels=10, use_kernels=False
-    )
+    model = AutoModelForImageClassification.from_pretrained("facebook/dinov2-small", num_labels=10)
     lora = LoraConfig(r=4, target_modules="all-linear", modules_to_save=["classifier"])
     return nn.Sequential(Preprocess(), get_peft_model(model, lora))

@@ -21,9 +21,7 @@ transformers.logging.disable_progress_bar()
 
 def build_model():
     torch.manual_seed(0)  # makes the initial head and adapter reproducible
-    base = AutoModelForSequenceClassification.from_pretrained(
-        BASE_MODEL, num_labels=len(QUEUES), use_kernels=False
-    )
+    base = AutoModelForSequenceClassification.from_pretrained(BASE_MODEL, num_labels=len(QUEUES))
     # This task type makes the head a part of the adapter.
     return get_peft_model(base, LoraConfig(task_type="SEQ_CLS", r=4))
 

@@ -581,7 +581,8 @@ class Round:
             self._warn(frozen_warning, frozen_logger)
         for warning in run._sign_guard.end_round(tensors, change):
             self._warn(warning)
-        self._reply(change, buffers, samples=count, accelerators=accelerators_of(tensors))
+        accelerators = accelerators_of(tensors.by_name.values())
+        self._reply(change, buffers, samples=count, accelerators=accelerators)
         run._state.is_snapshot_due = True
 
     def skip(self, reason: str = "") -> None:

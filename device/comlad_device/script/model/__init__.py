@@ -3,10 +3,13 @@
 Read `_tensors.py` first.
 """
 
-from comlad_device.script.model._accelerators import accelerator_states, has_accelerator
+from comlad_device.script.model._accelerators import (
+    accelerator_states,
+    accelerators_of,
+    has_accelerator,
+)
 from comlad_device.script.model._classification import is_module, modules_by_prefix
 from comlad_device.script.model._frozen_copies import FrozenCopies
-from comlad_device.script.model._hardware import accelerators_of
 from comlad_device.script.model._sharded import full_value, is_sharded, local_shard, shard_position
 from comlad_device.script.model._side_effects import without_side_effects
 from comlad_device.script.model._tensors import (

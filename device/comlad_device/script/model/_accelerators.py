@@ -1,9 +1,12 @@
 """PyTorch's accelerators and their global random generators. PyTorch is never imported here."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
+
+from comlad.arrays.tensors import is_torch
+from comlad.system.gpus import describe_gpu
 
 
 @contextmanager
@@ -38,6 +41,24 @@ def accelerator_states() -> dict[tuple[Any, int], Any]:
 def has_accelerator() -> bool:
     """Return True if PyTorch sees an accelerator, even if the script has not used it yet."""
     return any(backend.device_count() for backend in _backends())
+
+
+def accelerators_of(tensors: Iterable[Any]) -> list[str] | None:
+    """Name the accelerators of a model's tensors; empty for the CPU, and None without PyTorch."""
+    places = {tensor.device for tensor in tensors if is_torch(tensor)}
+    if not places:
+        return None
+
+    names = [
+        describe_gpu(place.index) if place.type == "cuda" else place.type.upper()
+        for place in places
+        if place.type not in ("cpu", "meta")
+    ]
+    # Lightning moves the model back to the CPU after training.
+    cuda = sys.modules["torch"].cuda
+    if not names and cuda.is_initialized() and cuda.max_memory_allocated():
+        names.append(describe_gpu(cuda.current_device()))
+    return sorted(names)
 
 
 def _backends() -> list[Any]:
