@@ -174,7 +174,8 @@ class Handshake:
 
         self._claims.set_counts(devices, claims)
         if self._dispatcher.opened is not None:  # otherwise the next round passes on the counts
-            self._dispatcher.handle(inputs.Claimed(self._claims.samples))
+            samples = dict(zip(devices, claims.samples, strict=False))
+            self._dispatcher.handle(inputs.Claimed(samples))
         if self._prepared.experiment.uses_scripts:
             self._claims.set_script_version(devices, claims.script_version)
         stream.receive_ready(claims)

@@ -18,7 +18,7 @@ If a whole draw may consist of attackers, the wait for its first reply earns tim
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Any
 
 from comlad_server.coordinator.outputs import Delayed
@@ -66,12 +66,20 @@ class WaitAccount:
         self.earn(max(since, self._counted_until))
         self.rest(now)
 
-    def spend(self, devices: Collection[int], now: float) -> None:
-        """Begin or continue an optional wait. From now on, its time is blamed on these devices."""
+    def spend(self, now: float) -> None:
+        """Begin or continue an optional wait."""
         if self._spending_since is None:
             self.rest(now)
             self._spending_since = now
-        self._blame(devices, now)
+
+    def blame(self, changed: Iterable[int], awaited: Container[int], now: float) -> None:
+        """Blame the optional wait on the `changed` devices from now on, if they are `awaited`."""
+        for device in changed:
+            if device in awaited:
+                self._awaited_since.setdefault(device, now)
+            elif device in self._awaited_since:
+                self._delay_by_device[device] += now - self._awaited_since.pop(device)
+                self._unreviewed.add(device)
 
     def rest(self, now: float) -> None:
         """End the current wait, if there is one."""
@@ -83,7 +91,7 @@ class WaitAccount:
             self._counted_until = now
         self._earning_since = None
         self._spending_since = None
-        self._blame((), now)
+        self.blame(list(self._awaited_since), awaited=(), now=now)
 
     @property
     def is_earning(self) -> bool:
@@ -152,13 +160,6 @@ class WaitAccount:
         self._optional_s = state["delay_s"]
         self._delay_by_device.update(state["delay_by_device"])
         self._reported_s = dict(state["reported_s"])
-
-    def _blame(self, devices: Collection[int], now: float) -> None:
-        for device in self._awaited_since.keys() - devices:
-            self._delay_by_device[device] += now - self._awaited_since.pop(device)
-            self._unreviewed.add(device)
-        for device in devices:
-            self._awaited_since.setdefault(device, now)
 
     @property
     def _notable_s(self) -> float:

@@ -8,6 +8,9 @@ so that the process can reconnect and continue.
 
 A device is *silent* once it has shown no sign of life for 60 s. An attacker can fake signs of life,
 so silence only detects failures. The limit on attackers is in `_account.py`.
+
+A wait is reviewed after most inputs, so a review must not visit all devices. It visits only those
+that `take_changed` returns, and those whose timer is due.
 """
 
 import math
@@ -55,31 +58,44 @@ class Exchanges:
         self.owed: dict[Process, Exchange] = {}
         self._latest: dict[int, Exchange] = {}  # by device id
         self._active_at: dict[int, float] = {}  # by device id
+        self._changed: set[int] = set()
+
+    def mark_changed(self, devices: Iterable[int]) -> None:
+        """Make the next review of the current wait visit these devices."""
+        self._changed.update(devices)
+
+    def take_changed(self) -> set[int]:
+        """Return the devices that have changed since the last call. Only one wait may call this."""
+        changed = self._changed
+        self._changed = set()
+        return changed
 
     def connect(self, process: Process) -> None:
         for device in process:
             self.connected[device] = process
+        self.mark_changed(process)
 
-    def disconnect(self, devices: Iterable[int]) -> None:
+    def disconnect(self, devices: Collection[int]) -> None:
         for device in devices:
             self.connected.pop(device, None)
-
-    def count_connected(self, devices: Iterable[int]) -> int:
-        return sum(device in self.connected for device in devices)
+        self.mark_changed(devices)
 
     def begin(self, exchange: Exchange) -> None:
         self.owed[exchange.process] = exchange
         for device in exchange.process:
             self._latest[device] = exchange
             self._active_at[device] = exchange.sent_at
+        self.mark_changed(exchange.process)
 
     def end(self, exchange: Exchange) -> None:
         """Mark an exchange as answered or abandoned."""
         exchange.is_owed = False
         del self.owed[exchange.process]
+        self.mark_changed(exchange.process)
 
-    def note_activity(self, devices: Iterable[int], now: float) -> None:
+    def note_activity(self, devices: Collection[int], now: float) -> None:
         self._active_at.update(dict.fromkeys(devices, now))
+        self.mark_changed(devices)
 
     def active_at(self, device: int) -> float:
         """Return the time of a device's last sign of life, or of the last round sent to it."""
@@ -92,8 +108,12 @@ class Exchanges:
             for device in exchange.process:
                 self._latest[device] = exchange
 
-    def latest(self, device: int) -> Exchange | None:
-        return self._latest.get(device)
+    def latest(self, device: int) -> Exchange:
+        return self._latest[device]
+
+    def owes_reply(self, device: int) -> bool:
+        """Return True if a device's process owes a reply, even if it is disconnected."""
+        return device in self._latest and self._latest[device].is_owed
 
     def latest_for(self, devices: Iterable[int]) -> list[Exchange]:
         """Return the latest exchanges of these devices, without duplicates."""

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Set
 from comlad.rounds import Devices
 from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S, SILENCE_S, Exchanges
+from comlad_server.coordinator._timers import Timers
 from comlad_server.coordinator.inputs import Process
 from comlad_server.coordinator.outputs import Action, Delivering, MayFinish
 
@@ -46,6 +47,15 @@ class FinalWait:
         self._needs_reports = False
         self._left_at: dict[int, float] = {}  # when each disconnected, missing device left
         self._next_notice = -math.inf
+        self._indispensable = settings.indispensable
+        self._exempt = settings.exempt_from_budget
+
+        # As of the last review:
+        self._timeouts = Timers()  # for the awaited devices
+        self._connected: set[int] = set()  # the awaited devices that are connected
+        self._necessary: set[int] = set()  # the awaited devices that are exempt from the budget
+        self._excluded: Set[int] = set()
+        self._needs_all_reports = False
 
     @property
     def has_begun(self) -> bool:
@@ -56,25 +66,20 @@ class FinalWait:
         self._began_at = now
         self._needs_reports = needs_reports
         self._left_at = dict.fromkeys(self._left_at, now)
+        self._exchanges.mark_changed(self.missing)
         self._account.rest(now)
         self.wakeup = now
 
     def review(self, excluded: Set[int], now: float) -> list[Action]:
         """Decide whether the wait ends now, and set `wakeup`."""
-        settings = self._settings
-        required = self._required()
-        indispensable = (settings.indispensable & self.missing) - excluded
-        timeouts = {device: self._timeout(device, device in required) for device in self.missing}
-        timeouts |= dict.fromkeys(indispensable, math.inf)
-        awaited = sorted(device for device in timeouts if timeouts[device] > now)
+        self._update(excluded, now)
+        awaited = self._timeouts.devices
 
         end = math.inf
-        exempt = settings.exempt_from_budget | required | indispensable
-        connected_count = sum(device not in self._left_at for device in awaited)
-        if connected_count > settings.spare_count or not exempt.isdisjoint(awaited):
+        if len(self._connected) > self._settings.spare_count or self._necessary:
             self._account.earn(now)
         else:
-            self._account.spend((), now)  # `final-model-undelivered` names the devices instead
+            self._account.spend(now)  # `final-model-undelivered` names the devices instead
             end = self._account.empty_at
 
         if not awaited or now >= end:
@@ -84,10 +89,9 @@ class FinalWait:
 
         actions: list[Action] = []
         if now >= self._next_notice:
-            actions.append(Delivering(awaited))
+            actions.append(Delivering(sorted(awaited)))
             self._next_notice = now + _NOTICE_S
-        first_timeout = min(timeouts[device] for device in awaited)
-        self.wakeup = min(end, self._next_notice, first_timeout)
+        self.wakeup = min(end, self._next_notice, self._timeouts.earliest())
         return actions
 
     def joined(self, process: Process, wants_model: bool, now: float) -> None:
@@ -112,11 +116,33 @@ class FinalWait:
         self._forget((device,))
         self.wakeup = now
 
-    def _timeout(self, device: int, is_required: bool) -> float:
+    def _update(self, excluded: Set[int], now: float) -> None:
+        """Bring the awaited devices up to date, visiting only those that have changed."""
+        changed = self._exchanges.take_changed()
+        has_quorum = len(self.received) >= self._settings.required_replies
+        needs_all_reports = self._needs_reports and not has_quorum
+        if needs_all_reports != self._needs_all_reports or excluded != self._excluded:
+            changed |= self.missing
+        self._needs_all_reports = needs_all_reports
+        self._excluded = excluded
+
+        timeouts = {device: self._timeout(device) for device in changed & self.missing}
+        self._timeouts.replace(changed, timeouts)
+        changed |= self._timeouts.pop_due(now)
+
+        awaited = self._timeouts.devices & changed
+        self._connected -= changed
+        self._connected.update(device for device in awaited if device not in self._left_at)
+        self._necessary -= changed
+        self._necessary.update(filter(self._is_necessary, awaited))
+
+    def _timeout(self, device: int) -> float:
         """Return the time at which a device is given up, unless it shows a sign of life."""
         assert self._began_at is not None
+        if self._is_indispensable(device):
+            return math.inf
         active_at = max(self._exchanges.active_at(device), self._began_at)
-        if is_required:
+        if self._is_required(device):
             return active_at + LONGEST_SILENCE_S
 
         timeout = active_at + SILENCE_S
@@ -135,18 +161,22 @@ class FinalWait:
         settings = self._settings
         if settings.wait_budget is not None or device in settings.always_await:
             return False
-        exchange = self._exchanges.latest(device)
-        return exchange is not None and exchange.is_owed
+        return self._exchanges.owes_reply(device)
 
-    def _required(self) -> Set[int]:
-        """The missing devices without whose reports an evaluation would fail."""
-        if not self._needs_reports:
-            return set()
-        if len(self.received) < self._settings.required_replies:
-            return self.missing
-        return self.missing.intersection(self._settings.always_await)
+    def _is_necessary(self, device: int) -> bool:
+        return device in self._exempt or self._is_required(device) or self._is_indispensable(device)
+
+    def _is_required(self, device: int) -> bool:
+        """Return True if an evaluation would fail without the report of a device."""
+        if self._needs_all_reports:
+            return True
+        return self._needs_reports and device in self._settings.always_await
+
+    def _is_indispensable(self, device: int) -> bool:
+        return device in self._indispensable and device not in self._excluded
 
     def _forget(self, process: Process) -> None:
         self.missing.difference_update(process)
         for device in process:
             self._left_at.pop(device, None)
+        self._exchanges.mark_changed(process)

@@ -29,7 +29,7 @@ class Latecomers:
             return []
 
         candidates = []
-        for device in sorted(self._exchanges.connected):
+        for device in sorted(self._exchanges.connected.keys() - cohort.devices):
             if cohort.status(device) is ReplyStatus.IDLE and not self._is_busy(device, cohort):
                 candidates.append(device)
         added = candidates[:free_count]

@@ -20,7 +20,7 @@ one script declines while another claims to work. After ten minutes, this wait i
 """
 
 import math
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Collection, Mapping, Set
 
 from comlad.errors import RoundError, join_names
 from comlad.rounds import SHORTEST_DEADLINE_S
@@ -30,6 +30,7 @@ from comlad_server.coordinator._cohort import MutableCohort, ReplyStatus
 from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S, SILENCE_S, Exchange, Exchanges
 from comlad_server.coordinator._stragglers import Stragglers
 from comlad_server.coordinator._tally import TallyPolicy, TooFew
+from comlad_server.coordinator._timers import Timers
 from comlad_server.coordinator.inputs import Process
 from comlad_server.coordinator.outputs import (
     Action,
@@ -82,6 +83,9 @@ class RoundWait:
         )
         self._opened_at = now
         self._inactive_count = 0  # an upper bound on the silent or disconnected awaited devices
+        self._exempt = policy.devices.exempt_from_budget
+        self._timeouts = Timers()  # for the devices of the latest optional wait
+        self._had_enough = False  # whether the round had enough updates during that wait
 
         self.wakeup = now
         self.pause: Paused | None = None
@@ -112,8 +116,8 @@ class RoundWait:
         Args:
             samples: The sample count of each device; empty if updates are unweighted.
         """
-        live = self._awaited.live(now)
-        self._inactive_count = len(self.awaited) - self._exchanges.count_connected(live)
+        changed = self._awaited.update(now)
+        self._inactive_count = len(self.awaited) - len(self._awaited.connected)
         too_few = self._policy.shortfall(self._cohort, samples)
         if self.is_paused:
             self._started_at = now
@@ -121,14 +125,14 @@ class RoundWait:
         if too_few is None or self._is_lost_to_declines or self._cohort.may_be_poisoned:
             self.is_paused = False
             self.pause = None
-            return self._review_stragglers(live, now)
+            return self._review_stragglers(changed, now)
 
         self.is_paused = not self._exchanges.connected
         if self.is_paused:
             self._account.rest(now)
             self.wakeup = math.inf
             return []
-        return self._review_shortfall(too_few, live, now)
+        return self._review_shortfall(too_few, changed, now)
 
     def reschedule(self, now: float) -> None:
         """Bring `wakeup` forward if the latest input may have closed the round or ended a pause."""
@@ -140,11 +144,13 @@ class RoundWait:
         """Note the end of the necessary wait, even if the driver is too busy for a `review`."""
         if not (self._account.is_earning and self._may_be_last_devices):
             return
-        has_enough = self._policy.shortfall(self._cohort, samples) is None
-        if has_enough and not self._includes_honest_device(self._awaited.live(now)):
+        if self._policy.shortfall(self._cohort, samples) is not None:
+            return
+        self._awaited.update(now)  # the next optional wait begins by visiting all of its devices
+        if not self._awaits_honest_device:
             self._account.rest(now)
 
-    def release(self, devices: Iterable[int]) -> None:
+    def release(self, devices: Collection[int]) -> None:
         """Stop awaiting devices that have a verdict, have declined or were dismissed."""
         self._awaited.release(devices)
 
@@ -173,12 +179,13 @@ class RoundWait:
 
     # A round that needs no further update.
 
-    def _review_stragglers(self, live: set[int], now: float) -> list[Action]:
-        if self._includes_honest_device(live):
+    def _review_stragglers(self, changed: Set[int], now: float) -> list[Action]:
+        if self._awaits_honest_device:
             self._account.earn(now)
             wait_until = math.inf
         else:
-            wait_until = self._pay_for_stragglers(live, now)
+            self._spend(changed, now, has_enough=True)
+            wait_until = self._timeouts.earliest() if self._timeouts.devices else now
 
         # The grace period does not wait for devices that are busy with an earlier round.
         has_grace = self._settings.grace is not None
@@ -188,42 +195,28 @@ class RoundWait:
         if now < wait_until:
             return self._keep_waiting(wait_until, now)
 
-        notices = self._report_stragglers(live, now)
+        notices = self._report_stragglers(now)
         self._account.rest(now)
         return [*notices, MayClose()]
 
-    def _pay_for_stragglers(self, live: set[int], now: float) -> float:
-        """Choose the devices that are worth waiting for, and return the end of that wait."""
-        factor = self._settings.wait_budget
-        if factor is None:
-            return self._wait_without_budget(live, now)
-
-        self._account.spend(self.awaited, now)  # fixes the start and the end of this wait
-        spending_since = self._account.spending_since
+    def _affordable_until(self, device: int, now: float) -> float:
+        """Return the time until which a straggler is worth waiting for; `now` if it is not."""
         end = min(self._budget_end, self._deadline)
+        if not self._exchanges.owes_reply(device):  # as between the parts of a split reply
+            return end
+        expected_at = self._awaited.expected_at(device, now)
+        if expected_at > end:
+            return now
+
         # A device that is later than expected gets only what a new account could pay in this round.
         # Otherwise, one script that hangs late in a run would use up the savings of hours.
+        factor = self._settings.wait_budget or 0.0
+        spending_since = self._account.spending_since
         allowance_s = INITIAL_BALANCE_S + factor * (spending_since - self._opened_at)
+        allowance_end = max(expected_at, spending_since) + allowance_s
+        return min(end, allowance_end, self._awaited.overdue_at(device))
 
-        timeouts = {}
-        for device in self.awaited:
-            expected_at = self._awaited.expected_at(device, now)
-            allowance_end = max(expected_at, spending_since) + allowance_s
-            timeout = min(end, allowance_end, self._awaited.overdue_at(device))
-            if expected_at <= end and now < timeout:
-                timeouts[device] = timeout
-        self._account.spend(timeouts.keys(), now)  # blames only these devices
-        return max(timeouts.values(), default=now)
-
-    def _wait_without_budget(self, live: set[int], now: float) -> float:
-        """Wait for every live device. With a deadline, also wait for all that got this round."""
-        devices = live
-        if self._settings.deadline_s is not None:
-            devices = live | (self.awaited & self._cohort.sent)
-        self._account.spend(devices, now)  # only to measure the delay
-        return math.inf if devices else now
-
-    def _report_stragglers(self, live: set[int], now: float) -> list[Action]:
+    def _report_stragglers(self, now: float) -> list[Action]:
         """Record or announce the reason why the closing round lacks some of its devices."""
         if not self.awaited:
             return []
@@ -233,67 +226,68 @@ class RoundWait:
             return []
 
         if self._settings.wait_budget is not None:
-            self._cohort.note_left_out(self._unaffordable(live, now))
-        silent = self.awaited - live
+            self._cohort.note_left_out(self._unaffordable(now))
+        silent = self.awaited - self._awaited.live
         is_news = any(self._awaited.silent_at(device) > self._opened_at for device in silent)
         return self._report_missing(now) if is_news else []
 
-    def _unaffordable(self, live: set[int], now: float) -> list[int]:
+    def _unaffordable(self, now: float) -> Collection[int]:
         """The busy devices that a larger budget would have awaited, despite any deadline."""
-        busy = list(filter(self._awaited.is_busy, live))
+        busy = self._awaited.busy.intersection(self._awaited.live)
         if self._budget_end < self._deadline:
             return busy
         return [each for each in busy if self._awaited.expected_at(each, now) <= self._deadline]
 
     # A round with too few updates.
 
-    def _review_shortfall(self, too_few: TooFew, live: set[int], now: float) -> list[Action]:
-        optional_from = self._meter_shortfall(live, now)
-        if any(map(self._has_no_limit, self._cohort.missing)):
+    def _review_shortfall(self, too_few: TooFew, changed: Set[int], now: float) -> list[Action]:
+        optional_from = self._meter_shortfall(changed, now)
+        if self._has_no_limit:
             return self._keep_waiting(math.inf, now)
         give_up_at = self._give_up_time()
         if now >= give_up_at:
             return [*self._report_missing(now), self._give_up(too_few)]
 
         notices: list[Action] = []
-        if now >= max(self._overdue_time(live), self._next_extension):
+        if now >= max(self._overdue_time(), self._next_extension):
             notices = self._extend(too_few, give_up_at, now)
-        extend_at = max(self._overdue_time(live), self._next_extension)
+        extend_at = max(self._overdue_time(), self._next_extension)
         # A driver may pass on replies in batches, but no batch may extend past the grace period.
         timers = (give_up_at, extend_at, optional_from, self._grace_end)
         next_timer = min((time for time in timers if time > now), default=math.inf)
         return [*notices, *self._keep_waiting(next_timer, now)]
 
-    def _meter_shortfall(self, live: set[int], now: float) -> float:
+    def _meter_shortfall(self, changed: Set[int], now: float) -> float:
         """Tell the account about this wait, and return the time from which it is optional."""
-        if self._is_ambiguous(live):
+        if self._is_ambiguous():
             self._ambiguous_since = min(self._ambiguous_since, now)
         else:
             self._ambiguous_since = math.inf
 
         optional_from = self._ambiguous_since + LONGEST_SILENCE_S
         if now >= optional_from:
-            self._account.spend(live, now)
-        elif live and optional_from == math.inf:
+            self._spend(changed, now, has_enough=False)
+        elif self._awaited.live and optional_from == math.inf:
             self._account.earn(now)
         else:
             self._account.rest(now)
         return optional_from
 
-    def _is_ambiguous(self, live: set[int]) -> bool:
+    def _is_ambiguous(self) -> bool:
         """Return True if the round may be given up, and only attackers may be at work.
 
         This must include a round without live devices, or attackers could reset its timer.
         """
         may_give_up = self._gives_up_early or self._policy.ends_in_skip(self._cohort)
-        is_trusted = not self._settings.exempt_from_budget.isdisjoint(live)
-        may_be_attackers = self._exchanges.count_connected(live) <= self._attacker_count
-        return may_give_up and may_be_attackers and not is_trusted
+        may_be_attackers = len(self._awaited.connected) <= self._attacker_count
+        return may_give_up and may_be_attackers and not self._awaits_trusted_device
 
-    def _has_no_limit(self, device: int) -> bool:
-        """Return True if a device is exempt from deadlines, and is working on its reply."""
-        is_exempt = self._settings.awaits_everybody or device in self._settings.always_await
-        return is_exempt and self._awaited.is_busy(device)
+    @property
+    def _has_no_limit(self) -> bool:
+        """True if a device that is exempt from deadlines is working on its reply."""
+        if self._settings.awaits_everybody:
+            return bool(self._awaited.busy)
+        return not self._awaited.busy.isdisjoint(self._settings.always_await)
 
     def _give_up_time(self) -> float:
         """Return the time at which the round is given up, unless a device shows a sign of life."""
@@ -306,8 +300,7 @@ class RoundWait:
         if self._gives_up_early and settings.deadline_s is not None:
             return self._deadline
 
-        pending = cohort.unanswered - cohort.with_status(ReplyStatus.SILENT)
-        active_at = max(map(self._exchanges.active_at, pending), default=-math.inf)
+        active_at = self._awaited.last_active_at
         if self._gives_up_early:
             silent_at = active_at + SILENCE_S
         else:
@@ -326,11 +319,11 @@ class RoundWait:
             reason += f"; resume the run once the missing devices ({join_names(missing)}) are back"
         return Stop(RoundError(reason, code=too_few.code))
 
-    def _overdue_time(self, live: set[int]) -> float:
+    def _overdue_time(self) -> float:
         """Return the time from which the log explains that the round has too few updates."""
         if self._settings.deadline_s is not None:
             return self._deadline
-        if live or self._gives_up_early:
+        if self._awaited.live or self._gives_up_early:
             return math.inf
         return self._started_at + SHORTEST_DEADLINE_S
 
@@ -377,10 +370,32 @@ class RoundWait:
         cohort = self._cohort
         if not self._policy.is_declined(cohort):
             return False
-        busy = set(filter(self._awaited.is_busy, cohort.unanswered))
+        busy = self._awaited.busy - cohort.with_status(ReplyStatus.DECLINED)
         return not busy or not self._policy.would_suffice(cohort, busy)
 
     # Both kinds of rounds.
+
+    def _spend(self, changed: Set[int], now: float, *, has_enough: bool) -> None:
+        """Begin or continue an optional wait, and update the devices that it is for."""
+        if self._account.spending_since == math.inf or has_enough != self._had_enough:
+            changed = self.awaited | self._timeouts.devices
+        self._had_enough = has_enough
+        self._account.spend(now)  # fixes the start and the end of this wait
+
+        timeouts = {device: self._timeout(device, now) for device in changed & self.awaited}
+        self._timeouts.replace(changed, timeouts)
+        expired = self._timeouts.pop_due(now)
+        self._account.blame(changed | expired, self._timeouts.devices, now)
+
+    def _timeout(self, device: int, now: float) -> float:
+        """Return the time until which the optional wait is for a device; `now` if it is not."""
+        if self._had_enough and self._settings.wait_budget is not None:
+            return self._affordable_until(device, now)
+        # Without a budget, every device that got this round may use the whole deadline.
+        has_deadline = self._had_enough and self._settings.deadline_s is not None
+        if device in self._awaited.live or (has_deadline and device in self._cohort.sent):
+            return math.inf
+        return now
 
     def _keep_waiting(self, until: float, now: float) -> list[Action]:
         """Schedule the next review, and return a notice if the round has been open for long."""
@@ -389,7 +404,7 @@ class RoundWait:
             if unanswered := sorted(self._cohort.unanswered):
                 actions = [StillWaiting(self._cohort.round, unanswered, now - self._opened_at)]
             self._next_notice = now + _NOTICE_S
-        self.wakeup = min(until, self._next_notice, self._awaited.next_change(now))
+        self.wakeup = min(until, self._next_notice, self._awaited.next_change)
         return actions
 
     def _report_missing(self, now: float) -> list[Action]:
@@ -400,13 +415,17 @@ class RoundWait:
         overdue = [exchange.process for exchange in exchanges if exchange.is_owed]
         return [DeadlineMissed(self._cohort.round, late, now - self._opened_at, overdue)]
 
-    def _includes_honest_device(self, devices: Set[int]) -> bool:
-        is_trusted = not self._settings.exempt_from_budget.isdisjoint(devices)
-        return is_trusted or self._exchanges.count_connected(devices) > self._spare_count
+    @property
+    def _awaits_honest_device(self) -> bool:
+        return self._awaits_trusted_device or len(self._awaited.connected) > self._spare_count
+
+    @property
+    def _awaits_trusted_device(self) -> bool:
+        return not self._awaited.live.isdisjoint(self._exempt)
 
     @property
     def _may_be_last_devices(self) -> bool:
-        """True if at most f active devices may remain. This avoids visiting each device."""
+        """True if at most f active devices may remain. This avoids a review after each reply."""
         return len(self.awaited) - self._inactive_count <= self._spare_count
 
     @property

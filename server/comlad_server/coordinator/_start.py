@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Set
+from functools import cached_property
 
 from comlad.rounds import SHORTEST_DEADLINE_S
 from comlad_server.coordinator._account import INITIAL_BALANCE_S, WaitAccount
@@ -59,7 +60,7 @@ class StartPolicy:
         settings = self._settings
         self._began_at = min(self._began_at, now)
         # Count instead of listing the absent devices, because this runs for every join.
-        absent_excluded_count = sum(device not in connected for device in excluded)
+        absent_excluded_count = len(excluded) - len(connected & excluded)
         absent_count = settings.member_count - len(connected) - absent_excluded_count
         if absent_count == 0:
             return now
@@ -68,8 +69,8 @@ class StartPolicy:
             return now
         if self._was_absent is None:
             # A first start fixes the feature scales, to which these devices must contribute.
-            present = (device in connected or device in excluded for device in self._indispensable)
-            self._lacks_indispensable = not all(present)
+            required = self._indispensable - excluded
+            self._lacks_indispensable = not required <= connected
         if self._lacks_indispensable:
             self._start_times = {}
             return math.inf
@@ -92,7 +93,7 @@ class StartPolicy:
 
         if self._was_absent is None:
             return min(start_times.values())
-        self._account.spend((), now)
+        self._account.spend(now)
         return min(self._account.empty_at, *start_times.values())
 
     def _rules_that_hold(
@@ -106,7 +107,7 @@ class StartPolicy:
                 waits_s["quorum"] = settings.deadline_s or SHORTEST_DEADLINE_S
         elif self._was_absent is not None:
             absent_before = self._was_absent - excluded
-            still_absent_count = sum(device not in connected for device in absent_before)
+            still_absent_count = len(absent_before) - len(connected & absent_before)
             if absent_count == still_absent_count:
                 waits_s["all are back"] = self._resume_wait_s(default=SHORTEST_DEADLINE_S)
 
@@ -127,10 +128,14 @@ class StartPolicy:
         settings = self._settings
         if settings.samples is None or self._policy.weigh is None:
             return True
-        samples = {device: settings.samples[device] for device in settings.members}
-        weighting = self._policy.weigh(samples, settings)
-        connected_weight = sum(weighting.weights[device] for device in connected)
-        return connected_weight > 2 * weighting.byzantine_weight()
+        weighting = self._policy.weigh(self._verified_samples, settings)
+        return weighting.weight_of(connected) > 2 * weighting.byzantine_weight()
+
+    @cached_property
+    def _verified_samples(self) -> dict[int, int]:
+        samples = self._settings.samples
+        assert samples is not None
+        return {device: samples[device] for device in self._settings.members}
 
     def _wait_for_last_devices_s(self, now: float) -> float:
         """Return the remaining wait. A device that leaves and returns does not restart it."""
@@ -140,7 +145,7 @@ class StartPolicy:
         return max(self._last_devices_due_at - now, SHORTEST_DEADLINE_S)
 
     def _suffice_for_round(self, connected: Set[int], excluded: Set[int]) -> bool:
-        usable_count = len(connected) - sum(device in connected for device in excluded)
+        usable_count = len(connected) - len(connected & excluded)
         return self._policy.can_draw(usable_count, len(excluded))
 
     def advice(self, now: float) -> str:

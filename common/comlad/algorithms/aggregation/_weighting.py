@@ -8,6 +8,8 @@ one device. A *cap* limits the fraction of the total weight W that any device ca
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import repeat
 from numbers import Integral, Real
 from typing import Any
 
@@ -29,7 +31,7 @@ _LARGE_LIFT = 5
 _MAX_DESCRIBED = 4  # the number of devices that one warning describes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Weighting:
     """The weights of all devices by ID or name, including the devices that do not reply.
 
@@ -114,7 +116,7 @@ class Weighting:
             has_default_cap=has_default_cap,
         )
 
-    @property
+    @cached_property
     def total(self) -> int:
         """W, the sum of all weights."""
         return sum(self.weights.values())
@@ -124,13 +126,18 @@ class Weighting:
 
         The devices in `faulty` are already known to be Byzantine, so their weights are subtracted.
         """
+        return max(self._byzantine_bound - self.weight_of(faulty), 0)
+
+    @cached_property
+    def _byzantine_bound(self) -> int:
         if isinstance(self.tolerate, Integral):
             descending = sorted(self.weights.values(), reverse=True)
-            weight = sum(descending[: int(self.tolerate)])
-        else:
-            weight = tolerated_count(self.tolerate, self.total)
-        faulty_weight = sum(self.weights.get(device, 0) for device in faulty)
-        return max(weight - faulty_weight, 0)
+            return sum(descending[: int(self.tolerate)])
+        return tolerated_count(self.tolerate, self.total)
+
+    def weight_of(self, devices: Iterable[Any]) -> int:
+        """Return the total weight of these devices. An unknown device has no weight."""
+        return sum(map(self.weights.get, devices, repeat(0)))
 
     def restricted_to(self, devices: Iterable[Any], tolerate: int | float) -> "Weighting":
         """Restrict the weights to the devices of one round, of which `tolerate` may be Byzantine.

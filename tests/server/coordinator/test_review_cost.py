@@ -1,0 +1,241 @@
+"""A review visits only the devices that have changed, and decides as if it had visited all."""
+
+import math
+import random
+import sys
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+import pytest
+from support.coordinator_driver import Driver
+
+from comlad_server.coordinator import Process, inputs, outputs
+from comlad_server.coordinator._exchanges import Exchanges
+from comlad_server.coordinator._tally import RepeatLast
+from comlad_server.coordinator._timers import Timers
+
+# The [devices] keys of each waiting policy, for a number of devices.
+POLICIES: dict[str, Callable[[int], dict[str, Any]]] = {
+    "awaits-everybody": lambda _: {"tolerate": 0},
+    "no-budget": lambda _: {},
+    "budget": lambda _: {"wait_budget": 1.0},
+    "deadline": lambda _: {"deadline_s": 100.0},
+    "deadline-and-budget": lambda _: {"deadline_s": 100.0, "wait_budget": 0.5},
+    "grace": lambda _: {"grace": 30.0},
+    "always-await": lambda count: {"always_await": [count - 1], "wait_budget": 1.0},
+    "own-processes": lambda count: {"own_processes": range(count), "wait_budget": 1.0},
+    "quorum": lambda count: {"quorum": count - 1, "wait_budget": 1.0},
+    "skip": lambda count: {"quorum": count - 1, "too_few": "skip", "wait_budget": 1.0},
+    "wait": lambda count: {"quorum": count, "too_few": "wait", "wait_budget": 1.0},
+    "sampling": lambda count: {"per_round": count - 1, "wait_budget": 1.0},
+    "weights": lambda count: {"is_weighted": True, "samples": [9] * count, "wait_budget": 1.0},
+}
+
+
+def new_driver(policy: str, count: int, **keys: Any) -> Driver:
+    """A run in which a quarter of the devices may be attackers."""
+    driver = Driver(count, **{"tolerate": count // 4} | POLICIES[policy](count) | keys)
+    driver.handle(inputs.Claimed(dict.fromkeys(range(count), 9)))
+    return driver
+
+
+def lines_run(driver: Driver, events: Callable[[Driver], None]) -> int:
+    """The number of lines of Python that some events and their reviews execute."""
+    lines = 0
+
+    def trace(_: FrameType, event: str, __: object) -> Any:
+        nonlocal lines
+        lines += event == "line"
+        return trace
+
+    tick(driver)
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        events(driver)
+    finally:
+        sys.settrace(previous)
+    return lines
+
+
+def tick(driver: Driver) -> None:
+    """Review a wait, which must continue."""
+    driver.now += 0.01
+    actions = driver.handle(inputs.Tick())
+    assert not {type(each) for each in actions} & {outputs.MayClose, outputs.MayFinish}
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+class TestEventsCostTheSameAmongTenTimesAsManyDevices:
+    """A single visit to each of the last f devices would add at least 90 lines per review."""
+
+    def check(self, prepare: Callable[[int], Driver], events: Callable[[Driver], None]) -> None:
+        assert lines_run(prepare(400), events) <= lines_run(prepare(40), events) + 50
+
+    @pytest.mark.parametrize("replied_share", [0.0, 0.6, 0.8])
+    def test_in_a_round(self, policy: str, replied_share: float) -> None:
+        def prepare(count: int) -> Driver:
+            driver = new_driver(policy, count).open()
+            driver.now = 2.0  # long enough for the round to await a device that leaves
+            drawn = driver.cohort.devices
+            driver.reply(*drawn[: int(replied_share * count)])
+            return driver
+
+        def events(driver: Driver) -> None:
+            replying, leaving, declining = driver.cohort.devices[-4:-1]
+            driver.reply(replying)
+            tick(driver)
+            driver.leave(leaving)
+            tick(driver)
+            driver.rejoin(leaving)
+            tick(driver)
+            driver.handle(inputs.Active([leaving]))
+            tick(driver)
+            driver.decline(declining)
+            tick(driver)
+
+        self.check(prepare, events)
+
+    def test_after_an_outage(self, policy: str) -> None:
+        def prepare(count: int) -> Driver:
+            driver = new_driver(policy, count).open()
+            driver.leave(*range(2, count))
+            return driver
+
+        def events(driver: Driver) -> None:
+            driver.join(driver.cohort.devices[5])
+            tick(driver)
+
+        self.check(prepare, events)
+
+    @pytest.mark.parametrize("is_resumed", [False, True])
+    def test_before_the_start(self, policy: str, is_resumed: bool) -> None:
+        def prepare(count: int) -> Driver:
+            early = count * 4 // 5
+            was_absent = set(range(early, count)) if is_resumed else None
+            return new_driver(policy, count, connected=range(early), was_absent=was_absent)
+
+        def events(driver: Driver) -> None:
+            driver.join(len(driver.coordinator.connected))
+            tick(driver)
+
+        self.check(prepare, events)
+
+    def test_while_the_final_model_is_delivered(self, policy: str) -> None:
+        def prepare(count: int) -> Driver:
+            driver = new_driver(policy, count, connected=())
+            for device in range(count):
+                driver.handle(inputs.Joined((device,), wants_model=True))
+            driver.handle(inputs.Published())
+            return driver
+
+        def events(driver: Driver) -> None:
+            driver.handle(inputs.Confirmed((0,)))
+            tick(driver)
+            driver.leave(1)
+            tick(driver)
+
+        self.check(prepare, events)
+
+
+PROCESSES: list[Process] = [(0,), (1,), (2,), (3,), (4,), (5, 6), (7,), (8,)]
+COUNT = 9
+
+
+def random_inputs(driver: Driver, rng: random.Random) -> list[inputs.Input]:
+    """The inputs for one event of a random process."""
+    process = rng.choice(PROCESSES)
+    device = rng.choice(process)
+    if device not in driver.coordinator.connected:
+        joined = inputs.Joined(process, is_returning=rng.random() < 0.5, wants_model=True)
+        return [joined, inputs.Ready([process], rng.choice([None, "reply"]))]
+
+    replied = inputs.Replied([process], has_parts=rng.random() < 0.5)
+    weighted_events: list[tuple[float, list[inputs.Input]]] = [
+        (8, [inputs.Accepted(process), replied]),
+        (1, [inputs.Accepted([device])]),
+        (1, [replied]),
+        (8, [inputs.Active(process)]),
+        (3, [inputs.Left(process)]),
+        (1, [inputs.Joined(process, is_returning=True, wants_model=True)]),
+        (1, [inputs.Dismissed(process)]),
+        (1, [inputs.Declined(process)]),
+        (1, [inputs.Claimed({device: rng.randint(1, 9)})]),
+        (0.5, [inputs.Rejected(device, "invalid"), replied]),
+        (0.2, [inputs.Revoked(device, "revoked")]),
+        (0.1, [inputs.Banned(device, "banned", driver.round)]),
+    ]
+    weights, events = zip(*weighted_events, strict=True)
+    return list(rng.choices(events, weights)[0])
+
+
+def random_run(policy: str, seed: int) -> Iterator[object]:
+    """Yield everything that a driver can observe during random rounds and a final wait."""
+    rng = random.Random(seed)
+    driver = new_driver(policy, COUNT, connected=())
+    coordinator = driver.coordinator
+    for process in PROCESSES:
+        driver.handle(inputs.Joined(process, wants_model=True))
+    driver.handle(inputs.Ready(PROCESSES))
+    driver.open()
+
+    pauses_s = rng.choice([(0, 1, 3), (0, 1, 7, 25), (0, 0, 1, 45, 200)])
+    for step in range(200):
+        if step == 160:
+            driver.handle(inputs.Published(needs_reports=rng.random() < 0.5))
+        if step >= 160 and rng.random() < 0.2:
+            driver.handle(inputs.Confirmed(rng.choice(PROCESSES)))
+        driver.now += rng.choice(pauses_s)
+        for fact in random_inputs(driver, rng):
+            yield driver.handle(fact)
+        if rng.random() < 0.3:  # the driver is busy
+            continue
+
+        actions = driver.handle(inputs.Tick())
+        yield repr(actions), sorted(coordinator.awaited), coordinator.fixed_end
+        yield coordinator.next_wakeup()
+        if any(isinstance(action, outputs.MayClose | outputs.Stop) for action in actions):
+            yield sorted(driver.cohort.left_out), repr(driver.close()), coordinator.delays()
+            driver.open()
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+def test_decides_as_if_every_review_visited_every_device(
+    policy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seeds = range(12)
+    incremental = [list(random_run(policy, seed)) for seed in seeds]
+
+    monkeypatch.setattr(Exchanges, "take_changed", lambda _: set(range(COUNT)))
+    monkeypatch.setattr(RepeatLast, "__call__", lambda self, *args: self._function(*args))
+
+    for seed in seeds:
+        assert incremental[seed] == list(random_run(policy, seed)), seed
+
+
+class TestTimers:
+    def test_agree_with_a_dictionary(self) -> None:
+        rng = random.Random(0)
+        timers = Timers()
+        expected: dict[int, float] = {}
+
+        for now in range(2000):
+            canceled = rng.sample(range(20), 2)
+            times = {rng.randrange(20): now + rng.choice([-1, 0, 5, 30, math.inf]) for _ in "ab"}
+            timers.replace(canceled, times)
+            expected = {each: expected[each] for each in expected.keys() - canceled} | times
+            due = {device for device, time in expected.items() if time <= now}
+            expected = {device: expected[device] for device in expected.keys() - due}
+
+            assert timers.pop_due(now) == due
+            assert timers.devices == expected.keys()
+            assert timers.earliest() == min(expected.values(), default=math.inf)
+
+    def test_do_not_grow_with_a_stream_of_events(self) -> None:
+        timers = Timers()
+
+        for now in range(1000):
+            timers.replace([0], {0: -now})
+
+        assert len(timers._heap) <= 2
