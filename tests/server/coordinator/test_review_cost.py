@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from support.coordinator_driver import Driver
 
-from comlad_server.coordinator import Process, inputs, outputs
+from comlad_server.coordinator import SILENCE_S, Coordinator, Process, inputs, outputs
 from comlad_server.coordinator._exchanges import Exchanges
 from comlad_server.coordinator._tally import RepeatLast
 from comlad_server.coordinator._timers import Timers
@@ -170,8 +170,19 @@ def random_inputs(driver: Driver, rng: random.Random) -> list[inputs.Input]:
     return list(rng.choices(events, weights)[0])
 
 
+def incremental_state(coordinator: Coordinator) -> list[object]:
+    """A copy of the state that reviews keep up to date. A stale entry rarely changes a decision."""
+    final = coordinator._final_wait
+    if final.has_begun:
+        return [dict(final._timeouts._times), set(final._connected), set(final._necessary)]
+    assert coordinator._round_wait is not None
+    awaited = coordinator._round_wait._awaited
+    blamed = dict(coordinator._account._awaited_since)
+    return [set(awaited.live), set(awaited.connected), set(awaited.busy), blamed]
+
+
 def random_run(policy: str, seed: int) -> Iterator[object]:
-    """Yield everything that a driver can observe during random rounds and a final wait."""
+    """Yield the decisions and the state during random rounds and a final wait."""
     rng = random.Random(seed)
     driver = new_driver(policy, COUNT, connected=())
     coordinator = driver.coordinator
@@ -194,7 +205,7 @@ def random_run(policy: str, seed: int) -> Iterator[object]:
 
         actions = driver.handle(inputs.Tick())
         yield repr(actions), sorted(coordinator.awaited), coordinator.fixed_end
-        yield coordinator.next_wakeup()
+        yield coordinator.next_wakeup(), incremental_state(coordinator)
         if any(isinstance(action, outputs.MayClose | outputs.Stop) for action in actions):
             yield sorted(driver.cohort.left_out), repr(driver.close()), coordinator.delays()
             driver.open()
@@ -212,6 +223,66 @@ def test_decides_as_if_every_review_visited_every_device(
 
     for seed in seeds:
         assert incremental[seed] == list(random_run(policy, seed)), seed
+
+
+class TestAnEventThatAffectsOtherDevices:
+    """These cases are too rare for the random runs."""
+
+    def published(self, *, needs_reports: bool = False, **keys: Any) -> Driver:
+        driver = Driver(connected=(), **keys)
+        for device in range(5):
+            driver.handle(inputs.Joined((device,), wants_model=True))
+        driver.handle(inputs.Published(needs_reports))
+        tick(driver)
+        return driver
+
+    def test_a_quorum_of_reports_shortens_the_wait_for_the_others(self) -> None:
+        driver = self.published(needs_reports=True, quorum=1)
+
+        driver.handle(inputs.Confirmed((0,)))
+
+        assert driver.proceeds_at() == SILENCE_S
+
+    def test_a_revocation_ends_the_wait_for_an_indispensable_device(self) -> None:
+        driver = self.published(too_few="wait", always_await=[0])
+
+        driver.handle(inputs.Revoked(0, "revoked"))
+
+        assert driver.proceeds_at() == SILENCE_S
+
+    def test_enough_updates_end_an_ambiguous_wait_for_a_device_that_is_too_slow(self) -> None:
+        driver = Driver(7, tolerate=2, quorum=6, too_few="skip", wait_budget=1.0).open()
+        driver.reply(*range(6))
+        driver.close()
+        driver.now = 1000.0
+        driver.reply(6)  # the account cannot pay for another reply that takes so long
+        driver.open().reply(*range(5))
+        assert driver.work([5, 6], 610) == math.inf  # the wait is optional after ten minutes
+        tick(driver)
+
+        driver.reply(5)
+
+        assert driver.proceeds_at() == pytest.approx(1610.01)
+
+    def test_an_exclusion_changes_the_weights_of_the_open_round(self) -> None:
+        driver = new_driver("weights", 5).open()
+        driver.handle(inputs.Claimed({4: 1}))  # less than the weight that may be Byzantine
+        driver.reply(0, 1, 2, 3)
+        tick(driver)
+
+        driver.handle(inputs.Excluded(4, "failed an audit"))
+
+        assert driver.tally().f == 0
+
+    def test_a_latecomer_gets_a_weight_in_a_short_draw(self) -> None:
+        driver = new_driver("weights", 9, tolerate=1, per_round=5, connected=range(4)).open()
+        driver.reply(0, 1, 2)
+        tick(driver)
+
+        driver.join(4)
+        driver.reply(3, 4)
+
+        assert driver.tally().devices == (0, 1, 2, 3, 4)
 
 
 class TestTimers:

@@ -311,6 +311,17 @@ class TestTrafficFile:
 
         assert not (tmp_path / "traffic.json").exists()
 
+    def test_is_not_read_again_once_it_is_written(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        with ResultFiles(tmp_path, PREPARED) as results:
+            results.save_unrecorded(handshake())
+            monkeypatch.delattr("comlad_server.storage.result_files.read_traffic_file")
+
+            results.save_unrecorded(handshake())
+
+        assert [path.name for path in tmp_path.glob("traffic*")] == ["traffic.json"]
+
     def test_does_not_destroy_a_users_file(self, tmp_path: Path) -> None:
         (tmp_path / "traffic.json").write_text('{"cars": 3}')
 
