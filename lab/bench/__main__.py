@@ -10,6 +10,7 @@ from comlad.errors import ConfigError
 _TOPICS = {
     "many-devices": ("Many devices", "bench.scaling:measure_many_devices"),
     "connections": ("Many connections", "bench.connections:measure"),
+    "events": ("Single events", "bench.connections:measure_events"),
     "large-models": ("Large models", "bench.scaling:measure_large_models"),
     "memory": ("A hundred million parameters", "bench.scaling:measure_memory"),
     "networks": ("Neural networks", "bench.networks:measure"),

@@ -6,8 +6,10 @@ client starves itself at that number.
 
 import asyncio
 import struct
-from collections.abc import Awaitable, Iterable, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from statistics import quantiles
 
 import psutil
 from grpclib.client import Channel, StreamStreamMethod, UnaryStreamMethod
@@ -23,12 +25,14 @@ _SMALL_RUN = 1000  # devices
 _ROUNDS = 5
 _KEPT = 100  # the number of coordinates in a reply
 _REJOINS = 100
+_EVENTS = 32  # the number of single events of each kind
 _JOIN_ATTEMPTS = 20
 _MAX_FILES = 2**15
 _SPARE_FILES = 200  # file descriptors that are not available for connections
 # A process is idle if it uses at most this much CPU time between two polls.
 _IDLE_CPU_SECONDS = 0.015
 _POLL_SECONDS = 0.3
+_EVENT_SECONDS = 0.05  # the time that the server gets for a single event
 _UPDATE = struct.pack("<f", 1.0) * _KEPT  # a run with only zero updates would fail
 _TRAIN = "/comlad.v1.TrainingService/Train"
 _FETCH = "/comlad.v1.TrainingService/FetchDataset"
@@ -41,15 +45,31 @@ def measure() -> Rows:
     files = min(hard_limit, _MAX_FILES)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
 
-    headings = [f"{phase}, ms" for phase in ("join", "round", "reconnect", "leave", "return")]
-    yield "devices", "model, bytes", *headings, "memory, kB"
-    for count, problem, dimension in (
-        (_SMALL_RUN, "linear-regression", _KEPT),
-        (max_devices(files), "linear-regression", _KEPT),
-        (300, "quadratic", 125_000),
+    yield (
+        "devices",
+        "connections",
+        "model, bytes",
+        "join, ms",
+        "round, µs",
+        *(f"{phase}, ms" for phase in ("reconnect", "leave", "return")),
+        "memory, kB",
+    )
+    largest = max_devices(files)
+    for count, connections, problem, dimension in (
+        (_SMALL_RUN, 4, "linear-regression", _KEPT),
+        (_SMALL_RUN, _SMALL_RUN, "linear-regression", _KEPT),
+        (largest, largest, "linear-regression", _KEPT),
+        (300, 300, "quadratic", 125_000),
     ):
         model_bytes = 8 * dimension  # float64
-        yield count, model_bytes, *measure_run(count, problem, dimension)
+        costs = measure_run(count, problem, dimension, per_connection=count // connections)
+        yield count, connections, model_bytes, *costs
+
+
+def measure_events() -> Rows:
+    yield "devices", "reconnect, ms", "early reply, ms", "one of the last f replies, ms"
+    for count in (300, 3000, 6000):
+        yield count, *measure_single_events(count)
 
 
 def max_devices(files: int) -> int:
@@ -66,11 +86,40 @@ def max_devices(files: int) -> int:
     return min(10_000, devices // 100 * 100)
 
 
-def measure_run(count: int, problem: str, dimension: int) -> list[float]:
-    """The CPU milliseconds per device of each phase, and the kilobytes per device."""
+def measure_run(count: int, problem: str, dimension: int, per_connection: int = 1) -> list[float]:
+    """The CPU milliseconds of each phase (microseconds for a round) and kilobytes, per device."""
+    groups = [range(first, first + per_connection) for first in range(0, count, per_connection)]
+    with _fleet(groups, problem, dimension) as (server, devices):
+        results = asyncio.run(_phases(server, devices, per_connection))
+        if server.wait():
+            raise RuntimeError("the run failed")
+    return results
+
+
+def measure_single_events(count: int) -> list[float]:
+    """The CPU milliseconds of a reconnect, of an early reply and of one of the last f replies."""
+    singles = [range(device, device + 1) for device in range(2 * _EVENTS)]
+    # Once the early devices and the majority have replied, exactly f devices are missing.
+    boundary = count - _tolerated(count) + _EVENTS
+    groups = [*singles, range(len(singles), boundary), range(boundary, count)]
+    with _fleet(groups, "quadratic", _KEPT) as (server, devices):
+        return asyncio.run(_single_events(server, devices))
+
+
+def _tolerated(count: int) -> int:
+    return count * 45 // 100
+
+
+@contextmanager
+def _fleet(
+    groups: Sequence[range], problem: str, dimension: int
+) -> Iterator[tuple[psutil.Process, list["_Device"]]]:
+    """Run a server, and yield its process and one client for each group of device ids."""
+    count = groups[-1].stop
+    devices = {"count": count, "tolerate": _tolerated(count)}
     tables = {
         "rounds": _ROUNDS + 2,
-        "devices": {"count": count, "deadline_s": 600.0},
+        "devices": devices | {"deadline_s": 600.0, "wait_budget": 100.0},
         "problem": {"kind": problem, "dimension": dimension},
         "compressor": {"kind": "random-sparsification", "keep": _KEPT, "index": "common"},
         "aggregator": {"kind": "mean"},
@@ -79,15 +128,14 @@ def measure_run(count: int, problem: str, dimension: int) -> list[float]:
     with serving(tables, "--checkpoint-every=0") as server:
         port = int(server.address.rpartition(":")[2])
         connecting = asyncio.Semaphore(100)
-        devices = [_Device(i, port, connecting) for i in range(count)]
-        results = asyncio.run(_phases(server.process, devices))
-        if server.process.wait():
-            raise RuntimeError("the run failed")
-    return results
+        yield server.process, [_Device(ids, port, connecting) for ids in groups]
 
 
-async def _phases(server: psutil.Process, devices: Sequence["_Device"]) -> list[float]:
-    count = len(devices)
+async def _phases(
+    server: psutil.Process, devices: Sequence["_Device"], per_connection: int
+) -> list[float]:
+    count = len(devices) * per_connection
+    rejoining = devices[:_REJOINS]
     initial_memory = server.memory_info().rss
 
     async def cpu_ms(steps: Iterable[Awaitable[None]], per: int = count) -> float:
@@ -97,46 +145,77 @@ async def _phases(server: psutil.Process, devices: Sequence["_Device"]) -> list[
         return 1e3 * (after - before) / per
 
     async def reconnect() -> None:
-        for device in devices[:_REJOINS]:
-            await device.leave()
-            await device.join()
+        for device in rejoining:
+            await device.rejoin()
 
     join_ms = await cpu_ms(device.join() for device in devices)
     await asyncio.gather(*(device.answer() for device in devices))  # not measured: warms caches
     round_ms = await cpu_ms((device.answer(_ROUNDS) for device in devices), per=count * _ROUNDS)
     memory_growth = peak_memory(server.pid) - initial_memory
 
-    reconnect_ms = await cpu_ms([reconnect()], per=_REJOINS)
+    reconnect_ms = await cpu_ms([reconnect()], per=len(rejoining) * per_connection)
     leave_ms = await cpu_ms(device.leave() for device in devices)
     return_ms = await cpu_ms(device.join() for device in devices)
 
     # After the last round, the server may close a connection before its Finished is read.
     await asyncio.gather(*(device.answer() for device in devices), return_exceptions=True)
     await asyncio.gather(*(device.leave() for device in devices))
-    return [join_ms, round_ms, reconnect_ms, leave_ms, return_ms, memory_growth / count / 1e3]
+    kilobytes = memory_growth / count / 1e3
+    return [join_ms, 1e3 * round_ms, reconnect_ms, leave_ms, return_ms, kilobytes]
+
+
+async def _single_events(server: psutil.Process, devices: Sequence["_Device"]) -> list[float]:
+    early = devices[:_EVENTS]
+    late = devices[_EVENTS : 2 * _EVENTS]
+    majority = devices[-2]
+
+    async def cpu_ms(events: Iterable[Callable[[], Awaitable[None]]]) -> float:
+        await _cpu_when_idle(server)
+        seconds = []
+        for event in events:
+            before = _cpu_seconds(server)
+            await event()
+            await asyncio.sleep(_EVENT_SECONDS)
+            seconds.append(_cpu_seconds(server) - before)
+        return 1e3 * quantiles(seconds)[0]  # the lower quartile omits the periodic work
+
+    await asyncio.gather(*(device.join() for device in devices))
+    await asyncio.sleep(1)  # a round does not await a device that leaves sooner
+    reconnect_ms = await cpu_ms(device.rejoin for device in early)
+    early_ms = await cpu_ms(device.reply for device in early)
+    await majority.reply()
+    last_ms = await cpu_ms(device.reply for device in late)
+
+    await asyncio.gather(*(device.leave() for device in devices))
+    return [reconnect_ms, early_ms, last_ms]
 
 
 async def _cpu_when_idle(process: psutil.Process) -> float:
     """Wait until a process has stopped computing, and return its CPU seconds."""
     before = -1.0
     while True:
-        times = process.cpu_times()
-        now = times.user + times.system
+        now = _cpu_seconds(process)
         if now - before <= _IDLE_CPU_SECONDS:
             return now
         before = now
         await asyncio.sleep(_POLL_SECONDS)
 
 
+def _cpu_seconds(process: psutil.Process) -> float:
+    """Read Linux's CPU clock of a process. psutil would round the time to 10 ms."""
+    clock_id = (~process.pid << 3) | 2  # as clock_getcpuclockid(3), which Python lacks
+    return time.clock_gettime(clock_id)
+
+
 class _Device:
-    """One device on its own connection to a local port; its update is constant.
+    """A connection to a local port, usually of a single device; its updates are constant.
 
     All devices share `connecting`. Otherwise the event loop would open thousands of sockets before
     it begins their handshakes, and the server would close them as silent.
     """
 
-    def __init__(self, id: int, port: int, connecting: asyncio.Semaphore) -> None:
-        self._join = pb.TrainRequest(join=pb.Join(device_ids=[id], protocol=PROTOCOL))
+    def __init__(self, ids: range, port: int, connecting: asyncio.Semaphore) -> None:
+        self._join = pb.TrainRequest(join=pb.Join(device_ids=ids, protocol=PROTOCOL))
         self._port = port
         self._connecting = connecting
 
@@ -153,8 +232,15 @@ class _Device:
     async def answer(self, rounds: int = 1) -> None:
         """Reply to the last Round, and receive the next one or Finished."""
         for _ in range(rounds):
-            await self._stream.send_message(pb.TrainRequest(reply=self._reply))
+            await self.reply()
             await self._receive()
+
+    async def reply(self) -> None:
+        await self._stream.send_message(pb.TrainRequest(reply=self._reply))
+
+    async def rejoin(self) -> None:
+        await self.leave()
+        await self.join()
 
     async def leave(self) -> None:
         self._channel.close()
@@ -191,7 +277,8 @@ class _Device:
                 raise RuntimeError(response.rejection.reason)
 
             round = response.round
-            part = pb.DevicePart(values=_UPDATE)
-            self._reply = pb.Reply(round=round.round, plan_id=round.plan_id, parts=[part])
+            slots = range(len(self._join.join.device_ids))
+            parts = [pb.DevicePart(slot=slot, values=_UPDATE) for slot in slots]
+            self._reply = pb.Reply(round=round.round, plan_id=round.plan_id, parts=parts)
             return response
         raise ConnectionError("the server ended the stream")

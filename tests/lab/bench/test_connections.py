@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from bench.connections import max_devices, measure_run
+from bench.connections import max_devices, measure_run, measure_single_events
 from comlad.errors import ConfigError
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
@@ -14,6 +14,12 @@ def test_keeps_no_copy_of_the_model_for_each_connection() -> None:
     *_, kilobytes = measure_run(50, "quadratic", 125_000)
 
     assert 0 < kilobytes < 600  # the model has 1,000 kB
+
+
+def test_measures_single_events_with_shared_connections() -> None:
+    reconnect_ms, early_ms, last_ms = measure_single_events(100)
+
+    assert min(reconnect_ms, early_ms, last_ms) > 0
 
 
 @pytest.mark.parametrize(("files", "devices"), [(8192, 2400), (20_000, 8300), (2**15, 10_000)])
