@@ -13,7 +13,7 @@ from statistics import quantiles
 
 import psutil
 from grpclib.client import Channel, StreamStreamMethod, UnaryStreamMethod
-from grpclib.exceptions import GRPCError
+from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from bench.harness import Rows, peak_memory, serving
 from comlad.errors import ConfigError
@@ -240,7 +240,12 @@ class _Device:
 
     async def rejoin(self) -> None:
         await self.leave()
-        await self.join()
+        try:
+            await self.join()
+        except StreamTerminatedError:  # a busy server may see the join before the departure
+            await self.leave()
+            await asyncio.sleep(1)
+            await self.join()
 
     async def leave(self) -> None:
         self._channel.close()
