@@ -242,7 +242,7 @@ class _Device:
         await self.leave()
         try:
             await self.join()
-        except StreamTerminatedError:  # a busy server may see the join before the departure
+        except StreamTerminatedError:  # a refusal, as when the join overtakes the departure
             await self.leave()
             await asyncio.sleep(1)
             await self.join()

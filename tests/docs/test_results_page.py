@@ -63,7 +63,9 @@ def test_counts_the_reproduced_claims(section: int, text: str) -> None:
         ("frontier/tables.md", "Fashion-MNIST, MLP", "reaches only {0},"),
         ("frontier/tables.md", "Preset, shuffled data", "coding it gives {0}."),
         ("overlap/README.md", "with overlap", "{1} times as long"),
-        ("speed/README.md", "mean, dense float64 | 1,000", "takes {0:.0f} ms"),
+        # A round's microseconds per device are its milliseconds for 1,000 devices.
+        ("speed/README.md", "1,000 | 4 | 800", "takes {1:.0f} ms of server CPU"),
+        ("speed/README.md", "1,000 | 1,000 | 800", "and {1:.0f} ms if each"),
         ("speed/README.md", "CPU s per round", "{2:.1f} times the CPU time"),
         ("time-to-quality/tables.md", "validated weights", "they are {0:.1f} to"),
         ("time-to-quality/tables.md", "audits", "and {1:.1f}, depending"),

@@ -35,7 +35,8 @@ POLICIES: dict[str, Callable[[int], dict[str, Any]]] = {
 
 def new_driver(policy: str, count: int, **keys: Any) -> Driver:
     """A run in which a quarter of the devices may be attackers."""
-    driver = Driver(count, **{"tolerate": count // 4} | POLICIES[policy](count) | keys)
+    defaults: dict[str, Any] = {"tolerate": count // 4}
+    driver = Driver(count, **defaults | POLICIES[policy](count) | keys)
     driver.handle(inputs.Claimed(dict.fromkeys(range(count), 9)))
     return driver
 
