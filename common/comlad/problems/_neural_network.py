@@ -1,17 +1,15 @@
 """The settings that all neural networks share. This module does not import PyTorch."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 
-from comlad.arrays.tensors import named_numbers
-from comlad.config import PositiveInt, install_advice, is_reference, loaded_function
+from comlad.config import PositiveInt, install_advice, is_reference
 from comlad.errors import ConfigError, ErrorCode, brief
-from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems.datasets import Arrays, SampleData
 from comlad.system.gpus import describe_gpu
 
@@ -77,34 +75,6 @@ class NeuralNetwork(SampleData):
             if array.dtype == np.float64 and not is_raw:
                 converted[name] = array.astype(np.float32)
         return converted
-
-    def custom_metrics(self, outputs: Any, labels: Any) -> dict[str, float]:
-        """Call the user's `metric` function on the outputs and labels of the held-out samples.
-
-        Returns:
-            The metrics by name, or nothing if `metric` is not set. If the function returns a single
-            number, that metric gets the name of the function.
-
-        Raises:
-            ConfigError: The function fails, or its result is not numeric or has a reserved name.
-        """
-        metric = self.metric
-        if metric is None:
-            return {}
-
-        from comlad.problems._pytorch.placement import call_with_cpu_tensors
-
-        with blaming("metric", metric, "failed, or returned neither a number nor named numbers"):
-            result = call_with_cpu_tensors(loaded_function(metric), outputs, labels)
-            if not isinstance(result, Mapping):
-                _, _, function_name = metric.rpartition(":")
-                result = {function_name: result}
-            numbers = named_numbers({str(name): value for name, value in result.items()})
-
-        if reserved := {"loss", HELD_OUT_LOSS} & numbers.keys():
-            problem = f"uses the name of the built-in metric {min(reserved)}; rename it"
-            raise setting_error("metric", metric, problem, "conflict")
-        return numbers
 
 
 @contextmanager
