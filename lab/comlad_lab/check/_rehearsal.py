@@ -21,6 +21,7 @@ from comlad.experiment import read_experiment
 from comlad.rounds import draw_tasks
 from comlad.rounds.stages import ScriptResult
 from comlad.wire import RUN_ID_BYTES
+from comlad_deploy.gpus import visible_gpus
 from comlad_device.launcher.process import ScriptError
 from comlad_device.script import LoggedWarning, ScriptFacts, ScriptNotes, TensorEntry
 from comlad_lab.check._session import Checksums, InspectedScript, RoundInput, started_script
@@ -48,6 +49,7 @@ class RestartResult(NamedTuple):
     # The distance that results from a different seed for the global generators that every start of
     # the script puts into the same state. It is 0 if the script seeds them in each round.
     seed_effect: float = 0.0
+    may_use_gpu: bool = False
 
 
 class _Repetition(NamedTuple):
@@ -159,7 +161,10 @@ class Rehearsal:
         if any(change is not None and change.any() for change in self._expected_changes):
             generators = script.generators[self._repeated_rounds.start : self._repeated_rounds.stop]
             expected = _Repetition(self._expected_changes, generators)
-            observations.restart = self._compare_restarts(prepared, expected)
+            # comlad knows only where PyTorch computes.
+            gpus = visible_gpus() if script.accelerators is None else script.accelerators
+            restart = self._compare_restarts(prepared, expected)
+            observations.restart = restart._replace(may_use_gpu=bool(gpus))
         return observations
 
     def _prepare(self) -> PreparedRun:

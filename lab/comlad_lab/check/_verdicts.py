@@ -16,8 +16,8 @@ _NOISE_FACTOR = 3
 _ROUNDING = 1e-5
 # A larger difference between two restarts could hide forgotten state.
 _MAX_NOISE = 0.01
-# Training can amplify any noise, such as that of a GPU's unordered sums, to this difference. The
-# noise grows in rare jumps, so two restarts may agree far more closely than a third one.
+# Training can amplify the noise of a GPU's unordered sums to this difference. The noise grows in
+# rare jumps, so two restarts may agree far more closely than a third one.
 _AMPLIFIED_NOISE = 0.2
 _SEEDING_FIX = (
     "at the start of every round, as in torch.manual_seed(round.seed), np.random.seed(round.seed) "
@@ -146,16 +146,17 @@ def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
 
 
 def _is_systematic(restart: RestartResult) -> bool:
-    return restart.effect > _noise_limit(restart.noise)
+    return restart.effect > _noise_limit(restart)
 
 
 def _depends_on_one_seed(restart: RestartResult) -> bool:
-    return restart.seed_effect > _noise_limit(restart.noise)
+    return restart.seed_effect > _noise_limit(restart)
 
 
-def _noise_limit(noise: float) -> float:
-    """The largest difference that a correct script may show, if two restarts differ by `noise`."""
-    return max(_NOISE_FACTOR * noise, _AMPLIFIED_NOISE) if noise else _ROUNDING
+def _noise_limit(restart: RestartResult) -> float:
+    """The largest difference that a correct script may show."""
+    has_gpu_noise = restart.may_use_gpu and restart.noise > 0
+    return max(_NOISE_FACTOR * restart.noise, _AMPLIFIED_NOISE if has_gpu_noise else _ROUNDING)
 
 
 def _judge_updates(observations: Observations) -> Iterator[CheckVerdict]:
@@ -182,4 +183,4 @@ def _logged_by(logger: str, observations: Observations) -> list[str]:
 
 
 def _percent(share: float) -> str:
-    return f"{share:.0%}" if share >= 0.1 else f"{100 * share:.1g}%"
+    return f"{share:.0%}" if share >= 0.01 else f"{100 * share:.1g}%"

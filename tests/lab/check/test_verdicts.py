@@ -1,5 +1,6 @@
 """The verdicts that follow from the observations of a script."""
 
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,8 @@ from comlad_lab.check._rehearsal import Observations, RestartResult
 from comlad_lab.check._tracer import Survival
 from comlad_lab.check._verdicts import CheckVerdict, judge
 
+on_gpu = partial(RestartResult, may_use_gpu=True)
+
 
 def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
     facts.setdefault("update", ScriptResult({}, change=np.ones(2)))
@@ -20,8 +23,7 @@ def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
 @pytest.mark.parametrize(
     ("restart", "status", "named"),
     [
-        # An effect counts above 1e-5. With any noise (the second argument), it must exceed both
-        # 20% and three times that noise.
+        # An effect counts if it exceeds both 1e-5 and three times the noise (the second argument).
         (RestartResult(0, 0), "ok", "the same updates"),
         (RestartResult(2e-6, 0), "ok", "within 0.0002%"),
         (RestartResult(1e-3, 1e-3), "ok", "within 0.1%"),
@@ -30,12 +32,14 @@ def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
         (RestartResult(0.1, 0.1, seed_effect=0.5), "failed", "only once"),
         (RestartResult(1e-3, 1e-3, seed_effect=2e-3), "ok", "within 0.1%"),
         (RestartResult(0.4, 1e-3), "failed", "differ by 40%"),
-        (RestartResult(2e-5, 0), "failed", "differ by 0.002%"),
-        (RestartResult(0.21, 1e-7), "failed", "differ by 21%"),
-        (RestartResult(0.19, 1e-7), "skipped", "differ by up to 19%"),
-        (RestartResult(1e-4, 1e-4, seed_effect=0.05), "skipped", "differ by up to 5%"),
+        (RestartResult(0.097, 1e-7), "failed", "differ by 10%"),
+        # If a GPU adds any noise, the effect must also exceed 20%.
+        (on_gpu(2e-5, 0), "failed", "differ by 0.002%"),
+        (on_gpu(0.21, 1e-7), "failed", "differ by 21%"),
+        (on_gpu(0.19, 1e-7), "skipped", "differ by up to 19%"),
+        (on_gpu(1e-4, 1e-4, seed_effect=0.05), "skipped", "differ by up to 5%"),
         # A correct script with noisy convolutions has given this result.
-        (RestartResult(4e-5, 1e-4, seed_effect=5e-3), "ok", "within 0.004%"),
+        (on_gpu(4e-5, 1e-4, seed_effect=5e-3), "ok", "within 0.004%"),
         (RestartResult(0.4, 0.3), "skipped", "not deterministic"),
         (RestartResult(0.4, 0, draws_differently=True), "skipped", "persistent_workers"),
         (RestartResult(0.4, 0, draws_differently=True), "skipped", "differ by 40%"),
