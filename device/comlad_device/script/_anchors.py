@@ -24,7 +24,6 @@ from collections.abc import (
     MutableSet,
 )
 from dataclasses import fields, is_dataclass
-from hashlib import sha256
 from numbers import Number
 from typing import Any, NamedTuple
 
@@ -33,7 +32,16 @@ import numpy as np
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import is_torch
 from comlad.errors import ConfigError, describe_exception
-from comlad_device.script._serialization import ArrayPickler, ArrayUnpickler, to_bytes
+from comlad_device.script._serialization import (
+    ArrayPickler,
+    ArrayUnpickler,
+    Placement,
+    set_generator_state,
+    to_bytes,
+)
+
+# This setting of an optimizer is never restored, because it is invalid on a CPU.
+HARDWARE_SETTING = "capturable"
 
 _CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
 _CONSTANTS = (Number, str, bytes, np.generic, type(None))
@@ -57,7 +65,7 @@ class Anchors:
     Attributes:
         by_path: The anchors, by paths such as "state['optimizer']".
         trees: The trees by path, as they were before the loop.
-        model_device: The PyTorch device of the model when the loop started.
+        placement: The placement of the model when the loop started.
     """
 
     def __init__(self, name: str, root: Any, *, mismatch_fix: str) -> None:
@@ -68,11 +76,11 @@ class Anchors:
             problem = f"{name} must be a dict, but is a {type(root).__name__}"
             raise self.error(f"{problem}; pass {name}={{'name': value}}")
         self.by_path, self.trees = _find_anchors(name, root)
-        self.model_device = "cpu"
+        self.placement = Placement()
 
-    def begin(self, model_device: str) -> None:
+    def begin(self, placement: Placement) -> None:
         """Include the values that the script has added between `comlad.join` and its loop."""
-        self.model_device = model_device
+        self.placement = placement
         self.by_path, self.trees = _find_anchors(self._name, self._root)
 
     def require_no_new_objects(self) -> None:
@@ -134,7 +142,7 @@ class _Pickler(ArrayPickler):
     """Writes an anchor's path in place of the anchor, and a path and leaves in place of a tree."""
 
     def __init__(self, anchors: Anchors) -> None:
-        super().__init__(anchors.model_device)
+        super().__init__(anchors.placement)
         self._paths = {id(anchor): path for path, anchor in anchors.by_path.items()}
         self._trees = anchors.trees
 
@@ -153,7 +161,7 @@ class _Unpickler(ArrayUnpickler):
     """Replaces each path that `_Pickler` has written by this process's anchor."""
 
     def __init__(self, data: bytes, anchors: Anchors) -> None:
-        super().__init__(data, anchors.model_device)
+        super().__init__(data, anchors.placement)
         self._anchors = anchors
 
     def persistent_load(self, key: Any) -> Any:
@@ -239,7 +247,7 @@ def set_contents(anchor: Any, contents: Any) -> None:
     elif is_variable(anchor):
         anchor.assign(contents)
     elif _is_torch_generator(anchor):
-        _set_generator_state(anchor, contents)
+        set_generator_state(anchor, contents)
     elif is_object(anchor):
         anchor.set_state(contents)
     elif is_torch(anchor):
@@ -258,21 +266,16 @@ def _load_state_dict(anchor: Any, contents: Any) -> None:
         return  # this gradient scaler was disabled on a machine without a GPU
 
     groups = list(getattr(anchor, "param_groups", ()))
+    saved_groups = contents.get("param_groups", ()) if isinstance(contents, Mapping) else ()
+    for group, saved in zip(groups, saved_groups, strict=False):
+        if HARDWARE_SETTING in group:
+            saved[HARDWARE_SETTING] = group[HARDWARE_SETTING]
     anchor.load_state_dict(contents)
     for index, group in enumerate(groups):
         restored = dict(anchor.param_groups[index])
         group.clear()
         group.update(restored)
         anchor.param_groups[index] = group
-
-
-def _set_generator_state(generator: Any, state: Any) -> None:
-    """Restore a generator of PyTorch. The state of a different backend can only serve as a seed."""
-    if len(state) == len(generator.get_state()):
-        generator.set_state(state)
-    else:
-        digest = sha256(state.numpy().data).digest()
-        generator.manual_seed(int.from_bytes(digest[:8]))
 
 
 def values_of(array: Any) -> Any:

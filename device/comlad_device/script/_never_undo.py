@@ -49,7 +49,7 @@ class NeverUndone:
 
     def begin(self, state: Anchors) -> None:
         """Take the values at the start of the loop, none of which may also be in `state`."""
-        self.anchors.begin(state.model_device)
+        self.anchors.begin(state.placement)
         state_paths = {id(anchor): path for path, anchor in state.by_path.items()}
         for path, anchor in self.anchors.by_path.items():
             if id(anchor) in state_paths:

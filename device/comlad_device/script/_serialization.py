@@ -8,7 +8,8 @@ bytes, which reads each block from the array's own memory, or downloads it from 
 The pickle locates a buffer by its distance from the end, which is known as soon as it is added.
 
 A tensor that was on the model's device returns to the model's current device. Any other tensor
-returns to its own device if this machine has it.
+returns to its own device if this machine has it. If the model was on the CPU, comlad must guess
+which tensors belong with it.
 """
 
 import io
@@ -16,6 +17,7 @@ import pickle
 import sys
 from bisect import bisect_right
 from collections.abc import Hashable, Sequence
+from hashlib import sha256
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -44,17 +46,31 @@ class _Storage(NamedTuple):
     device: _Device
 
 
-class ArrayPickler(pickle.Pickler):
-    """Serializes one value.
+class _Generator(NamedTuple):
+    device: _Device
+    state: Any
 
-    Args:
-        model_device: The name of the model's PyTorch device, such as "cuda:1".
+
+class Placement(NamedTuple):
+    """Where a model lies.
+
+    Attributes:
+        device: The name of its PyTorch device, such as "cuda:1".
+        meshes: The device meshes of its sharded tensors, in the order of the tensors.
     """
 
-    def __init__(self, model_device: str) -> None:
+    device: str = "cpu"
+    meshes: Sequence[Any] = ()
+
+
+class ArrayPickler(pickle.Pickler):
+    """Serializes one value of a script whose model has this placement."""
+
+    def __init__(self, model: Placement) -> None:
         self._file = io.BytesIO()
         super().__init__(self._file, pickle.HIGHEST_PROTOCOL)
-        self._model_device = model_device
+        self._model_device = model.device
+        self._mesh_indices = {id(mesh): index for index, mesh in enumerate(model.meshes)}
         self._buffers: list[Any] = []  # flat arrays and tensors of bytes
         self._total_size = 0
         self._storages: dict[Hashable, _Buffer] = {}
@@ -74,8 +90,11 @@ class ArrayPickler(pickle.Pickler):
         if torch.is_storage(value):
             return self._add_storage(value)
         if isinstance(value, torch.device):
-            return self._describe(value, is_like_weights=False)
-        return None
+            return self._describe(value, is_like_weights=True)
+        if isinstance(value, torch.Generator):
+            device = self._describe(value.device, is_like_weights=False)
+            return _Generator(device, value.get_state())
+        return self._mesh_indices.get(id(value))
 
     def _add(self, data: Any) -> _Buffer:
         self._buffers.append(data)
@@ -88,7 +107,8 @@ class ArrayPickler(pickle.Pickler):
         if key not in self._storages:  # views of one tensor share their storage
             self._storages[key] = self._add(data)
 
-        is_like_weights = dtype.is_floating_point and len(data) > dtype.itemsize
+        is_narrow_float = dtype.is_floating_point and dtype.itemsize <= 4  # MPS has no float64
+        is_like_weights = is_narrow_float and len(data) > dtype.itemsize
         device = self._describe(data.device, is_like_weights=is_like_weights)
         return _Storage(self._storages[key], dtype, device)
 
@@ -102,24 +122,31 @@ class ArrayUnpickler(pickle.Unpickler):
     """Reads the bytes that `ArrayPickler` has produced. The arrays get their own memory.
 
     Args:
-        model_device: The name of the model's PyTorch device in this process.
+        model: The placement of the model in this process.
     """
 
-    def __init__(self, data: bytes, model_device: str) -> None:
+    def __init__(self, data: bytes, model: Placement) -> None:
         super().__init__(io.BytesIO(data))
         self._data = np.frombuffer(data, np.uint8)
-        self._model_device = model_device
+        self._model = model
         self._storages: dict[_Buffer, Any] = {}
 
-    def persistent_load(self, key: _Buffer | _Device | _Storage) -> Any:
+    def persistent_load(self, key: int | _Buffer | _Device | _Generator | _Storage) -> Any:
+        if isinstance(key, int):
+            return self._model.meshes[key]
         if isinstance(key, _Buffer):
             return self._read(key).copy()
         if isinstance(key, _Device):
             return self._place(key)
 
+        torch = sys.modules["torch"]
+        if isinstance(key, _Generator):
+            generator = torch.Generator(self._place(key.device))
+            set_generator_state(generator, key.state)
+            return generator
+
         # Empty buffers are indistinguishable, but their tensors may grow separately.
         if key.buffer not in self._storages or key.buffer.size == 0:
-            torch = sys.modules["torch"]
             data = torch.tensor(self._read(key.buffer), device=self._place(key.device))
             self._storages[key.buffer] = data
         return storage_of(self._storages[key.buffer], key.dtype)
@@ -131,13 +158,22 @@ class ArrayUnpickler(pickle.Unpickler):
     def _place(self, saved: _Device) -> Any:
         torch = sys.modules["torch"]
         if saved.follows_model:
-            return torch.device(self._model_device)
+            return torch.device(self._model.device)
 
         device = torch.device(saved.name)
         backend = getattr(torch, device.type, None)  # the meta device has none
         if backend is None or (device.index or 0) < backend.device_count():
             return device
-        return torch.device(device.type if backend.device_count() else self._model_device)
+        return torch.device(device.type if backend.device_count() else self._model.device)
+
+
+def set_generator_state(generator: Any, state: Any) -> None:
+    """Restore a generator of PyTorch. The state of a different backend can only serve as a seed."""
+    if len(state) == len(generator.get_state()):
+        generator.set_state(state)
+    else:
+        digest = sha256(state.numpy().data).digest()
+        generator.manual_seed(int.from_bytes(digest[:8]))
 
 
 def to_bytes(vector: LazyVector) -> bytes:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from comlad.errors import ComladError, ConfigError, Notice
 from comlad_device.script._anchors import (
+    HARDWARE_SETTING,
     Anchors,
     contents_of,
     has_state_dict,
@@ -118,7 +119,7 @@ def find_settings(anchors: Anchors, skipped: Collection[str] = ()) -> dict[str, 
         keys = container if isinstance(container, Mapping) else range(len(container))
         for key in keys:
             child = container[key]
-            if _is_setting(child):
+            if _is_setting(child) and key != HARDWARE_SETTING:
                 yield f"{path}[{key!r}]", child
             elif id(child) not in anchor_ids:
                 yield from visit(f"{path}[{key!r}]", child)

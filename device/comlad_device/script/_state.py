@@ -19,9 +19,9 @@ from comlad_device.script._anchors import (
     values_of,
 )
 from comlad_device.script._facts import Readings
-from comlad_device.script._serialization import to_bytes
+from comlad_device.script._serialization import Placement, to_bytes
 from comlad_device.script._settings import Origin, find_settings
-from comlad_device.script.model import ModelTensors
+from comlad_device.script.model import ModelTensors, is_sharded
 
 _START_OVER = "undo the change to the script, or rename the entry to start from a fresh state"
 
@@ -77,7 +77,7 @@ class ScriptState:
         Args:
             facts: The facts about the run that the script has read so far.
         """
-        self.anchors.begin(ModelTensors(self._model, keep_local=()).device)
+        self.anchors.begin(_placement_of(self._model))
         self.own_origin = Origin(dict(facts), find_settings(self.anchors))
         self.origin = self.own_origin
         self._initial = to_bytes(self.capture())
@@ -139,3 +139,9 @@ class ScriptState:
         for path, tree in self.anchors.trees.items():
             formats[path] = repr([format_of(leaf) for leaf in tree.leaves])
         return sha256(repr(sorted(formats.items())).encode()).hexdigest()[:16]
+
+
+def _placement_of(model: Any) -> Placement:
+    tensors = ModelTensors(model, keep_local=())
+    meshes = [tensor.device_mesh for tensor in tensors.by_name.values() if is_sharded(tensor)]
+    return Placement(tensors.device, meshes)

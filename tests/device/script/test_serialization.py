@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from comlad.arrays.blocks import blocks
-from comlad_device.script._serialization import ArrayPickler, ArrayUnpickler, to_bytes
+from comlad_device.script._serialization import ArrayPickler, ArrayUnpickler, Placement, to_bytes
 from comlad_device.script._state import ScriptState
 
 
@@ -19,11 +19,11 @@ def torch() -> Any:
 
 
 def serialized(value: Any) -> bytes:
-    return to_bytes(ArrayPickler("cpu").serialize(value))
+    return to_bytes(ArrayPickler(Placement()).serialize(value))
 
 
 def round_trip(value: Any) -> Any:
-    return ArrayUnpickler(serialized(value), "cpu").load()
+    return ArrayUnpickler(serialized(value), Placement()).load()
 
 
 def test_restores_arrays_of_every_layout_with_their_own_memory() -> None:
@@ -43,18 +43,18 @@ def test_restores_arrays_of_every_layout_with_their_own_memory() -> None:
 def test_the_bytes_do_not_depend_on_the_blocks_in_which_they_are_read(block_size: int) -> None:
     rng = np.random.default_rng(0)
     arrays = [rng.integers(256, size=size, dtype=np.uint8) for size in (0, 1, 5, 0, 0, 64, 3, 0)]
-    vector = ArrayPickler("cpu").serialize(arrays)
+    vector = ArrayPickler(Placement()).serialize(arrays)
 
     data = b"".join(vector[block].tobytes() for block in blocks(len(vector), block_size))
 
-    restored = ArrayUnpickler(data, "cpu").load()
+    restored = ArrayUnpickler(data, Placement()).load()
     assert [each.tolist() for each in restored] == [each.tolist() for each in arrays]
 
 
 def test_reads_the_plain_pickle_of_an_earlier_version() -> None:
     data = pickle.dumps({"moment": np.ones(2)}, pickle.HIGHEST_PROTOCOL)
 
-    assert ArrayUnpickler(data, "cpu").load()["moment"].tolist() == [1, 1]
+    assert ArrayUnpickler(data, Placement()).load()["moment"].tolist() == [1, 1]
 
 
 @pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.torch)])
