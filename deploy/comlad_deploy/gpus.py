@@ -25,13 +25,15 @@ _NAMED_GPU = re.compile(
     r"""
     # A GPU's number follows,
     (\bcuda:(?=\S) | \.cuda\( | set_device\w*\( | torch\.device\([^(),]*,\s*+ | devices=\[)
-    # unless it is the first GPU, or that of the rank.
-    (?!0\b | \) | non_blocking | \{?(local_)?rank[})] | int\(os\.environ\[.LOCAL_RANK.\]\)\))
-    | device_count\(\)(?!\s*[<>])
-    | CUDA_VISIBLE_DEVICES
+    # unless it is the first GPU, or that of the local rank.
+    (?!0\b | \) | non_blocking | [\w.{(\["']*(?i:local_rank)[})\]"'])
+    # A number is computed from the device's ID.
+    | %\s*[\w.]*cuda\.device_count | \.to\(([^(),]*%|run\.device\))
+    | CUDA_VISIBLE_DEVICES(=|["']\]\s*=|["']\]?\)?\.split)
     """,
     re.VERBOSE,
 )
+_COMMENT = re.compile(r"(^|\s)#\s.*", re.MULTILINE)
 _DRIVER_TIMEOUT_S = 20
 
 
@@ -45,7 +47,7 @@ def gpu_variables(gpus: Sequence[str], position: int, process_count: int) -> dic
         position: The position of the process on its machine, from 0.
         process_count: The number of device processes on the machine.
     """
-    if len(gpus) < 2:
+    if not gpus:
         return {}
     share = max(len(gpus) // process_count, 1)
     first = position * share % len(gpus)
@@ -57,7 +59,7 @@ def local_gpus(experiment: Experiment) -> list[str]:
     if isinstance(experiment.problem, NeuralNetwork):
         return visible_gpus(experiment.problem.gpu_count())
     gpus = visible_gpus()
-    return [] if gpus and script_names_a_gpu(experiment) else gpus
+    return [] if gpus and gpu_choice(experiment) else gpus
 
 
 def visible_gpus(count: int | None = None) -> list[str]:
@@ -72,14 +74,16 @@ def visible_gpus(count: int | None = None) -> list[str]:
     return list(takewhile(_may_exist, listed_gpus()[:count]))
 
 
-def script_names_a_gpu(experiment: Experiment) -> bool:
-    """Return True if the training script's command, settings or local code choose a GPU."""
+def gpu_choice(experiment: Experiment) -> str | None:
+    """The line of the script's command, settings or local code that chooses a GPU, if any."""
     command = experiment.devices.command
     if command is None:
-        return False
-    files = code_of(command, Path(experiment.devices.directory or ""))
-    code = [file.read_text(errors="replace") for file in files]
-    return any(_NAMED_GPU.search(text) for text in [*command, str(experiment.script), *code])
+        return None
+
+    lines = [*command, str(experiment.script)]
+    for file in sorted(code_of(command, Path(experiment.devices.directory or ""))):
+        lines += _COMMENT.sub("", file.read_text("utf-8", errors="replace")).splitlines()
+    return next((line.strip() for line in lines if _NAMED_GPU.search(line)), None)
 
 
 def _may_exist(name: str) -> bool:

@@ -14,6 +14,14 @@ LENGTH = 64
 transformers.logging.disable_progress_bar()
 
 
+class SingleGpuArguments(TrainingArguments):
+    """By default, the Trainer would use all GPUs, and multiply the batch size by their number."""
+
+    @property
+    def n_gpu(self):
+        return min(super().n_gpu, 1)
+
+
 def build_model():
     # On a GPU, transformers would otherwise download kernels from the Hub.
     base = AutoModelForCausalLM.from_pretrained(MODEL, dtype="float32", use_kernels=False)
@@ -27,7 +35,7 @@ def make_sequences(texts):
 
 
 def make_trainer(model, train_set, test_set, seed):
-    arguments = TrainingArguments(
+    arguments = SingleGpuArguments(
         max_steps=8,
         per_device_train_batch_size=4,
         learning_rate=5e-4,

@@ -12,9 +12,9 @@ from comlad.experiment import Experiment, read_experiment
 from comlad.system.gpus import VISIBLE_GPUS, describe_gpu
 from comlad_deploy.gpus import (
     _installed_gpus,
+    gpu_choice,
     gpu_variables,
     local_gpus,
-    script_names_a_gpu,
     visible_gpus,
 )
 
@@ -67,7 +67,7 @@ def test_gives_spare_gpus_to_the_ranks_of_each_device() -> None:
     assert dealt(["0", "1", "2", "3"], 2) == ["0,1,2,3", "2,3,0,1"]
 
 
-@pytest.mark.parametrize("gpu_count", range(2, 9))
+@pytest.mark.parametrize("gpu_count", range(1, 9))
 def test_balances_the_load_and_hides_no_gpu(gpu_count: int) -> None:
     gpus = [str(gpu) for gpu in range(gpu_count)]
     for process_count in range(1, 20):
@@ -79,9 +79,8 @@ def test_balances_the_load_and_hides_no_gpu(gpu_count: int) -> None:
         assert all(sorted(each) == gpus for each in lists)
 
 
-@pytest.mark.parametrize("gpus", [[], ["5"]])
-def test_changes_nothing_without_a_choice(gpus: list[str]) -> None:
-    assert gpu_variables(gpus, position=1, process_count=3) == {}
+def test_changes_nothing_without_gpus() -> None:
+    assert gpu_variables([], position=1, process_count=3) == {}
 
 
 @pytest.mark.parametrize(
@@ -150,6 +149,10 @@ def test_names_a_gpu_as_the_machine_does(monkeypatch: pytest.MonkeyPatch) -> Non
         "torch.cuda.set_device(gpu)",
         "torch.accelerator.set_device_index(gpu)",
         "model.to(device % torch.cuda.device_count())",
+        "model.to(run.device % 2)",
+        "model.to(run.device)",
+        'rank = run.device; model.to(f"cuda:{rank}")',
+        'os.environ["CUDA_VISIBLE_DEVICES"] = str(device)',
         "L.Trainer(devices=[gpu])",
         'gpu = os.environ["CUDA_VISIBLE_DEVICES"].split(",")[device]',
     ],
@@ -169,6 +172,12 @@ def test_deals_nothing_to_a_script_that_chooses_its_gpu(code: str, tmp_path: Pat
         "if options.cuda:\n    pass",
         'model.to(f"cuda:{local_rank}")',
         'torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))',
+        "torch.cuda.set_device(options.local_rank)",
+        "torch.cuda.set_device(LOCAL_RANK)",
+        'name = f"cuda:{ddp_local_rank}"',
+        'print("GPUs:", torch.cuda.device_count(), os.getenv("CUDA_VISIBLE_DEVICES"))',
+        'model.cuda()  # or "cuda:1", or set CUDA_VISIBLE_DEVICES=1',
+        "site = run.device % 2",
         "has_gpus = torch.cuda.device_count() >= 2",
         "share = slice(run.device, None, run.device_count)",
     ],
@@ -180,7 +189,7 @@ def test_deals_gpus_to_any_other_script(code: str, tmp_path: Path) -> None:
 def test_finds_a_gpu_in_the_command_the_settings_and_local_modules(tmp_path: Path) -> None:
     (tmp_path / "hardware.py").write_text('GPU = "cuda:1"')
 
-    assert script_names_a_gpu(with_script(tmp_path, "", "--gpu=cuda:1"))
-    assert script_names_a_gpu(with_script(tmp_path, "", script={"gpu": "cuda:1"}))
-    assert script_names_a_gpu(with_script(tmp_path, "import hardware"))
-    assert not script_names_a_gpu(with_script(tmp_path, ""))
+    assert gpu_choice(with_script(tmp_path, "", "--gpu=cuda:1"))
+    assert gpu_choice(with_script(tmp_path, "", script={"gpu": "cuda:1"}))
+    assert gpu_choice(with_script(tmp_path, "import hardware")) == 'GPU = "cuda:1"'
+    assert not gpu_choice(with_script(tmp_path, ""))

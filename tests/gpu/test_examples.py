@@ -63,11 +63,11 @@ def test_fsdp_uses_gpus_if_pytorch_has_nccl(tmp_path: Path) -> None:
     assert ("computes on GPU" in errors) == torch.distributed.is_nccl_available()
 
 
-def test_the_trainer_needs_no_network_for_a_local_model(tmp_path: Path) -> None:
+def test_the_trainer_uses_one_gpu_and_no_network_for_a_local_model(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     tokenizers = pytest.importorskip("tokenizers")
     pytest.importorskip("accelerate")
-    machine = Machine.create(tmp_path, "cuda").with_variables({"HF_HUB_OFFLINE": "1"})
+    machine = Machine.create(tmp_path, "cuda", 2).with_variables({"HF_HUB_OFFLINE": "1"})
     copy_example("trainer-lora", tmp_path)
 
     folder = tmp_path / "EleutherAI/pythia-14m"  # a folder takes precedence over the Hub
@@ -86,3 +86,4 @@ def test_the_trainer_needs_no_network_for_a_local_model(tmp_path: Path) -> None:
     _, errors = train(machine, "--set=rounds=1", "--set=devices.count=1")
 
     assert f"the script computes on {hardware_of(machine, 'cuda')}\n" in errors
+    assert all(1 not in user.gpus for user in machine.gpu_users())

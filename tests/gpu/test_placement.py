@@ -178,9 +178,31 @@ def test_a_script_keeps_the_gpu_that_it_chooses(
 ) -> None:
     machine = Machine.create(tmp_path, "cuda", 2)
 
-    run(machine, script(machine, gpu, count=2))
+    output = run(machine, script(machine, gpu, count=2))
 
     assert recorded_gpus(machine) == expected
+    assert "hardware: GPUs are not dealt out, because the script has 'model = " in output
+
+
+@pytest.mark.parametrize("engine", ["processes", "inprocess"])
+def test_a_script_that_ignores_the_only_gpu_says_so(engine: str, tmp_path: Path) -> None:
+    machine = Machine.create(tmp_path, "cuda")
+    tables = script(machine, '"cpu"', count=1)
+    code = (tmp_path / "train.py").read_text()
+    (tmp_path / "train.py").write_text(code.partition("name = ")[0])
+
+    assert "the script computes on the CPU\n" in run(machine, tables, f"--engine={engine}")
+
+
+def test_the_workers_of_a_study_get_their_own_gpus(tmp_path: Path) -> None:
+    machine = Machine.create(tmp_path, "cuda", 2)
+    file = write_experiment_file(tmp_path, NETWORK)
+    (tmp_path / "study.toml").write_text(f'experiment.from = "{file.name}"\nseeds = 2\n')
+
+    done = machine.comlad("study", "study.toml", "--jobs=2")
+
+    assert sorted(user.gpus for user in machine.gpu_users()) == [[0], [1]]
+    assert f"hardware: GPUs {', '.join(machine.gpu_names)} are dealt out" in done.stderr
 
 
 @needs_posix("the ranks are tested only there")

@@ -120,7 +120,7 @@ def made_up(study: Study, outcome: Callable[..., RunResult]) -> StudyResults:
 
 
 @contextmanager
-def thread(count: int) -> Iterator[Submit]:
+def thread(count: int, _gpus: object = ()) -> Iterator[Submit]:
     """A faster replacement for `worker_processes` that computes the runs in this process."""
     with ThreadPoolExecutor(count) as threads:
         yield lambda job: threads.submit(compute, job)

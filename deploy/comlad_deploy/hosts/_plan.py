@@ -25,7 +25,7 @@ from comlad_deploy.agent.messages import (
     STATE_DIRECTORY,
     ProcessRequest,
 )
-from comlad_deploy.gpus import script_names_a_gpu
+from comlad_deploy.gpus import gpu_choice
 from comlad_deploy.hosts import _files
 from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._files import HostFiles
@@ -264,7 +264,7 @@ def _plan_host(
         modules=frozenset(modules),
         programs=_host_programs(remote, files, has_attackers=bool(attackers)),
         data=tuple(dict.fromkeys(data)),
-        deals_gpus=not script_names_a_gpu(experiment),
+        deals_gpus=not gpu_choice(experiment),
         placement=placement,
     )
 

@@ -31,6 +31,7 @@ from comlad.rounds.stages import (
     TrainedModel,
 )
 from comlad.system.files import device_directory
+from comlad.system.gpus import VISIBLE_GPUS, listed_gpus
 from comlad.system.programs import OWN_GROUP, kill_family, kill_group, resolve_command, send_signal
 from comlad_device.script import (
     INVITATION,
@@ -128,7 +129,8 @@ class ScriptProcess:
         self._evaluates = False  # true if the script has passed `evaluate=`
         self.has_answered = False  # true once the reply to the latest round has arrived
         self.may_be_saving = False  # if true, `stop` never kills a script that has left its loop
-        self._accelerators: list[str] | None = None  # those of the latest update
+        self.accelerators: list[str] | None = None  # of the latest update; None without PyTorch
+        self._was_offered_gpu = bool(variables.get(VISIBLE_GPUS) or listed_gpus())
         self._is_in_own_group = in_own_group
 
         if command:
@@ -335,11 +337,13 @@ class ScriptProcess:
 
     def _log_hardware(self, accelerators: list[str] | None) -> None:
         """Say where the script computes, whenever that changes."""
-        if accelerators is None or accelerators == self._accelerators:
+        if accelerators is None or accelerators == self.accelerators:
             return
-        self._accelerators = accelerators
-        hardware_logger = logger.getChild("accelerator") if accelerators else logger
-        if accelerators:  # shown regardless of --log-level, so that `comlad run` shows it
+        self.accelerators = accelerators
+        hardware_logger = logger
+        if accelerators or self._was_offered_gpu:
+            # Ignore --log-level, so that `comlad run` shows the line.
+            hardware_logger = logger.getChild("hardware")
             hardware_logger.setLevel(logging.INFO)
         hardware_logger.info("the script computes on %s", ", ".join(accelerators) or "the CPU")
 

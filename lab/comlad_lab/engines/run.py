@@ -19,7 +19,7 @@ from comlad.problems import NeuralNetwork
 from comlad.rounds import process_groups
 from comlad.system.files import device_directory
 from comlad_deploy.fork_server import ForkServer
-from comlad_deploy.gpus import local_gpus
+from comlad_deploy.gpus import gpu_choice, local_gpus, visible_gpus
 from comlad_deploy.local import check_per_process
 from comlad_deploy.processes import run_processes
 from comlad_deploy.scripts import running_scripts
@@ -160,15 +160,19 @@ def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) 
     return ReadyRun(prepared, start_notices)
 
 
-def describe_hardware(experiment: Experiment, settings: RunSettings) -> str | None:
-    """The line that says where a built-in network computes; None for other problems."""
+def describe_hardware(
+    experiment: Experiment, settings: RunSettings, job_count: int = 1
+) -> str | None:
+    """The line that says where a run computes; None if it has no GPU to use or to miss."""
     problem = experiment.problem
-    if not isinstance(problem, NeuralNetwork):
-        return None
+    if not isinstance(problem, NeuralNetwork):  # each script also logs its own GPU
+        choice = gpu_choice(experiment) if visible_gpus() else None
+        return choice and f"hardware: GPUs are not dealt out, because the script has {choice!r:.80}"
     if settings.hosts:  # each host gets its own line
         return f"hardware: the server computes on {problem.describe_hardware()}"
     gpus = local_gpus(experiment)
-    if settings.engine == "inprocess" or len(gpus) < 2:
+    is_one_process = settings.engine == "inprocess" and job_count == 1
+    if is_one_process or len(gpus) < 2:
         return f"hardware: computing on {problem.describe_hardware()}"
     return f"hardware: GPUs {', '.join(gpus)} are dealt out among the processes"
 

@@ -4,7 +4,7 @@ import json
 import logging
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from itertools import chain
@@ -34,8 +34,10 @@ from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad.system.files import writing
 from comlad.system.threads import available_cores
+from comlad_deploy.gpus import local_gpus
 from comlad_deploy.namespaces import check_requirements
 from comlad_lab.engines.interrupts import interrupt_on_signals
+from comlad_lab.engines.run import RunSettings, describe_hardware
 from comlad_lab.output.progress import progress_bar
 from comlad_lab.study._federation import check_variants
 from comlad_lab.study._file import (
@@ -423,7 +425,7 @@ class Runner:
         no_bar = nullcontext(lambda done, text: None)
         with bar or no_bar as show_progress:
             show_progress(cached_count, "runs")
-            with interrupt_on_signals(), self._start_workers(len(jobs)) as submit:
+            with interrupt_on_signals(), self._start_workers(jobs) as submit:
                 done = cached_count
                 for job, result in run_jobs(submit, jobs):
                     done += 1
@@ -447,12 +449,22 @@ class Runner:
                 results[key] = result
         return results
 
-    def _start_workers(self, job_count: int) -> AbstractContextManager[Submit]:
+    def _start_workers(self, jobs: Sequence[RunJob]) -> AbstractContextManager[Submit]:
         if self._options.on is not None:
             return dask_cluster(self._options.on)
         # The processes of a single networked run already use all cores.
         default = 1 if self._study.engine == "processes" else available_cores()
-        return worker_processes(min(self._options.jobs or default, job_count))
+        count = min(self._options.jobs or default, len(jobs))
+
+        gpus = []
+        with suppress(ConfigError):  # only this run fails, in its worker
+            experiment = jobs[0].experiment()
+            gpus = local_gpus(experiment)
+            settings = RunSettings(self._study.engine, hosts=jobs[0].hosts)
+            line = describe_hardware(experiment, settings, count)
+            if line and not self._options.hidden:
+                print(line, file=sys.stderr, flush=True)
+        return worker_processes(count, gpus)
 
 
 def _describe_metrics(result: RunResult, study: Study) -> str:

@@ -43,6 +43,7 @@ from comlad.system.programs import SIGNAL_POLL_S, send_signal, signal_self
 from comlad.system.threads import pin_to_cores, usable_cores
 from comlad.system.watchdog import watchdog
 from comlad_deploy.fork_server import ForkServer, libraries_of
+from comlad_deploy.gpus import gpu_variables
 from comlad_deploy.scripts import running_scripts
 from comlad_deploy.supervisor import run_server
 from comlad_lab.engines.inprocess import Simulation
@@ -300,11 +301,11 @@ def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, R
 
 
 @contextmanager
-def worker_processes(count: int) -> Iterator[Submit]:
+def worker_processes(count: int, gpus: Sequence[str] = ()) -> Iterator[Submit]:
     """Start `count` local worker processes, and yield a function that submits a job to them.
 
-    Each process is pinned to its share of the cores. Each also has its own pool, because all jobs
-    of a pool fail if one of the pool's processes dies. A job whose process dies is tried once more.
+    Each process gets its share of the cores and of `gpus`. Each also has its own pool, because all
+    jobs of a pool fail if one of its processes dies. A job whose process dies is tried once more.
 
     The processes are terminated immediately if the block raises an exception.
 
@@ -326,19 +327,21 @@ def worker_processes(count: int) -> Iterator[Submit]:
     cores = usable_cores()
     is_terminated = Event()
     starting = Lock()  # a worker that started during the termination would be missed
-    core_shares = iter([_core_share(cores, worker, count) for worker in range(count)])
+    workers = iter(range(count))
     unrelated_processes = set(multiprocessing.active_children())  # started by the calling program
     per_thread = local()  # each thread drives one process
 
     def start_pool() -> None:
         """Give the calling thread a new single-process pool, which the stack `pools` closes."""
-        if not hasattr(per_thread, "cores"):
-            per_thread.cores = next(core_shares)
+        if not hasattr(per_thread, "worker"):
+            per_thread.worker = next(workers)
+        own_cores = _core_share(cores, per_thread.worker, count)
+        variables = gpu_variables(gpus, per_thread.worker, count)
         per_thread.pool = ProcessPoolExecutor(
             max_workers=1,
             mp_context=multiprocessing.get_context("spawn"),  # threads do not survive a fork
             initializer=_set_up_worker,
-            initargs=(per_thread.cores, wait_queue),
+            initargs=(own_cores, variables, wait_queue),
         )
         pools.enter_context(per_thread.pool)
 
@@ -412,9 +415,12 @@ def _hiding_main_module() -> Iterator[None]:
             sys.modules["__main__"] = main
 
 
-def _set_up_worker(cores: Sequence[int], wait_queue: WaitQueue) -> None:
+def _set_up_worker(
+    cores: Sequence[int], variables: Mapping[str, str], wait_queue: WaitQueue
+) -> None:
     """Pin the worker to cores, make it exit with its parent, and leave Ctrl-C to the parent."""
     pin_to_cores(cores)
+    os.environ.update(variables)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     _WAIT_SENDER.install(wait_queue)
     skip_collection_at_exit()
