@@ -122,6 +122,42 @@ def test_asks_for_a_tick_when_a_lagging_device_becomes_overdue() -> None:
     assert driver.proceeds_at() == pytest.approx(100 + 44)
 
 
+def test_pays_for_the_rest_of_a_split_reply() -> None:
+    driver = Driver(tolerate=1, wait_budget=1.0, connected=range(3))
+    driver.handle(inputs.Ready([(3, 4)]))
+    driver.open().reply(0, 1, 2)
+
+    driver.handle(inputs.Accepted([3]))
+    driver.handle(inputs.Replied([(3, 4)]))
+
+    # The remaining parts of a reply get 10 s.
+    assert driver.proceeds_at() == 10
+
+
+def test_blames_a_straggler_only_until_its_own_timeout() -> None:
+    driver = Driver(7, tolerate=2, wait_budget=9.0)
+    driver.play([1, *[80] * 6])
+    driver.open().reply(2, 3, 4, 5, 6)
+
+    driver.work([0, 1], 1000)
+
+    # Each gets its expected time plus 60 s. Device 0's 61 s are less than the necessary 80 s.
+    assert driver.coordinator.delays() == outputs.Delayed([1], 80 + 60, 80)
+
+
+def test_does_not_blame_a_silent_device_for_a_round_with_too_few_updates() -> None:
+    driver = Driver(6, tolerate=1, deadline_s=5.0).open()
+    driver.reply(0, 1)
+    driver.decline(2, 5)
+    driver.work(3, 1000)
+
+    driver.reply(3)
+    driver.proceeds_at()
+
+    # The wait is necessary until device 4 falls silent, and then free for ten minutes.
+    assert driver.coordinator.delays() == outputs.Delayed([3], 1000 - 60 - 600, 60)
+
+
 def test_reports_a_silent_device_as_late_instead_of_as_left_out() -> None:
     driver = Driver(tolerate=1, wait_budget=1.0)
 

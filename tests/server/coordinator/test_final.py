@@ -143,6 +143,18 @@ def test_awaits_a_trusted_device_while_it_works() -> None:
     assert delivery.seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
 
 
+def test_awaits_a_required_report_beyond_the_budget() -> None:
+    delivery = Delivery(needs_reports=True, quorum=5, wait_budget=0.0)
+
+    assert delivery.seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
+
+
+def test_awaits_an_indispensable_device_beyond_the_budget() -> None:
+    delivery = Delivery(too_few="wait", quorum=5, wait_budget=0.0)
+
+    assert delivery.seconds(OTHERS, confirm(2000, 4)) == 2000
+
+
 def test_spends_the_account_once_only_f_devices_remain() -> None:
     seconds = Delivery(wait_budget=2.0).seconds(confirm(2, 0, 1, 2), confirm(10, 3), work(4))
 
@@ -239,6 +251,16 @@ def test_starts_the_time_for_a_return_with_the_wait() -> None:
 
     # The 5 s to reconnect start at 100 s.
     assert driver.proceeds_at() == 105
+
+
+def test_ends_with_the_last_confirmation_even_if_a_round_is_still_open() -> None:
+    driver = after_a_round(0)
+    driver.open().reply(0, 1, 2, 3)
+    publish(driver, others_s=1)
+
+    driver.handle(inputs.Confirmed((4,)))
+
+    assert driver.proceeds_at() == 1
 
 
 def test_spends_the_savings_of_the_rounds() -> None:

@@ -307,6 +307,15 @@ class TestTooFewReplies:
 
         assert driver.now == 1000 + 600
 
+    def test_stop_the_run_even_if_a_device_is_active_after_its_empty_reply(self) -> None:
+        driver = self.opened()
+        driver.handle(inputs.Replied([(2,)]))
+
+        driver.work(2, 1000)
+
+        # Devices 3 and 4, which have yet to answer, have been silent from the start.
+        assert driver.times(outputs.Stop) == [600]
+
     def test_stop_the_run_at_the_first_deadline_on_request(self) -> None:
         driver = self.opened(deadline_s=5.0, too_few="stop")
 
