@@ -9,8 +9,9 @@ so that the process can reconnect and continue.
 A device is *silent* once it has shown no sign of life for 60 s. An attacker can fake signs of life,
 so silence only detects failures. The limit on attackers is in `_account.py`.
 
-A wait is reviewed after most inputs, so a review must not visit all devices. It visits only those
-that `take_changed` returns, and those whose timer is due.
+A wait is reviewed after most inputs, so a review should rarely visit all devices. Most visit only
+the devices that `take_changed` returns, and those whose timer is due. The main exceptions are the
+start of an optional wait, and rounds with sample weights.
 """
 
 import math
@@ -71,9 +72,9 @@ class Exchanges:
         return changed
 
     def connect(self, process: Process) -> None:
+        """Connect a process. A round's wait marks it as changed when it begins or admits it."""
         for device in process:
             self.connected[device] = process
-        self.mark_changed(process)
 
     def disconnect(self, devices: Collection[int]) -> None:
         for device in devices:
