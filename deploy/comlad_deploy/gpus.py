@@ -28,7 +28,7 @@ _NAMED_GPU = re.compile(
     # unless it is the first GPU, or that of the local rank.
     (?!0\b | \) | non_blocking | [\w.{(\["']*(?i:local_rank)[})\]"'])
     # A number is computed from the device's ID.
-    | %\s*[\w.]*cuda\.device_count | \.to\(([^(),]*%|run\.device\))
+    | [%=]\s*[\w.]*cuda\.device_count\(\)(?!\s*[<>=]) | \.to\(([^(),]*%|run\.device\))
     | CUDA_VISIBLE_DEVICES(=|["']\]\s*=|["']\]?\)?\.split)
     """,
     re.VERBOSE,

@@ -151,6 +151,7 @@ def test_names_a_gpu_as_the_machine_does(monkeypatch: pytest.MonkeyPatch) -> Non
         "model.to(device % torch.cuda.device_count())",
         "model.to(run.device % 2)",
         "model.to(run.device)",
+        "count = torch.cuda.device_count(); gpu = run.device % count; model.to(gpu)",
         'rank = run.device; model.to(f"cuda:{rank}")',
         'os.environ["CUDA_VISIBLE_DEVICES"] = str(device)',
         "L.Trainer(devices=[gpu])",
