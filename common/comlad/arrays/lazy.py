@@ -21,8 +21,6 @@ from comlad.system.allocator import can_drop_pages, drop_pages
 
 # This size keeps the operands in the CPU cache, and makes Python's overhead per block negligible.
 _BLOCK_VALUES = 2**17
-# Raw bytes are only copied. Writing them to a file in smaller blocks takes a third longer.
-_BLOCK_BYTES = 2**20
 # The pages of a mapped file are unmapped whenever a reader has passed this many bytes.
 _WINDOW_BYTES = 2**22
 
@@ -67,8 +65,7 @@ class LazyVector:
 
     def blocks(self) -> Iterator[tuple[slice, NDArray[Any]]]:
         """Yield each block and its values, in order."""
-        size = _BLOCK_BYTES if self.dtype == np.uint8 else _BLOCK_VALUES
-        for block in blocks(self.length, size):
+        for block in blocks(self.length, _BLOCK_VALUES):
             yield block, self.compute(block)
 
     def write_to(self, out: NDArray[Any]) -> NDArray[Any]:

@@ -7,8 +7,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
 from comlad.errors import ConfigError
+
+PAGE_BYTES = 4096  # the alignment that direct I/O requires on most disks
 
 # The ways in which a file system or a sandbox refuses an operation that it does not offer.
 _UNSUPPORTED = {
@@ -57,6 +60,25 @@ def sync_directory(directory: Path) -> None:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
+
+
+def write_uncached(file: BinaryIO, data: memoryview) -> None:
+    """Write bytes to a named file, without copying their whole pages to the page cache.
+
+    That needs Linux, a file system with direct I/O, and a position in the file that equals the
+    address of the bytes modulo `PAGE_BYTES`. Otherwise this is an ordinary write.
+    """
+    start = file.tell()
+    written = file.write(data[: -start % PAGE_BYTES])
+    file.flush()
+    end_of_pages = len(data) - (len(data) - written) % PAGE_BYTES
+
+    if hasattr(os, "O_DIRECT"):
+        with if_supported(), io.FileIO(os.open(file.name, os.O_WRONLY | os.O_DIRECT), "w") as raw:
+            while written < end_of_pages:  # Linux writes at most 2 GB at a time
+                written += os.pwrite(raw.fileno(), data[written:end_of_pages], start + written)
+    file.seek(start + written)
+    file.write(data[written:])
 
 
 def has_graphical_browser() -> bool:

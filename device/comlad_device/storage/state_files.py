@@ -9,7 +9,8 @@ A process may also save its history only at the server's checkpoints; see `KeptS
 `history.json` then lists these checkpoints, because the files lack the states of later ones.
 
 Overwriting a file takes less CPU time than creating one. One obsolete file is therefore kept as a
-spare for the next large vector. A file that is still memory-mapped is never reused.
+spare for the next large vector. A file that is still memory-mapped is never reused. A script's
+snapshots bypass the page cache, in which up to seven of them would take memory and CPU time.
 
 Files may be deleted while the process runs, for example by a cleaner of temporary directories. The
 next save writes them again from memory. A deleted file stays readable while it is mapped.
@@ -42,6 +43,7 @@ from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import DeviceStates, StateHistory
 from comlad.system.files import discard, move, open_synced, state_home, write_record
 from comlad.system.locks import lock, lock_if_supported
+from comlad.system.portability import PAGE_BYTES, write_uncached
 from comlad.wire import Welcome
 
 logger = logging.getLogger(__name__)
@@ -345,10 +347,16 @@ class StateFiles:
         with suppress(OSError):  # there is no spare, or a reader has it open
             (self.directory / _SPARE_FILE).replace(draft)
         with open_synced(draft, in_place=True) as file:
-            np.lib.format.write_array_header_1_0(file, header)
-            for _, values in vector.blocks():
-                file.write(values.data)
-                checksum.update(values.data)
+            if vector.dtype == np.uint8:  # a script's snapshot, which is rarely read again
+                snapshot = vector[:]
+                file.write(_aligning_header(header, address=snapshot.ctypes.data))
+                write_uncached(file, snapshot.data)
+                checksum.update(snapshot.data)
+            else:
+                np.lib.format.write_array_header_1_0(file, header)
+                for _, values in vector.blocks():
+                    file.write(values.data)
+                    checksum.update(values.data)
 
         name = f"{stem}-{checksum.hexdigest()}.npy"
         move(draft, self.directory / name)
@@ -365,6 +373,15 @@ class StateFiles:
             self._vectors[name] = vector
             self._names[id(vector)] = name
         return self._vectors[name]
+
+
+def _aligning_header(header: dict[str, Any], address: int) -> bytes:
+    """The header of a .npy file, padded so that `write_uncached` can write from an address."""
+    text = repr(header).encode()
+    magic = np.lib.format.magic(1, 0)
+    unpadded_size = len(magic) + 2 + len(text) + 1
+    text += b" " * ((address - unpadded_size) % PAGE_BYTES) + b"\n"
+    return magic + len(text).to_bytes(2, "little") + text
 
 
 def _owner(run_id: str, devices: tuple[int, ...], signature: str) -> str:

@@ -17,7 +17,7 @@ from support.disk import Disk
 from support.expected_errors import raises
 from support.notices import codes
 from support.samples import exchanging, first_plan
-from support.systems import needs_posix
+from support.systems import needs_linux, needs_posix
 
 from comlad.arrays.lazy import LazyVector
 from comlad.experiment import read_experiment
@@ -221,6 +221,54 @@ def test_overwrites_a_file_that_is_no_longer_used(tmp_path: Path, monkeypatch: A
     assert last.samefile(tmp_path / "first")
     assert last.stat().st_size < 1000
     assert np.array_equal(loaded["error"], shorter)
+
+
+def test_restores_snapshots_of_any_size_and_address(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+    rng = np.random.default_rng(0)
+
+    # Later snapshots overwrite the files of earlier ones, which have been read through the cache.
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        for size in (50_000, 4096, 1, 8192, 4095, 70_001, 20_000):
+            snapshot = rng.integers(256, size=size + 100, dtype=np.uint8)[rng.integers(100) :]
+            assert np.array_equal(save_only(files, snapshot), snapshot)
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        loaded = files.load().final_state(0, None, PREPARED.method.state)
+
+    assert np.array_equal(loaded["error"], snapshot)
+
+
+@needs_linux("direct I/O")
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_writes_a_snapshot_in_aligned_pages_unless_the_disk_refuses(
+    is_refused: bool, tmp_path: Path, monkeypatch: Any
+) -> None:
+    open_file = os.open
+    write = os.pwrite
+    offsets = []
+
+    def write_one_page(descriptor: int, data: memoryview, offset: int) -> int:
+        assert (np.asarray(data).ctypes.data % 4096, offset % 4096, len(data) % 4096) == (0, 0, 0)
+        if is_refused and offsets:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        offsets.append(offset)
+        return write(descriptor, data[:4096], offset)
+
+    def open_cached(path: str, flags: int, *mode: int) -> int:
+        return open_file(path, flags & ~os.O_DIRECT, *mode)
+
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+    monkeypatch.setattr(os, "open", open_cached)  # this file system may lack direct I/O
+    monkeypatch.setattr(os, "pwrite", write_one_page)
+    values = np.random.default_rng(0).integers(256, size=8 * 4096, dtype=np.uint8)
+    first = (100 - values.ctypes.data) % 4096
+    snapshot = values[first : first + 5 * 4096]  # it contains four whole pages
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        stored = save_only(files, snapshot)
+
+    assert len(offsets) == (1 if is_refused else 4)
+    assert np.array_equal(stored, snapshot)
 
 
 def test_never_overwrites_a_file_that_is_still_read(tmp_path: Path, monkeypatch: Any) -> None:
