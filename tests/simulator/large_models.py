@@ -1,6 +1,7 @@
 """Treat the tiny model of some seeds as a large one, whose first evaluation takes a while.
 
-The programs then reuse the memory of their vectors, and devices keep running sums.
+The programs then reuse the memory of their vectors, and devices keep running sums. They also map
+their state files, and write a script's snapshots with direct I/O.
 """
 
 import time
@@ -47,6 +48,7 @@ def sometimes_large(
         patch.object(Backlog, "_finish_evaluation", finish_as_own_work),
         patch("comlad.arrays.memory.MAX_KEPT_BYTES", 16),
         patch("comlad.rounds.stages._running_sums._MAX_VALUES_AT_ONCE", 1),
+        patch("comlad_device.storage.state_files._MAPPED_BYTES", 16),
         patch.object(Progress, "initial_evaluation", slow_evaluation),
     ):
         yield
