@@ -1,12 +1,16 @@
 # Run with `make results-large-models`.
-# Duration: 25 minutes
+# Duration: 30 minutes
 # Environment: torch
 # Needs: Linux, an idle machine, 24 GB of memory and 30 GB of disk space
 set -eu
 
 # Prints the numbers of README.md.
 python -m bench.memory
-python -m bench.large_models --state
+python -m bench.large_models --state momentum
+for preset in '"fedavg"' '"robust-fine-tuning"' '{kind = "diloco", bits = 4}'; do
+  python -m bench.large_models --state adamw --dtype float32 --evaluate --checkpoint-every 0 \
+    --set "preset=$preset"
+done
 python -m bench.large_models --evaluate --set devices.overlap=true
 for sites in 5 20; do
   python -m bench.large_models --millions 10 --rounds 6 --sites "$sites" \
