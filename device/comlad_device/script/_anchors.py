@@ -36,6 +36,7 @@ from comlad_device.script._serialization import (
     ArrayPickler,
     ArrayUnpickler,
     Placement,
+    is_torch_generator,
     set_generator_state,
     to_bytes,
 )
@@ -246,7 +247,7 @@ def set_contents(anchor: Any, contents: Any) -> None:
         anchor.setstate(contents)
     elif is_variable(anchor):
         anchor.assign(contents)
-    elif _is_torch_generator(anchor):
+    elif is_torch_generator(anchor):
         set_generator_state(anchor, contents)
     elif is_object(anchor):
         anchor.set_state(contents)
@@ -262,7 +263,7 @@ def set_contents(anchor: Any, contents: Any) -> None:
 
 def _load_state_dict(anchor: Any, contents: Any) -> None:
     """Restore an object. An optimizer keeps its parameter groups, to which scripts often refer."""
-    if not contents and is_from_module(anchor, "torch.amp"):
+    if is_from_module(anchor, "torch.amp") and not contents:
         return  # this gradient scaler was disabled on a machine without a GPU
 
     groups = list(getattr(anchor, "param_groups", ()))
@@ -335,11 +336,7 @@ def is_from_module(value: Any, *prefixes: str) -> bool:
 def is_random_generator(value: Any) -> bool:
     """Return True for a random generator of Python, numpy or PyTorch."""
     is_standard = isinstance(value, np.random.Generator | np.random.RandomState | random.Random)
-    return is_standard or _is_torch_generator(value)
-
-
-def _is_torch_generator(value: Any) -> bool:
-    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
+    return is_standard or is_torch_generator(value)
 
 
 def is_data_loader(value: Any) -> bool:

@@ -46,11 +46,6 @@ class _Storage(NamedTuple):
     device: _Device
 
 
-class _Generator(NamedTuple):
-    device: _Device
-    state: Any
-
-
 class Placement(NamedTuple):
     """Where a model lies.
 
@@ -91,10 +86,13 @@ class ArrayPickler(pickle.Pickler):
             return self._add_storage(value)
         if isinstance(value, torch.device):
             return self._describe(value, is_like_weights=True)
-        if isinstance(value, torch.Generator):
-            device = self._describe(value.device, is_like_weights=False)
-            return _Generator(device, value.get_state())
         return self._mesh_indices.get(id(value))
+
+    def reducer_override(self, value: Any) -> Any:
+        if not is_torch_generator(value):
+            return NotImplemented
+        device = "cpu" if value.device.type == "cpu" else value.device  # a name never moves
+        return _new_generator, (device, value.get_state())
 
     def _add(self, data: Any) -> _Buffer:
         self._buffers.append(data)
@@ -131,7 +129,7 @@ class ArrayUnpickler(pickle.Unpickler):
         self._model = model
         self._storages: dict[_Buffer, Any] = {}
 
-    def persistent_load(self, key: int | _Buffer | _Device | _Generator | _Storage) -> Any:
+    def persistent_load(self, key: int | _Buffer | _Device | _Storage) -> Any:
         if isinstance(key, int):
             return self._model.meshes[key]
         if isinstance(key, _Buffer):
@@ -139,14 +137,9 @@ class ArrayUnpickler(pickle.Unpickler):
         if isinstance(key, _Device):
             return self._place(key)
 
-        torch = sys.modules["torch"]
-        if isinstance(key, _Generator):
-            generator = torch.Generator(self._place(key.device))
-            set_generator_state(generator, key.state)
-            return generator
-
         # Empty buffers are indistinguishable, but their tensors may grow separately.
         if key.buffer not in self._storages or key.buffer.size == 0:
+            torch = sys.modules["torch"]
             data = torch.tensor(self._read(key.buffer), device=self._place(key.device))
             self._storages[key.buffer] = data
         return storage_of(self._storages[key.buffer], key.dtype)
@@ -165,6 +158,16 @@ class ArrayUnpickler(pickle.Unpickler):
         if backend is None or (device.index or 0) < backend.device_count():
             return device
         return torch.device(device.type if backend.device_count() else self._model.device)
+
+
+def is_torch_generator(value: Any) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
+
+
+def _new_generator(device: Any, state: Any) -> Any:
+    generator = sys.modules["torch"].Generator(device)
+    set_generator_state(generator, state)
+    return generator
 
 
 def set_generator_state(generator: Any, state: Any) -> None:

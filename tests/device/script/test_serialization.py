@@ -57,6 +57,26 @@ def test_reads_the_plain_pickle_of_an_earlier_version() -> None:
     assert ArrayUnpickler(data, Placement()).load()["moment"].tolist() == [1, 1]
 
 
+def test_restores_an_object_whose_state_is_an_array() -> None:
+    class Average:
+        values = np.zeros(2)
+
+        def state_dict(self) -> Any:
+            return self.values
+
+        def load_state_dict(self, values: Any) -> None:
+            self.values = values
+
+    average = Average()
+    script_state = ScriptState({"w": np.zeros(1)}, [], {"average": average})
+    script_state.begin(facts={})
+    average.values = np.ones(2)
+
+    script_state.restore(None)
+
+    assert average.values.tolist() == [0, 0]
+
+
 @pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.torch)])
 def test_a_snapshot_reads_the_arrays_of_a_state_without_copying_them(library: str) -> None:
     zeros = import_module(library).zeros
@@ -114,6 +134,14 @@ class TestTensors:
 
         assert len(serialized(value)) < 1.1 * flat.nbytes
         assert restored[0][999:1001].tolist() == [0, 1]
+
+    def test_two_references_to_a_generator_stay_one_generator(self, torch: Any) -> None:
+        generator = torch.Generator().manual_seed(1)
+
+        first, second = round_trip([generator, generator])
+
+        assert first is second
+        assert first.get_state().equal(generator.get_state())
 
     def test_empty_tensors_can_grow_separately(self, torch: Any) -> None:
         first, second = round_trip([torch.empty(0), torch.empty(0)])
