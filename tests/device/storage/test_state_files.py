@@ -245,7 +245,7 @@ def test_writes_a_snapshot_in_aligned_pages_unless_the_disk_refuses(
 ) -> None:
     open_file = os.open
     write = os.pwrite
-    offsets = []
+    offsets: list[int] = []
 
     def write_one_page(descriptor: int, data: memoryview, offset: int) -> int:
         assert (np.asarray(data).ctypes.data % 4096, offset % 4096, len(data) % 4096) == (0, 0, 0)
