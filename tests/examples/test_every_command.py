@@ -295,7 +295,7 @@ def cells() -> Iterator[Any]:
 def without_slow_steps() -> Iterator[None]:
     """Skip the steps that do not depend on the example: new interpreters, images and waiting."""
     with (
-        patch("comlad_lab.study._runner.worker_processes", lambda _: thread(1)),
+        patch("comlad_lab.study._runner.worker_processes", lambda *_: thread(1)),
         patch("comlad_lab.output.figures.StyledFigure.save_reproducibly"),
         patch("comlad_server._server.run_program", AsyncMock()),  # waits for devices
         patch("comlad_server.cli._configure_memory"),
