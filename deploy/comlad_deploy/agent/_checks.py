@@ -20,7 +20,7 @@ from comlad.problems.datasets import NAMED, source_files
 _PROBE_TIMEOUT_S = 5.0
 # A handshake may compete with the traffic of the rounds.
 _HANDSHAKE_TIMEOUT_S = 20.0
-_PRINT_GPU_COUNT = "; print('\\ngpus:', torch.cuda.device_count())"
+_PRINT_GPU_COUNT = "\nif hasattr(torch, 'cuda'): print('\\ngpus:', torch.cuda.device_count())"
 
 
 class Imports(NamedTuple):
