@@ -95,7 +95,7 @@ def _may_exist(name: str) -> bool:
 
 @cache
 def _installed_gpus() -> tuple[str, ...]:
-    """The GPUs that NVIDIA's driver lists; empty if there is no driver."""
+    """Return the GPU indices or MIG UUIDs from nvidia-smi; empty if it is missing or fails."""
     command = ["nvidia-smi", "--list-gpus"]
     try:
         listing = subprocess.check_output(
