@@ -123,6 +123,15 @@ def test_asks_the_driver_without_a_list(
     assert visible_gpus() == expected
 
 
+def test_trusts_the_users_list_without_nvidia_smi(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver(FileNotFoundError())
+    monkeypatch.setenv(VISIBLE_GPUS, "2,5")
+
+    assert visible_gpus() == ["2", "5"]
+
+
 def test_prefers_the_count_of_pytorch(monkeypatch: pytest.MonkeyPatch) -> None:
     assert visible_gpus(count=0) == []  # a CPU build
     assert visible_gpus(count=2) == ["0", "1"]
