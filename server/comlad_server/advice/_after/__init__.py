@@ -4,11 +4,12 @@
 `_fixes.py` suggests a change of the experiment for each symptom of a bad model.
 """
 
+import logging
 from functools import partial
 
 from msgspec.structs import replace
 
-from comlad.errors import Notice
+from comlad.errors import Notice, describe_exception
 from comlad_server.advice._after._audits import audit_warnings
 from comlad_server.advice._after._evaluation import local_tensor_warnings, untested_class_warnings
 from comlad_server.advice._after._fixes import suggest_fix
@@ -32,14 +33,32 @@ from comlad_server.setup import PreparedRun
 
 __all__ = ["after_run", "skipped_round_warnings"]
 
+logger = logging.getLogger(__name__)
+
 
 def after_run(
     prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | None = None
 ) -> RunAdvice:
     """Return the advice on a run that has ended, for `Summary.with_advice`.
 
-    A networked run passes the `advisor` that has observed its connections.
+    A networked run passes the `advisor` that has observed its connections. No exception escapes,
+    because the program has not saved the model and the summary yet.
+
+    Warns:
+        advice-failed: An internal error has interrupted the checks of a finished run. Its model and
+            its measurements are complete, but it has no grade, and other warnings may be missing.
+            Fix: Judge the model by its metrics, and report the error with its traceback.
     """
+    try:
+        return _advise(prepared, result, advisor)
+    except Exception as error:
+        logger.exception("the checks of the finished run have failed")
+        problem = f"the finished run could not be checked ({describe_exception(error)})"
+        notice = Notice("advice-failed", f"{problem}; judge its model by the metrics")
+        return RunAdvice(notices=[notice, *result.engine.warnings])
+
+
+def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | None) -> RunAdvice:
     suggest = partial(suggest_fix, prepared, result.model)
     on_verdict = advise_on_verdict(model_facts(prepared, result), result.judgment, suggest)
     on_devices = check_devices(result.review)

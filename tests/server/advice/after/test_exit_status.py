@@ -1,12 +1,16 @@
 """Advice completes a summary, but the session alone sets the exit status."""
 
+import json
+from pathlib import Path
 from typing import get_args
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
-from support.samples import small
+from support.samples import small, tables
 from support.summaries import VERSIONS, summary_with
 
+import comlad
 from comlad.errors import Notice, RoundError
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import after_run
@@ -49,3 +53,19 @@ def test_adds_the_fix_to_a_divergence_that_the_session_has_found(dtype: str) -> 
     assert advice.fix.startswith("try a smaller learning rate")
     assert advised.stopped == f"{session.progress.failure}; {advice.fix}"
     assert advised.verdict.reason == f"{result.summary.verdict.reason}; {advice.fix}"
+
+
+def test_a_run_is_saved_even_if_its_advice_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    failing = Mock(side_effect=ZeroDivisionError("in a check"))
+    monkeypatch.setattr("comlad_server.advice._after.check_devices", failing)
+
+    comlad.run(tables("rounds=3"), out=tmp_path)
+
+    summary = json.loads((tmp_path / "summary.json").read_text("utf-8"))
+    assert (tmp_path / "model.npy").exists()
+    assert summary["verdict"]["kind"] == "unchecked"
+    assert summary["verdict"]["exit_status"] == 0
+    assert "advice-failed" in [notice["code"] for notice in summary["notices"]]
+    assert "ZeroDivisionError: in a check" in caplog.text
