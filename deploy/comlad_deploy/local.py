@@ -10,6 +10,7 @@ from pathlib import Path
 from comlad.config import RESOLVED_FILE, require
 from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, code_directories
+from comlad.system.paths import expand_home
 from comlad.system.programs import find_program, process_environment, program_search_path
 from comlad_deploy.fork_server import RUN_MODULE
 from comlad_deploy.launch import (
@@ -124,7 +125,7 @@ def check_can_run(prepared: PreparedRun, per_process: int = 1) -> None:
     if prepared.fleet is not None:
         prepared.fleet.network.check_emulated()
     if isinstance(experiment.attack, ExternalAttack):
-        arguments = list(experiment.attack.command)
+        arguments = expand_home(experiment.attack.command)
         is_found = find_program(arguments[0], search_path=os.getenv("PATH")) is not None
         requirement = "must start with an executable program"
         hint = "check its path, or put a script's interpreter first"

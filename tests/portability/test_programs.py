@@ -268,3 +268,10 @@ def test_on_windows_the_first_folder_of_the_path_wins_and_not_the_working_direct
     path = programs.find_program(program, search_path=os.pathsep.join(["", *folders]))
 
     assert path == str(tmp_path / expected)
+
+
+def test_a_command_may_name_files_in_the_home_directory() -> None:
+    command = programs.resolve_command(["~/tool", "~/data", "~", "a~/b"], None, {})
+
+    assert [Path(word) for word in command[:2]] == [Path.home() / "tool", Path.home() / "data"]
+    assert command[2:] == ["~", "a~/b"]  # only "~/" is expanded, as with --hosts

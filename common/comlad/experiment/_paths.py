@@ -116,7 +116,8 @@ def _device_paths(table: Table) -> Table:
 
 def _absolute_command(command: list[str]) -> list[str]:
     program, *arguments = command
-    if is_path(program):  # otherwise it is looked up on the PATH
+    # Other programs are looked up on the PATH or in the home directory, where they are started.
+    if is_path(program) and not program.startswith("~/"):
         program = absolute_path(program)
     return [program, *map(_absolute_if_file, arguments)]
 

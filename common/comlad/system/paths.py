@@ -11,6 +11,7 @@ the user's credentials to its host.
 import os
 import re
 import shlex
+from collections.abc import Sequence
 from pathlib import PurePath, PurePosixPath, PureWindowsPath
 
 from comlad.errors import ConfigError
@@ -35,6 +36,11 @@ def is_path(word: str) -> bool:
 def is_absolute(word: str) -> bool:
     """Return True if a path starts at a root. On Windows, a container's /usr/bin counts too."""
     return PurePath(word).root != ""
+
+
+def expand_home(command: Sequence[str]) -> list[str]:
+    """Expand "~/" at the start of each word, as a shell would on the machine that runs it."""
+    return [os.path.expanduser(word) if word.startswith("~/") else word for word in command]
 
 
 def container_path(word: str) -> PurePosixPath:

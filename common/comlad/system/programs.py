@@ -25,7 +25,7 @@ from pathlib import Path
 from threading import Thread, current_thread, main_thread
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from comlad.system.paths import is_path
+from comlad.system.paths import expand_home, is_path
 
 if TYPE_CHECKING:  # these modules are slow to import
     import asyncio
@@ -94,12 +94,12 @@ def program_search_path() -> str:
 def resolve_command(
     command: Sequence[str], directory: str | Path | None, environment: Mapping[str, str]
 ) -> list[str]:
-    """Make `Popen` look for a program in the child's PATH and working directory, as on POSIX.
+    """Expand "~/", and make `Popen` look in the child's PATH and working directory, as on POSIX.
 
     Windows uses those of the parent, and first searches the directory of the running interpreter.
     In a virtual environment, "python" would therefore be the base interpreter.
     """
-    name, *arguments = command
+    name, *arguments = expand_home(command)
     if _IS_WINDOWS:
         name = find_program(name, directory, environment.get("PATH")) or name
     return [name, *arguments]

@@ -31,6 +31,7 @@ from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
 from comlad.system.files import write_file
+from comlad.system.paths import expand_home
 from comlad_lab.output.text import member_count
 from comlad_lab.study._absences import describe_absences
 from comlad_server.ledger import (
@@ -504,7 +505,7 @@ def _listed_digests(devices: Devices, digest_of: Callable[[Path], str]) -> list[
 def script_files(devices: Devices) -> list[Path]:
     """Return the files in `[devices] command`, the scripts in its directory, and their imports."""
     directory = Path(devices.directory or "")
-    candidates = [directory / word for word in devices.command or ()]
+    candidates = [directory / word for word in expand_home(devices.command or ())]
     files = {path for path in candidates if isfile(path)}
 
     scripts = {path for path in (*files, *directory.glob("*.py")) if path.suffix == ".py"}

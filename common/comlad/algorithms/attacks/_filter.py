@@ -19,7 +19,7 @@ from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, Vie
 from comlad.config import Validated, require
 from comlad.errors import AttackError, ConfigError
 from comlad.system.filters import FilterError, FilterPrograms
-from comlad.system.paths import is_path
+from comlad.system.paths import expand_home, is_path
 from comlad.system.portability import require_posix
 from comlad.system.programs import find_program
 
@@ -44,6 +44,7 @@ class Filter(Validated):
 
     Args:
         command: The program and its arguments. A program without a slash is looked up on the PATH.
+            A word may start with `~/`, the home directory on the machine that runs the attacker.
         statistics: Whether each request also contains the honest mean and standard deviation.
         timeout_s: The number of seconds after which a program that neither reads nor writes counts
             as stalled.
@@ -97,14 +98,14 @@ class Filter(Validated):
             message = f"[attack] directory {directory} does not exist; correct or remove the key"
             raise ConfigError(message, key="attack.directory", code="unreadable")
 
-        name = self.command[0]
+        name = expand_home(self.command)[0]
         if find_program(name, directory) is None:
             message = f"[attack] command: {_describe_missing(name, directory)}"
             raise ConfigError(message, key="attack.command", code="unavailable")
 
     def files(self) -> list[Path]:
         """The program and the files that its arguments name, which determine the attack."""
-        name, *arguments = self.command
+        name, *arguments = expand_home(self.command)
         directory = self._working_directory
         paths = [directory / argument for argument in arguments]
         if program := find_program(name, directory):
@@ -121,7 +122,7 @@ class Filter(Validated):
 
     @cached_property
     def _programs(self) -> FilterPrograms:
-        return FilterPrograms(self.command, self._working_directory, self.timeout_s)
+        return FilterPrograms(expand_home(self.command), self._working_directory, self.timeout_s)
 
 
 def runs_program(attack: object) -> TypeGuard[Filter]:

@@ -78,6 +78,20 @@ class TestMessages:
 
         np.testing.assert_array_equal(filter_of(mode)(view), -2 * view.honest)
 
+    def test_the_program_and_its_arguments_may_be_in_the_home_directory(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("HOME", str(tmp_path))
+        (tmp_path / "shell").symlink_to("/bin/sh")
+        (tmp_path / "echo.sh").write_text("exec cat", "utf-8")
+        echo = Filter(("~/shell", "~/echo.sh"))
+        view = regression_view()
+
+        with closing_attack(echo):
+            echo.check_program()
+            assert np.array_equal(echo(view), view.honest)
+        assert set(echo.files()) == {tmp_path / "shell", tmp_path / "echo.sh"}
+
     def test_works_in_a_custom_training_loop(self) -> None:
         honest = fresh_rng().normal(size=(4, 3))
 
@@ -226,6 +240,13 @@ class TestSettings:
 
         assert experiment.attack == Filter(("./flip",), directory=native("/exp"))
         assert read_experiment(write_experiment(experiment), PurePath(native("/out"))) == experiment
+
+    def test_the_home_directory_is_that_of_the_machine_that_runs_the_command(self) -> None:
+        command = ["~/attacker", "~/settings.json"]
+
+        experiment = read_experiment(tables(attack={"command": command}), PurePath(native("/exp")))
+
+        assert experiment.attack == ExternalAttack(tuple(command))
 
     def test_a_resumed_run_may_move_and_wait_longer_but_not_change_its_program(self) -> None:
         def fixed(directory: str, **changes: object) -> dict[str, Any]:
