@@ -21,7 +21,7 @@ class Influence:
     Attributes:
         attackers: Their number. The server cannot know which devices really attack.
         devices: The number of all devices, without the retired ones.
-        share: Their total influence, from 0 to 1, as a mean over the measured rounds. It is None
+        share: Their total influence, from 0 to 1, as the estimated mean over all steps. It is None
             if it was not measured, or if the attackers are redrawn.
         is_redrawn: Different devices attack in every round.
         is_since_rollback: `share` covers only the rounds after the last rollback.

@@ -9,6 +9,7 @@ from comlad_server.hooks import RoundHook
 from comlad_server.ledger import Purpose, total_of
 from comlad_server.records import (
     AssignmentRecord,
+    InfluenceSample,
     Participation,
     ReplyMeasures,
     RoundRecord,
@@ -48,6 +49,11 @@ def new_record(
             method.device_count, opened.cohort.accepted, outcome, opened.reply_seconds
         )
 
+    sample = None
+    if opened.sample_weight and outcome.influences:
+        sampled = measure_replies(method.device_count, opened.cohort.accepted, outcome, {})
+        sample = InfluenceSample(opened.sample_weight, sampled["norm"], sampled["influence"])
+
     return RoundRecord(
         round=closed.state.round - 1,
         update_norm=finite(outcome.update_norm),
@@ -59,6 +65,7 @@ def new_record(
         framing=byte_count.framing() if "tcp" in total.bytes["up"] else {},
         replies=measurements,
         assignment=assignment,
+        influence_sample=sample,
         skipped=outcome.skipped,
         decode_failed=outcome.decode_failed,
         suspects=outcome.suspects,

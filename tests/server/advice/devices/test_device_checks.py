@@ -51,9 +51,10 @@ class TestColumns:
 
         assert [row.norm for row in rows] == [row.distance for row in rows] == [1, 1, 1, 2, 0.5]
 
-    def test_a_measured_influence_stands_for_the_steps_since_the_last_one(self) -> None:
-        without_last = measured([1, 1, 1, 1, None], influence=[0.25] * 4 + [None])
-        lines = [measured(influence=EVEN), {}, {"skipped": "too few"}, {}, without_last]
+    def test_a_drawn_round_counts_by_its_weight_and_a_scheduled_round_once(self) -> None:
+        sample = {"weight": 3, "norm": [1, 1, 1, 1, None], "influence": [0.25] * 4 + [None]}
+        drawn = {"influence_sample": sample, "missing": [4]}
+        lines = [{}, measured(influence=EVEN), {"skipped": "too few"}, drawn]
 
         influences = [row.influence for row in table_of(lines).rows]
 

@@ -1,0 +1,27 @@
+"""Choose secret rounds in which the server measures each device's influence.
+
+Attackers can avoid the rounds that `evaluation.distances` schedules. Every other round is therefore
+measured with probability 1 / `distances`, and then counts `distances` times (Horvitz and Thompson,
+JASA 1952). The draws are independent, so noticing a measurement tells nothing about the next one.
+"""
+
+from hashlib import blake2b
+
+from comlad.rng import RandomStream, server_key
+from comlad_server.hooks import Entropy
+
+
+class InfluenceSampling:
+    """Draws one in `interval` rounds on average. Without `entropy`, the seed determines them."""
+
+    def __init__(self, interval: int, seed: int, entropy: Entropy | None) -> None:
+        self._interval = interval
+        secret = seed if entropy is None else entropy(128)
+        self._key = server_key(secret, RandomStream.INFLUENCE)
+
+    def weight(self, round: int) -> int:
+        """The number of rounds that this round stands for; 0 if it is not drawn."""
+        # Creating a numpy generator would slow down the smallest rounds noticeably.
+        digest = blake2b(round.to_bytes(8), key=self._key).digest()
+        is_drawn = int.from_bytes(digest) % self._interval == 0
+        return self._interval if is_drawn else 0

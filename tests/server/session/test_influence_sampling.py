@@ -1,0 +1,87 @@
+"""The reported influence is an estimate that attackers cannot avoid."""
+
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from support.samples import small
+from support.summaries import session_summary
+
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.hooks import Entropy
+from comlad_server.records import RoundRecord
+from comlad_server.session._influence_sampling import InfluenceSampling
+
+ROUNDS = 300
+# The rounds that the default schedule leaves out, counted from 0.
+UNSCHEDULED = [round for round in range(20, ROUNDS) if (round + 1) % 10]
+
+
+def run(attacked: list[int], **evaluation: int) -> tuple[dict[str, Any], list[RoundRecord]]:
+    """One device dominates the plain mean in these rounds, and is honest in the others."""
+    attack = {"kind": "constant", "value": 1000, "schedule": {"rounds": attacked}}
+    prepared = small(
+        f"rounds={ROUNDS}",
+        "devices.byzantine=[0]",
+        "step.learning_rate=1e-12",
+        aggregator={"kind": "mean"},
+        attack=attack,
+        evaluation={"every": ROUNDS, "distances": 10} | evaluation,
+    )
+    simulation = Simulation(prepared)
+    records = [simulation.record(simulation.run_round()) for _ in range(ROUNDS)]
+    return session_summary(simulation.session), records
+
+
+def drawn_rounds(seed: int, entropy: Entropy | None, rounds: int = 200) -> list[int]:
+    sampling = InfluenceSampling(10, seed, entropy)
+    return [round for round in range(rounds) if sampling.weight(round)]
+
+
+def test_an_attacker_cannot_hide_between_the_scheduled_rounds() -> None:
+    sampled, records = run(UNSCHEDULED)
+    exact, _ = run(UNSCHEDULED, distances=1)
+
+    estimate = sampled["site_table"][0]["influence"]
+    # About 25 of the 252 attacked rounds are drawn, which gives a standard error of 0.03.
+    assert estimate == pytest.approx(exact["site_table"][0]["influence"], abs=0.09)
+    assert estimate > 0.5  # the scheduled rounds alone give about 0.1
+    assert sum(row["influence"] for row in sampled["site_table"]) == pytest.approx(1, abs=0.01)
+    assert sampled["model_sha256"] == exact["model_sha256"]
+    assert not any(record.replies and record.influence_sample for record in records)
+
+
+def test_a_scheduled_round_does_not_stand_for_the_rounds_before_it() -> None:
+    attacked = list(range(29, ROUNDS, 10))
+
+    sampled, _ = run(attacked)
+    exact, _ = run(attacked, distances=1)
+
+    expected = exact["site_table"][0]["influence"]
+    assert sampled["site_table"][0]["influence"] == pytest.approx(expected, abs=0.09)
+
+
+def test_a_drawn_round_gives_the_audits_no_distances() -> None:
+    simulation = Simulation(small("rounds=60", evaluation={"distances": 3}))
+
+    closed = [simulation.run_round() for _ in range(60)]
+
+    drawn = [each.outcome for each in closed if each.opened.sample_weight]
+    assert drawn
+    assert all(outcome.influences and not outcome.distances for outcome in drawn)
+
+
+def test_the_seed_does_not_reveal_the_rounds_of_a_server() -> None:
+    assert drawn_rounds(seed=1, entropy=None) == drawn_rounds(seed=1, entropy=None)
+    assert drawn_rounds(seed=1, entropy=None) != drawn_rounds(seed=2, entropy=None)
+    assert drawn_rounds(seed=1, entropy=lambda _: 5) == drawn_rounds(seed=2, entropy=lambda _: 5)
+    assert drawn_rounds(seed=1, entropy=lambda _: 5) != drawn_rounds(seed=1, entropy=lambda _: 6)
+
+
+def test_a_draw_tells_nothing_about_the_next_round() -> None:
+    drawn = drawn_rounds(seed=0, entropy=None, rounds=20_000)
+
+    repeated = sum(later == earlier + 1 for earlier, later in pairwise(drawn))
+    # The standard deviations of these binomial counts are 42 and 13.
+    assert len(drawn) == pytest.approx(2000, abs=130)
+    assert repeated == pytest.approx(200, abs=40)
