@@ -26,13 +26,11 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 
 # The markers of the tests that have their own targets.
 ORDINARY := not (torch or docker or examples or flower or nvflare or installers or platforms)
-QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)"
+QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)" -p support.progress
 # The first three of the four parts of make test. All four should take about the same time.
 QUICK_common := tests/common
 QUICK_integration := tests/integration
 QUICK_lab := tests/lab tests/docs
-# The make of macOS is too old for this option.
-SYNC_OUTPUT := $(addprefix --,$(filter output-sync,$(.FEATURES)))
 # The long tests of these paths run for every change. They cover the round, the byte counts, the
 # defenses, authorization, recovery and deployment.
 CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
@@ -86,17 +84,17 @@ cluster-demo:
 # Each part is a separate pytest run. With thousands of short tests, pytest-xdist would spend about a
 # fifth of the time on messages and on collecting all tests in every worker.
 test: $(VENV)/.dev
-	@echo "Running the quick tests in parallel. Each part prints its result when it ends."
-	@$(MAKE) --no-print-directory --keep-going --jobs 4 $(SYNC_OUTPUT) \
+	@echo "Running the quick tests in four parts."
+	@$(MAKE) --no-print-directory --keep-going --jobs 4 \
 	  quick-common quick-integration quick-lab quick-others
 	@echo "All parts passed. CONTRIBUTING.md lists the slower tests, which were not run."
 
 quick-common quick-integration quick-lab: quick-%:
-	@echo "$(QUICK_$*)"; $(QUICK_PYTEST) $(QUICK_$*)
+	@$(QUICK_PYTEST) --part=$* $(QUICK_$*)
 
 quick-others:
-	@echo "the other folders of tests/"; \
-	  $(QUICK_PYTEST) $(addprefix --ignore=,$(QUICK_common) $(QUICK_integration) $(QUICK_lab))
+	@$(QUICK_PYTEST) --part=others \
+	  $(addprefix --ignore=,$(QUICK_common) $(QUICK_integration) $(QUICK_lab))
 
 central-test: $(VENV)/.dev
 	$(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal \
