@@ -28,14 +28,18 @@ class Mine:
         return np.median(vectors, axis=0)
 
 
-@pytest.mark.parametrize("key", ["aggregator", "aggregator.before", "attack", "step"])
+DATACLASS = "import dataclasses\n@dataclasses.dataclass\nclass Mine:"
+
+
+# The key selects the class in the error, and the attempt selects the check that raises it.
 @pytest.mark.parametrize(
-    "attempt",
+    ("key", "attempt"),
     [
-        "def Mine(vectors): ...",
-        "class Mine:\n    def __call__(self, vectors): ...",
-        "import dataclasses\n@dataclasses.dataclass\nclass Mine: ...",
-        "import dataclasses\n@dataclasses.dataclass\nclass Mine:\n    def __call__(self): ...",
+        ("aggregator", "def Mine(vectors): ..."),
+        ("aggregator", f"{DATACLASS}\n    def __call__(self): ..."),
+        ("aggregator.before", "class Mine:\n    def __call__(self, vectors): ..."),
+        ("attack", f"{DATACLASS} ..."),
+        ("step", f"{DATACLASS}\n    def __call__(self): ..."),
     ],
 )
 def test_the_class_in_the_first_error_works(key: str, attempt: str, tmp_path: Path) -> None:

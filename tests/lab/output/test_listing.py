@@ -10,15 +10,12 @@ PARTS = [part for registry in REGISTRIES.values() for part in registry.builtin.v
 
 
 @pytest.mark.parametrize("part", PARTS, ids=lambda part: part.__name__)
-class TestEveryPart:
-    def test_documents_every_parameter(self, part: type) -> None:
-        assert list(parameter_meanings(part)) == [field.name for field in fields(part)]
+def test_every_part_has_a_summary_line_and_documents_its_parameters(part: type) -> None:
+    first, *_ = (part.__doc__ or "").split("\n\n")
 
-    def test_has_a_summary_of_one_line(self, part: type) -> None:
-        first, *_ = (part.__doc__ or "").split("\n\n")
-
-        assert "\n" not in first
-        assert first.endswith(".")
+    assert "\n" not in first
+    assert first.endswith(".")
+    assert list(parameter_meanings(part)) == [field.name for field in fields(part)]
 
 
 @pytest.mark.long

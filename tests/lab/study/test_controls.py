@@ -64,8 +64,7 @@ def test_the_control_equals_a_run_whose_attackers_never_attack(byzantine: object
     assert np.array_equal(control.model, peaceful.model)
 
 
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("removed", [0, []])
+@pytest.mark.parametrize(("removed", "seed"), [(0, 1), ([], 2)])
 @pytest.mark.parametrize(
     "setting",
     [

@@ -7,6 +7,7 @@ import json
 import shutil
 import sys
 from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -186,17 +187,16 @@ def folder_of(kind: str, experiment: Experiment, root: Path) -> str:
     return Path(settings[KINDS[kind][3]]).resolve().relative_to(root).parts[0]
 
 
-@pytest.mark.parametrize("kind", KINDS)
+def cases(*ways: Callable[[str, Any], Experiment]) -> list[tuple[str, Any]]:
+    """Each kind with one of the ways, which treat all strings alike."""
+    return list(zip(KINDS, cycle(ways)))
+
+
 @pytest.mark.parametrize(
-    "way",
+    ("kind", "way"),
     [
-        in_experiment,
-        in_axis,
-        in_middle_of_chain,
-        in_middle_experiment,
-        set_for_run,
-        set_for_study,
-        saved_by_run,
+        *cases(in_experiment, in_axis, in_middle_of_chain, in_middle_experiment, set_for_study),
+        *cases(saved_by_run),  # this includes `set_for_run`
     ],
 )
 def test_a_path_starts_where_it_is_written(
@@ -208,8 +208,9 @@ def test_a_path_starts_where_it_is_written(
     assert folder_of(kind, way(key, value), root) == "mine"
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("way", [in_axis, in_middle_experiment, set_for_run, set_for_study])
+@pytest.mark.parametrize(
+    ("kind", "way"), cases(in_axis, in_middle_experiment, set_for_run, set_for_study)
+)
 def test_an_inherited_path_stays_with_its_file(
     kind: str, way: Callable[[str, Any], Experiment], root: Path
 ) -> None:

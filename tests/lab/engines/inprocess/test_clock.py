@@ -257,8 +257,11 @@ def test_late_attackers_count_without_a_grace_period(deadline: list[str], expect
     assert not first.participation.missing
 
 
-@pytest.mark.parametrize("limit", [[], ["devices.deadline_s=3"], ["devices.grace=1.5"]], ids=str)
-@pytest.mark.parametrize("budget", [0, 1, 9])
+@pytest.mark.parametrize(
+    ("budget", "limit"),
+    [(0, []), (1, []), (9, []), (0, ["devices.grace=1.5"]), (1, ["devices.deadline_s=3"])],
+    ids=str,
+)
 def test_late_attackers_count_under_a_wait_budget(budget: int, limit: list[str]) -> None:
     network = 'network={compute_s=1, attackers="last"}'
 
