@@ -24,7 +24,7 @@ from hashlib import sha256
 from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec, module_from_spec
-from inspect import getattr_static, getmodule
+from inspect import getmodule
 from itertools import count
 from os.path import isdir, isfile
 from pathlib import Path, PurePath
@@ -454,7 +454,8 @@ def _evict_stale_modules(path: Path, files: Mapping[Path, bytes]) -> None:
         return
 
     for name, module in list(sys.modules.items()):
-        is_stale = getattr_static(module, "__file__", None) in stale  # loads no lazy module
+        # A lazy module has a different type, and would load itself when it is inspected.
+        is_stale = type(module) is ModuleType and vars(module).get("__file__") in stale
         if is_stale and name != "__main__":
             del sys.modules[name]
 
