@@ -69,9 +69,9 @@ def pausing_before_calm_rounds(
     original = RoundLoop._wait_to_open
 
     async def wait_to_open(loop: RoundLoop) -> bool:
-        if loop._session.state.round >= rounds - CALM_ROUNDS and not calm.has_begun:
+        if loop.session.state.round >= rounds - CALM_ROUNDS and not calm.has_begun:
             with own_work():
-                await calm.wait(is_cancelled=lambda: loop._dispatcher.is_stopped)
+                await calm.wait(is_cancelled=lambda: loop.dispatcher.is_stopped)
         return await original(loop)
 
     return patch.object(RoundLoop, "_wait_to_open", wait_to_open)

@@ -1,6 +1,7 @@
 """Refuse calls, and count the callers and the bytes that the server did not ask for."""
 
 from contextlib import suppress
+from dataclasses import dataclass
 
 import grpc
 import grpc.aio
@@ -18,29 +19,29 @@ Context = grpc.aio.ServicerContext[bytes, bytes]
 IGNORE_LOST_PEER = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
 
 
+@dataclass(frozen=True)
 class Refusals:
     """Ends calls with an error, and adds them to the totals of the run."""
 
-    def __init__(self, traffic: TrafficCounter, totals: ServerTotals, observe: Observer) -> None:
-        self._traffic = traffic
-        self._totals = totals
-        self._observe = observe
+    traffic: TrafficCounter
+    totals: ServerTotals
+    observe: Observer
 
     async def refuse(self, request: Message, context: Context, error: MessageError) -> None:
         """End a call with an error, and count it as unrequested."""
         self.count_unrequested(request, context)
-        self._traffic.note(context.peer(), Direction.DOWN, Purpose.UNREQUESTED, len(str(error)))
+        self.traffic.note(context.peer(), Direction.DOWN, Purpose.UNREQUESTED, len(str(error)))
         await abort(context, error)
 
     def count_unrequested(self, request: Message, context: Context) -> None:
         peer = context.peer()
-        self._traffic.add_call(peer)
-        self._traffic.note(peer, Direction.UP, Purpose.UNREQUESTED, call_bytes(request, context))
+        self.traffic.add_call(peer)
+        self.traffic.note(peer, Direction.UP, Purpose.UNREQUESTED, call_bytes(request, context))
 
     def count_stranger(self, reason: str) -> None:
         """Count a peer that was rejected before it joined."""
-        self._totals.add_stranger()
-        self._observe(StrangerRejected(reason=reason))
+        self.totals.add_stranger()
+        self.observe(StrangerRejected(reason=reason))
 
 
 def protocol_error(reason: str, status: Status, key: str = "") -> MessageError:

@@ -9,7 +9,7 @@ from comlad_server.connections._downloads import Downloads
 from comlad_server.connections._fetches import Fetches
 from comlad_server.connections._receiver import Receiver
 from comlad_server.connections._refusals import Refusals
-from comlad_server.connections._train_call import TcpTuner, TrainCall
+from comlad_server.connections._train_call import TrainCall
 from comlad_server.connections.device_claims import ClaimStore
 from comlad_server.connections.device_feedback import (
     DeviceFeedback,
@@ -123,7 +123,8 @@ class Connections:
             lifecycle=self.lifecycle,
             receiver=self.receiver,
             downloads=downloads,
-            tuner=TcpTuner(congestion, notices),
+            congestion=congestion,
+            notices=notices,
         )
         fetches = Fetches(
             streams=self.streams,

@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Callable, Hashable
+from dataclasses import dataclass
 
 from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
@@ -34,30 +35,20 @@ _MAX_JOINS = 8
 _JOIN_PERIOD_S = 1.0
 
 
+@dataclass(frozen=True, kw_only=True)
 class StreamLifecycle:
     """Adds and removes streams, and reports each change to the coordinator and the byte counts.
 
     `feedback` and `final` may have messages for a newly ready stream.
     """
 
-    def __init__(
-        self,
-        *,
-        streams: StreamTable,
-        gate: "JoinGate",
-        dispatcher: Dispatcher,
-        traffic: TrafficCounter,
-        feedback: DeviceFeedback,
-        final: FinalModelSender,
-        observe: Observer,
-    ) -> None:
-        self._streams = streams
-        self._gate = gate
-        self._dispatcher = dispatcher
-        self._traffic = traffic
-        self._feedback = feedback
-        self._final = final
-        self._observe = observe
+    streams: StreamTable
+    gate: "JoinGate"
+    dispatcher: Dispatcher
+    traffic: TrafficCounter
+    feedback: DeviceFeedback
+    final: FinalModelSender
+    observe: Observer
 
     def join(self, stream: Stream, *, replace: bool = False) -> pb.Resume | None:
         """Register a new stream and return the offer to continue its round, or raise MessageError.
@@ -65,89 +56,89 @@ class StreamLifecycle:
         The stream takes over from older streams of the same process. With `replace`, which requires
         a certificate, it also takes over from those of other processes, unless they are newer.
         """
-        older_streams = self._streams.overlapping(stream)
-        self._gate.check(stream, older_streams, may_replace=replace)
+        older_streams = self.streams.overlapping(stream)
+        self.gate.check(stream, older_streams, may_replace=replace)
         for older in older_streams:
             self._replace(older, by=stream)
 
-        self._streams.add(stream)
-        self._gate.record(stream)
-        stream.start_counting(self._traffic)
-        return self._dispatcher.joined(stream)
+        self.streams.add(stream)
+        self.gate.record(stream)
+        stream.start_counting(self.traffic)
+        return self.dispatcher.joined(stream)
 
     def set_ready(self, stream: Stream, resume: pb.Resume | None = None) -> None:
         """Start sending rounds to a stream, beginning with its unfinished or the open round."""
-        self._gate.record_ready(stream)
-        self._streams.mark_ready(stream)
-        self._traffic.mark_ready(stream)
-        self._observe(DevicesReady(devices=list(stream.devices), peer=stream.peer))
-        self._feedback.send_checkpoints(stream)
-        self._dispatcher.ready(stream, resume)
-        self._feedback.send_unused(stream.devices)
-        self._final.offer(stream)
-        self._dispatcher.wake()
+        self.gate.record_ready(stream)
+        self.streams.mark_ready(stream)
+        self.traffic.mark_ready(stream)
+        self.observe(DevicesReady(devices=list(stream.devices), peer=stream.peer))
+        self.feedback.send_checkpoints(stream)
+        self.dispatcher.ready(stream, resume)
+        self.feedback.send_unused(stream.devices)
+        self.final.offer(stream)
+        self.dispatcher.wake()
 
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended; the open round waits only briefly for its return."""
-        if stream in self._streams:  # otherwise the server has already removed it
-            self._dispatcher.handle(inputs.Left(stream.devices))
+        if stream in self.streams:  # otherwise the server has already removed it
+            self.dispatcher.handle(inputs.Left(stream.devices))
             self._remove(stream)
         stream.outbox.discard_unsent()
 
     def cut_off(self, stream: Stream) -> None:
         """Remove a stream that has violated the protocol, and delay its next join."""
-        self._gate.suspend(stream)
+        self.gate.suspend(stream)
         self._dismiss(stream)  # immediately, so that it receives no further round
 
     def revoke(self, stream: Stream, reason: MessageError) -> None:
         """End a stream whose certificate was revoked; the open round does not wait for it."""
-        self._observe(CertificateRevoked(devices=list(stream.devices), reason=str(reason)))
+        self.observe(CertificateRevoked(devices=list(stream.devices), reason=str(reason)))
         self._dismiss(stream)
         stream.abort(reason)
 
     def exclude_revoked(self, device: int, reason: str) -> None:
         """Exclude a device whose certificate was revoked, whether or not it is connected."""
-        self._dispatcher.handle(inputs.Revoked(device, reason))
+        self.dispatcher.handle(inputs.Revoked(device, reason))
 
     def drop_if_banned(self, device: int) -> None:
         """End the stream of a device if all devices on it have a final ban."""
-        stream = self._streams.by_device.get(device)
+        stream = self.streams.by_device.get(device)
         if stream is None:
             return
-        refusal = self._gate.ban_error(stream)
+        refusal = self.gate.ban_error(stream)
         if refusal is not None:
             self._dismiss(stream)
             stream.abort(refusal)
 
     def _replace(self, older: Stream, by: Stream) -> None:
         """End a stream because a newer one has some or all of its devices."""
-        self._observe(
+        self.observe(
             ConnectionReplaced(
                 devices=list(older.devices), address=by.address, previous=older.address
             )
         )
         self._remove(older)
         left_out = set(older.devices).difference(by.devices)
-        self._dispatcher.handle(inputs.Dismissed(left_out))
+        self.dispatcher.handle(inputs.Dismissed(left_out))
         reason = f"replaced by a newer connection of the same devices from {by.address}"
         older.abort(MessageError(reason, Status.ABORTED, code="stopped"))
 
     def _dismiss(self, stream: Stream) -> None:
         """Remove a stream that the server ends; the open round does not wait for it."""
-        if stream in self._streams:  # otherwise a newer stream may have its devices
-            self._dispatcher.handle(inputs.Dismissed(stream.devices))
+        if stream in self.streams:  # otherwise a newer stream may have its devices
+            self.dispatcher.handle(inputs.Dismissed(stream.devices))
             self._remove(stream)
 
     def _remove(self, stream: Stream) -> None:
-        was_ready = stream in self._streams.ready
-        self._streams.remove(stream)
-        self._traffic.remove(stream)
-        if was_ready and not self._dispatcher.are_rounds_over:
-            self._observe(DevicesDisconnected(devices=list(stream.devices)))
-        elif not self._dispatcher.are_rounds_over:
-            self._observe(SetupAbandoned(devices=list(stream.devices), peer=stream.peer))
+        was_ready = stream in self.streams.ready
+        self.streams.remove(stream)
+        self.traffic.remove(stream)
+        if was_ready and not self.dispatcher.are_rounds_over:
+            self.observe(DevicesDisconnected(devices=list(stream.devices)))
+        elif not self.dispatcher.are_rounds_over:
+            self.observe(SetupAbandoned(devices=list(stream.devices), peer=stream.peer))
         stream.outbox.discard_unsent()
-        self._dispatcher.wake()
+        self.dispatcher.wake()
 
 
 class JoinGate:

@@ -1,6 +1,7 @@
 """The gRPC service for devices. Each call starts here, and is either admitted or refused."""
 
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from typing import Any
 
 import grpc
@@ -25,27 +26,17 @@ from comlad_server.security.limits import CallLimit
 _MAX_REPORT_BYTES = 512
 
 
+@dataclass(frozen=True, kw_only=True)
 class TrainingService:
     """Implements the calls in proto/comlad/v1/training.proto."""
 
-    def __init__(
-        self,
-        *,
-        peers: Peers,
-        refusals: Refusals,
-        call_limit: CallLimit,
-        traffic: TrafficCounter,
-        handshake: Handshake,
-        train_call: TrainCall,
-        fetches: Fetches,
-    ) -> None:
-        self.handshake = handshake
-        self._peers = peers
-        self._refusals = refusals
-        self._call_limit = call_limit
-        self._traffic = traffic
-        self._train_call = train_call
-        self._fetches = fetches
+    peers: Peers
+    refusals: Refusals
+    call_limit: CallLimit
+    traffic: TrafficCounter
+    handshake: Handshake
+    train_call: TrainCall
+    fetches: Fetches
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the service. Train requests stay encoded until their size is checked."""
@@ -70,33 +61,33 @@ class TrainingService:
     async def train(self, _: AsyncIterator[bytes], context: Context) -> None:
         """Serve the stream of one device process, from its Join until either side ends it."""
         peer = context.peer()
-        self._traffic.add_call(peer)
+        self.traffic.add_call(peer)
         try:
-            with self._peers.admitted(context, "device") as call:
-                await self._train_call.serve(context, call)
+            with self.peers.admitted(context, "device") as call:
+                await self.train_call.serve(context, call)
         except MessageError as error:
-            self._refusals.count_stranger(f"{peer}: {error}")
+            self.refusals.count_stranger(f"{peer}: {error}")
             await abort(context, error)
 
     async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: Context) -> None:
         """Send a stream's dataset, its index or the final model, depending on the digest."""
         try:
-            with self._peers.admitted(context, "device") as call, IGNORE_LOST_PEER:
-                await self._fetches.send_dataset(request, context, call)
+            with self.peers.admitted(context, "device") as call, IGNORE_LOST_PEER:
+                await self.fetches.send_dataset(request, context, call)
         except MessageError as error:
             if error.code != "stopped":  # a download that timed out came from a known device
-                self._refusals.count_stranger(f"{context.peer()}: FetchDataset: {error}")
-            await self._refusals.refuse(request, context, error)
+                self.refusals.count_stranger(f"{context.peer()}: FetchDataset: {error}")
+            await self.refusals.refuse(request, context, error)
 
     async def fetch_estimator_state(
         self, request: pb.FetchEstimatorStateRequest, context: Context
     ) -> None:
         """Send the server's copy of an estimator state to a device that has lost its own."""
         try:
-            with self._peers.admitted(context, "device") as call, IGNORE_LOST_PEER:
-                await self._fetches.send_state(request, context, call)
+            with self.peers.admitted(context, "device") as call, IGNORE_LOST_PEER:
+                await self.fetches.send_state(request, context, call)
         except MessageError as error:
-            await self._refusals.refuse(request, context, error)
+            await self.refusals.refuse(request, context, error)
 
     async def report_retransmissions(
         self, request: pb.ReportRetransmissionsRequest, context: Context
@@ -104,23 +95,23 @@ class TrainingService:
         """Count lost uplink bytes. Reports from connections that have not joined are ignored."""
         peer = context.peer()
         try:
-            self._call_limit.count(peer, "ReportRetransmissions")
+            self.call_limit.count(peer, "ReportRetransmissions")
         except MessageError as error:
-            await self._refusals.refuse(request, context, error)
+            await self.refusals.refuse(request, context, error)
 
-        lost = self._traffic.count_retransmissions(peer, request)
+        lost = self.traffic.count_retransmissions(peer, request)
         if not lost or call_bytes(request, context) > _MAX_REPORT_BYTES:
-            self._refusals.count_unrequested(request, context)
+            self.refusals.count_unrequested(request, context)
         return b""
 
     async def report_failure(self, request: pb.ReportFailureRequest, context: Context) -> bytes:
         """Record that the training script of a process has ended."""
         try:
-            self._call_limit.count(context.peer(), "ReportFailure")
-            with self._peers.admitted(context, "device") as call:
+            self.call_limit.count(context.peer(), "ReportFailure")
+            with self.peers.admitted(context, "device") as call:
                 self.handshake.accept_failure(request, call)
         except MessageError as error:
-            self._refusals.count_stranger(f"{context.peer()}: ReportFailure: {error}")
-            await self._refusals.refuse(request, context, error)
-        self._refusals.count_unrequested(request, context)
+            self.refusals.count_stranger(f"{context.peer()}: ReportFailure: {error}")
+            await self.refusals.refuse(request, context, error)
+        self.refusals.count_unrequested(request, context)
         return b""

@@ -119,7 +119,7 @@ class Stream:
     def start_counting(self, traffic: TrafficCounter) -> None:
         """Charge the connection to the stream's devices, once their join has been accepted."""
         self.join_purpose = traffic.join_purpose(self)
-        self.transfer.watch(traffic.add(self))
+        self.transfer.tcp = traffic.add(self)
 
     def start_reading(self, read_all: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Run `read_all` in a task, which is cancelled if the server ends the stream."""
@@ -312,11 +312,7 @@ class TransferCounter:
         self._message_bytes = 0  # of all complete messages so far, in both directions
         self._measured_bytes = 0
         self.chunk_sizer = ChunkSizer(time.monotonic)
-        self.tcp: TcpCounter | None = None
-
-    def watch(self, tcp: TcpCounter | None) -> None:
-        """Use the kernel's counters, which exist only once the stream's join has been accepted."""
-        self.tcp = tcp
+        self.tcp: TcpCounter | None = None  # set once the stream's join has been accepted
 
     def count_sent(self, size: int) -> None:
         """Count a message that gRPC has accepted, on this stream or in one of its downloads."""

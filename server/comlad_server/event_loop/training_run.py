@@ -144,7 +144,7 @@ class TrainingRun:
         )
         self._waiter = Waiter(session, dispatcher, self._backlog, observe)
         self._loop = RoundLoop(
-            session,
+            session=session,
             dispatcher=dispatcher,
             claims=connections.claims,
             feedback=connections.feedback,

@@ -161,7 +161,7 @@ class TestSignsOfLife:
         self, rate: int, closes_at: float
     ) -> None:
         server, transfer = self.awaiting_one_device()
-        transfer.watch(Mock(transferred=lambda: int(rate * server.now)))
+        transfer.tcp = Mock(transferred=lambda: int(rate * server.now))
 
         assert server.waits_for(1000, lambda: None) == closes_at
 

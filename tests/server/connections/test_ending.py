@@ -27,7 +27,7 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
                     own.send(bytes(2**16), socket.MSG_DONTWAIT)
 
         stream = Stream((3,), fill_buffers, f"ipv4:127.0.0.1:{peer.getsockname()[1]}")
-        stream.transfer.watch(MagicMock(is_remote=True))
+        stream.transfer.tcp = MagicMock(is_remote=True)
         unnotified = ending.UnnotifiedDevices(events.append)
         unnotified.expect([], b"the end")
         await unnotified.notify_and_wait([stream])
