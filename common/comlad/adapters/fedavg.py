@@ -446,11 +446,11 @@ def common_metrics(
     required = max(total - f, total // 2 + 1)
     common = sorted(signature for signature, weight in votes.items() if weight >= required)
 
-    complete: dict[int, Metrics] = {}
-    for index, report in enumerate(reports):
-        if signatures[index].issuperset(common):
-            complete[index] = {name: report[name] for name, _ in common}
-    return complete
+    return {
+        index: {name: report[name] for name, _ in common}
+        for index, report in enumerate(reports)
+        if signatures[index].issuperset(common)
+    }
 
 
 def _signatures(report: Metrics) -> set[_MetricSignature]:

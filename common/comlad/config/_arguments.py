@@ -3,7 +3,7 @@
 import re
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address
-from itertools import pairwise
+from itertools import chain, pairwise
 
 from comlad.config._checks import invalid_value_error, require
 from comlad.errors import inflected
@@ -27,10 +27,7 @@ def parse_ids(option: str, text: str) -> tuple[int, ...]:
     count = sum(len(span) for span in ranges)
     require(count <= _MAX_IDS, option, text, "must list at most a million IDs")
 
-    ids: list[int] = []
-    for span in ranges:
-        ids.extend(span)
-    return tuple(ids)
+    return tuple(chain.from_iterable(ranges))
 
 
 def parse_ranges(option: str, text: str) -> tuple[range, ...]:

@@ -359,10 +359,11 @@ def _checked_member(key: str, path: Path, name: str) -> Any:
     category = "dataclass" if key == "kind" else "function"
 
     if name not in members:
-        choices = []
-        for member_name, member in members.items():
-            if is_suitable(member) and getmodule(member) is module:
-                choices.append(member_name)
+        choices = [
+            member_name
+            for member_name, member in members.items()
+            if is_suitable(member) and getmodule(member) is module
+        ]
         problem = unknown_name_error(category, name, choices)
         raise ConfigError(f"{path}: {problem}", code="unknown-name")
     if key != "kind" and not callable(members[name]):

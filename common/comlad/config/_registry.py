@@ -73,11 +73,11 @@ class Registry(Generic[T]):
 
     def shadowed(self) -> dict[str, str]:
         """Map each plug-in kind that a built-in kind hides to the package that provides it."""
-        packages = {}
-        for kind, entry in sorted(self._entry_points().items()):
-            if kind in self.builtin:
-                packages[kind] = entry.module.partition(".")[0]
-        return packages
+        return {
+            kind: entry.module.partition(".")[0]
+            for kind, entry in sorted(self._entry_points().items())
+            if kind in self.builtin
+        }
 
     def lookup(self, kind: str) -> type[T]:
         """Return the class of a kind.

@@ -36,10 +36,11 @@ def with_saved_defaults(experiment: Experiment, directory: Path) -> Experiment:
     if saved.seed != experiment.seed:
         return experiment
 
-    changes = {}
-    for name in _CHANGED_TABLES:
-        if _has_same_table(experiment, rederived, name):
-            changes[name] = getattr(saved, name)
+    changes = {
+        name: getattr(saved, name)
+        for name in _CHANGED_TABLES
+        if _has_same_table(experiment, rederived, name)
+    }
 
     problem = experiment.problem
     is_same_problem = experiment.chosen["problem"] == rederived.chosen["problem"]

@@ -91,10 +91,10 @@ class PeerIdentity:
         """Return True if this identity has the role and all the devices of `other`."""
         if self.role != other.role:
             return False
-        for needed in other.ranges:
-            if not any(needed.start in ids and needed[-1] in ids for ids in self.ranges):
-                return False
-        return True
+        return all(
+            any(needed.start in ids and needed[-1] in ids for ids in self.ranges)
+            for needed in other.ranges
+        )
 
     def overlaps(self, other: "PeerIdentity") -> bool:
         """Return True if both identities have the same role and, for devices, share an ID."""

@@ -155,10 +155,7 @@ def _with_progress_log(
     messages: Iterator[bytes], payloads: _Payloads, offset: int
 ) -> Iterator[bytes]:
     """Yield the messages of a reply, and log the progress of its upload."""
-    total = 0
-    for payload in payloads:
-        if payload:
-            total += len(payload.value_bytes) + len(payload.index_bytes)
+    total = sum(len(each.value_bytes) + len(each.index_bytes) for each in payloads if each)
 
     log = TransferLog("uploading the reply", total, offset)
     for message in messages:

@@ -111,10 +111,9 @@ def _contains_accountant(anchor: Any) -> bool:
     """Return True for an accountant, or for an object that probably saves one with its state."""
     if not has_state_dict(anchor):
         return False
-    for value in (anchor, *getattr(anchor, "__dict__", {}).values()):
-        if any(kind.__name__.endswith("Accountant") for kind in type(value).__mro__):
-            return True
-    return False
+    values = (anchor, *getattr(anchor, "__dict__", {}).values())
+    classes = (kind for value in values for kind in type(value).__mro__)
+    return any(kind.__name__.endswith("Accountant") for kind in classes)
 
 
 def _is_trained_by_opacus(model: Any) -> bool:

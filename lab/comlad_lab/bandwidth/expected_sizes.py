@@ -72,11 +72,11 @@ def expected_message_sizes(method: Method, changing_buffers: int) -> MessageSize
 
 def usually_changing_buffers(layout: Layout) -> int:
     """Count the buffer values in normalization statistics and in scalars, such as counters."""
-    count = 0
-    for name, shape in layout.buffers.items():
-        if prod(shape) == 1 or re.search(BUFFERS, name):
-            count += prod(shape)
-    return count
+    return sum(
+        prod(shape)
+        for name, shape in layout.buffers.items()
+        if prod(shape) == 1 or re.search(BUFFERS, name)
+    )
 
 
 def _buffer_change_size(method: Method, changed: int) -> PayloadSize:

@@ -74,9 +74,7 @@ def draw_histograms(
     if not shown:
         raise ConfigError("a class histogram requires data with class labels", code="conflict")
 
-    labels: list[str] = []
-    for data in shown.values():
-        labels += data.classes
+    labels = [label for data in shown.values() for label in data.classes]
     classes = dict.fromkeys(labels)
     palette = colormaps["tab10" if len(classes) <= 10 else "tab20"]
     colors = {label: palette(index % palette.N) for index, label in enumerate(classes)}

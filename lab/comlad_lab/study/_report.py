@@ -455,10 +455,11 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
     """
     study = results.study
     seed = study.seeds[0]
-    problem_axes = []
-    for axis, labels in study.axes.items():
-        if any("problem" in overrides for overrides in labels.values()):
-            problem_axes.append(axis)
+    problem_axes = [
+        axis
+        for axis, labels in study.axes.items()
+        if any("problem" in overrides for overrides in labels.values())
+    ]
 
     panels: dict[str, ClassCounts | None] = {}
     for variant in study.variants():

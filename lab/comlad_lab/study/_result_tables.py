@@ -282,9 +282,9 @@ def _payload_caveats(cells: Cells) -> str:
 
 def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Table, str]:
     """The table of each method's score for each tuned label, and its caption."""
-    scores_without_errors = []
-    for choice in choices.methods.values():
-        scores_without_errors += [(score, math.nan) for score in choice.scores.values()]
+    scores_without_errors = [
+        (score, math.nan) for choice in choices.methods.values() for score in choice.scores.values()
+    ]
     number_format = choices.cells.format(choices.cells.columns[0], scores_without_errors)
 
     rows = []

@@ -30,10 +30,11 @@ class LeftOutDevices:
 
     def summary(self, totals: Totals) -> list[Notice]:
         """Name all devices that were left out, including in the rounds before a restart."""
-        counts = {}
-        for record in totals.by_device:
-            if record.sums.left_out and record.device not in self._attackers:
-                counts[record.device] = record.sums.left_out
+        counts = {
+            record.device: record.sums.left_out
+            for record in totals.by_device
+            if record.sums.left_out and record.device not in self._attackers
+        }
         if not counts:
             return []
 

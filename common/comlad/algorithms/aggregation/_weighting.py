@@ -83,10 +83,11 @@ class Weighting:
                 and nothing else limits the counts.
         """
         certified = certified or {}
-        overstated = {}
-        for device, certified_count in certified.items():
-            if reported.get(device, 0) > certified_count:
-                overstated[device] = (reported[device], certified_count)
+        overstated = {
+            device: (reported[device], certified_count)
+            for device, certified_count in certified.items()
+            if reported.get(device, 0) > certified_count
+        }
 
         weights = dict(certified)
         for device, count in reported.items():

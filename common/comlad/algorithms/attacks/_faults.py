@@ -67,10 +67,7 @@ class _DelayedAttack(Validated):
     def _state_with(self, view: View, array: Vector) -> StateVectors:
         """Add this round's array to the state, and drop the arrays that no later round needs."""
         oldest_needed_round = view.round + 1 - self.delay
-        state = {}
-        for round_key, old_array in view.state.items():
-            if int(round_key) >= oldest_needed_round:
-                state[round_key] = old_array
+        state = {key: old for key, old in view.state.items() if int(key) >= oldest_needed_round}
         state[str(view.round)] = array
         return state
 

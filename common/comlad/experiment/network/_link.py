@@ -211,11 +211,8 @@ class Channel:
 
     def is_down(self, time: float) -> bool:
         """Return True if an outage is in progress at this time."""
-        for outage in self.outages:
-            outage_start, _ = outage.next(time)
-            if outage_start <= time:
-                return True
-        return False
+        upcoming = (outage.next(time) for outage in self.outages)
+        return any(start <= time for start, _ in upcoming)
 
 
 @dataclass(frozen=True, slots=True)

@@ -183,10 +183,9 @@ def _lora_targets(module: Any, lora: Lora) -> list[str]:
 
     # peft ignores a name that matches nothing, as long as another one matches.
     layer_names = [f".{name}" for name, _ in module.named_modules()]
-    unknown = []
-    for target in targets:
-        if not any(name.endswith(f".{target}") for name in layer_names):
-            unknown.append(target)
+    unknown = [
+        target for target in targets if not any(name.endswith(f".{target}") for name in layer_names)
+    ]
     if not unknown:
         return targets
     if not lora.targets:  # peft's defaults do not fit this variant of the architecture

@@ -515,10 +515,8 @@ def parameter_checksum(parameters: Tensors) -> int:
 
     The sum ignores the order of the values, so it is not suitable as an integrity check.
     """
-    total = 0
-    for parameter in parameters:
-        total += int(parameter.detach().float().view(torch.int32).sum())
-    return total % 2**64
+    sums = (int(parameter.detach().float().view(torch.int32).sum()) for parameter in parameters)
+    return sum(sums) % 2**64
 
 
 def _trainable(module: Any) -> Tensors:

@@ -43,9 +43,10 @@ def read_training_data(path: Path) -> Data:
     if "encoding" not in arrays:
         return Data(train)
 
-    settings: dict[str, Any] = {}
-    for name, value in json.loads(str(arrays["encoding"])).items():
-        settings[name] = tuple(value) if isinstance(value, list) else value
+    settings: dict[str, Any] = {
+        name: tuple(value) if isinstance(value, list) else value
+        for name, value in json.loads(str(arrays["encoding"])).items()
+    }
     for name in _SCALE_FIELDS:
         if f"{name}/means" in arrays:
             settings[name] = Scales(arrays[f"{name}/means"], arrays[f"{name}/deviations"])
