@@ -4,7 +4,6 @@ Checkpoints contain no warnings. A resumed run derives them again from its exper
 """
 
 from collections.abc import Callable, Iterable
-from typing import Protocol, cast
 
 from msgspec import Struct
 from msgspec.structs import force_setattr
@@ -44,15 +43,7 @@ class RunNotices:
         self.report_once(notice for notice in notices if notice.code not in reported_codes)
 
 
-class _WithWarnings(Protocol):
-    @property
-    def warnings(self) -> tuple[str, ...]: ...
-
-    @property
-    def notices(self) -> tuple[Notice, ...]: ...
-
-
-def align_warnings(record: _WithWarnings) -> None:
+def align_warnings(record: Struct, notices: Iterable[Notice]) -> None:
     """Set the field `warnings` of a new Struct to the texts of its `notices`."""
-    texts = tuple(notice.text for notice in record.notices)
-    force_setattr(cast("Struct", record), "warnings", texts)
+    texts = tuple(notice.text for notice in notices)
+    force_setattr(record, "warnings", texts)

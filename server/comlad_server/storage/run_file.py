@@ -101,7 +101,7 @@ class StartFacts(Struct, frozen=True):
     python_files: dict[str, str] = {}
 
     def __post_init__(self) -> None:
-        align_warnings(self)
+        align_warnings(self, self.notices)
 
 
 def read_start_facts(directory: Path) -> StartFacts:
