@@ -145,7 +145,7 @@ async def run_on_hosts(
     return server.summary()
 
 
-async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: int = 1) -> int:
+async def check_hosts(prepared: PreparedRun, hosts: Sequence[str]) -> int:
     """Install the software on the hosts, check them, and show which devices will run where.
 
     If the run could start without a slow host, the run itself finishes that host's setup.
@@ -156,8 +156,7 @@ async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: 
     Raises:
         ConfigError: The experiment cannot run on hosts, or too few hosts are usable.
     """
-    options = DeviceOptions(per_process)
-    async with _new_cluster(prepared, hosts, options, directory=None) as cluster:
+    async with _new_cluster(prepared, hosts, DeviceOptions(), directory=None) as cluster:
         async with cluster.server_port.standing_in():
             await _set_up_enough_hosts(cluster, Supervision(prepared.experiment.devices))
             await _wait_for_pending_hosts(cluster)

@@ -44,7 +44,7 @@ def test_a_new_connection_begins_with_slow_start() -> None:
 )
 def test_agrees_with_the_simulated_clock(table: dict[str, Any]) -> None:
     network = Network.from_table(table)
-    timeline = Timeline(Fleet(network, network.computers(10), seed=0, gradients=1, steps=1))
+    timeline = Timeline(Fleet(network, network.computers(10), seed=0, gradients=1))
     for device in range(10):
         timeline.start((device,), Delivery(0.0, 0.0, reply_bytes=SIZE), model_bytes=3 * SIZE)
 

@@ -16,7 +16,6 @@ class Fleet:
     computers: Sequence[Computer]
     seed: int
     gradients: int  # the number of subset gradients in one local step
-    steps: int  # the local steps in a round
 
     @property
     def server_gradient_s(self) -> float | None:
