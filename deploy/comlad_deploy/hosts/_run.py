@@ -167,10 +167,10 @@ async def check_hosts(prepared: PreparedRun, hosts: Sequence[str]) -> int:
 def has_same_placement(experiment: Experiment, hosts: Sequence[str], directory: Path) -> bool:
     """Return True if each device has run on the same host in the run that is in `directory`."""
     earlier = {host.name: set(host.devices) for host in read_hosts(directory)}
-    for host, devices in place_devices(experiment, hosts).items():
-        if not earlier.get(Destination.parse(host).name, set()).issuperset(devices):
-            return False
-    return True
+    return all(
+        earlier.get(Destination.parse(host).name, set()).issuperset(devices)
+        for host, devices in place_devices(experiment, hosts).items()
+    )
 
 
 @asynccontextmanager

@@ -36,10 +36,7 @@ class DatasetOffer(NamedTuple):
     dataset_index: DatasetDigest | None
 
     def find(self, sha256: bytes) -> DatasetDigest | None:
-        for digest in self:
-            if digest is not None and digest.sha256 == sha256:
-                return digest
-        return None
+        return next((each for each in self if each is not None and each.sha256 == sha256), None)
 
 
 class _Entry(NamedTuple):
