@@ -1,7 +1,7 @@
 """Set up [problem] data = "devices": the server has no training data, and at most a test set."""
 
 from dataclasses import replace
-from typing import NamedTuple, cast
+from typing import cast
 
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, HeldOutEvaluator
@@ -63,24 +63,17 @@ def load_data(experiment: Experiment) -> tuple[Problem, Data, Data]:
         data = experiment.load_data()
         return problem, data, data
 
-    loaded = _load_test_set(problem, device_count)
-    if experiment.start_from is not None and columns_without_scales(loaded.problem):
+    loaded_problem, data, server_data = _load_test_set(problem, device_count)
+    if experiment.start_from is not None and columns_without_scales(loaded_problem):
         # Reuse the scales of the run that saved the initial model.
         earlier_table = start_tables(experiment.start_from).get("problem", {})
-        scaled_problem = with_scales_of(loaded.problem, earlier_table)
-        loaded = _load_test_set(scaled_problem, device_count)
-    return cast("Problem", loaded.problem), loaded.run_data, loaded.server_data
+        scaled_problem = with_scales_of(loaded_problem, earlier_table)
+        loaded_problem, data, server_data = _load_test_set(scaled_problem, device_count)
+    return cast("Problem", loaded_problem), data, server_data
 
 
-class _LoadedTestSet(NamedTuple):
-    """The results of `load_data` for a server that has at most a test set."""
-
-    problem: SampleData
-    run_data: Data
-    server_data: Data
-
-
-def _load_test_set(problem: SampleData, device_count: int) -> _LoadedTestSet:
+def _load_test_set(problem: SampleData, device_count: int) -> tuple[SampleData, Data, Data]:
+    """Like `load_data`, for a server that has at most a test set."""
     problem, samples, warnings = read_test_samples(problem)
     if samples is not None and problem.standardize == "test" and columns_without_scales(problem):
         problem, scale_warnings = with_test_scales(problem, samples)
@@ -90,4 +83,4 @@ def _load_test_set(problem: SampleData, device_count: int) -> _LoadedTestSet:
     test = {} if samples is None else problem.encoded(encoding, samples.features, samples.labels)
     data = Data(train={}, held_out=test, encoding=encoding, warnings=warnings)
     server_data = evaluation_data(problem, encoding, test, device_count)
-    return _LoadedTestSet(problem, run_data=data, server_data=server_data)
+    return problem, data, server_data
