@@ -9,7 +9,7 @@ import logging
 import os
 import reprlib
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -179,6 +179,12 @@ def log_notice(
     if path := os.environ.get(WARNINGS_FILE):
         with suppress(OSError), open(path, "a", encoding="utf-8") as file:
             file.write(json.dumps([notice.code, notice.text]) + "\n")
+
+
+def log_notices(logger: logging.Logger, notices: Iterable[Notice]) -> None:
+    """Call `log_notice` for each of several warnings."""
+    for notice in notices:
+        log_notice(logger, notice)
 
 
 def describe_exception(error: Exception) -> str:

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, read_toml, require, require_packages, unknown_name_error
-from comlad.errors import ConfigError, Notice, RoundError, log_notice
+from comlad.errors import ConfigError, Notice, RoundError, log_notices
 from comlad.experiment import (
     Experiment,
     changed_tables,
@@ -188,8 +188,7 @@ def _train(
 
     if error := summary.error():
         raise RoundError(str(error), code=error.code, result=finished)
-    for warning in summary.notices:
-        log_notice(logger, warning)
+    log_notices(logger, summary.notices)
     return finished
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from comlad.config import describe_devices, require_packages
-from comlad.errors import ConfigError, Notice, log_notice
+from comlad.errors import ConfigError, log_notice, log_notices
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
@@ -262,13 +262,8 @@ async def _running(
         await server.stop()
         if server.has_started:  # otherwise the run's error shows the failures
             cluster.handle_failures(may_restart=False)
-        _show(cluster.reports.take_remaining())
+        log_notices(logger, cluster.reports.take_remaining())
         _complete_summary(cluster, server.directory)
-
-
-def _show(notices: Sequence[Notice]) -> None:
-    for notice in notices:
-        log_notice(logger, notice)
 
 
 def _complete_summary(cluster: _Cluster, directory: Path) -> None:
@@ -293,7 +288,7 @@ async def _follow(
     try:
         while not events.done():
             await asyncio.wait([events], timeout=_POLL_S)
-            _show(cluster.reports.take_due(time.monotonic()))
+            log_notices(logger, cluster.reports.take_due(time.monotonic()))
             if not server.has_started:
                 _check_start(server.directory, cluster, supervision)
                 continue

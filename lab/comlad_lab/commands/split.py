@@ -18,7 +18,7 @@ from comlad.config import (
     unknown_name_error,
     with_overrides,
 )
-from comlad.errors import ConfigError, Notice, log_notice
+from comlad.errors import ConfigError, Notice, log_notice, log_notices
 from comlad.problems.datasets import SampleData, is_json_file, read_lines, unused_warnings
 from comlad.system.files import csv_text, write_file
 
@@ -98,8 +98,7 @@ def _split_samples(data: str, devices: int, overrides: Sequence[Override]) -> li
             log_notice(logger, notice)
 
     samples = problem.read_with_test_set(devices)
-    for warning in unused_warnings(samples.unused):
-        log_notice(logger, warning)
+    log_notices(logger, unused_warnings(samples.unused))
     parts = problem.split_into(devices, 0, samples)
     boundaries = np.cumsum(parts.train["sizes"])[:-1].tolist()
     device_features = np.split(parts.train["features"], boundaries)

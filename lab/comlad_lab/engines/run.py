@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.attacks import closing_attack
-from comlad.errors import Notice, RoundError, log_notice
+from comlad.errors import Notice, RoundError, log_notice, log_notices
 from comlad.experiment import Experiment
 from comlad.problems import NeuralNetwork
 from comlad.rounds import process_groups
@@ -370,13 +370,11 @@ def _run_simulated(
         if prepared.fleet is not None:
             prepared.fleet.network.links(experiment.devices.count)  # raises for an invalid trace
         engine_warnings = simulation_warnings(experiment)
-    for warning in engine_warnings:
-        log_notice(logger, warning)
+    log_notices(logger, engine_warnings)
     if resumed is not None and not resumed.snapshot.device_states():
         warn_of_lost_states(prepared, resumed.snapshot.round, are_large=_has_large_states(prepared))
     saves_checkpoints = settings.checkpoint_every != 0
-    for warning in resource_warnings(prepared, out, saves_checkpoints=saves_checkpoints):
-        log_notice(logger, warning)
+    log_notices(logger, resource_warnings(prepared, out, saves_checkpoints=saves_checkpoints))
 
     resume = settings.resume
     overwrite = settings.overwrite

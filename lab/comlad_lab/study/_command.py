@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from comlad.config import Override, require
-from comlad.errors import ConfigError, Notice, RoundError, log_notice
+from comlad.errors import ConfigError, Notice, RoundError, log_notice, log_notices
 from comlad.experiment import override_warnings
 from comlad.system.paths import shell_command
 from comlad_lab.engines.run import Engine
@@ -78,8 +78,7 @@ class Changes:
         study = self.read(path)
         if self.overrides:
             unchanged = replace(self, overrides=()).read(path)
-            for warning in override_warnings(unchanged.experiment, self.overrides):
-                log_notice(logger, warning)
+            log_notices(logger, override_warnings(unchanged.experiment, self.overrides))
         for override in self.overrides:
             other_overrides = [other for other in self.overrides if other != override]
             study_without_override = replace(self, overrides=other_overrides).read(path)

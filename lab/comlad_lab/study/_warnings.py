@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from comlad.errors import Notice, counted, log_notice
+from comlad.errors import Notice, counted, log_notice, log_notices
 
 logger = logging.getLogger(__name__)
 
@@ -72,8 +72,7 @@ class Occurrence(NamedTuple):
 
 
 def log_warnings(warnings: Iterable[Notice]) -> None:
-    for warning in warnings:
-        log_notice(logger, warning)
+    log_notices(logger, warnings)
 
 
 def log_doubts(warnings: Iterable[Notice]) -> None:
