@@ -9,7 +9,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import ip_address
 
-from comlad.config import split_address
+from comlad.config import is_loopback, split_address
+from comlad.errors import ConfigError
 from comlad.system.tcp import normalize_address
 
 # `hostname -i` prints this address on Debian, so it is not taken as a request for loopback.
@@ -40,6 +41,24 @@ def loopback_problem(option: str, address: str) -> str | None:
         cause = f"{host} resolves to the loopback address {resolved[0]} (see /etc/hosts)"
     fix = f"pass {option} {wildcard_for(resolved)}:{port}"
     return f"other hosts cannot connect to {address}, because {cause}; {fix}"
+
+
+def check_listen_security(listen: str, *, has_keys: bool, insecure: bool) -> None:
+    """Raise ConfigError if other hosts could connect without TLS, unless the user allows that."""
+    if has_keys and insecure:
+        message = "--insecure cannot be combined with --keys"
+        raise ConfigError(message, key="--insecure", code="conflict")
+    if has_keys or insecure or is_loopback(listen):
+        return
+
+    if problem := loopback_problem("--listen", listen):
+        message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local devices only"
+    else:
+        message = (
+            f"other hosts can reach {listen}; pass --keys DIR to enable TLS, or --insecure if "
+            "every host on the network is trusted"
+        )
+    raise ConfigError(message, key="--keys", code="missing")
 
 
 def is_accidental_loopback(host: str, resolved: Collection[str]) -> bool:

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from comlad.config import check_address, is_loopback, split_address
+from comlad.config import check_address, split_address
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
-from comlad.system.addresses import loopback_problem
+from comlad.system.addresses import check_listen_security
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,16 +39,7 @@ class WaitingDevices:
             message = "--listen needs the port at which the devices wait, such as 0.0.0.0:5757"
             raise ConfigError(message, key="--listen")
 
-        if self.keys is not None and self.insecure:
-            message = "--insecure cannot be combined with --keys"
-            raise ConfigError(message, key="--insecure", code="conflict")
-        if self.keys is None and not self.insecure and not is_loopback(self.listen):
-            if problem := loopback_problem("--listen", self.listen):
-                message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local devices only"
-                raise ConfigError(message, key="--keys", code="missing")
-            problem = f"other hosts can reach {self.listen}"
-            fix = "pass --keys DIR to enable TLS, or --insecure if every host is trusted"
-            raise ConfigError(f"{problem}; {fix}", key="--keys", code="missing")
+        check_listen_security(self.listen, has_keys=self.keys is not None, insecure=self.insecure)
 
     def options(self) -> list[str]:
         """The same settings as options of `comlad-server` and `comlad study`."""

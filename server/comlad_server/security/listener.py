@@ -14,7 +14,7 @@ import grpc.aio
 from comlad.config import is_loopback
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems.datasets import columns_without_scales, is_on_devices
-from comlad.system.addresses import loopback_problem
+from comlad.system.addresses import check_listen_security
 from comlad.system.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
 from comlad.system.resources import raise_open_file_limit
 from comlad.system.tls import SERVER_IDENTITY, TlsCredentials, read_keys
@@ -68,22 +68,11 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
             device.
             Fix: Unless you trust the whole network, pass --keys instead of --insecure.
     """
+    check_listen_security(listen, has_keys=keys is not None, insecure=insecure)
     if keys is not None:
-        if insecure:
-            message = "--insecure cannot be combined with --keys"
-            raise ConfigError(message, key="--insecure", code="conflict")
         return "mtls"
     if is_loopback(listen):
         return "plaintext on loopback"
-    if not insecure:
-        if problem := loopback_problem("--listen", listen):
-            message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local devices only"
-            raise ConfigError(message, key="--keys", code="missing")
-        message = (
-            f"other hosts can reach {listen}; pass --keys DIR to enable TLS, or --insecure if "
-            "every host on the network is trusted"
-        )
-        raise ConfigError(message, key="--keys", code="missing")
     notice = Notice(
         "insecure",
         f"--insecure: traffic is unencrypted, and anyone who reaches {listen} can impersonate a "
