@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.attacks._gradients import subset_gradients
+from comlad.algorithms.attacks._honest_vectors import with_norm
 from comlad.algorithms.attacks._interface import AttackCapabilities, Gain, Vector, View
 from comlad.algorithms.attacks._poisoning import LabelFlip, without_local_steps
 from comlad.algorithms.compression import (
@@ -80,7 +81,7 @@ class _NormBounded(Validated):
         declared = CompressorCapabilities.of(first_stage)
         draws_indices = declared.keeps_random and mask_scope(first_stage) == "none"
         if not (draws_indices and declared.sends_floats):
-            return _with_norm(vector, norm)
+            return with_norm(vector, norm)
 
         # The device draws its own coordinates, so it can send the largest ones instead.
         sparsifier = cast("RandomSparsification", first_stage)
@@ -95,7 +96,7 @@ class _NormBounded(Validated):
 
         # Top-k has the same wire format, so the server cannot tell the difference.
         top_k = chain_compressors([TopK(count, sparsifier.dtype), *later_stages])
-        return top_k.compress(_with_norm(vector, norm), Draws(lambda: view.rng))
+        return top_k.compress(with_norm(vector, norm), Draws(lambda: view.rng))
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,13 +222,6 @@ def _largest_norm(view: View) -> float:
 def _gradients(objective: Objective, model: Vector, view: View) -> Vector:
     uses_minibatches = view.samples is not None
     return subset_gradients(view, objective, model, _MAX_SAMPLES if uses_minibatches else None)
-
-
-def _with_norm(vector: Vector, norm: float) -> Vector:
-    """Scale a vector to this norm; a zero vector stays zero."""
-    current_norm = float(np.linalg.norm(vector))
-    factor = norm if current_norm == 0 else norm / current_norm
-    return vector * factor
 
 
 @dataclass(frozen=True, slots=True)

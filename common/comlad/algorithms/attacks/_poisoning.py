@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from comlad.algorithms.attacks._honest_vectors import with_norm
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.config import Fraction, NonNegativeInt, PositiveFloat, Validated
 from comlad.errors import ConfigError
@@ -153,9 +154,7 @@ class BoundedBackdoor(Backdoor):
             target_norm = float(np.linalg.norm(clean_update))
 
         poisoned_update = view.honest
-        poisoned_norm = float(np.linalg.norm(poisoned_update))
-        factor = target_norm if poisoned_norm == 0 else target_norm / poisoned_norm
-        return factor * poisoned_update
+        return with_norm(poisoned_update, target_norm)
 
 
 @dataclass(frozen=True, slots=True)
