@@ -213,20 +213,19 @@ def _describe_divergence(
 
     A round is compared only if both runs have measured it. Return "" if no norm differs.
     """
-    with translate_read_errors(file), file.open(encoding="utf-8") as lines:
-        for line, replayed in zip(lines, replayed_norms, strict=False):
-            record = RoundRecord.from_text(line, with_device_bytes=False)
-            devices = _devices_with_different_norms(record.replies.get("norm", ()), replayed)
-            if not devices:
-                continue
+    records = _first_records(file, len(replayed_norms))
+    for record, replayed in zip(records, replayed_norms, strict=False):
+        devices = _devices_with_different_norms(record.replies.get("norm", ()), replayed)
+        if not devices:
+            continue
 
-            text = f"the update norms first differ in round {record.round}"
-            text += f", for {describe_devices(devices)}"
-            if experiment.attack is not None and not ATTACKS.is_builtin(experiment.attack):
-                text += f"; {_CUSTOM_ATTACK_ASSUMPTION}"
-            if record.was_networked:
-                text += f"; {_ATTACK_ASSUMPTION}"
-            return text
+        text = f"the update norms first differ in round {record.round}"
+        text += f", for {describe_devices(devices)}"
+        if experiment.attack is not None and not ATTACKS.is_builtin(experiment.attack):
+            text += f"; {_CUSTOM_ATTACK_ASSUMPTION}"
+        if record.was_networked:
+            text += f"; {_ATTACK_ASSUMPTION}"
+        return text
     return ""
 
 
@@ -247,11 +246,12 @@ def _devices_with_changed_data(
 ) -> list[int]:
     """The devices whose sample count in the replay differs from a recorded count."""
     counts = dict(enumerate(prepared.all_data.train.get("sizes", ())))
-    changed = set()
-    for recorded in participation:
-        for device, samples in recorded.samples.items():
-            if device in counts and counts[device] != samples:
-                changed.add(device)
+    changed = {
+        device
+        for recorded in participation
+        for device, samples in recorded.samples.items()
+        if device in counts and counts[device] != samples
+    }
     return sorted(changed)
 
 
