@@ -9,7 +9,7 @@ import numpy as np
 
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
-from comlad.errors import ConfigError, Notice
+from comlad.errors import ConfigError, Notice, join_names
 from comlad_device.script._communicator import Communicator
 from comlad_device.script.model import FrozenCopies, ModelTensors, bit_patterns, unsent_differences
 
@@ -224,9 +224,7 @@ def _describe_changed_frozen(names: list[str]) -> Notice:
     """
     subject = f"the frozen tensor {names[0]!r} has changed, but is"
     if len(names) > 1:
-        listed = ", ".join(repr(name) for name in names[:3])
-        if len(names) > 3:
-            listed += f" and {len(names) - 3} more"
+        listed = join_names([repr(name) for name in names], max_count=3)
         subject = f"the frozen tensors {listed} have changed, but are"
     return Notice(
         "frozen-tensors-changed",
