@@ -49,8 +49,7 @@ class DownloadPurposes:
             self._last_plans[device] = message.plan_id
 
         has_rejoined = not self._rejoined.isdisjoint(devices)
-        if has_rejoined:
-            self._rejoined.difference_update(devices)
+        self._rejoined.difference_update(devices)
 
         if message.plan_id in last_plans:
             return Purpose.RECOVERY

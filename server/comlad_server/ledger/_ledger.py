@@ -50,8 +50,7 @@ class Ledger:
     def add_round(self, accounts: Accounts, framing: Framing, roles: RoundRoles | None) -> None:
         """Add a round's record. `roles` is None if it was read without the bytes of each device."""
         self._recorded = add_accounts(self._recorded, accounts)
-        if framing:
-            self._framing = add_bytes(self._framing, framing)
+        self._framing = add_bytes(self._framing, framing)
         if roles is not None:
             self._costs.add(accounts, roles)
 

@@ -262,7 +262,6 @@ class TrafficCounter:
         for byte_count in self._rounds_without_record.values():
             self._earlier = add_accounts(self._earlier, as_unfinished(byte_count.accounts()))
 
-        self._rounds_without_record = {}
         self._connections = {}
         self._is_closed = True
         if self._sweep is not None:

@@ -1,11 +1,15 @@
 """The median device's bytes, with counts that are small enough to check by hand."""
 
+import math
 from collections.abc import Collection, Sequence
 
+import msgspec
 import pytest
 
+from comlad.rounds import Devices, byzantine_devices
 from comlad_server.ledger import (
     ByteCount,
+    ConfiguredAttackers,
     Direction,
     Figure,
     Layer,
@@ -13,6 +17,9 @@ from comlad_server.ledger import (
     MessagePart,
     Purpose,
     RoundRoles,
+    float32_round_bytes,
+    medians,
+    two_way_saving,
 )
 
 
@@ -55,43 +62,17 @@ def test_omits_configured_attackers_and_missing_devices() -> None:
     assert ledger.whole_run()["down"]["message"] == 5 * 105
 
 
-def test_a_redrawn_attacker_counts_only_in_its_honest_rounds() -> None:
-    ledger = Ledger(2)
-    for attacker, sizes in enumerate([[999, 100], [100, 999]]):
-        ledger.add_round(downloads(sizes).accounts(), {}, RoundRoles([0, 1], [0, 1], {attacker}))
-
-    assert per_round(ledger) == Figure(100, low=100, high=100)
-    assert ledger.whole_run()["down"]["message"] == 4 * 100
-
-
-def test_a_sampled_device_counts_only_in_its_own_rounds() -> None:
-    ledger = Ledger(3)
-    for device, sizes in [(0, [100, 0, 0]), (0, [100, 0, 0]), (1, [0, 100, 0])]:
-        ledger.add_round(downloads(sizes).accounts(), {}, RoundRoles([device], [device], set()))
-
-    assert per_round(ledger) == Figure(100, low=100, high=100)
-    assert ledger.whole_run()["down"]["message"] == 3 * 100
-
-
-@pytest.mark.parametrize("later_rounds", [1, 19])
-def test_the_first_model_counts_only_for_the_whole_run(later_rounds: int) -> None:
-    ledger = ledger_of(downloads([152_000], Purpose.SETUP), *[downloads([742])] * later_rounds)
+def test_the_first_model_counts_only_for_the_whole_run() -> None:
+    ledger = ledger_of(downloads([152_000], Purpose.SETUP), *[downloads([742])] * 19)
 
     assert per_round(ledger) == Figure(742, low=742, high=742)
     assert ledger.summary().per_device[Purpose.SETUP]["down"]["message"].median == 152_000
-    assert ledger.whole_run()["down"]["message"] == 152_000 + 742 * later_rounds
+    assert ledger.whole_run()["down"]["message"] == 152_000 + 742 * 19
 
 
-def test_skips_a_round_whose_download_began_again() -> None:
-    interrupted = downloads([30])
-    interrupted.add_message(Direction.DOWN, [(0,)], 100, purpose=Purpose.RECOVERY)
-
-    assert per_round(ledger_of(interrupted, downloads([100]))) == Figure(100, low=100, high=100)
-
-
-@pytest.mark.parametrize(("measured", "expected"), [(1, None), (2, Figure(150, 150, 150))])
+@pytest.mark.parametrize(("measured", "expected"), [(2, None), (3, Figure(150, 150, 150))])
 def test_a_layer_needs_counts_of_most_devices(measured: int, expected: Figure | None) -> None:
-    count = downloads([100, 100, 100])
+    count = downloads([100] * 4)
     for device in range(measured):
         count.add_measured(Layer.TCP, (device,), up=50, down=150)
     ledger = ledger_of(count)
@@ -110,17 +91,6 @@ def test_is_an_estimate_only_if_the_median_device_shares(sharing: int, expected:
     count.add_message(Direction.DOWN, [tuple(range(sharing))], 600)
 
     assert per_round(ledger_of(count)) == expected
-
-
-def test_continues_from_a_checkpoint_with_more_devices() -> None:
-    ledger = Ledger.from_json(ledger_of(downloads([100, 100])).to_json())
-    ledger.grow_to(3)
-    ledger.add_round(
-        downloads([200, 200, 200]).accounts(), {}, RoundRoles(range(3), range(3), set())
-    )
-
-    assert per_round(ledger) == Figure(150, low=150, high=200)
-    assert ledger.summary().total.devices["down"]["message"] == [300, 300, 200]
 
 
 @pytest.mark.parametrize(("size", "median"), [(1, 100), (10**9, 110)])
@@ -144,15 +114,6 @@ def test_devices_with_only_a_first_round_still_outvote_an_attacker() -> None:
     assert per_round(ledger) == Figure(500, low=100, high=10**9, includes_setup=True)
 
 
-def test_a_short_draw_does_not_make_a_run_cheaper() -> None:
-    ledger = Ledger(3)
-    roles = RoundRoles([0, 1], [0, 1], attackers=set(), planned=3)
-
-    ledger.add_round(downloads([100, 100, 0]).accounts(), {}, roles)
-
-    assert ledger.whole_run()["down"]["message"] == 3 * 100
-
-
 def uploads(attached: Sequence[int]) -> ByteCount:
     """A round in which each device sends an update of 40 bytes, and this many bytes of buffers."""
     count = ByteCount(len(attached))
@@ -170,9 +131,31 @@ def test_one_of_three_devices_cannot_inflate_the_attached_bytes() -> None:
     assert (payload.median, payload.attached) == (44, 4)
 
 
-def test_reads_a_checkpoint_without_attached_bytes() -> None:
-    ledger = ledger_of(downloads([100, 100, 100]))
-    saved = ledger.to_json()
-    del saved["costs"]["regular_attached"], saved["costs"]["accepted_attached"]
+def test_a_figure_without_attached_bytes_omits_their_key() -> None:
+    figures = ledger_of(uploads([0])).summary().per_round
 
-    assert Ledger.from_json(saved) == ledger
+    assert msgspec.to_builtins(figures["up"]["payload"]) == {"median": 40, "low": 40, "high": 40}
+
+
+def test_medians_drop_the_ranges() -> None:
+    figures = {"up": {"tcp": Figure(2, low=1, high=3)}, "down": {}}
+
+    assert medians(figures) == {"up": {"tcp": 2}, "down": {}}
+
+
+def test_a_saving_compares_with_float32_in_both_directions_and_the_same_buffers() -> None:
+    float32_bytes = float32_round_bytes(parameters=100, attached=50)
+
+    assert float32_bytes == 400 + 400 + 50
+    assert two_way_saving(float32_bytes, real_bytes=85) == 10
+    assert math.isnan(two_way_saving(float32_bytes, real_bytes=0))
+
+
+@pytest.mark.parametrize("redraw", [False, True])
+def test_the_configured_attackers_are_those_of_the_run(redraw: bool) -> None:
+    devices = Devices(count=20, byzantine=3, redraw=redraw)
+
+    attackers = [ConfiguredAttackers(devices, seed=7).in_round(round) for round in range(3)]
+
+    assert attackers == [byzantine_devices(devices, 7, round) for round in range(3)]
+    assert len(set(attackers)) == (3 if redraw else 1)

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 
 from comlad.system.tcp import ConnectionIndex, TcpCounter, TcpInfo
 from comlad_server.ledger import interfaces
@@ -92,7 +93,11 @@ class TestLinkCounter:
 
     @pytest.mark.parametrize("is_readable_at_first", [False, True])
     def test_has_no_rest_if_the_counters_were_unreadable(
-        self, counters: Counters, monkeypatch: pytest.MonkeyPatch, is_readable_at_first: bool
+        self,
+        counters: Counters,
+        monkeypatch: pytest.MonkeyPatch,
+        caplog: pytest.LogCaptureFixture,
+        is_readable_at_first: bool,
     ) -> None:
         counters.carry("eth0", 100, 900)
         readings = (
@@ -104,6 +109,26 @@ class TestLinkCounter:
 
         assert (links.count(only, 0) is not None) == is_readable_at_first
         assert links.rest() == (0, 0)
+        assert codes(caplog) == ([] if is_readable_at_first else ["link-counters-unreadable"])
+
+    def test_a_replaced_interface_has_no_rest(self, counters: Counters) -> None:
+        counters["veth0"] = Traffic(100, 900, 1, 1)
+        links = counter_of(connection_on("veth0"))
+
+        counters["veth0"] = Traffic(5000, 500, 5, 5)  # its counters have started again
+
+        assert links.rest() == (0, 0)
+
+    def test_reads_the_received_bytes_of_an_interface_as_the_uplink(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        io = Mock(bytes_recv=1, bytes_sent=2, packets_recv=3, packets_sent=4)
+        read = Mock(return_value={"eth0": io})
+        monkeypatch.setattr(psutil, "net_io_counters", read)
+
+        assert interfaces._read_counters() == {"eth0": Traffic(1, 2, 3, 4)}
+        # psutil would otherwise take a replaced interface for a counter that has wrapped around.
+        read.assert_called_once_with(pernic=True, nowrap=False)
 
     def test_does_not_know_the_traffic_of_an_unknown_connection(self) -> None:
         assert LinkCounter().count(connection_on("eth0"), 0) is None
@@ -161,6 +186,12 @@ class TestPacketsThatTheInterfaceMisses:
         assert traffic == Traffic(0, 10_000 + 10 * header, 0, 10)
         assert wire.links.rest() == (0, 0)
 
+    @pytest.mark.usefixtures("counters")
+    def test_a_connection_without_timestamps_has_shorter_headers(self) -> None:
+        tcp = connection_on("eth0", options=0, segments_sent=1)
+
+        assert counter_of(tcp).count(tcp, 0) == Traffic(0, 66 - 12, 0, 1)
+
     def test_keeps_the_tcp_options_that_only_the_interface_saw(self, counters: Counters) -> None:
         wire = Wire(counters)
         traffic = wire.count(Traffic(10_078, 0, 1, 0), **uploaded(10_000, 10))
@@ -183,6 +214,11 @@ class TestPacketsThatTheInterfaceMisses:
 
         assert wire.count(interface, **uploaded(10_000, 7)) == interface
         assert wire.links.rest() == (0, 0)
+
+    def test_a_single_byte_needs_a_segment(self, counters: Counters) -> None:
+        wire = Wire(counters)
+
+        assert wire.count(Traffic(0, 0, 0, 0), claimed=1) == Traffic(1 + 66, 0, 1, 0)
 
     def test_counts_a_lost_packet(self, counters: Counters) -> None:
         interface = Traffic(10_660, 0, 10, 0)
@@ -226,6 +262,46 @@ class TestPacketsThatTheInterfaceMisses:
 
         assert traffic == Traffic(10_660 + 1066 * lost, 0, 10 + lost, 0)
         assert wire.links.rest() == (54 * resets, 0)
+
+    def test_counts_a_lost_packet_once_over_several_readings(self, counters: Counters) -> None:
+        interface = Traffic(
+            10_660 + 54 * 5 + 100, 0, 10 + 5, 0
+        )  # with five resets and some options
+        wire = Wire(counters)
+
+        for claimed in (1000, 0, 0):
+            wire.count(interface, claimed, **uploaded(10_000, 10))
+
+        # Each of the five packets of no connection can explain one header.
+        assert wire.links.rest() == (5 * 66, 0)
+
+    def test_a_merged_packet_is_not_lost(self, counters: Counters) -> None:
+        interface = Traffic(10_660 + 100, 0, 10 + 1, 0)
+        wire = Wire(counters)
+
+        # The data needs 13 segments. Three were lost, and the kernel has merged three more.
+        wire.count(interface, claimed=3000, **uploaded(10_000, 7))
+
+        # Only the eleventh packet belongs to no connection.
+        assert wire.links.rest() == (66, 0)
+
+    def test_expects_sack_options_only_right_after_a_loss(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        tcp = {"segments_retransmitted": 1}
+        wire.count(Traffic(2132, 0, 2, 0), **uploaded(2000, 2), **tcp)
+
+        interface = Traffic(10_660 + 500, 0, 10, 0)
+        wire.count(interface, claimed=1000, **uploaded(10_000, 10), **tcp)
+
+        # Each of the first two packets may have had 28 bytes of options.
+        assert wire.links.rest() == (2 * 28, 0)
+
+    def test_the_rest_is_zero_while_the_interface_lags_behind(self, counters: Counters) -> None:
+        wire = Wire(counters)
+
+        wire.count(Traffic(0, 2 * 42, 0, 2), sent=1000, segments_sent=1)
+
+        assert wire.links.rest() == (0, 0)
 
     def test_counts_a_needless_retransmission_once(self, counters: Counters) -> None:
         wire = Wire(counters)
@@ -306,6 +382,16 @@ def test_a_peer_on_a_different_interface_of_this_host_is_local(
 
     assert interfaces._find_interface("172.17.0.1", "192.0.2.1") is None
     assert interfaces._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
+
+
+def test_an_address_needs_exactly_one_interface(monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = {"eth0:alias": "192.0.2.1", "veth0": "10.0.0.1", "veth1": "10.0.0.1"}
+    found = {name: [Mock(family=socket.AF_INET, address=each)] for name, each in addresses.items()}
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
+
+    assert interfaces._find_interface("192.0.2.1", "192.0.2.9") == "eth0"
+    assert interfaces._find_interface("10.0.0.1", "192.0.2.9") is None
+    assert interfaces._find_interface("10.0.0.2", "192.0.2.9") is None
 
 
 # Packets to any address of this host take the loopback interface.

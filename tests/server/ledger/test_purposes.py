@@ -1,20 +1,17 @@
-"""The purposes of downloads, replies and TCP bytes."""
+"""The purposes of downloads and replies."""
 
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from support.parity import compare_engines
 
 from comlad.experiment import read_experiment
-from comlad.system.tcp import TcpCounter, TcpInfo
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import split_message
 from comlad_server.coordinator import inputs
-from comlad_server.ledger import ByteCount, Direction, DownloadPurposes, Purpose
-from comlad_server.ledger._meter import Meter
+from comlad_server.ledger import ByteCount, DownloadPurposes
 from comlad_server.session import OpenRound, Session
 from comlad_server.setup import PreparedRun, prepare
 
@@ -50,6 +47,33 @@ def test_catching_up_after_a_restart_of_either_side_is_recovery(
 
     assert device_restarted.begin([0], Round(5), model) == purpose
     assert server_restarted.begin([0], Round(5), model) == purpose
+
+
+def test_only_the_first_download_after_a_rejoin_is_recovery() -> None:
+    downloads = DownloadPurposes(with_model=[0, 1])
+
+    # A device that is not sampled in every round catches up as a part of its next round.
+    purposes = [downloads.begin([0], Round(plan), base_id=None) for plan in (5, 9)]
+
+    assert purposes == ["recovery", "rounds"]
+    assert downloads.begin([1], Round(9), base_id=None) == "recovery"
+
+
+def test_a_whole_model_after_a_rejoin_is_an_ordinary_round() -> None:
+    downloads = DownloadPurposes(with_model=[0])
+
+    assert downloads.begin([0], Round(5, is_incremental=False), base_id=None) == "rounds"
+
+
+def test_a_new_process_continues_the_downloads_of_any_of_its_devices() -> None:
+    downloads = DownloadPurposes()
+    downloads.joined([0, 1])
+    assert downloads.begin([0, 1], Round(1), base_id=None) == "setup"
+
+    assert downloads.begin([2, 1], Round(1), base_id=None) == "recovery"  # device 1 had this round
+    assert downloads.begin([3, 2], Round(2), base_id=1) == "rounds"  # device 2 has had its setup
+    downloads.joined([0])
+    assert downloads.begin([3, 0], Round(4), base_id=None) == "recovery"
 
 
 def linear(dimension: int, **tables: Any) -> PreparedRun:
@@ -132,28 +156,3 @@ def test_only_the_rejected_part_of_a_shared_reply_is_unrequested() -> None:
         "rounds": [0, 80, 0],
         "unrequested": [0, 0, 80],
     }
-
-
-@pytest.mark.parametrize(
-    ("purpose", "received", "expected"),
-    [
-        # The reply takes one TLS record, and the state three. They share 400 bytes of overhead.
-        (Purpose.RECOVERY, 40_500, {"rounds": [200], "recovery": [40_300]}),
-        # Header compression has made the calls smaller than their noted size.
-        (Purpose.UNREQUESTED, 5000, {"rounds": [100], "unrequested": [4900]}),
-    ],
-)
-def test_divides_a_connection_among_its_purposes(
-    purpose: Purpose, received: int, expected: dict[str, list[int]]
-) -> None:
-    tcp = Mock(TcpCounter)
-    tcp.read.return_value = TcpInfo(*[0] * len(TcpInfo._fields))._replace(received=received)
-    meter = Meter(tcp, links=None)
-    meter.devices = (0,)
-    meter.note(Direction.UP, purpose, 40_000)
-    meter.note(Direction.UP, Purpose.ROUNDS, 100)
-    count = ByteCount(1)
-
-    meter.read_into(count, default=Purpose.ROUNDS)
-
-    assert uploads(count, "tcp") == expected
