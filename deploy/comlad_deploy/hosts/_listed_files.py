@@ -46,6 +46,10 @@ def listed_paths(entries: Sequence[str]) -> list[Path]:
 
 def _walk(path: Path, listed: Sequence[Path], parents: tuple[Path, ...]) -> Iterator[Path]:
     """Yield a path and its contents. `parents` has the real paths of the folders above it."""
+    name = str(path).encode(errors="replace").decode()
+    if name != str(path):  # a bundle cannot store it
+        raise ConfigError(f"the name of {name} is not valid UTF-8; rename the file", key=_KEY)
+
     target = Path(os.path.realpath(path))
     if target != path:
         _check_link(path, target, listed, parents)
@@ -86,7 +90,7 @@ def _is_left_out(name: str) -> bool:
 
 
 def _check_is_not_secret(file: Path) -> None:
-    if file.name == "ca.key" or file.suffix == ".invitation":
+    if file.name in ("ca.key", "key.pem") or file.suffix == ".invitation":
         secret = "a private key"
     elif file.name == RESOLVED_FILE or _is_experiment_file(file):
         secret = "the seed of an experiment"

@@ -1,13 +1,18 @@
 """The files that `devices.files` selects."""
 
+import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.ssh_runs import SIX_DEVICES
+from support.systems import needs_linux
 
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, fixed_settings, read_experiment
 from comlad_deploy.hosts import listed_paths
+
+EXPERIMENT = "rounds = 1\n[devices]\n[problem]\n"
 
 
 @pytest.fixture
@@ -53,6 +58,15 @@ def test_refuses_a_link_to_anything_that_is_not_listed(
         selected(project, entry)
 
 
+def test_refuses_two_folders_that_link_to_each_other(project: Path) -> None:
+    (project / "lib").mkdir()
+    (project / "lib/src").symlink_to("../src")
+    (project / "src/lib").symlink_to("../lib")
+
+    with pytest.raises(ConfigError, match="src/lib/src is a link to a folder that contains it"):
+        selected(project, "src", "lib")
+
+
 def test_follows_a_link_whose_target_is_listed(project: Path) -> None:
     (project / "code").symlink_to("src")
 
@@ -78,18 +92,66 @@ def test_refuses_the_folder_of_the_experiment_file(project: Path, entry: str) ->
         selected(project, entry)
 
 
-@pytest.mark.parametrize("name", ["resolved.toml", "ca.key", "device-0.invitation", "other.toml"])
-def test_refuses_the_secrets_of_comlad(project: Path, name: str) -> None:
-    (project / "src" / name).write_text("rounds = 1\n[devices]\n[problem]\n")
+@pytest.mark.parametrize("entry", [".", "server", "device-0", "device-0/key.pem"])
+def test_refuses_the_private_key_of_the_authority_and_of_each_member(
+    keys: Path, entry: str
+) -> None:
+    with pytest.raises(ConfigError, match="which would give the hosts a private key"):
+        listed_paths([str(keys / entry)])
 
-    with pytest.raises(ConfigError, match=f"{name}, which would give the hosts"):
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("ca.key", ""),
+        ("device-0.invitation", ""),
+        ("resolved.toml", ""),
+        ("other.toml", EXPERIMENT),
+        ("windows.toml", "\ufeff" + EXPERIMENT),
+    ],
+)
+def test_refuses_the_secrets_of_comlad(project: Path, name: str, text: str) -> None:
+    (project / "src" / name).write_text(text, "utf-8")
+    (project / "src/a-link").symlink_to(name)
+
+    for entries in (["src"], ["src/a-link", f"src/{name}"]):
+        with pytest.raises(ConfigError, match=f"{name}, which would give the hosts"):
+            selected(project, *entries)
+
+
+def test_sends_files_that_only_resemble_an_experiment(project: Path) -> None:
+    texts = {"broken.toml": "[", "config.toml": "rounds = 1\ndevices = 2", "notes.md": EXPERIMENT}
+    for name, text in texts.items():
+        (project / name).write_text(text)
+
+    assert selected(project, *texts) == list(texts)
+
+
+def test_leaves_out_a_named_pipe(project: Path) -> None:
+    os.mkfifo(project / "src/pipe")
+
+    assert selected(project, "src") == ["src", "src/net.py"]
+
+
+@pytest.mark.parametrize(("file", "reported"), [("/src/private", "private"), (None, "src")])
+def test_names_an_unreadable_file(
+    project: Path, monkeypatch: pytest.MonkeyPatch, file: str | None, reported: str
+) -> None:
+    monkeypatch.setattr(Path, "iterdir", Mock(side_effect=OSError(5, "I/O error", file)))
+
+    with pytest.raises(ConfigError, match=rf"/{reported} cannot be read \(I/O error\)"):
+        listed_paths([str(project / "src")])
+
+
+@needs_linux("file names that are not UTF-8")
+def test_refuses_a_name_that_an_archive_cannot_store(project: Path) -> None:
+    (project / "src/café.txt").touch()
+    assert "src/café.txt" in selected(project, "src")
+
+    (project / "src" / os.fsdecode("café.txt".encode("latin-1"))).touch()
+
+    with pytest.raises(ConfigError, match=r"src/caf\?\.txt is not valid UTF-8"):
         selected(project, "src")
-
-
-def test_sends_a_toml_file_that_is_not_an_experiment(project: Path) -> None:
-    (project / "config.toml").write_text("rounds = 1\ndevices = 2\n")
-
-    assert selected(project, "config.toml") == ["config.toml"]
 
 
 def test_a_resumed_run_may_list_different_files(project: Path) -> None:
