@@ -109,7 +109,7 @@ def assert_matches(accounts: Accounts, expected: Entries) -> None:
             assert (ATTACHED in account.devices[direction]) == (totals[direction, ATTACHED] > 0)
 
         shared = sorted({owner for owner, _, _ in entries if len(owner) != 1})
-        assert [tuple(stream["devices"]) for stream in account.streams] == shared
+        assert [stream["devices"] for stream in account.streams] == list(map(list, shared))
         for layer in LAYERS:
             owners = [key[0] for key in entries if key[1:] == ("down", layer)]
             assert account.receivers(layer) == set().union(*owners)

@@ -215,10 +215,12 @@ class TestPacketsThatTheInterfaceMisses:
         assert wire.count(interface, **uploaded(10_000, 7)) == interface
         assert wire.links.rest() == (0, 0)
 
-    def test_a_single_byte_needs_a_segment(self, counters: Counters) -> None:
+    def test_a_single_lost_byte_needs_a_segment(self, counters: Counters) -> None:
         wire = Wire(counters)
+        arp_request = Traffic(60, 0, 1, 0)
 
-        assert wire.count(Traffic(0, 0, 0, 0), claimed=1) == Traffic(1 + 66, 0, 1, 0)
+        assert wire.count(arp_request, claimed=1) == Traffic(1 + 66, 0, 1, 0)
+        assert wire.links.rest() == (60, 0)
 
     def test_counts_a_lost_packet(self, counters: Counters) -> None:
         interface = Traffic(10_660, 0, 10, 0)

@@ -100,10 +100,10 @@ def honest_rounds(rounds: list[Round], role: str) -> dict[int, list[Round]]:
     return dict(sorted(by_device.items()))
 
 
-def total(sizes: list[Sizes], purposes: list[Purpose], *key: int | str) -> int:
-    device, direction, layer = key
-    keys = [(purpose, int(device), str(direction), str(layer)) for purpose in purposes]
-    return sum(each[key] for each in sizes for key in keys)
+def total(
+    sizes: list[Sizes], purposes: list[Purpose], device: int, direction: str, layer: str
+) -> int:
+    return sum(each[purpose, device, direction, layer] for each in sizes for purpose in purposes)
 
 
 def expected_per_round(rounds: list[Round], direction: str, layer: str) -> Figure | None:
@@ -262,6 +262,15 @@ def test_without_an_accepted_update_the_whole_run_follows_the_honest_participant
     ledger.add_round(uploads(100, 999).accounts(), {}, RoundRoles([0, 1], [], attackers={1}))
 
     assert ledger.whole_run()["up"]["message"] == 2 * 100
+
+
+def test_the_rounds_per_device_ignore_devices_that_were_never_asked() -> None:
+    ledger = Ledger(2)
+
+    for _ in range(3):
+        ledger.add_round({}, {}, RoundRoles(asked=[1], accepted=[], attackers={1}))
+
+    assert ledger.rounds_per_device() == 3
 
 
 def test_new_devices_have_zeros_and_earlier_devices_are_never_dropped() -> None:

@@ -708,9 +708,10 @@ class TestLifetime:
         assert server.open_descriptors == 0
         assert server.final_uploads() == {("setup", 0): 10, ("unrequested",): 20}
 
-    def test_counts_no_connection_after_it_has_closed(self, server: Server) -> None:
+    def test_a_closed_counter_ignores_all_connections(self, server: Server) -> None:
         server.connect("a").carry(100)
-        stream = server.admit(0)
+        stream = server.join(0)
+        server.clock.advance(1)
         server.traffic.close()
 
         server.traffic.remove(stream)
