@@ -93,7 +93,7 @@ class HostFiles:
             path = real_path(directory / word)
             if path in code:
                 rewritten.append(self.remote(path))
-            elif os.path.isabs(word) and Path(word) in self.listed | self.folders:
+            elif Path(word) in self.listed | self.folders:
                 rewritten.append(self.remote(Path(word)))
             elif word.startswith("~/"):
                 rewritten.append(HOME_DIRECTORY + word.removeprefix("~"))

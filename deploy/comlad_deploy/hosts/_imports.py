@@ -34,8 +34,7 @@ def module_search_path(files: HostFiles) -> list[str]:
     directories = []
     for entry in filter(None, sys.path):
         directory = Path(os.path.realpath(entry))
-        has_modules = any(module.is_relative_to(directory) for module in modules)
-        if has_modules and directory.is_relative_to(files.root):
+        if any(module.is_relative_to(directory) for module in modules):
             directories.append(directory)
 
     # An editable installation may use an import hook instead of `sys.path`.

@@ -2,19 +2,25 @@
 
 import asyncio
 import os
+import sys
+import threading
 import time
+import zipfile
 from importlib import metadata
+from io import BytesIO, TextIOWrapper
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 from zipfile import ZipFile
 
 import pytest
+from support.systems import has_mode
 
 from comlad_deploy.agent.bootstrap import delete_unused, mark_as_used
 from comlad_deploy.agent.messages import Platform
-from comlad_deploy.hosts import _packages
+from comlad_deploy.hosts import _bundles, _packages
 from comlad_deploy.hosts._bundles import FileBundle, Packer, split_into_bundles
 from comlad_deploy.hosts._connection import HostError
-from comlad_deploy.hosts._packages import Needs, Target, valid_versions
+from comlad_deploy.hosts._packages import Needs, Target, Wheel, valid_versions
 
 LINUX = Target("3.11", "x86_64-manylinux_2_34")
 
@@ -54,27 +60,43 @@ def test_an_edited_file_makes_a_new_bundle(tmp_path: Path) -> None:
     file = tmp_path / "train.py"
     names = set()
 
-    for text, mode in [("a", 0o644), ("b", 0o644), ("b", 0o755), ("a", 0o600)]:
+    for text, mode in [("a", 0o644), ("b", 0o644), ("b", 0o755), ("a", 0o600), ("a", 0o655)]:
         file.write_text(text)
         file.chmod(mode)
         names.add(FileBundle("files", {"train.py": file}).name)
 
-    assert len(names) == 3  # only the permission to execute matters
+    assert len(names) == 3  # only the owner's permission to execute matters
 
 
-def test_an_edit_changes_only_the_bundle_with_the_code_of_its_directory() -> None:
+def test_a_bundle_depends_on_the_names_of_its_files_but_not_on_their_order() -> None:
+    name = FileBundle("files", {"a": b"1", "b": b"2"}).name
+
+    assert FileBundle("files", {"b": b"2", "a": b"1"}).name == name
+    assert FileBundle("files", {"a": b"1", "c": b"2"}).name != name
+    assert FileBundle("files", {"a": b"2", "b": b"1"}).name != name
+
+
+def test_files_that_change_at_different_times_are_in_different_bundles(tmp_path: Path) -> None:
+    (tmp_path / "model").write_bytes(bytes(2**17))
     files: dict[str, Path | bytes] = {
-        "train.py": b"rate = 1",
-        "model.safetensors": bytes(2**17),
-        "tokenizer.json": b"{}",
+        "train.py": b"",
+        "start.sh": b"",
+        "generated.py": bytes(2**17),
+        "model.bin": tmp_path / "model",
+        "tokenizer.json": bytes(2**17 - 1),
+        "config.json": b"",
         "src/net.py": b"",
     }
-    before = {bundle.name for _, bundle in split_into_bundles(files)}
 
-    edited = split_into_bundles(files | {"train.py": b"rate = 2"})
+    groups = [(folder, sorted(bundle.files)) for folder, bundle in split_into_bundles(files)]
 
-    resent = [list(bundle.files) for _, bundle in edited if bundle.name not in before]
-    assert resent == [["train.py"]]
+    assert sorted(groups) == [
+        (".", ["config.json", "tokenizer.json"]),
+        (".", ["generated.py"]),
+        (".", ["model.bin"]),
+        (".", ["start.sh", "train.py"]),
+        ("src", ["net.py"]),
+    ]
 
 
 def test_a_moved_project_keeps_its_bundles() -> None:
@@ -86,11 +108,142 @@ def test_a_moved_project_keeps_its_bundles() -> None:
 
 
 def test_packs_comlad_without_the_lab_or_compiled_files(packer: Packer) -> None:
-    with ZipFile(asyncio.run(packer.archive(packer.comlad))) as archive:
-        names = archive.namelist()
+    files = packer.comlad.files
 
-    assert "comlad/v1/training_pb2.py" in names
-    assert not [name for name in names if name.startswith("comlad_lab") or name.endswith(".pyc")]
+    packages = {"comlad", "comlad_deploy", "comlad_device", "comlad_server"}
+    assert {name.partition("/")[0] for name in files} == {"bin", *packages}
+    assert {Path(name).suffix for name in files} == {"", ".py", ".toml"}
+    assert "comlad/v1/training_pb2.py" in files
+    # A script's command finds the host's Python under both names.
+    assert {name for name in files if name.startswith("bin/")} == {"bin/python", "bin/python3"}
+
+
+def unpacked(archive: Path) -> dict[str, tuple[bytes, int]]:
+    """The contents and the mode of each file."""
+    with ZipFile(archive) as opened:
+        members = opened.infolist()
+        return {each.filename: (opened.read(each), each.external_attr >> 16) for each in members}
+
+
+def test_an_archive_is_private_and_compressed_and_keeps_programs_executable(
+    packer: Packer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zipfile, "ZIP64_LIMIT", 10**4)  # instead of 2 GiB
+    program = tmp_path / "program"
+    program.write_bytes(bytes(10**5))
+    program.chmod(0o700)
+    bundle = FileBundle("files", {"a/program": program, "b": b"#!/bin/sh", "c": b"# text"})
+
+    archive = asyncio.run(packer.archive(bundle))
+
+    assert unpacked(archive) == {
+        "a/program": (bytes(10**5), 0o755),
+        "b": (b"#!/bin/sh", 0o755),
+        "c": (b"# text", 0o644),
+    }
+    assert archive.stat().st_size < 1000
+    assert has_mode(archive.parent, 0o700)
+    assert list(archive.parent.iterdir()) == [archive]
+
+
+def test_all_hosts_get_the_contents_that_were_frozen_first(packer: Packer, tmp_path: Path) -> None:
+    file = tmp_path / "train.py"
+    file.write_text("first")
+
+    async def pack_for_two_hosts() -> list[Path]:
+        early = await packer.freeze(FileBundle("files", {"train.py": file}))
+        file.write_text("edited")
+        late = await packer.freeze(FileBundle("files", {"train.py": file}))
+        return [await packer.archive(bundle) for bundle in (early, late)]
+
+    for archive in asyncio.run(pack_for_two_hosts()):
+        assert unpacked(archive) == {"train.py": (b"first", 0o644)}
+
+
+def test_reading_a_bundle_does_not_block_the_connections_to_other_hosts(
+    packer: Packer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "model").touch()
+    threads = set()
+    open_file = Path.open
+
+    def open_and_note_thread(path: Path, mode: str) -> object:
+        threads.add(threading.current_thread())
+        return open_file(path, mode)
+
+    monkeypatch.setattr(Path, "open", open_and_note_thread)
+
+    asyncio.run(packer.freeze(FileBundle("files", {"model": tmp_path / "model"})))
+
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+def test_downloads_a_package_once_for_all_hosts_and_runs(
+    packer: Packer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    download = AsyncMock(side_effect=[HostError("offline"), {"array.py": b"1"}, {"array.py": b"2"}])
+    monkeypatch.setattr(_bundles, "download", download)
+    wheel = Wheel("array", "1.0", LINUX)
+    with pytest.raises(HostError, match="offline"):  # this must leave no archive
+        asyncio.run(packer.archive(wheel))
+
+    async def pack() -> list[Path]:
+        at_once = await asyncio.gather(packer.archive(wheel), packer.archive(wheel))
+        other_version = Wheel("array", "2.0", LINUX)
+        return [*at_once, await Packer().archive(wheel), await packer.archive(other_version)]
+
+    contents = [unpacked(archive)["array.py"][0] for archive in asyncio.run(pack())]
+
+    assert contents == [b"1", b"1", b"1", b"2"]
+
+
+def test_a_scratch_directory_that_stays_does_not_fail_the_run(
+    packer: Packer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rmdir", Mock(side_effect=OSError("busy")))  # as on NFS
+
+        archive = asyncio.run(packer.archive(FileBundle("files", {"a": b"1"})))
+
+    assert unpacked(archive) == {"a": (b"1", 0o644)}
+
+
+def test_announces_a_large_file_at_once(packer: Packer, monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = BytesIO()
+    monkeypatch.setattr(sys, "stderr", TextIOWrapper(terminal))
+    monkeypatch.setattr(_bundles, "_ANNOUNCED_FILE_BYTES", 100)
+
+    asyncio.run(packer.archive(FileBundle("files", {"small": bytes(99), "large": bytes(100)})))
+
+    assert terminal.getvalue() == b"compressing large (100 B)\n"
+
+
+def test_a_new_run_deletes_the_archives_that_were_unused_for_long(packer: Packer) -> None:
+    bundles = [FileBundle("files", {name: b""}) for name in ("used", "unused")]
+    used, unused = [asyncio.run(packer.archive(bundle)) for bundle in bundles]
+    for archive in (used, unused):
+        os.utime(archive, times=(0, 0))
+    asyncio.run(packer.archive(bundles[0]))
+
+    Packer()
+
+    assert (used.exists(), unused.exists()) == (True, False)
+
+
+def test_resolves_the_same_needs_once(packer: Packer, monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = AsyncMock(side_effect=["array==1.0\n    # via solver==9\n", "array==2.0\n"])
+    monkeypatch.setattr(_bundles, "resolve", resolve)
+    monkeypatch.setattr(metadata, "requires", lambda _: ["array"])
+    monkeypatch.setattr(_packages, "_installed_versions", dict)
+    newer = Target("3.12", LINUX.platform)
+
+    for target, version in [(LINUX, "1.0"), (newer, "2.0"), (LINUX, "1.0")]:
+        wheels = asyncio.run(Packer().dependencies(target, extras=[], own={}))
+        assert wheels == [Wheel("array", version, target)]
+
+    # A complete environment needs no resolver, and therefore no network.
+    assert asyncio.run(packer.dependencies(LINUX, extras=[], own={"array": "1.0"})) == []
 
 
 def test_explains_a_failed_resolution(packer: Packer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +292,6 @@ def test_prefers_the_local_version_if_it_is_built_for_the_host(
         ({}, {"array": "2.0", "solver": "2.0", "types": "2.0"}),
         ({"array": "1.0"}, {"solver": "1.0", "types": "2.0"}),  # solver 2 needs array 2
         ({"array": "0.5", "types": "1.0"}, {"array": "2.0", "solver": "2.0"}),  # array is too old
-        ({"array": "1.0", "solver": "1.0"}, {}),
     ],
 )
 def test_sends_only_packages_that_the_environment_lacks_and_that_fit_its_own(

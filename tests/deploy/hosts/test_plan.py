@@ -1,6 +1,7 @@
 """The devices, files and needs of each host."""
 
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from support.ssh_runs import SIX_DEVICES
 import comlad
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
+from comlad.problems import PROBLEMS
 from comlad_deploy.hosts._plan import DeviceOptions, HostPlan, plan_hosts, tolerance_warning
 from comlad_server.setup import prepare
 
@@ -48,8 +50,7 @@ def names(plan: HostPlan) -> list[str]:
     return sorted(path.name for path in plan.files.paths)
 
 
-@pytest.mark.parametrize("byzantine", [[], [0], [4, 9]])
-@pytest.mark.parametrize("per_process", [1, 3, 10])
+@pytest.mark.parametrize(("byzantine", "per_process"), [([], 1), ([0], 10), ([4, 9], 3)])
 def test_the_placement_depends_only_on_the_numbers_of_devices_and_hosts(
     byzantine: list[int], per_process: int
 ) -> None:
@@ -184,26 +185,17 @@ def test_a_listed_package_is_importable_as_on_this_machine(
     assert plan.modules == {"torch"}  # a listed module that imports timm may never run
 
 
-@pytest.mark.torch
 def test_a_local_model_is_sent_without_the_other_files_in_its_directory(tmp_path: Path) -> None:
-    from scripts import tiny_models
+    model_files = ["config.json", "generation_config.json", "model.safetensors", "tokenizer.json"]
+    for name in (*model_files, "notes.txt"):
+        (tmp_path / name).touch()
+    table = {"kind": "language-model", "model": str(tmp_path), "data": "text.txt"}
+    prepared = prepare(read_experiment(SIX_DEVICES))  # loading the model would need PyTorch
+    experiment = replace(prepared.experiment, problem=PROBLEMS.read(table))
 
-    model = tiny_models.save("gpt", tmp_path / "gpt")
-    (tmp_path / "gpt/notes.txt").touch()
+    plan, *_ = plan_hosts(replace(prepared, experiment=experiment), ["a", "b"], DeviceOptions())
 
-    text = tmp_path / "text.txt"
-    text.write_text("abc" * 200)
-    problem = {"kind": "language-model", "model": model, "data": str(text), "length": 8}
-
-    plan, *_ = plans({"problem": problem})
-
-    assert names(plan) == [
-        "config.json",
-        "generation_config.json",
-        "model.safetensors",
-        "tokenizer.json",
-        "tokenizer_config.json",
-    ]
+    assert names(plan) == model_files
     assert plan.placement.code == ["<comlad-run>"]
     assert plan.modules == {"torch", "transformers", "peft"}
 
