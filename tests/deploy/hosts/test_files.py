@@ -109,7 +109,7 @@ def test_only_the_attackers_host_gets_an_external_attack(project: Path) -> None:
     honest = select_files(prepared, attackers=[])
     attacking = select_files(prepared, ATTACKERS)
 
-    assert (honest.paths, honest.folders) == (set(), set())
+    assert honest.paths | honest.folders == set()
     assert sent(attacking) == {"project/tools/attack.py", "project/tools/external_helper.py"}
     assert attacking.folders == {project}  # the program's working directory
 

@@ -622,14 +622,13 @@ class TestLostBytes:
         server.connect("b").carry(20)
 
         accepted = []
-        for peer in "abab":
+        for peer, total in [("a", 0), ("b", 50), ("a", 200), ("b", 450)]:
             stream = server.join(0, peer=peer)
-            if accepted or peer == "b":
-                accepted.append(server.claim(peer, bytes=50 * (len(accepted) + 1) ** 2))
+            accepted.append(server.claim(peer, bytes=total))
             server.traffic.remove(stream)
 
-        # The connection "a" has been replaced, so its report is ignored.
-        assert accepted == [50, 0, 70]
+        # The connection "a" has been replaced, so its second report is ignored.
+        assert accepted == [0, 50, 0, 120 - 50]
 
     def test_only_the_connection_of_a_stream_can_claim(self, server: Server) -> None:
         for peer in ("stranger", "download"):
