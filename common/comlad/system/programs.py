@@ -152,10 +152,20 @@ def received_sockets() -> list[socket.socket]:
 def new_event_loop() -> "asyncio.AbstractEventLoop":
     """Create the event loop of a server or a device."""
     try:
-        from uvloop import new_event_loop as create
+        import uvloop
     except ImportError:  # uvloop does not support Windows
-        from asyncio import new_event_loop as create  # type: ignore[assignment]
-    return create()
+        import asyncio
+
+        # Under Wine, the default proactor loop can miss a wakeup from a thread, and then hangs.
+        loop = asyncio.SelectorEventLoop()
+        _wake_for_handlers(loop)
+        return loop
+    return uvloop.new_event_loop()
+
+
+def _wake_for_handlers(loop: "asyncio.AbstractEventLoop") -> None:
+    """Wake a loop regularly, because a signal does not interrupt its wait on Windows."""
+    loop.call_later(SIGNAL_POLL_S, _wake_for_handlers, loop)
 
 
 def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
@@ -174,14 +184,11 @@ def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
             def __init__(self) -> None:
                 with _keep_wakeup_descriptor():
                     super().__init__()
-                self._wake_for_handlers()
+                _wake_for_handlers(self)
 
             def close(self) -> None:
                 with _keep_wakeup_descriptor():
                     super().close()
-
-            def _wake_for_handlers(self) -> None:
-                self.call_later(SIGNAL_POLL_S, self._wake_for_handlers)
 
         loop_factory = PollingLoop
 
