@@ -466,7 +466,7 @@ def _unpack_scale(data: Buffer, name: str, minimum: float = 0) -> float:
     if not isfinite(scale):
         raise not_finite(name, scale)
     if scale < minimum:
-        raise malformed(f"{name} must be at minimum {minimum}, but is {scale}")
+        raise malformed(f"{name} must be at least {minimum}, but is {scale}")
     if scale == 0 and copysign(1, scale) < 0:
         raise malformed(f"{name} must not be negative zero")
     return scale

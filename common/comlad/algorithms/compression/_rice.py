@@ -124,7 +124,7 @@ def _to_bit_rows(codes: Sequence[bytes], max_bytes: int) -> NDArray[np.uint8]:
 
     if any(code.endswith(b"\0") for code in codes):
         raise _indices_error("the Rice code of the indices ends with a zero byte")
-    padded = np.frombuffer(b"".join([code.ljust(size or 1, b"\0") for code in codes]), np.uint8)
+    padded = np.frombuffer(b"".join([code.ljust(size, b"\0") for code in codes]), np.uint8)
     return np.unpackbits(padded, bitorder="little").reshape(len(codes), -1)
 
 
