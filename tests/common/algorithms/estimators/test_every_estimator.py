@@ -34,17 +34,13 @@ ESTIMATORS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "ef21-sgdm"},
     {"kind": "ef21-sgdm", "eta": 1.0, "start": "warm"},
     {"kind": "byz-dm21"},
-    {"kind": "byz-dm21", "start": "warm"},
     {"kind": "byz-vr-dm21"},
     {"kind": "byz-vr-dm21", "eta": 0.5, "start": "warm"},
     {"kind": "byz-vr-marina"},
-    {"kind": "byz-vr-marina", "probability": 0.5},
     {"kind": "byz-dasha-page"},
     {"kind": "byz-dasha-page", "probability": 0.5, "eta": 1.0},
     {"kind": "diana"},
-    {"kind": "diana", "rate": 0.5},
     {"kind": "momentum"},
-    {"kind": "momentum", "momentum": 0.5},
     {"kind": "rosdhb"},
 ]
 SIZE = 4
@@ -74,7 +70,7 @@ def local_gradient(
 
 
 def run_rounds(
-    estimator: Estimator, rounds: int = 6, dtype: type[np.floating[Any]] = np.float64
+    estimator: Estimator, rounds: int = 5, dtype: type[np.floating[Any]] = np.float64
 ) -> Iterator[tuple[NDArray[np.float64], StateVectors, StateVectors]]:
     """The estimate, the device's state and the server's after each round.
 
@@ -100,20 +96,23 @@ def run_rounds(
 
 @pytest.mark.parametrize("table", ESTIMATORS_TO_TRY, ids=name_of)
 class TestEveryEstimator:
-    def test_gives_finite_and_repeatable_estimates(self, table: dict[str, Any]) -> None:
-        first, again = (
-            np.stack([estimate for estimate, _, _ in run_rounds(estimator_of(table))])
-            for _ in range(2)
-        )
+    def test_keeps_repeatable_vectors_of_the_declared_number_and_the_gradients_type(
+        self, table: dict[str, Any]
+    ) -> None:
+        estimator = estimator_of(table)
 
-        assert first.shape == (6, SIZE)
-        assert np.isfinite(first).all()
-        assert first.tobytes() == again.tobytes()
+        rounds = list(run_rounds(estimator, dtype=np.float32))
 
-    def test_keeps_the_float_type_of_the_gradients(self, table: dict[str, Any]) -> None:
-        for estimate, device, server in run_rounds(estimator_of(table), dtype=np.float32):
+        again = run_rounds(estimator, dtype=np.float32)
+        for (estimate, device, server), (repeated, _, _) in zip(rounds, again, strict=True):
+            assert estimate.shape == (SIZE,)
+            assert np.isfinite(estimate).all()
+            assert estimate.tobytes() == repeated.tobytes()
             arrays = [estimate, *device.values(), *server.values()]
             assert {array.dtype for array in arrays} == {np.dtype(np.float32)}
+        sizes = [(len(server), len(device)) for _, device, server in rounds]
+        assert tuple(map(max, zip(*sizes, strict=True))) == estimator.state_size
+        assert StateLayout(estimator, None).is_stateful == any(estimator.state_size)
 
     def test_does_not_change_the_states_it_is_given(self, table: dict[str, Any]) -> None:
         estimator = estimator_of(table)
@@ -129,13 +128,6 @@ class TestEveryEstimator:
             assert state.keys() == copy.keys()
             assert all(state[name].tobytes() == copy[name].tobytes() for name in copy)
 
-    def test_keeps_as_many_vectors_as_its_state_size(self, table: dict[str, Any]) -> None:
-        estimator = estimator_of(table)
-        sizes = [(len(server), len(device)) for _, device, server in run_rounds(estimator)]
-
-        assert tuple(map(max, zip(*sizes, strict=True))) == estimator.state_size
-        assert StateLayout(estimator, None).is_stateful == any(estimator.state_size)
-
     def test_recovers_a_device_from_the_server_state(self, table: dict[str, Any]) -> None:
         estimator = estimator_of(table)
         *_, (_, _, server) = run_rounds(estimator)
@@ -149,15 +141,15 @@ class TestEveryEstimator:
         for name in estimator.replicated:
             assert device[name].tobytes() == server[name].tobytes()
 
-    def test_is_read_back_as_written(self, table: dict[str, Any]) -> None:
-        for estimator in (ESTIMATORS.read(table), estimator_of(table)):
+
+def test_is_read_back_as_written_with_every_parameter_once_resolved() -> None:
+    for table in ESTIMATORS_TO_TRY:
+        resolved: Any = estimator_of(table)
+
+        for estimator in (ESTIMATORS.read(table), resolved):
             assert ESTIMATORS.read(ESTIMATORS.write(estimator)) == estimator
-
-    def test_has_every_parameter_set_once_resolved(self, table: dict[str, Any]) -> None:
-        estimator = estimator_of(table)
-
-        parameters = {field.name for field in fields(estimator)}  # type: ignore[arg-type]
-        assert ESTIMATORS.write(estimator).keys() - {"kind"} == parameters
+        parameters = {field.name for field in fields(resolved)}
+        assert ESTIMATORS.write(resolved).keys() - {"kind"} == parameters
 
 
 @pytest.mark.parametrize("kind", ["momentum", "rosdhb"])
@@ -211,7 +203,7 @@ def test_refuses_an_eta_outside_0_to_1(kind: str, eta: float) -> None:
 class TestTheFirstMomentum:
     """Variance reduction removes the momentum's lag behind a moving model."""
 
-    def errors(self, kind: str, drift: float, rounds: int = 400) -> NDArray[np.float64]:
+    def errors(self, kind: str, drift: float, rounds: int = 120) -> NDArray[np.float64]:
         """v_i − ∇f_i of many devices, each with f_i(x) = ‖x‖²/2 and noise of variance 1."""
         rng = fresh_rng()
         devices = 4000

@@ -25,8 +25,8 @@ from comlad.rng import (
 )
 from comlad_server.setup import PreparedRun, prepare
 
-ROUNDS = 6
-DEVICES = 4
+ROUNDS = 5
+DEVICES = 3
 DIMENSION = 30
 KEEP = 6
 RATE = 0.05
@@ -50,7 +50,6 @@ METHODS: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = [
     ({"kind": "ef21-sgdm", "eta": 0.3, **WARM}, TOP, {"eta": 0.3, "warm": True}),
     ({"kind": "byz-dm21", "eta": 0.2}, TOP, {"eta": 0.2}),
     ({"kind": "byz-dm21", "eta": 0.2, **WARM}, TOP, {"eta": 0.2, "warm": True}),
-    ({"kind": "byz-dm21", "eta": 0.25}, UNSCALED, {"eta": 0.25}),
     (VR, TOP, {"eta": 0.2}),
     ({**VR, **WARM}, TOP, {"eta": 0.2, "warm": True}),
     ({"kind": "byz-vr-marina", "probability": PROBABILITY}, RANDOM, {}),

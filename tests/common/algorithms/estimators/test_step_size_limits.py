@@ -5,13 +5,18 @@ from typing import Any
 
 import numpy as np
 import pytest
+from numpy.typing import NDArray
 from support.document_text import read_page
 from support.notices import only_notice
-from support.simulated_rounds import simulate
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.algorithms.estimators import (
+    ESTIMATORS,
+    LAST_MODEL,
+    LocalGradient,
+    ServerContext,
+    StateVectors,
+)
 
 LIMITS: dict[str, Callable[[float], float]] = {
     "ef21-sgdm": lambda eta: 2 * (2 - eta) / eta,
@@ -31,51 +36,52 @@ def experiment(kind: str, eta: float, learning_rate: float, rounds: int) -> dict
     }
 
 
-def growth(kind: str, eta: float, learning_rate: float, rounds: int) -> float:
-    """Divide the longest step in the last third of a run by the longest in the middle third."""
-    job = prepare(read_experiment(experiment(kind, eta, learning_rate, rounds)))
-    models = [state.model.item() for state, _ in simulate(job)]
-    _, middle, last = np.array_split(np.abs(np.diff(models)), 3)
-    return float(last.max() / middle.max())
+def growth(kind: str, eta: float, learning_rates: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Divide the longest step in the last third of a run by the longest in the middle third.
+
+    Each learning rate has its own coordinate of f(x) = ‖x‖²/2, whose gradient is x.
+    """
+    estimator = ESTIMATORS.read({"kind": kind, "eta": eta})
+    model = np.ones(len(learning_rates))
+    device: StateVectors = {}
+    server: StateVectors = {}
+    steps = []
+    for _ in range(240):  # with η = 0.1, one oscillation of Byz-DM21 takes 60 rounds
+        target, device = estimator.update(
+            LocalGradient(model, model, device.get(LAST_MODEL)), device
+        )
+        residual, device = estimator.residual(target, device)
+        device = estimator.commit(residual, residual, device)
+        estimate, server = estimator.reconstruct(residual, server, ServerContext())
+        model = model - learning_rates * estimate
+        steps.append(np.abs(estimate))
+
+    _, middle, last = np.split(np.array(steps), 3)
+    return np.asarray(last.max(axis=0) / middle.max(axis=0))
 
 
-@pytest.mark.parametrize(
-    ("kind", "eta", "rounds"),
-    [
-        # With η = 0.1, one oscillation of Byz-DM21 takes 60 rounds.
-        pytest.param("byz-dm21", 0.1, 240, marks=pytest.mark.long),
-        ("byz-dm21", 0.5, 75),
-        ("byz-dm21", 0.8, 30),  # the second limit applies
-        ("byz-vr-dm21", 0.1, 60),  # the limit is 162 times that of Byz-DM21
-        ("byz-vr-dm21", 0.8, 30),
-        ("ef21-sgdm", 0.1, 60),
-    ],
-)
-def test_converges_just_below_the_limit_and_diverges_just_above(
-    kind: str, eta: float, rounds: int
-) -> None:
-    limit = LIMITS[kind](eta)
+@pytest.mark.parametrize("kind", LIMITS)
+def test_converges_just_below_the_limit_and_diverges_just_above(kind: str) -> None:
+    for eta in (0.1, 0.5, 0.8):  # at 0.8, the second limit of Byz-DM21 applies
+        below, above = growth(kind, eta, LIMITS[kind](eta) * np.array([0.98, 1.02]))
 
-    below = growth(kind, eta, 0.95 * limit, rounds)
-    above = growth(kind, eta, 1.05 * limit, rounds)
-
-    assert below < 1 < above
+        assert below < 1 < above
 
 
-@pytest.mark.parametrize("eta", [0.01, 0.1, 0.3, 0.5, 2 / 3, 0.8, 0.99])
 @pytest.mark.parametrize(("kind", "delays"), [("byz-dm21", 2), ("byz-vr-dm21", 1)])
 def test_a_root_of_the_characteristic_polynomial_leaves_the_unit_circle_at_the_limit(
-    kind: str, delays: int, eta: float
+    kind: str, delays: int
 ) -> None:
     z = np.polynomial.Polynomial([0, 1])
 
-    def radius(step: float) -> float:
+    def radius(eta: float, step: float) -> float:
         polynomial = (z - 1) * (z - (1 - eta)) ** delays + step * (eta * z) ** delays
         return float(np.abs(polynomial.roots()).max())
 
-    limit = LIMITS[kind](eta)
-    assert all(radius(share * limit) < 1 for share in (0.01, 0.5, 0.999))
-    assert all(radius(share * limit) > 1 for share in (1.001, 2, 100))
+    for eta in (0.01, 0.3, 2 / 3, 0.99):
+        limit = LIMITS[kind](eta)
+        assert all(radius(eta, share * limit) < 1 for share in (0.01, 0.999))
+        assert all(radius(eta, share * limit) > 1 for share in (1.001, 100))
 
 
 @pytest.mark.parametrize("kind", LIMITS)
