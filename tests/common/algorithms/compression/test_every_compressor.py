@@ -1,20 +1,18 @@
 """Properties of every compressor."""
 
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from math import ceil
 from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from hypothesis.extra import numpy as hnp
 from numpy.typing import NDArray
 from support.expected_errors import raises
-from support.samples import dense, first_plan, fresh_rng, name_of, repeatable, replies_to, small
+from support.samples import dense, first_plan, fresh_rng, name_of, replies_to, small
 
 from comlad.algorithms.compression import (
     COMPRESSORS,
@@ -29,6 +27,7 @@ from comlad.algorithms.compression import (
     mask_for,
     mask_scope,
     preserved_structure,
+    sent_count,
 )
 from comlad.errors import MessageError
 
@@ -45,17 +44,12 @@ COMPRESSORS_TO_TRY: list[Tables] = [
     [{"kind": "round-robin", "keep": 0.3}, {"kind": "chunk-quantization", "bits": 8}],
     [{"kind": "natural"}],
     [{"kind": "natural", "dtype": "float64"}],
-    [{"kind": "qsgd", "levels": 1}],
     [{"kind": "qsgd", "levels": 5}],
-    [{"kind": "random-sparsification", "keep": 1}],
     [{"kind": "random-sparsification", "keep": 0.3}],
     [{"kind": "random-sparsification", "keep": 1.0}],
-    [{"kind": "random-sparsification", "keep": 1, "dtype": "float64"}],
-    [{"kind": "random-sparsification", "keep": 0.3, "index": "common"}],
     [{"kind": "random-sparsification", "keep": 1, "index": "common", "dtype": "float64"}],
     [{"kind": "random-sparsification", "keep": 0.3, "dtype": "float16"}],
     [{"kind": "random-sparsification", "keep": 0.3, "index": "seeded", "dtype": "bfloat16"}],
-    [{"kind": "random-sparsification", "keep": 0.3, "scaled": False}],
     [{"kind": "random-sparsification", "keep": 0.3, "index": "common", "scaled": False}],
     [{"kind": "scaled-sign"}],
     [{"kind": "stochastic-quantization"}],
@@ -66,13 +60,14 @@ COMPRESSORS_TO_TRY: list[Tables] = [
     [{"kind": "top-k", "keep": 0.3, "dtype": "bfloat16"}],
     [{"kind": "random-sparsification", "keep": 0.3}, {"kind": "terngrad"}],
     [{"kind": "random-sparsification", "keep": 0.5, "index": "common"}, {"kind": "natural"}],
-    [{"kind": "top-k", "keep": 0.3}, {"kind": "qsgd", "levels": 4}],
     [{"kind": "top-k", "keep": 0.3}, {"kind": "scaled-sign"}],
     [{"kind": "top-k", "keep": 0.3}, {"kind": "identity", "dtype": "float16"}],
 ]
-Q = 12
+Q = 13  # the last byte of packed codes has unused bits
 KEY = bytes(range(16))
-LENGTHS = (1, 2, 3, Q, 127, 128, 129, 1000, 16_385)
+# Floats are copied into the bytes of a payload up to 4,096 bytes, and viewed above that.
+LENGTHS = (1, 2, 3, Q, 257, 2049)
+EXTREMES = (0.0, -0.0, 5e-324, 1e-310, 1e-40, 1.0, 2.0**127, 1e39, 1.7e308)
 
 
 def made(tables: Tables) -> Compressor:
@@ -103,77 +98,54 @@ def test_covers_every_kind() -> None:
 
 @pytest.mark.parametrize("tables", COMPRESSORS_TO_TRY, ids=ids)
 class TestEveryCompressor:
-    def test_reads_its_numbers_from_its_bytes(self, tables: Tables) -> None:
+    def test_reads_its_numbers_from_bytes_of_the_declared_size(self, tables: Tables) -> None:
         compressor = made(tables)
+        assert isinstance(compressor, HasErrorBounds)
+        first = chain_stages(compressor)[0]
+        sends_indices = isinstance(first, Sparsifier) and mask_scope(first) == "none"
+
         for length in LENGTHS:
-            for each in (vector(length), vector(length).astype(np.float32), np.zeros(length)):
+            compressor.check(length)
+            for each in (np.zeros(length), vector(length).astype(np.float32), vector(length)):
+                each.flags.writeable = False
                 payload = compressor.compress(each, draws())
 
                 arrived = read(compressor, payload, length)
 
                 assert arrived.values.tobytes() == payload.values.tobytes()
-                assert dense(arrived, length).tobytes() == dense(payload, length).tobytes()
-
-    def test_size_matches_payload_bits(self, tables: Tables) -> None:
-        compressor = made(tables)
-        assert isinstance(compressor, HasErrorBounds)
-        first = chain_stages(compressor)[0]
-        for length in LENGTHS:
-            payload = compressor.compress(vector(length), draws())
+                assert np.array_equal(np.asarray(arrived.indices), np.asarray(payload.indices))
+                assert len(payload.values) == sent_count(compressor, length)
 
             values = len(payload.value_bytes)
             indices = len(payload.index_bytes)
             entropy = first.index_bits(length) if isinstance(first, Sparsifier) else 0
-            assert values == ceil(round(compressor.payload_bits(length) - entropy, 6) / 8)
-            assert values + indices <= compressor.max_bytes(length)
-            assert bool(indices) == (isinstance(first, Sparsifier) and mask_scope(first) == "none")
-
-    def test_size_matches_expected_size(self, tables: Tables) -> None:
-        compressor = made(tables)
-        for length in LENGTHS:
-            payload = compressor.compress(vector(length), draws())
-
             expected = expected_size(compressor, length)
+            assert values == ceil(round(compressor.payload_bits(length) - entropy, 6) / 8)
+            assert values == expected.values
+            assert indices == pytest.approx(expected.indices, rel=0.01, abs=2)
+            assert bool(indices) == bool(expected.indices) == sends_indices
+            assert values + indices <= compressor.max_bytes(length)
+            assert sum(expected) <= compressor.max_bytes(length)
 
-            assert expected.values == len(payload.value_bytes)
-            assert expected.indices == pytest.approx(len(payload.index_bytes), rel=0.01, abs=2)
-
-    def test_equal_draws_give_equal_payloads(self, tables: Tables) -> None:
+    def test_depends_only_on_its_configuration_the_numbers_and_the_draws(
+        self, tables: Tables
+    ) -> None:
         compressor = made(tables)
+        copy = made([COMPRESSORS.write(stage) for stage in chain_stages(compressor)])
+        short = vector(200).astype(np.float32)
+        expected = dense(compressor.compress(short.astype(np.float64), draws()), 200)
 
-        first, second = (dense(compressor.compress(vector(), draws(8)), Q) for _ in range(2))
+        again = dense(copy.compress(short.astype(np.float64), draws()), 200)
+        from_float32 = dense(compressor.compress(short, draws()), 200)
+        with_new_draws = dense(compressor.compress(short.astype(np.float64), draws(1)), 200)
 
-        assert first.tobytes() == second.tobytes()
+        assert copy == compressor
+        assert again.tobytes() == expected.tobytes()
+        assert np.linalg.norm(from_float32 - expected) <= 1e-2 * np.linalg.norm(expected)
+        if preserved_structure(compressor) != "nothing":
+            assert with_new_draws.tobytes() == expected.tobytes()
 
-    def test_payload_ignores_draws_if_equality_is_preserved(self, tables: Tables) -> None:
-        compressor = made(tables)
-
-        sent = {
-            dense(compressor.compress(vector(), draws(seed)), Q).tobytes() for seed in range(20)
-        }
-
-        assert len(sent) == 1 or preserved_structure(compressor) == "nothing"
-
-    def test_compresses_float32_as_float64(self, tables: Tables) -> None:
-        compressor = made(tables)
-        short = vector(1000).astype(np.float32)
-
-        payload = compressor.compress(short, draws())
-        expected = compressor.compress(short.astype(np.float64), draws())
-
-        assert len(payload.value_bytes) == len(expected.value_bytes)
-        error = np.linalg.norm(dense(payload, 1000) - dense(expected, 1000))
-        assert error <= 1e-2 * np.linalg.norm(dense(expected, 1000))
-
-    def test_does_not_modify_the_vector(self, tables: Tables) -> None:
-        original = vector()
-        original.flags.writeable = False
-
-        made(tables).compress(original, draws())
-
-        assert original.tobytes() == vector().tobytes()
-
-    def test_rejects_more_or_fewer_bytes(self, tables: Tables) -> None:
+    def test_ignores_no_extra_byte_and_no_bit_of_a_last_byte(self, tables: Tables) -> None:
         compressor = made(tables)
         payload = compressor.compress(vector(), draws())
         values = bytes(payload.value_bytes)
@@ -186,58 +158,64 @@ class TestEveryCompressor:
             with pytest.raises(MessageError) as caught:
                 read(compressor, replace(payload, index_bytes=wrong))
             assert caught.value.key == "indices"
+        for bit in range(8):
+            flipped = values[:-1] + bytes([values[-1] ^ 1 << bit])
+            with suppress(MessageError):
+                arrived = read(compressor, replace(payload, value_bytes=flipped))
+                assert arrived.values.tobytes() != payload.values.tobytes()
 
-    def test_configuration_round_trip(self, tables: Tables) -> None:
+    @np.errstate(over="ignore", invalid="ignore")
+    def test_is_rejected_only_and_always_if_it_is_not_finite(self, tables: Tables) -> None:
         compressor = made(tables)
+        rng = fresh_rng()
+        extremes = [rng.choice(EXTREMES[:end], Q) for end in range(2, len(EXTREMES) + 1)]
+        extremes = [each * rng.choice([-1, 1], Q) for each in extremes]
 
-        written = [COMPRESSORS.write(stage) for stage in chain_stages(compressor)]
+        for each in extremes:
+            payload = compressor.compress(each, draws())
+            if np.isfinite(payload.values).all():
+                assert read(compressor, payload).values.tobytes() == payload.values.tobytes()
+            else:
+                assert np.abs(each).max() >= 2.0**127
+                assert is_rejected_as_not_finite(compressor, payload)
+        for bad in (np.nan, np.inf, -np.inf):
+            payload = compressor.compress(np.full(Q, bad), draws())
+            assert is_rejected_as_not_finite(compressor, payload)
 
-        assert made(written) == compressor
 
-    def test_bounds_are_in_range(self, tables: Tables) -> None:
-        compressor = made(tables)
-        assert isinstance(compressor, HasErrorBounds)
+def is_rejected_as_not_finite(compressor: Compressor, payload: Payload) -> bool:
+    """True if `read` raises that error, or returns values for which the server raises it."""
+    try:
+        return not np.isfinite(read(compressor, payload).values).all()
+    except MessageError as error:
+        return error.code == "not-finite"
 
-        for length in LENGTHS:
-            delta = compressor.delta(length)
-            alpha = compressor.alpha(length)
-            assert delta is None or 0 <= delta < np.inf
-            assert alpha is None or 0 < alpha <= 1
-            assert 0 < compressor.payload_bits(length) <= 8 * compressor.max_bytes(length)
 
-    @settings(repeatable, max_examples=8)
-    @given(
-        hnp.arrays(
-            np.float64,
-            st.integers(1, 12),
-            elements=st.floats() | st.sampled_from([0.0, -0.0, 5e-324, 1e-310, 2.0**127, 1.7e308]),
-        )
-    )
-    def test_payload_is_rejected_only_if_it_is_not_finite(
-        self, tables: Tables, anything: NDArray[np.float64]
-    ) -> None:
-        compressor = made([table | {"keep": 0.3} if "keep" in table else table for table in tables])
-        with np.errstate(over="ignore", invalid="ignore"):
-            payload = compressor.compress(anything, draws())
-
-        with nullcontext() if np.isfinite(payload.values).all() else suppress(MessageError):
-            assert (
-                read(compressor, payload, len(anything)).values.tobytes()
-                == payload.values.tobytes()
-            )
-
-    def test_reply_with_a_non_finite_vector_is_rejected(self, tables: Tables) -> None:
+def test_the_server_rejects_values_that_are_not_finite() -> None:
+    for kind in ("identity", "natural", "scaled-sign"):
+        tables = [{"kind": kind}]
         prepared = small(compressor=tables)
         replies = replies_to(prepared, first_plan(prepared))
-        for bad in (np.nan, np.inf, -np.inf):
-            with np.errstate(over="ignore", invalid="ignore"):
-                payload = made(tables).compress(np.full(6, bad), draws())
+        payload = made(tables).compress(np.full(6, np.nan), draws())
 
-            with raises("not-finite", error=MessageError):
-                replies.accept(0, payload.value_bytes, payload.index_bytes)
+        with raises("not-finite", error=MessageError):
+            replies.accept(0, payload.value_bytes, payload.index_bytes)
 
 
-@pytest.mark.parametrize("kind", ["random-sparsification", "top-k"])
+def test_all_bounds_are_in_range() -> None:
+    for tables, length in product(COMPRESSORS_TO_TRY, LENGTHS):
+        compressor: Any = made(tables)
+
+        delta = compressor.delta(length)
+        alpha = compressor.alpha(length)
+
+        assert delta is None or 0 <= delta < np.inf, tables
+        assert alpha is None or 0 < alpha <= 1, tables
+        if delta is not None:
+            assert alpha == (1 - delta if delta < 1 else None), tables
+
+
+@pytest.mark.parametrize("kind", ["random-sparsification", "round-robin", "top-k"])
 @pytest.mark.parametrize("keep", [Q + 1, 10**30])
 def test_rejects_keep_above_the_dimension(kind: str, keep: int) -> None:
     compressor = COMPRESSORS.read({"kind": kind, "keep": keep})

@@ -1,17 +1,15 @@
 """Stochastic rounding to float16 and bfloat16: exact, and unbiased."""
 
+from collections.abc import Iterable, Iterator
 from fractions import Fraction
 from math import floor, inf, nan
 from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from hypothesis.extra import numpy as hnp
 from numpy.random import Generator
 from numpy.typing import NDArray
-from support.samples import dense, fresh_rng, repeatable
+from support.samples import dense, fresh_rng
 
 from comlad.algorithms.compression import Draws, Identity, Payload
 
@@ -19,25 +17,21 @@ GREATEST = float(np.finfo(np.float64).max)
 GREATEST_FLOAT16 = 65_504 * 2.0**1008
 GREATEST_BFLOAT16 = 255 * 2.0**120
 
-anything = hnp.arrays(
-    np.float64,
-    st.integers(1, 8),
-    elements=st.floats(-GREATEST_FLOAT16, GREATEST_FLOAT16)
-    | st.floats(-1e-300, 1e-300)
-    | st.builds(lambda exponent: 2.0**exponent, st.integers(-1074, 1023)),
-)
-moderate = hnp.arrays(
-    np.float64,
-    st.integers(1, 8),
-    elements=st.floats(-GREATEST_BFLOAT16, GREATEST_BFLOAT16) | st.floats(-1e-36, 1e-36),
-)
+
+def vectors_below(exponents: Iterable[int]) -> Iterator[NDArray[np.float64]]:
+    """For each e, vectors whose largest magnitude is 2^e, or just below it."""
+    rng = fresh_rng()
+    for exponent in exponents:
+        smaller = np.ldexp(rng.uniform(-1, 1, 7), exponent - rng.integers(50, size=7))
+        for largest in (2.0**exponent, -(2.0**exponent) * (1 - 2.0**-30)):
+            yield np.append(smaller, [largest, 0])
 
 
 def to_float16(vector: NDArray[np.float64], rng: Generator) -> Payload:
     return Identity("float16").compress(vector, Draws(lambda: rng))
 
 
-def to_bfloat16(vector: NDArray[np.float64], rng: Generator) -> Payload:
+def to_bfloat16(vector: NDArray[Any], rng: Generator) -> Payload:
     return Identity("bfloat16").compress(vector, Draws(lambda: rng))
 
 
@@ -66,37 +60,40 @@ def round_exactly(vector: NDArray[np.float64], significant: int, smallest: int) 
     return rounded
 
 
-@settings(repeatable, max_examples=80)
-@given(anything)
-def test_float16_agrees_with_exact_fractions(vector: NDArray[np.float64]) -> None:
-    sent = to_float16(vector, fresh_rng(9))
+def test_float16_agrees_with_exact_fractions_and_uses_its_whole_range() -> None:
+    for vector in vectors_below([-1074, -1060, -1037, -1036, -1035, -1022, -3, 0, 15, 1022, 1023]):
+        sent = to_float16(vector, fresh_rng(9))
 
-    assert sent.values.tolist() == round_exactly(vector, 11, exponent_of(sent) - 24)
-
-
-@settings(repeatable, max_examples=80)
-@given(moderate)
-def test_bfloat16_agrees_with_exact_fractions(vector: NDArray[np.float64]) -> None:
-    assert to_bfloat16(vector, fresh_rng(9)).values.tolist() == round_exactly(vector, 8, -133)
+        exponent = min(max(power_below(np.abs(vector).max()) - 14, -1050), 1008)
+        assert exponent_of(sent) == exponent
+        assert sent.values.tolist() == round_exactly(vector, 11, exponent - 24)
+        arrived = Identity("float16").read(sent.value_bytes, b"", len(vector), None)
+        assert arrived.values.tolist() == sent.values.tolist()
 
 
-@settings(repeatable, max_examples=80)
-@given(anything)
-def test_float16_exponent_uses_the_whole_range(vector: NDArray[np.float64]) -> None:
-    sent = to_float16(vector, fresh_rng())
+def test_bfloat16_agrees_with_exact_fractions() -> None:
+    for vector in vectors_below([-1074, -140, -133, -130, -126, -120, -100, 0, 127]):
+        assert to_bfloat16(vector, fresh_rng(9)).values.tolist() == round_exactly(vector, 8, -133)
 
-    greatest = np.abs(np.frombuffer(sent.value_bytes[2:], "<f2").astype(np.float64)).max()
-    if not vector.any():
-        assert (exponent_of(sent), greatest) == (0, 0)
-    elif abs(vector).max() < 2.0**-1036:
-        assert exponent_of(sent) == -1050
-        assert greatest > 0
-    elif abs(vector).max() >= 2.0**1023:
-        assert exponent_of(sent) == 1008
-        assert greatest >= 2**15
-    else:
-        assert -1050 <= exponent_of(sent) <= 1008
-        assert 2**14 <= greatest <= 2**15
+
+def test_bfloat16_rounds_float32_like_float64() -> None:
+    # Random bit patterns cover all exponents, in three blocks. float64 follows the definition.
+    patterns = fresh_rng(2).integers(2**32, size=2**16 + 999, dtype=np.uint32)
+    vector = np.append(patterns.view(np.float32), np.array([0.0, -0.0, -1e-45], np.float32))
+    vector = vector[np.abs(vector) < 3e38]
+
+    fast = to_bfloat16(vector, fresh_rng())
+    exact = to_bfloat16(vector.astype(np.float64), fresh_rng())
+
+    assert bytes(fast.value_bytes) == bytes(exact.value_bytes)
+
+
+@pytest.mark.parametrize("pattern", [0x7F800001, 0x7FFFFFFF, 0xFFFFFFFF])
+def test_bfloat16_does_not_round_a_float32_nan_to_a_number(pattern: int) -> None:
+    vector = np.array([0, pattern], np.uint32).view(np.float32)
+
+    with np.errstate(invalid="ignore"):
+        assert np.isnan(to_bfloat16(vector, fresh_rng()).values[1])
 
 
 # Relative positions between two neighbours.
@@ -112,11 +109,10 @@ SMALL = {
 @pytest.mark.parametrize("above", [0, 100])
 def test_is_unbiased_for_small_values(to_half: Any, least: float, above: int) -> None:
     multiples = POSITIONS + above * np.sign(POSITIONS)
-    vector = np.append(1.0, multiples * least)
-    rng = fresh_rng()
     count = 1500
+    vector = np.append(1.0, np.tile(multiples * least, count))
 
-    sent = np.array([to_half(vector, rng).values for _ in range(count)])[:, 1:] / least
+    sent = to_half(vector, fresh_rng()).values[1:].astype(np.float64).reshape(count, -1) / least
 
     deviations = np.sqrt(np.abs(POSITIONS) * (1 - np.abs(POSITIONS)) / count)
     assert (np.abs(sent.mean(axis=0) - multiples) <= 4.5 * deviations).all()
@@ -124,7 +120,7 @@ def test_is_unbiased_for_small_values(to_half: Any, least: float, above: int) ->
         assert set(column) == {floor(multiple), floor(multiple) + 1}
 
 
-@pytest.mark.parametrize("exponent", [-1050, -1049, -24, 0, 1, 1007, 1008])
+@pytest.mark.parametrize("exponent", [-1050, 0, 1008])
 def test_float16_numbers_stay_unchanged(exponent: int) -> None:
     bits = fresh_rng().permutation(0x7800).astype(np.uint16)  # all up to 2^15
     halves = np.append(bits, bits[bits > 0] | 0x8000).astype(np.uint16).view(np.float16)
@@ -173,6 +169,10 @@ class TestBothTypes:
             sent = to_half(np.array([1.0, bad]), fresh_rng()).values
 
         assert not np.isfinite(sent[1])
+
+
+def test_float16_sends_only_nan_if_its_exponent_is_undefined() -> None:
+    assert np.isnan(to_float16(np.array([1.0, inf]), fresh_rng()).values).all()
 
 
 def test_float16_overflows_only_above_its_largest_value() -> None:

@@ -55,6 +55,7 @@ INVALID: list[tuple[Compressor, bytes, ErrorCode]] = [
     (HALF, halves("0074 0000 0000", 1009), "invalid-value"),  # exponent out of range
     (HALF, halves("0000 0000 0000", 1), "invalid-value"),  # non-zero exponent of a zero vector
     (HALF, halves("ff73 0000 0000", 1008), "invalid-value"),  # not normalized
+    (HALF, halves("0100 0000 0000", -1049), "invalid-value"),  # not normalized
     (HALF, halves("0000 01f8 0000", -1050), "invalid-value"),  # not normalized
     (BRAIN, data("0080 0000 0000"), "invalid-value"),  # negative zero
     (TWO, data("05", nan, 2), "not-finite"),

@@ -43,7 +43,7 @@ def test_is_unbiased_below_the_smallest_power(values: FloatType, least: float) -
 
 
 @pytest.mark.parametrize(
-    ("values", "large"), [("float32", 2.0**127 * 1.01), ("float64", 2.0**1023 * 1.01)]
+    ("values", "large"), [("float32", 2.0**127 * 1.01), ("float64", 2.0**1023 * 1.99)]
 )
 def test_values_above_the_largest_power_become_infinite(values: FloatType, large: float) -> None:
     sent = dense(Natural(values).compress(np.array([large, -large, 1.0]), draws()))

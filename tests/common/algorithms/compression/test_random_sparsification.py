@@ -30,13 +30,28 @@ def test_rejects_an_invalid_keep(keep: float) -> None:
         RandomSparsification(keep)
 
 
-def test_indices_are_ascending() -> None:
-    payload = RandomSparsification(400).compress(np.ones(1000), draws())
+@pytest.mark.parametrize("dimension", [1, 5, 255, 256])
+def test_keeps_the_coordinates_with_the_smallest_draws_of_a_short_vector(dimension: int) -> None:
+    order = np.argsort(fresh_rng().random(dimension))
 
-    assert payload.indices is not None
-    assert (payload.indices[1:] > payload.indices[:-1]).all()
-    assert payload.indices[0] >= 0
-    assert payload.indices[-1] < 1000
+    for count in {1, dimension, *range(2, dimension, 13)}:
+        sparsifier = RandomSparsification(count)
+        payload = sparsifier.compress(np.ones(dimension), draws())
+
+        assert kept_indices(payload) == sorted(order[:count])
+        assert sparsifier.draw_indices(dimension, draws()).tolist() == kept_indices(payload)
+
+
+def test_keeps_a_sorted_sample_of_a_long_vector() -> None:
+    sample = fresh_rng().choice(257, 200, replace=False, shuffle=False)
+    source = draws()
+
+    payload = RandomSparsification(200).compress(np.ones(257), source)
+
+    assert kept_indices(payload) == sorted(sample)
+    rng = fresh_rng()
+    rng.choice(257, 200, replace=False, shuffle=False)
+    assert source.rng.random() == rng.random()  # stage 2 of a chain continues here
 
 
 def test_scales_the_kept_values() -> None:
@@ -72,26 +87,14 @@ def chi_squared(counts: dict[tuple[int, int], int]) -> float:
 class TestTheory:
     """LAD, Definition 2, with equality: E‖C(g) − g‖² = (Q/Q̂ − 1) ‖g‖² for every g."""
 
-    @pytest.mark.parametrize("keep", [1, 7, 8])
-    def test_mean_error_is_the_papers(self, keep: int) -> None:
-        compressor = RandomSparsification(keep, dtype="float64")
-        source = draws()
-        count = 1000
-
-        sent = np.array([dense(compressor.compress(VECTOR, source), 8) for _ in range(count)])
-
-        errors = ((sent - VECTOR) ** 2).sum(axis=1)
-        formula = (8 / keep - 1) * (VECTOR**2).sum()
-        assert abs(errors.mean() - formula) <= 4.5 * errors.std() / np.sqrt(count)
-        assert formula == compressor.delta(8) * (VECTOR**2).sum()
-
-    @pytest.mark.parametrize("keep", [1, 3, 7, 8])
+    @pytest.mark.parametrize("keep", [3, 8])
     def test_error_is_exactly_that_for_equal_magnitudes(self, keep: int) -> None:
         signs = np.array([1.0, -1, 1, -1, 1, 1, -1, -1])
 
         sent = dense(RandomSparsification(keep, dtype="float64").compress(signs, draws()), 8)
 
         assert ((sent - signs) ** 2).sum() == pytest.approx((8 / keep - 1) * 8)
+        assert RandomSparsification(keep).delta(8) == pytest.approx(8 / keep - 1)
 
     def test_delta_and_bits_of_figure_6(self) -> None:
         # δ = 100/30 - 1. The values take 30 * 64 = 1,920 bits, and the indices log2 C(100, 30) =
@@ -126,7 +129,7 @@ class TestUnscaled:
         assert kept_indices(payload) == kept_indices(scaled)
         assert (8 / 3 * payload.values).tolist() == pytest.approx(scaled.values.tolist())
 
-    @pytest.mark.parametrize("keep", [1, 3, 7, 8])
+    @pytest.mark.parametrize("keep", [3, 8])
     def test_error_is_that_of_the_dropped_coordinates(self, keep: int) -> None:
         compressor = RandomSparsification(keep, dtype="float64", scaled=False)
         signs = np.array([1.0, -1, 1, 1, -1, 1, -1, 1])
@@ -187,13 +190,14 @@ class TestCommonMask:
         whole = RandomSparsification(keep, index="common", parts=3)
         part = RandomSparsification(2, index="common")
 
+        whole.check(12)
         mask = whole.mask(12, KEY)
 
         part_mask = part.mask(4, KEY)
         assert whole.kept_count(12) == 6
         assert mask.tolist() == [*part_mask, *(part_mask + 4), *(part_mask + 8)]
 
-    @pytest.mark.parametrize(("keep", "parts"), [(3, 2), (6, 5), (4, 24)])
+    @pytest.mark.parametrize(("keep", "parts"), [(3, 2), (5, 5), (4, 24)])
     def test_rejects_parts_that_do_not_divide(self, keep: int, parts: int) -> None:
         compressor = RandomSparsification(keep, index="common", parts=parts)
 

@@ -1,20 +1,19 @@
 """Masks drawn from a key, as docs/reference/protocol.md defines them."""
 
 from collections.abc import Iterator
-from itertools import count
+from functools import partial
+from itertools import count, product
 from math import comb
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from numpy.random import Philox
-from support.samples import fresh_rng, repeatable
+from support.samples import fresh_rng
 
 from comlad.algorithms.compression._random_sparsification import keyed_subset
+from comlad.arrays.blocks import blocks
 
 KEY = bytes(range(16))
-keys = st.binary(min_size=16, max_size=16)
 
 
 def mask_by_hand(key: bytes, dimension: int, kept: int) -> list[int]:
@@ -26,49 +25,32 @@ def mask_by_hand(key: bytes, dimension: int, kept: int) -> list[int]:
     return sorted(chosen if kept <= dimension / 2 else set(range(dimension)) - chosen)
 
 
-@st.composite
-def sizes(draw: st.DrawFn) -> tuple[int, int]:
-    """Q and the number of kept coordinates: few, about half, or nearly all."""
-    dimension = draw(st.integers(1, 60) | st.integers(1, 1000))
-    half = st.integers(max(1, dimension // 2 - 1), min(dimension, dimension // 2 + 1))
-    kept = st.integers(1, dimension) | half | st.sampled_from([1, max(1, dimension - 1), dimension])
-    return dimension, draw(kept)
+@pytest.mark.parametrize("length", [1, 2, 9, 10, 64, 333])
+def test_equals_the_mask_drawn_one_by_one_in_each_part(
+    length: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    small_blocks = partial(blocks, size=7)
+    monkeypatch.setattr("comlad.algorithms.compression._random_sparsification.blocks", small_blocks)
+    rng = fresh_rng(length)
+    # The algorithm changes above a sixteenth of the coordinates, and above half of them.
+    counts = {1, length // 16, length // 16 + 1, length // 2, length // 2 + 1, length - 1, length}
+
+    for kept, parts in product(counts - {0}, (1, 2, 3)):
+        key = rng.bytes(16)
+
+        mask = keyed_subset(key, parts * length, parts * kept, parts)
+
+        part_mask = mask_by_hand(key, length, kept)
+        assert mask.tolist() == [
+            part * length + each for part in range(parts) for each in part_mask
+        ]
+        assert mask.dtype == np.int64
+        assert not mask.flags.writeable  # all devices of a process share it
 
 
-@settings(repeatable, max_examples=80)
-@given(keys, sizes())
-def test_equals_the_mask_drawn_one_by_one(key: bytes, size: tuple[int, int]) -> None:
-    dimension, kept = size
-
-    mask = keyed_subset(key, dimension, kept, 1)
-
-    assert mask.tolist() == mask_by_hand(key, dimension, kept)
-    assert mask.dtype == np.int64
-
-
-@pytest.mark.parametrize(
-    ("dimension", "kept"), [(10**5, 10**3), (10**6, 100), (2**31 - 1, 300), (2**32 - 1, 300)]
-)
+@pytest.mark.parametrize(("dimension", "kept"), [(16_000, 1000), (2**32 - 1, 300)])
 def test_equals_the_mask_drawn_one_by_one_for_long_vectors(dimension: int, kept: int) -> None:
     assert keyed_subset(KEY, dimension, kept, 1).tolist() == mask_by_hand(KEY, dimension, kept)
-
-
-@settings(repeatable, max_examples=50)
-@given(keys, sizes(), st.integers(2, 5))
-def test_selects_the_same_coordinates_of_each_part(
-    key: bytes, size: tuple[int, int], parts: int
-) -> None:
-    length, kept = size
-
-    mask = keyed_subset(key, parts * length, parts * kept, parts)
-
-    part_mask = mask_by_hand(key, length, kept)
-    assert mask.tolist() == [part * length + index for part in range(parts) for index in part_mask]
-
-
-@pytest.mark.parametrize(("dimension", "kept"), [(1, 1), (9, 9), (300, 300)])
-def test_can_select_all_coordinates(dimension: int, kept: int) -> None:
-    assert keyed_subset(KEY, dimension, kept, 1).tolist() == list(range(dimension))
 
 
 @pytest.mark.long

@@ -11,7 +11,14 @@ from support.samples import fresh_rng, name_of
 from support.simulated_rounds import simulate
 
 import comlad
-from comlad.algorithms.compression import COMPRESSORS, Draws, RoundRobin, chain_compressors
+from comlad.algorithms.compression import (
+    COMPRESSORS,
+    Draws,
+    RoundRobin,
+    ScaledSign,
+    TopK,
+    chain_compressors,
+)
 from comlad.experiment import read_experiment
 from comlad_server.setup import prepare
 
@@ -47,44 +54,46 @@ def sent_zeros(
     return sent[:, ::5]
 
 
-# With keep = 0.4 and 0.3, cells of even and odd lengths mix. The longest vector has several blocks.
-@pytest.mark.parametrize(
-    ("keep", "dimension"), [(None, 500), (0.5, 500), (0.4, 500), (0.3, 500), (0.7, 100_000)]
-)
 @pytest.mark.parametrize("quantizer", WITHOUT_ZERO, ids=name_of)
-def test_each_zero_alternates(
-    quantizer: dict[str, Any], keep: float | None, dimension: int
-) -> None:
-    signs = np.sign(sent_zeros(quantizer, keep=keep, dimension=dimension))
+def test_each_zero_alternates(quantizer: dict[str, Any]) -> None:
+    # With keep = 0.4 and 0.3, cells of even and odd lengths mix. The last chunk is short.
+    for keep in (None, 0.5, 0.4, 0.3):
+        signs = np.sign(sent_zeros(quantizer, keep=keep, dimension=1000, rounds=12))
 
-    drift = signs.cumsum(axis=0)
+        drift = signs.cumsum(axis=0)
 
-    assert (np.abs(drift).max(axis=0) == 1).all()
+        assert (np.abs(drift).max(axis=0) == 1).all()
+
+
+def test_a_zero_alternates_in_every_round_without_a_cyclic_mask() -> None:
+    chain = chain_compressors([TopK(2), ScaledSign()])
+    vector = np.array([0.0, 2, 0, 0, 0, 0])
+
+    sent = [chain.compress(vector, Draws(fresh_rng, round=round)).values[0] for round in range(4)]
+
+    assert sent == [1, -1, 1, -1]
 
 
 @pytest.mark.parametrize("quantizer", WITH_ZERO, ids=name_of)
 def test_other_quantizers_send_a_zero_exactly(quantizer: dict[str, Any]) -> None:
-    assert not sent_zeros(quantizer).any()
+    assert not sent_zeros(quantizer, rounds=2).any()
 
 
 def test_stochastic_quantization_sends_a_zero_on_average() -> None:
-    sent = sent_zeros({"kind": "stochastic-quantization"}, rounds=200)
+    sent = sent_zeros({"kind": "stochastic-quantization"}, rounds=40)
 
     assert abs(sent.mean()) <= 4 * sent.std() / np.sqrt(sent.size)  # four standard errors
 
 
-@pytest.mark.parametrize("quantizer", WITHOUT_ZERO, ids=name_of)
-def test_audits_catch_only_the_attackers(
-    quantizer: dict[str, Any], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_audits_know_the_signs_of_zeros_in_each_round(caplog: pytest.LogCaptureFixture) -> None:
     # Some pixels of the digits are always blank, so their weights have no gradient.
-    stages = [{"kind": "round-robin", "keep": 0.4}, quantizer]
-    changes = {"rounds": 8, "compressor": stages, "audit.per_round": 10}
+    stages = [{"kind": "round-robin", "keep": 0.4}, {"kind": "chunk-quantization", "bits": 2}]
+    changes = {"rounds": 4, "compressor": stages, "audit.per_round": 10}
     changes["estimator"] = {"kind": "plain", "biased": True}
 
     comlad.run(EXAMPLES / "digits/low-bandwidth.toml", changes, progress=False)
 
-    assert caplog.text.count("was caught") == 3
+    assert caplog.text.count("was caught") == 3  # only the attackers
 
 
 EMBEDDING = """

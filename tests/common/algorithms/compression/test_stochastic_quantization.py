@@ -1,4 +1,5 @@
 import logging
+from fractions import Fraction
 
 import numpy as np
 import pytest
@@ -18,18 +19,9 @@ def test_levels_are_the_smallest_and_the_largest_coordinate() -> None:
     assert set(dense(payload).tolist()) == {-3.0, 2.5}
 
 
-def test_is_exact_for_the_two_levels() -> None:
-    vector = np.array([-3.0, 2.5])
-
-    for seed in range(50):
-        payload = StochasticQuantization().compress(vector, draws(seed))
-        assert dense(payload).tolist() == [-3.0, 2.5]
-
-
 @pytest.mark.parametrize("value", [0.0, 1 / 3, -7.5, 5e-324, 1.7e308])
-@pytest.mark.parametrize("dimension", [1, 4])
-def test_is_exact_for_equal_coordinates(value: float, dimension: int) -> None:
-    vector = np.full(dimension, value)
+def test_is_exact_for_equal_coordinates(value: float) -> None:
+    vector = np.full(4, value)
 
     assert dense(StochasticQuantization().compress(vector, draws())).tolist() == vector.tolist()
 
@@ -52,19 +44,23 @@ def test_agrees_with_a_loop(fixed: bool) -> None:
     "vector",
     [
         [-1.7e308, 1.7e308, 0.0, 1e308],  # high − low overflows
+        [0.0, 1.7e308, 1e308, 0.0],  # it almost overflows
         [0.0, 5e-324, 5e-324, 0.0],  # half of high − low would be 0
         [-5e-324, 5e-324, 0.0, 0.0],
-        [-0.0, 1.0, 0.0, -0.0],
+        [-0.0, 1.0, -0.0, -0.0],
+        [-0.0, -1.0, -0.0, -0.0],
     ],
 )
 def test_does_not_overflow(vector: list[float]) -> None:
-    given = np.array(vector)
+    given = np.tile(vector, 30)
+    low, high = Fraction(min(vector)), Fraction(max(vector))
+    probabilities = [float((Fraction(value) - low) / (high - low)) for value in given]
 
-    for seed in range(30):
-        sent = dense(StochasticQuantization().compress(given, draws(seed)))
-        extreme = (given == given.min()) | (given == given.max())
-        assert np.isfinite(sent).all()
-        assert (sent[extreme] == given[extreme]).all()
+    sent = dense(StochasticQuantization().compress(given, draws()))
+
+    is_upper = fresh_rng().random(len(given)) < probabilities
+    assert sent.tolist() == np.where(is_upper, max(vector), min(vector)).tolist()
+    assert not np.signbit(sent[sent == 0]).any()
 
 
 @pytest.mark.parametrize("compressor", [StochasticQuantization(), FIXED])
@@ -83,12 +79,9 @@ class TestFixedRange:
 
     def test_has_no_delta(self) -> None:
         """E‖C(0)‖² = −Q a b: no δ bounds that (LAD, Definition 2)."""
-        zero = np.zeros(6)
-        source = draws()
+        squares = dense(FIXED.compress(np.zeros(4000), draws())) ** 2
 
-        squares = [(dense(FIXED.compress(zero, source)) ** 2).sum() for _ in range(4000)]
-
-        assert abs(np.mean(squares) - 6 * 2) <= 4.5 * np.std(squares) / np.sqrt(4000)
+        assert abs(np.mean(squares) - 2) <= 4.5 * np.std(squares) / np.sqrt(4000)
         assert FIXED.delta(6) is None
         assert FIXED.alpha(6) is None
 

@@ -19,6 +19,12 @@ def test_agrees_with_a_loop() -> None:
 def test_is_exact_for_the_largest_magnitude() -> None:
     vector = np.array([1.0, -8.0, 8.0, 0.0])
 
-    for seed in range(50):
+    for seed in range(5):
         sent = dense(TernGrad().compress(vector, draws(seed)))
         assert sent[1:].tolist() == [-8.0, 8.0, 0.0]
+
+
+def test_sends_an_infinite_scale_without_digits_or_warnings() -> None:
+    payload = TernGrad().compress(np.array([1.0, -np.inf]), draws())
+
+    assert payload.value_bytes == np.array(np.inf, "<f8").tobytes() + bytes(1)

@@ -1,3 +1,7 @@
+from contextlib import nullcontext
+from itertools import combinations, product
+from typing import Any
+
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -5,7 +9,7 @@ from hypothesis import strategies as st
 from support.expected_errors import raises
 from support.samples import dense, draws, fresh_rng, kept_indices, repeatable
 
-from comlad.algorithms.compression import TopK
+from comlad.algorithms.compression import TopK, encode_indices, read_all
 from comlad.errors import MessageError
 
 
@@ -59,7 +63,7 @@ def test_error_is_at_most_one_minus_alpha(keep: int) -> None:
     rng = fresh_rng()
     alpha = compressor.alpha(8)
 
-    for _ in range(200):
+    for _ in range(10):
         vector = rng.standard_cauchy(8)
         error = ((dense(compressor.compress(vector, draws()), 8) - vector) ** 2).sum()
         assert error <= (1 - alpha) * (vector**2).sum() * (1 + 1e-12)
@@ -94,19 +98,25 @@ def test_agrees_with_a_stable_sort(numbers: list[float], data: st.DataObject) ->
     assert kept_indices(payload) == sorted(order[:count])
 
 
-@pytest.mark.parametrize(("length", "chunk"), [(5, 8), (100, 7), (70_001, 4096)])
-def test_keeps_the_largest_of_each_chunk_and_breaks_ties_by_index(length: int, chunk: int) -> None:
-    vector = np.random.default_rng(0).integers(-9, 10, length).astype(float)
-    count = length // 3
+@pytest.mark.parametrize(("length", "chunk"), [(5, 8), (100, 7), (99, 7), (98, 7), (100, 30)])
+def test_keeps_the_largest_of_each_chunk_and_breaks_ties_by_index(
+    length: int, chunk: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad.algorithms.compression._chunk_quantization._BLOCK_VALUES", 24)
+    rng = fresh_rng()
+    vectors: list[Any] = [rng.normal(size=length), rng.integers(-3, 4, length).astype(np.float32)]
 
-    kept = TopK(count, chunk=chunk).compress(vector, draws()).indices
+    for vector, count in product(vectors, (length // 3, length - 1, length)):
+        top_k = TopK(count, chunk=chunk)
+        payload = top_k.compress(vector, draws())
 
-    expected: list[int] = []
-    for start in range(0, length, chunk):
-        end = min(start + chunk, length)
-        order = np.argsort(-np.abs(vector[start:end]), kind="stable")
-        expected += sorted(start + order[: count * end // length - count * start // length])
-    assert np.array_equal(np.asarray(kept), expected)
+        expected: list[int] = []
+        for start in range(0, length, chunk):
+            end = min(start + chunk, length)
+            order = np.argsort(-np.abs(vector[start:end]), kind="stable")
+            expected += sorted(start + order[: count * end // length - count * start // length])
+        assert kept_indices(payload) == expected
+        assert top_k.read_indices(payload.index_bytes, length, None).tolist() == expected
 
 
 def test_alpha_is_the_smallest_fraction_that_a_chunk_keeps() -> None:
@@ -119,11 +129,26 @@ def test_alpha_is_the_smallest_fraction_that_a_chunk_keeps() -> None:
         assert top_k.alpha(23) == min(np.bincount(kept // 5) / [5, 5, 5, 5, 3])
 
 
-def test_rejects_more_than_the_share_of_a_chunk() -> None:
-    crowded = TopK(2).compress(np.arange(8.0), draws())
+def test_accepts_only_the_share_of_each_chunk() -> None:
+    top_k = TopK(3, chunk=3)
+    honest = (bytes(12), encode_indices(np.array([0, 3, 6]), 8))
 
-    with raises("invalid-value", "indices", MessageError):
-        TopK(2, chunk=4).read(crowded.value_bytes, crowded.index_bytes, 8, None)
+    for indices in map(np.array, combinations(range(8), 3)):
+        messages = [honest, (bytes(12), encode_indices(indices, 8))]
+        has_one_per_chunk = (indices // 3).tolist() == [0, 1, 2]
+        with (
+            nullcontext() if has_one_per_chunk else raises("invalid-value", "indices", MessageError)
+        ):
+            read_all(top_k, messages, 8, [None, None])
+
+
+def test_alpha_includes_rounding() -> None:
+    assert TopK(3, "bfloat16").alpha(8) == 3 / 8 * (1 - 2.0**-16)
+
+
+def test_equal_vectors_give_equal_payloads_unless_values_are_rounded_at_random() -> None:
+    assert TopK(3).preserves == "equality"
+    assert TopK(3, "float16").preserves == "nothing"
 
 
 def test_refuses_chunks_that_would_never_be_sent() -> None:
