@@ -102,6 +102,17 @@ def test_has_the_bytes_and_values_that_the_protocol_defines(
         assert quantizer.read(data, b"", length, None).values.tolist() == values
 
 
+@every_width
+def test_a_power_of_two_scales_the_result_exactly(bits: int) -> None:
+    quantizer = ChunkQuantization(bits, chunk=64)
+    chunk = fresh_rng().integers(-500, 500, 64).astype(float)
+    powers = 2.0 ** np.arange(-110, 100)[:, None]  # squares underflow gradually, and overflow
+
+    sent = quantizer.compress((powers * chunk).ravel(), draws()).values
+
+    assert np.array_equal(sent.reshape(-1, 64), powers * quantizer.compress(chunk, draws()).values)
+
+
 def test_all_levels_are_zero_if_the_step_underflows() -> None:
     payload = ChunkQuantization(4).compress(np.array([0, 1e-42]), draws())
 

@@ -246,6 +246,10 @@ class TestChunkQuantization:
         assert accepts(256 + 60)
         assert not accepts(256 + 70)
 
+    def test_a_scale_may_be_truncated_by_one_step_of_bfloat16(self) -> None:
+        assert passes(ChunkQuantization(1), [1 + 2.0**-7], [1.0], tolerance=0)
+        assert not passes(ChunkQuantization(1), [1 + 1.1 * 2.0**-7], [1.0], tolerance=0)
+
     def test_allows_the_underflow_of_float32(self) -> None:
         assert passes(ChunkQuantization(1), [0.0], [2.0**-120], tolerance=0)
         assert not passes(ChunkQuantization(1), [0.0], [2.0**-119], tolerance=0)

@@ -134,12 +134,12 @@ def test_accepts_only_the_share_of_each_chunk() -> None:
     honest = (bytes(12), encode_indices(np.array([0, 3, 6]), 8))
 
     for indices in map(np.array, combinations(range(8), 3)):
-        messages = [honest, (bytes(12), encode_indices(indices, 8))]
+        messages = [honest, (bytes(12), encode_indices(indices, 8)), honest]
         has_one_per_chunk = (indices // 3).tolist() == [0, 1, 2]
         with (
             nullcontext() if has_one_per_chunk else raises("invalid-value", "indices", MessageError)
         ):
-            read_all(top_k, messages, 8, [None, None])
+            read_all(top_k, messages, 8, [None] * 3)
 
 
 def test_alpha_includes_rounding() -> None:
