@@ -144,6 +144,18 @@ class TestStateHistory:
 
         assert before(history, checkpoint, last, NO_REPLY)[1] == lost
 
+    def test_forgets_a_recovery_if_the_server_starts_over(self) -> None:
+        history = StateHistory()
+        last = accepted(4, vector(4))
+        history.recover(DEVICES[0], last, vector(4))
+        reply(history, 7, (last, NO_REPLY))
+        first = accepted(0, vector(0))
+
+        reply(history, 0, (NO_REPLY, NO_REPLY))
+        reply(history, 1, (first, first))
+
+        assert before(history, 1, first, first) == ([0, 0], ())  # the server repeats round 1
+
     @pytest.mark.parametrize("checkpoint", [1, 40, 98, 99, 100])
     def test_goes_back_with_a_server_that_restarts_from_a_checkpoint(self, checkpoint: int) -> None:
         """For the last two rounds this works even if the checkpoint was not yet announced."""
