@@ -37,9 +37,6 @@ def encode_buffers(buffers: Vector, changed: NDArray[np.bool_]) -> EncodedBuffer
     Both arguments have the shape (B,).
     """
     count = int(np.count_nonzero(changed))
-    if count == 0:
-        return EncodedBuffers()
-
     saved_bytes = (len(buffers) - count) * buffers.itemsize
     if saved_bytes > count // 8:  # a Rice code takes at least one bit per index
         indices = encode_indices(np.flatnonzero(changed), len(buffers))

@@ -267,7 +267,7 @@ class StateFiles:
             # Delete the old history too: it may contain rounds that the server has since repeated.
             with suppress(OSError):
                 self._claim_directory()  # the files of a different process must stay
-                self._delete_unused(set())
+                self._delete_unused(set())  # includes the spare, to free the disk
         else:
             self.has_failed = False
             self._delete_unused({*self._needed, _SPARE_FILE})
@@ -298,8 +298,7 @@ class StateFiles:
         self._names = {id(vector): name for name, vector in self._vectors.items()}
         # Dropping a vector closes its memory map, unless a reader still holds a view of it.
         unmapped = mapped.difference(self._mappings, used)
-        keeps_spare = _SPARE_FILE in used  # false after a failed write, to free the disk
-        if unmapped and keeps_spare:
+        if unmapped:
             with suppress(OSError):
                 (self.directory / unmapped.pop()).replace(self.directory / _SPARE_FILE)
 
