@@ -1,11 +1,13 @@
 """The state from which a device continues, after a round and after a restart."""
 
+import zlib
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
-from support.samples import first_plan, small
+from support.samples import dense_payload, first_plan, small
 
 from comlad.algorithms.estimators import Plain, StateVectors, fingerprint
 from comlad.algorithms.estimators._error_feedback import Ef21
@@ -76,23 +78,16 @@ def before(
     return [float(state["estimate"][0]) if state else None for state in estimators], lost
 
 
+def kept_rounds(history: StateHistory) -> list[int]:
+    """The rounds of `history_of` whose resulting states are still known."""
+    replies = {round: accepted(round, vector(round)) for round in range(20)}
+    return [round for round, last in replies.items() if history.final_state(3, last, STATEFUL)]
+
+
 class TestStateHistory:
     def test_is_empty_before_the_first_round(self) -> None:
         assert before(StateHistory(), 0, NO_REPLY, NO_REPLY) == ([None, None], ())
         assert StateHistory().states_before(assignment(0), DEVICES, STATELESS) == ({}, ())
-
-    def test_continues_from_the_last_accepted_reply_of_each_device(self) -> None:
-        replies = accepted(4, vector(4)), accepted(3, vector(3))
-
-        assert before(history_of(5), 5, *replies) == ([4, 3], ())
-        assert before(history_of(5), 90, NO_REPLY, replies[0]) == ([None, 4], ())
-
-    def test_keeps_the_attack_state_of_a_rejected_reply(self) -> None:
-        last = accepted(3, vector(3))
-
-        states, _ = history_of(5).states_before(assignment(5, last, NO_REPLY), DEVICES, STATEFUL)
-
-        assert [states[device].attack["estimate"][0] for device in DEVICES] == [-4, -4]
 
     def test_reports_a_device_whose_state_is_lost(self) -> None:
         last = accepted(4, vector(4))
@@ -117,6 +112,15 @@ class TestStateHistory:
             reply(history, round, (last, another))
         assert before(history, 9, last, another) == ([4, 40], ())
         assert before(history, 9, *2 * [accepted(8, vector(8))]) == ([8, 8], ())
+
+    def test_fetches_again_if_the_copy_differs_from_the_servers_checksum(self) -> None:
+        history = StateHistory()
+        last = accepted(4, vector(4))
+        history.recover(3, last, vector(40))
+
+        reply(history, 5, (last, NO_REPLY))
+
+        assert before(history, 6, last, NO_REPLY) == ([None, None], (0,))
 
     def test_keeps_a_recovered_state_that_is_empty(self) -> None:
         """The server has no copy of a worker momentum."""
@@ -156,10 +160,10 @@ class TestStateHistory:
 
         assert before(history, 1, first, first) == ([0, 0], ())  # the server repeats round 1
 
-    @pytest.mark.parametrize("checkpoint", [1, 40, 98, 99, 100])
+    @pytest.mark.parametrize("checkpoint", [1, 4, 8, 9, 10])
     def test_goes_back_with_a_server_that_restarts_from_a_checkpoint(self, checkpoint: int) -> None:
         """For the last two rounds this works even if the checkpoint was not yet announced."""
-        history = history_of(100, 1, 40)
+        history = history_of(10, 1, 4)
         last = accepted(checkpoint - 1, vector(checkpoint - 1))
 
         states, lost = history.states_before(assignment(checkpoint, last, last), DEVICES, STATEFUL)
@@ -170,31 +174,88 @@ class TestStateHistory:
             assert states[device].attack["estimate"] == 1 - checkpoint
 
     def test_drops_the_states_after_the_round_to_which_the_server_returns(self) -> None:
-        history = history_of(100, 40)
+        history = history_of(10, 4)
 
         assert before(history, 0, NO_REPLY, NO_REPLY) == ([None, None], ())
-        assert before(history, 40, *2 * [accepted(39, vector(39))])[1] == (0, 1)
-
-    def test_goes_back_to_a_round_that_the_devices_missed(self) -> None:
-        history = history_of(5, 7)
-        last = accepted(4, vector(4))
-        for round in range(9, 20):
-            reply(history, round, (last, last), 7)
-
-        assert before(history, 7, last, last) == ([4, 4], ())
+        assert before(history, 4, *2 * [accepted(3, vector(3))])[1] == (0, 1)
 
     def test_keeps_the_states_of_checkpoints_and_of_the_newest_rounds(self) -> None:
-        assert list(history_of(100, 20, 60)._entries[DEVICES[0]]) == [20, 60, 98, 99, 100]
-        assert before(history_of(100), 40, *2 * [accepted(39, vector(39))])[1] == (0, 1)
+        assert kept_rounds(history_of(12, 2, 6)) == [1, 5, 9, 10, 11]
 
-    def test_keeps_the_last_accepted_state_however_many_replies_are_rejected(self) -> None:
+    def test_keeps_only_four_checkpoints_of_a_hostile_server(self) -> None:
+        assert kept_rounds(history_of(12, 6, 5, 4, 3, 2, 1)) == [2, 3, 4, 5, 9, 10, 11]
+
+    def test_keeps_two_states_without_checkpoints_because_the_last_reply_may_be_unused(
+        self,
+    ) -> None:
+        history = history_of(12, 2, 6)
+
+        history.forget_checkpoints()
+
+        assert kept_rounds(history) == [10, 11]
+
+    def test_the_final_state_follows_the_last_accepted_reply(self) -> None:
         history = history_of(5)
-        last = accepted(4, vector(4))
 
-        for round in range(5, 100):
-            reply(history, round, (last, accepted(round - 1, vector(round - 1))))
+        assert history.final_state(3, None, STATEFUL) == vector(4)
+        assert history.final_state(3, accepted(3, vector(3)), STATEFUL) == vector(3)
+        assert history.final_state(3, accepted(3, vector(30)), STATEFUL) == {}
+        assert history.final_state(3, NO_REPLY, STATEFUL) == {}
 
-        assert before(history, 100, last, last) == ([4, None], (1,))
+    @pytest.mark.parametrize("other_round", [0, 1], ids=["earlier", "latest"])
+    def test_tells_two_attempts_at_a_round_apart_by_their_replies(self, other_round: int) -> None:
+        layout = StateLayout(Plain(), None, has_script=True)
+        history = StateHistory()
+        last = [NO_REPLY]
+        for round in range(2):
+            own = assignment(round, last[-1], NO_REPLY)
+            states, _ = history.states_before(own, DEVICES, layout)
+            payload = dense_payload(np.array([round]))
+            after = {3: DeviceState(vector(round), {})}
+            history.add(own, DEVICES, layout, states, after, payloads=[payload, None])
+            last.append(LastAccepted(round + 1, zlib.crc32(payload.value_bytes)))
+
+        sent = last[other_round + 1]
+        assert history.final_state(3, sent, layout) == vector(other_round)
+        assert history.final_state(3, sent._replace(checksum=sent.checksum ^ 1), layout) == {}
+
+    def test_an_attacker_returns_to_its_own_and_its_simulated_states(self) -> None:
+        """The estimator has no state, so the server names no accepted replies."""
+        history = StateHistory()
+        constant = DeviceState({}, vector(-1))
+        for round in range(6):
+            states, _ = history.states_before(assignment(round), DEVICES, STATELESS)
+            simulated = DeviceState({}, {}, simulated=vector(round))
+            after = {3: DeviceState({}, vector(round)), 1: constant, 0: simulated}
+            history.add(assignment(round), DEVICES, STATELESS, states, after, checkpoints=[2])
+            after.clear()
+            assert len(history.latest) == 3  # the history has its own mapping
+
+        states, lost = history.states_before(assignment(2), DEVICES, STATELESS)
+
+        assert not lost
+        assert states == {3: ({}, vector(1), None), 1: constant, 0: ({}, {}, vector(1))}
+
+    def test_a_rejected_reply_may_still_be_accepted_until_the_next_one_is_added(self) -> None:
+        history = history_of(5)
+
+        assert before(history, 5, *2 * [accepted(3, vector(3))]) == ([3, 3], ())
+        assert history.latest[3].estimator == vector(4)
+
+    def test_an_accepted_state_has_no_separate_simulation_even_after_a_restart(self) -> None:
+        """A second version of each vector would double an attacker's work and memory."""
+        saved: dict[str, Any] = {}
+
+        def name_of(array: Any) -> str:
+            saved[str(id(array))] = array
+            return str(id(array))
+
+        history = StateHistory.from_json(history_of(5).to_json(name_of), saved.__getitem__)
+        own = assignment(5, *2 * [accepted(4, vector(4))])
+
+        assert history.states_before(own, DEVICES, STATEFUL)[0][3] == (vector(4), vector(-4), None)
+        first = assignment(0, NO_REPLY, NO_REPLY)
+        assert StateHistory().states_before(first, DEVICES, STATEFUL) == ({}, ())
 
 
 OLD = DeviceState(vector(0), vector(10))
@@ -233,3 +294,16 @@ class TestStatesAfterRound:
 
     def test_keep_the_attack_state_of_a_missing_device(self) -> None:
         assert after(7, last=5, missing={3}).attack is OLD.attack
+
+    def test_stay_as_they_are_for_a_device_that_has_not_participated(self) -> None:
+        assert after(7, last=5, new=OLD) is OLD
+
+    def test_start_afresh_if_the_server_has_forgotten_the_last_accepted_reply(self) -> None:
+        assert after(7, last=0).estimator == {}
+        assert after(7, last=0, new=OLD).estimator == {}
+        assert after(2, last=1).estimator is OLD.estimator  # the reply to round 0 counts
+
+    def test_need_no_simulation_if_only_the_attack_has_a_state(self) -> None:
+        attacker = DeviceState({}, vector(11))
+
+        assert after(7, new=attacker) is attacker

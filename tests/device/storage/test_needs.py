@@ -3,12 +3,20 @@
 import pytest
 
 from comlad.experiment import read_experiment
-from comlad.rounds.stages import Downlink
+from comlad.rounds.stages import Downlink, _running_sums
 from comlad_device.storage.needs import DeviceNeeds, Saving, estimate_needs
 from comlad_server.setup import prepare
 
-DIMENSION = 2**24
+DIMENSION = 2**12
 MODEL_BYTES = 8 * DIMENSION
+
+
+@pytest.fixture(autouse=True)
+def _model_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", MODEL_BYTES)
+    # The limits on the gradients that are in memory together shrink with the model, from 2**24.
+    monkeypatch.setattr(_running_sums, "_MAX_VALUES_AT_ONCE", DIMENSION // 4)
+    monkeypatch.setattr(_running_sums, "_MAX_VALUES_IN_THREADS", DIMENSION * 2)
 
 
 def needs(count: int, saves: Saving, threads: int = 1) -> DeviceNeeds:

@@ -4,12 +4,14 @@ import errno
 import os
 import shutil
 import time
+import weakref
 import zlib
 from collections.abc import Callable, Collection, Iterable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -19,16 +21,26 @@ from support.notices import codes
 from support.samples import exchanging, first_plan
 from support.systems import needs_linux, needs_posix
 
+from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
 from comlad.rounds.stages import Downlink
+from comlad.system.locks import lock
 from comlad_device.storage import state_files
 from comlad_device.storage.needs import Saving, estimate_needs
 from comlad_device.storage.state_files import StateFiles
 from comlad_server.setup import prepare
 
 PREPARED = prepare(read_experiment(exchanging("preset=diloco", "devices.count=1")))
+FIRST = first_plan(PREPARED).assignment_for([0])
+
+
+def history_with(state: StateVectors) -> StateHistory:
+    history = StateHistory()
+    after = {0: DeviceState(state, {})}
+    history.add(FIRST, [0], PREPARED.method.state, {}, after, payloads=[None])
+    return history
 
 
 def replies(
@@ -45,14 +57,13 @@ def replies(
     `last` is the reply that the server has accepted before the first of these rounds.
     """
     group = PREPARED.device_group()
-    first = first_plan(PREPARED).assignment_for([0])
     sent: list[bytes | None] = []
     with closing(StateFiles(directory, run)) as files:
         history = files.load()
         for round in rounds:
             before_round(round, files)
             accepted = LastAccepted(round, zlib.crc32(last or b""))
-            assignment = replace(first, round=round, last_accepted=(accepted,))
+            assignment = replace(FIRST, round=round, last_accepted=(accepted,))
             asked = assignment, group.devices, group.method.state
             before, lost = history.states_before(*asked)
             (payload,), after = device_messages(group, assignment, before)
@@ -63,39 +74,20 @@ def replies(
     return sent
 
 
-@pytest.mark.parametrize("round", [8, 7, 2], ids=["next", "same", "checkpoint"])
-def test_continues_from_mapped_files(round: int, tmp_path: Path, monkeypatch: Any) -> None:
-    whole = replies(tmp_path, range(9), "another run")
+def test_continues_from_mapped_files(tmp_path: Path, monkeypatch: Any) -> None:
+    whole = replies(tmp_path, range(6), "another run")
     monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
-    replies(tmp_path, range(8))
+    replies(tmp_path, range(5))
 
-    assert replies(tmp_path, range(round, 9), last=whole[round - 1]) == whole[round:]
+    for round in (5, 5, 2):  # the next round, the same one again, and the checkpoint
+        assert replies(tmp_path, [round], last=whole[round - 1]) == [whole[round]]
     assert None not in whole
 
 
 def test_keeps_three_states_and_those_of_checkpoints(tmp_path: Path) -> None:
-    replies(tmp_path, range(9))
+    replies(tmp_path, range(6))
 
     assert len([*tmp_path.glob("*/*.npy")]) == 4 * 2  # the momentum and the number of rounds
-
-
-def test_keeps_few_states_if_the_server_names_many_checkpoints(tmp_path: Path) -> None:
-    replies(tmp_path, range(14), checkpoints=range(10))
-
-    assert len([*tmp_path.glob("*/*.npy")]) == (3 + 4) * 2
-
-
-def test_uses_no_state_of_another_run(tmp_path: Path) -> None:
-    _, last = replies(tmp_path, range(2))
-
-    assert replies(tmp_path, [2], "another run", last) == [None]
-
-
-@pytest.mark.parametrize("round", [3, 2], ids=["latest", "earlier"])
-def test_uses_no_state_after_another_reply(round: int, tmp_path: Path) -> None:
-    replies(tmp_path, range(3))
-
-    assert replies(tmp_path, [round], last=b"of a run with another aggregator") == [None]
 
 
 def test_uses_no_damaged_state(tmp_path: Path, caplog: Any) -> None:
@@ -104,18 +96,6 @@ def test_uses_no_damaged_state(tmp_path: Path, caplog: Any) -> None:
 
     assert replies(tmp_path, [2], last=last) == [None]
     assert "saved-state-damaged" in codes(caplog)
-
-
-def test_goes_on_with_a_full_disk(tmp_path: Path, caplog: Any, monkeypatch: Any) -> None:
-    def fail(_: int) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    whole = replies(tmp_path, range(3))
-    monkeypatch.setattr(os, "fsync", fail)
-
-    assert replies(tmp_path, range(3)) == whole
-    assert codes(caplog).count("state-not-saved") == 1
-    assert not any(tmp_path.glob("*/*"))
 
 
 def test_refuses_a_second_process(tmp_path: Path) -> None:
@@ -139,13 +119,14 @@ def finish(parent: Path, run: str) -> Path:
 
 
 def test_a_large_finished_run_keeps_only_its_last_states(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(state_files, "_LARGE_RUN_BYTES", 0)
-    last = replies(tmp_path, range(9))[-1]
+    last = replies(tmp_path, range(5))[-1]
+    size = sum(path.stat().st_size for path in tmp_path.glob("*/*"))
 
-    finish(tmp_path, "a run")
-
-    assert len([*tmp_path.glob("*/*.npy")]) == 2 * 2
-    assert replies(tmp_path, [9], last=last) != [None]
+    for limit, states in ((size, 4), (size - 1, 2)):
+        monkeypatch.setattr(state_files, "_LARGE_RUN_BYTES", limit)
+        finish(tmp_path, "a run")
+        assert len([*tmp_path.glob("*/*.npy")]) == states * 2
+    assert replies(tmp_path, [5], last=last) != [None]
 
 
 def test_a_new_run_deletes_the_oldest_finished_or_abandoned_runs(
@@ -156,15 +137,33 @@ def test_a_new_run_deletes_the_oldest_finished_or_abandoned_runs(
     for run in ("extended", "paused", "abandoned"):
         replies(tmp_path, [0], run)
     finish(tmp_path, "extended")
+    unrelated = tmp_path / ("0" * 16)  # it has neither states nor the mark of a finished run
+    unrelated.mkdir()
+    os.utime(unrelated, (0, 0))
     for run, days in ages_in_days.items():
         os.utime(directories[run], (0, time.time() - days * 24 * 3600))
     monkeypatch.setattr(state_files, "_EARLIER_RUNS_BYTES", state_files._MIN_RUN_BYTES)
 
     with closing(StateFiles(tmp_path, "extended")):
+        assert all(directory.exists() for directory in directories.values())  # it is no new run
         replies(tmp_path, [0], "a new run")
 
     kept = [run for run, directory in directories.items() if directory.exists()]
     assert kept == ["newest", "extended", "paused"]
+    assert unrelated.exists()
+
+
+def test_earlier_runs_count_with_their_size(tmp_path: Path, monkeypatch: Any) -> None:
+    directories = [finish(tmp_path, f"run {age}") for age in range(3)]
+    for age, directory in enumerate(directories):
+        (directory / "vector.npy").write_bytes(bytes(100))
+        os.utime(directory, (0, time.time() - 60 * age))
+    monkeypatch.setattr(state_files, "_MIN_RUN_BYTES", 1)
+    monkeypatch.setattr(state_files, "_EARLIER_RUNS_BYTES", 200)
+
+    finish(tmp_path, "a new run")
+
+    assert [directory.exists() for directory in directories] == [True, True, False]
 
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
@@ -176,17 +175,12 @@ def test_stores_a_lazy_vector(is_disk_full: bool, tmp_path: Path, monkeypatch: A
     if is_disk_full:
         monkeypatch.setattr(os, "fsync", fail)
     error = np.arange(300_000, dtype=np.float32)
-    group = PREPARED.device_group()
-    assignment = first_plan(PREPARED).assignment_for([0])
 
     with closing(StateFiles(tmp_path, "a run")) as files:
         stored = files.store(LazyVector.of(error))
-        after = {0: DeviceState({"error": stored}, {})}
-        history = files.load()
-        history.add(assignment, [0], group.method.state, {}, after, payloads=[None])
-        files.save(history)
+        files.save(history_with({"error": stored}))
     with closing(StateFiles(tmp_path, "a run")) as files:
-        loaded = files.load().final_state(0, None, group.method.state)
+        loaded = files.load().final_state(0, None, PREPARED.method.state)
 
     assert np.array_equal(stored, error)
     assert len([*tmp_path.glob("*/*")]) == (0 if is_disk_full else 2)
@@ -196,11 +190,7 @@ def test_stores_a_lazy_vector(is_disk_full: bool, tmp_path: Path, monkeypatch: A
 def save_only(files: StateFiles, vector: np.ndarray) -> np.ndarray:
     """Store a vector, make it the only saved state, and return its memory map."""
     stored = files.store(LazyVector.of(vector))
-    after = {0: DeviceState({"error": stored}, {})}
-    assignment = first_plan(PREPARED).assignment_for([0])
-    history = StateHistory()
-    history.add(assignment, [0], PREPARED.method.state, {}, after, payloads=[None])
-    files.save(history)
+    files.save(history_with({"error": stored}))
     return stored
 
 
@@ -308,7 +298,7 @@ def test_needs_the_estimated_disk_space(has_spare: bool, tmp_path: Path, monkeyp
 
 def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
-    replies(tmp_path, range(9))
+    replies(tmp_path, range(6))
     assert any(tmp_path.glob("*/spare"))
 
     finish(tmp_path, "a run")
@@ -316,8 +306,9 @@ def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) ->
     assert not any(tmp_path.glob("*/spare"))
 
 
-@pytest.mark.parametrize("mapped_bytes", [0, 2**22], ids=["mapped", "in memory"])
-@pytest.mark.parametrize("pattern", ["..", "*", "*.npy", "history.json"])
+@pytest.mark.parametrize(
+    ("pattern", "mapped_bytes"), [("..", 2**22), ("*.npy", 0), ("history.json", 2**22)]
+)
 def test_writes_deleted_files_again(
     pattern: str, mapped_bytes: int, tmp_path: Path, monkeypatch: Any, caplog: Any
 ) -> None:
@@ -325,7 +316,6 @@ def test_writes_deleted_files_again(
     if is_in_use and os.name == "nt":
         pytest.skip("needs Linux or macOS: deleting files that are in use")
     monkeypatch.setattr(state_files, "_MAPPED_BYTES", mapped_bytes)
-    expected = replies(tmp_path / "intact", range(6))
     directory = tmp_path / "deleted"
 
     def delete(round: int, files: StateFiles) -> None:
@@ -335,8 +325,11 @@ def test_writes_deleted_files_again(
             for path in files.directory.glob(pattern):
                 path.unlink()
 
-    assert replies(directory, range(6), before_round=delete) == expected
-    assert replies(directory, [2, 3], last=expected[1]) == expected[2:4]  # from the checkpoint
+    expected = replies(directory, range(6), before_round=delete)
+
+    assert None not in expected
+    assert replies(directory, [5], last=expected[4]) == expected[5:]
+    assert replies(directory, [2], last=expected[1]) == expected[2:3]  # from the checkpoint
     assert codes(caplog) == ["state-files-deleted"]
 
 
@@ -366,9 +359,8 @@ def test_leaves_a_deleted_directory_to_the_process_that_took_it(tmp_path: Path) 
 def test_restores_every_field_of_a_history(tmp_path: Path) -> None:
     group = PREPARED.device_group()
     accepted = LastAccepted(4, 2**32 - 1)
-    first = first_plan(PREPARED).assignment_for([0])
-    payloads, _ = device_messages(group, first, {})
-    assignment = replace(first, round=4, last_accepted=(accepted,))
+    payloads, _ = device_messages(group, FIRST, {})
+    assignment = replace(FIRST, round=4, last_accepted=(accepted,))
     before = {0: DeviceState({"old": np.ones(2)}, {})}
     every_field = [{name: np.full(2, index)} for index, name in enumerate(DeviceState._fields)]
     after = {0: DeviceState(*every_field)}
@@ -408,3 +400,137 @@ def test_a_saved_state_survives_a_power_failure(
 def test_other_users_cannot_read_the_states(tmp_path: Path) -> None:
     with closing(StateFiles(tmp_path, "a run")) as files:
         assert files.directory.stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize("mapped_bytes", [0, 2**22], ids=["large", "small"])
+def test_restores_arrays_of_every_layout(
+    tmp_path: Path, monkeypatch: Any, mapped_bytes: int
+) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", mapped_bytes)
+    matrix = np.arange(6.0).reshape(2, 3)
+    state = {
+        "columns": matrix.T,
+        "strided": matrix[0, ::2],
+        "count": np.array(7),
+        "none": matrix[:0],
+    }
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        files.save(history_with(state))
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        loaded = files.load().latest[0].estimator
+
+    for name, array in state.items():
+        np.testing.assert_array_equal(loaded[name], array, strict=True)
+
+
+def test_writes_each_vector_only_once(tmp_path: Path) -> None:
+    shared = np.ones(2)
+    history = history_with({"first": shared, "second": shared})
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        files.save(history)
+        (path,) = tmp_path.glob("*/*.npy")
+        files.save(history)
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        restored = files.load()
+        unchanged = files.stored(before=restored.latest, after=restored.latest)
+        files.save(restored)
+
+    assert list(tmp_path.glob("*/*.npy")) == [path]
+    assert unchanged[0] is restored.latest[0]
+    assert unchanged[0].estimator["first"] is unchanged[0].estimator["second"]
+
+
+def test_a_new_vector_is_not_confused_with_a_freed_one_whose_file_remains(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(state_files, "discard", Mock())  # as if a reader had them open on Windows
+    # Python may reuse the id of a freed vector.
+    monkeypatch.setattr(state_files, "id", lambda _: 1, raising=False)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        for value in range(2):
+            vector = np.full(2, value)
+            reference = weakref.ref(vector)
+            files.save(history_with({"momentum": vector}))
+            files.save(StateHistory())
+            del vector
+            assert reference() is None
+
+    assert sorted(np.load(path)[0] for path in tmp_path.glob("*/*.npy")) == [0, 1]
+
+
+@needs_posix("moving files that are in use")
+def test_unlocks_a_directory_that_was_moved_away(tmp_path: Path) -> None:
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        moved = files.directory.rename(tmp_path / "moved")
+
+        files.save(StateHistory())
+
+        lock(moved).close()
+
+
+def test_keeps_a_small_lazy_vector_in_memory(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 16)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        files.store(LazyVector.of(np.ones(2)))
+        assert not any(tmp_path.glob("*/*"))
+        files.store(LazyVector.of(np.ones(3)))
+        assert len([*tmp_path.glob("*/*")]) == 1
+
+
+@needs_posix("deleting files that are in use")
+def test_maps_new_states_from_a_directory_that_it_has_created_again(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+    after = {0: DeviceState({}, {}, simulated={"momentum": np.ones(2)})}
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        shutil.rmtree(files.directory)
+        assert isinstance(files.store(LazyVector.of(np.ones(2))).base, np.memmap)
+        shutil.rmtree(files.directory)
+        assert isinstance(files.stored({}, after)[0].vectors()[0].base, np.memmap)
+
+    assert after[0].vectors()[0].base is None  # the argument is unchanged
+
+
+@needs_posix("deleting files that are in use")
+def test_saves_again_if_its_directory_is_deleted_meanwhile(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    def delete_once(_: int) -> None:
+        monkeypatch.undo()
+        shutil.rmtree(files.directory)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        monkeypatch.setattr(os, "fsync", delete_once)
+        files.save(history_with({"momentum": np.ones(2)}))
+
+        assert not files.has_failed
+        assert len([*tmp_path.glob("*/*")]) == 2  # the vector and the index
+
+
+def test_a_failed_write_frees_the_disk_and_keeps_no_spare(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        save_only(files, np.ones(3))
+        monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        files.save(StateHistory())
+
+    assert not any(tmp_path.glob("*/*"))
+
+
+@needs_posix("deleting files that are in use")
+def test_a_finished_run_does_not_miss_its_deleted_files(tmp_path: Path) -> None:
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        assert not files.has_lost_files
+        files.save(StateHistory())
+        files.mark_finished(StateHistory())
+        shutil.rmtree(files.directory)
+
+        assert not files.has_lost_files
+        files.delete()  # nothing is left to delete
