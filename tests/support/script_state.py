@@ -28,6 +28,7 @@ class Script(Communicator):
 
     Attributes:
         accepted: The snapshot of the last accepted update. Assign an older one to resume from it.
+        sent: The events of the messages that the script has sent.
         warnings: The warnings that the script has logged.
     """
 
@@ -45,6 +46,7 @@ class Script(Communicator):
         self.state = state
         self.accepted: StateVectors = {} if earlier is None else earlier.accepted
         self.notes: ScriptNotes = ScriptNotes() if earlier is None else earlier.notes
+        self.sent: list[str] = []
         self.warnings: list[Notice] = []
         self._facts = facts
         self._inbox: deque[Message] = deque()
@@ -84,6 +86,7 @@ class Script(Communicator):
             self.accepted = self._latest
 
     def send(self, event: str, *vectors: Array | LazyVector, **fields: Any) -> None:
+        self.sent.append(event)
         arrays = [vector[:].copy() for vector in vectors]
         if event == "note":
             self.notes.save(fields["name"], arrays[0])

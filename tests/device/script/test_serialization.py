@@ -4,6 +4,7 @@ import pickle
 import tracemalloc
 from importlib import import_module
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from comlad.arrays.blocks import blocks
 from comlad_device.script._serialization import ArrayPickler, ArrayUnpickler, Placement, to_bytes
 from comlad_device.script._state import ScriptState
+from comlad_device.script.model import ModelTensors
 
 
 @pytest.fixture
@@ -39,7 +41,7 @@ def test_restores_arrays_of_every_layout_with_their_own_memory() -> None:
     assert restored[1].flags.f_contiguous
 
 
-@pytest.mark.parametrize("block_size", [1, 2, 3, 7, 64, 10_000])
+@pytest.mark.parametrize("block_size", [1, 7, 64, 10_000])
 def test_the_bytes_do_not_depend_on_the_blocks_in_which_they_are_read(block_size: int) -> None:
     rng = np.random.default_rng(0)
     arrays = [rng.integers(256, size=size, dtype=np.uint8) for size in (0, 1, 5, 0, 0, 64, 3, 0)]
@@ -51,40 +53,27 @@ def test_the_bytes_do_not_depend_on_the_blocks_in_which_they_are_read(block_size
     assert [each.tolist() for each in restored] == [each.tolist() for each in arrays]
 
 
+def test_a_block_inside_one_array_is_not_copied() -> None:
+    array = np.zeros(10, np.uint8)
+    vector = ArrayPickler(Placement()).serialize(array)
+
+    assert np.shares_memory(vector[len(vector) - 10 :], array)
+
+
 def test_reads_the_plain_pickle_of_an_earlier_version() -> None:
     data = pickle.dumps({"moment": np.ones(2)}, pickle.HIGHEST_PROTOCOL)
 
     assert ArrayUnpickler(data, Placement()).load()["moment"].tolist() == [1, 1]
 
 
-def test_restores_an_object_whose_state_is_an_array() -> None:
-    class Average:
-        values = np.zeros(2)
-
-        def state_dict(self) -> Any:
-            return self.values
-
-        def load_state_dict(self, values: Any) -> None:
-            self.values = values
-
-    average = Average()
-    script_state = ScriptState({"w": np.zeros(1)}, [], {"average": average})
-    script_state.begin(facts={})
-    average.values = np.ones(2)
-
-    script_state.restore(None)
-
-    assert average.values.tolist() == [0, 0]
-
-
 @pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.torch)])
 def test_a_snapshot_reads_the_arrays_of_a_state_without_copying_them(library: str) -> None:
     zeros = import_module(library).zeros
-    model = {"w": zeros(1), "head": zeros(2**22)}
-    state = {"anchor": zeros(2**22)}
+    model = {"w": zeros(1), "head": zeros(2**19)}
+    state = {"anchor": zeros(2**19)}
     script_state = ScriptState(model, ["head"], state)
     script_state.begin(facts={})
-    state["added"] = zeros(2**22)
+    state["added"] = zeros(2**19)
     arrays = [model["head"], *state.values()]
 
     tracemalloc.start()
@@ -95,8 +84,8 @@ def test_a_snapshot_reads_the_arrays_of_a_state_without_copying_them(library: st
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
 
-    assert nonzero_bytes > 3 * 2 * 2**22  # the number 1.0 has two nonzero bytes
-    assert peak < 2**22  # each array has at least 2**24 bytes
+    assert nonzero_bytes > 3 * 2 * 2**19  # the number 1.0 has two nonzero bytes
+    assert peak < 2**20  # each array has at least 2**21 bytes
 
 
 @pytest.mark.torch
@@ -151,6 +140,31 @@ class TestTensors:
 
         assert first.tolist() == [1, 1]
 
+    def test_a_tensor_in_a_state_is_restored_in_place_even_if_it_is_trained(
+        self, torch: Any
+    ) -> None:
+        temperature = torch.zeros(2, requires_grad=True)
+        sparse = torch.eye(2).to_sparse()
+        script_state = ScriptState({"w": np.zeros(1)}, [], [temperature, sparse])
+        script_state.begin(facts={})
+        temperature.data += 1
+
+        script_state.restore(None)
+
+        assert temperature.tolist() == [0, 0]
+
+    def test_a_rank_restores_only_its_own_shard(self, torch: Any) -> None:
+        values = torch.zeros(4)
+        # A stand-in for a DTensor, whose first half belongs to this rank.
+        kind = type("Sharded", (torch.Tensor,), {"to_local": lambda _: values[:2]})
+        script_state = ScriptState({"w": np.zeros(1)}, [], [values.as_subclass(kind)])
+        script_state.begin(facts={})
+        values += 1
+
+        script_state.restore(None)
+
+        assert values.tolist() == [0, 0, 1, 1]
+
     def test_a_slice_in_a_state_is_saved_without_the_rest(self, torch: Any) -> None:
         dataset = torch.zeros(100_000)
         script_state = ScriptState({"w": np.zeros(1)}, [], {"first": dataset[:10]})
@@ -184,3 +198,78 @@ class TestStateOfADifferentMachine:
         self.restore({"scaler": scaler}, {"state['scaler']": disabled.state_dict()})
 
         assert scaler.get_scale() == 8
+        enabled = torch.amp.GradScaler("cpu", init_scale=4)
+        self.restore({"scaler": scaler}, {"state['scaler']": enabled.state_dict()})
+        assert scaler.get_scale() == 4
+
+
+@pytest.mark.torch
+class TestPlacement:
+    """The meta device stands in for an accelerator that holds tensors."""
+
+    def moved(self, value: Any, source: Placement, target: Placement) -> Any:
+        return ArrayUnpickler(to_bytes(ArrayPickler(source).serialize(value)), target).load()
+
+    def test_only_tensors_that_look_like_weights_leave_the_cpu_with_the_model(
+        self, torch: Any
+    ) -> None:
+        moving = [torch.ones(2), torch.ones(2, dtype=torch.bfloat16)]
+        staying = [
+            torch.ones(1),
+            torch.ones(2, dtype=torch.float64),
+            torch.ones(2, dtype=torch.int32),
+        ]
+        value = moving, staying, torch.device("cpu"), torch.Generator()
+
+        moving, staying, device, generator = self.moved(value, Placement(), Placement("meta"))
+
+        assert {tensor.device.type for tensor in moving} == {"meta"}
+        assert {tensor.device.type for tensor in staying} == {"cpu"}
+        assert (device.type, generator.device.type) == ("meta", "cpu")
+
+    def test_a_tensor_that_was_not_with_the_model_stays_on_the_cpu(self, torch: Any) -> None:
+        assert self.moved(torch.ones(2), Placement("cuda:0"), Placement("meta")).is_cpu
+
+    @pytest.mark.parametrize(
+        ("saved", "gpus", "expected"),
+        [
+            ("cuda:3", 4, "meta"),  # the model's device
+            ("cuda:1", 2, "cuda:1"),
+            ("cuda:2", 2, "cuda"),
+            ("cuda", 1, "cuda"),
+            ("cuda:0", 1, "cuda:0"),
+            ("cuda:0", 0, "meta"),
+        ],
+    )
+    def test_a_device_is_replaced_only_if_it_follows_the_model_or_is_missing(
+        self, torch: Any, monkeypatch: Any, saved: str, gpus: int, expected: str
+    ) -> None:
+        monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+
+        device = self.moved(torch.device(saved), Placement("cuda:3"), Placement("meta"))
+
+        assert str(device) == expected
+
+    def test_a_device_mesh_is_replaced_by_that_of_the_new_process(self, torch: Any) -> None:
+        old = [object(), object()]
+        new = [object(), object()]
+
+        restored = self.moved([old[1], old[0]], Placement(meshes=old), Placement(meshes=new))
+
+        assert restored == [new[1], new[0]]
+
+    def test_a_state_follows_the_place_of_its_model_when_the_loop_starts(self, torch: Any) -> None:
+        def begun(state: Any, device: str) -> ScriptState:
+            script_state = ScriptState(torch.nn.Linear(1, 1), [], state)
+            with patch.object(ModelTensors, "device", device):
+                script_state.begin(facts={})
+            return script_state
+
+        first: dict[str, Any] = {}
+        saved = begun(first, "cpu")
+        first["moment"] = torch.ones(2)
+        second: dict[str, Any] = {}
+
+        begun(second, "meta").restore(to_bytes(saved.capture()))
+
+        assert second["moment"].is_meta

@@ -1,7 +1,8 @@
 """Snapshots of a script's state, restored in the same process or in a new one."""
 
 import random
-from collections import deque
+from collections import Counter, deque
+from dataclasses import make_dataclass
 from typing import Any
 
 import numpy as np
@@ -107,12 +108,6 @@ def test_the_signature_depends_on_the_structure_but_not_on_the_values() -> None:
     assert ScriptState({"w": np.zeros(2)}, [], None).signature == ""
 
 
-@pytest.mark.parametrize("state", [5, {"loader": iter([])}, {"nested": [{"model": object()}]}])
-def test_refuses_a_value_that_it_cannot_restore_when_the_script_joins(state: Any) -> None:
-    with raises("wrong-type"):
-        ScriptState({"w": np.zeros(2)}, [], state)
-
-
 def test_refuses_an_object_that_is_created_in_the_loop() -> None:
     state = {"schedule": Schedule()}
     script_state = begun(state)
@@ -120,6 +115,227 @@ def test_refuses_an_object_that_is_created_in_the_loop() -> None:
 
     with pytest.raises(ConfigError, match=r"state\['schedule'\] was created inside the loop"):
         script_state.capture()
+
+
+class Holder:
+    """An object whose state is one value."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+    def state_dict(self) -> Any:
+        return self.value
+
+    def load_state_dict(self, value: Any) -> None:
+        self.value = value
+
+
+class Sampler:
+    """An object with the accessors of `np.random.RandomState`."""
+
+    position = 0
+
+    def get_state(self) -> int:
+        return self.position
+
+    def set_state(self, position: int) -> None:
+        self.position = position
+
+
+def test_a_restored_value_never_shares_memory_with_its_snapshot() -> None:
+    holder = Holder({"moment": np.zeros(2), "steps": [0]})
+    script_state = begun({"holder": holder})
+
+    for _ in range(2):
+        holder.value["moment"] += 1
+        holder.value["steps"].append(1)
+        script_state.restore(None)
+
+        np.testing.assert_equal(holder.value, {"moment": [0, 0], "steps": [0]})
+
+
+def test_restores_every_kind_of_container_in_place() -> None:
+    def new_state() -> Any:
+        cycle: list[Any] = []
+        cycle.append(cycle)
+        return {1}, Counter(a=1), bytearray(b"a"), cycle, Sampler()
+
+    first = new_state()
+    saved = begun(first)
+    first[0].add(2)
+    first[1]["a"] += 1
+    first[2].extend(b"b")
+    first[3].append(5)
+    first[4].position = 7
+    second = new_state()
+
+    begun(second).restore(to_bytes(saved.capture()))
+
+    assert second[:3] == ({1, 2}, {"a": 2}, b"ab")
+    assert second[3][0] is second[3]
+    assert second[3][1:] == [5]
+    assert second[4].position == 7
+
+
+def test_a_read_only_array_is_saved_by_value() -> None:
+    state = {"mask": np.broadcast_to(0.0, 2)}
+    script_state = begun(state)
+    state["mask"] = np.ones(2)
+
+    script_state.restore(None)
+
+    assert state["mask"].tolist() == [0, 0]
+
+
+def test_an_object_is_restored_after_the_containers_that_its_state_refers_to() -> None:
+    class Copying(Holder):
+        def load_state_dict(self, value: Any) -> None:
+            self.value = list(value)
+
+    steps = [1]
+    copying = Copying(steps)
+    script_state = begun({"copying": copying, "steps": steps})
+    steps.append(2)
+
+    script_state.restore(None)
+
+    assert copying.value == [1]
+
+
+def test_restores_a_dict_that_is_its_own_state() -> None:
+    class Metrics(dict[str, int]):
+        def state_dict(self) -> Any:
+            return self
+
+        def load_state_dict(self, values: Any) -> None:
+            self.update(values)
+
+    metrics = Metrics(best=1)
+    script_state = begun({"metrics": metrics})
+    metrics["best"] = 2
+
+    script_state.restore(None)
+
+    assert metrics == {"best": 1}
+
+
+class Optimizer:
+    """Replaces its parameter groups when it loads a state, as PyTorch's optimizers do."""
+
+    def __init__(self, *groups: dict[str, Any]) -> None:
+        self.param_groups = list(groups)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"param_groups": [dict(group) for group in self.param_groups]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.param_groups[:] = state["param_groups"]
+
+
+def test_an_optimizer_keeps_its_groups_and_the_setting_for_its_hardware() -> None:
+    saved = begun([Optimizer({"lr": 1, "capturable": True}, {"lr": 2})])
+    groups = [{"lr": 0, "capturable": False}, {"lr": 0, "added": 5}]
+    optimizer = Optimizer(*groups)
+
+    begun([optimizer]).restore(to_bytes(saved.capture()))
+
+    assert groups == [{"lr": 1, "capturable": False}, {"lr": 2}]
+    assert list(map(id, optimizer.param_groups)) == list(map(id, groups))
+
+
+def test_an_empty_state_is_loaded_too() -> None:
+    holder = Holder({})
+    script_state = begun([holder])
+    holder.value = {"moment": 1}
+
+    script_state.restore(None)
+
+    assert holder.value == {}
+
+
+def test_a_snapshot_has_its_round_its_saves_and_its_origin() -> None:
+    saved = ScriptState({"w": np.zeros(2)}, [], {"rate": 1})
+    facts = {"run.rounds": "5"}
+    saved.begin(facts)
+    facts["run.device_count"] = "2"  # it was read inside the loop
+    snapshot = to_bytes(saved.capture(round=4, never_undo_saves=6))
+    restarted = begun({"rate": 2})
+    restarted.restore(snapshot)
+
+    for script_state in (saved, restarted):
+        assert (script_state.round, script_state.never_undo_saves) == (4, 6)
+        assert script_state.origin == ({"run.rounds": "5"}, {"state['rate']": 1})
+    restarted.restore(None)
+    assert (restarted.round, restarted.never_undo_saves) == (None, 0)
+    assert restarted.origin == ({}, {"state['rate']": 2})
+
+
+def test_a_local_array_that_the_loop_has_added_or_made_read_only_is_replaced() -> None:
+    first = {"w": np.zeros(2), "head": np.ones(2)}
+    saved = begun(None, first, keep_local=("head*",))
+    first["head_added"] = np.ones(1)
+    second = {"w": np.zeros(2), "head": np.broadcast_to(0.0, 2)}
+
+    begun(None, second, keep_local=("head*",)).restore(to_bytes(saved.capture()))
+
+    assert (second["head"].tolist(), second["head_added"].tolist()) == ([1, 1], [1])
+
+
+def test_the_signature_includes_the_local_tensors_and_ignores_the_order() -> None:
+    def signature(state: Any, head: Any) -> str:
+        return begun(state, {"w": np.zeros(2), "head": head}, keep_local=("head",)).signature
+
+    heads = [np.zeros(2), np.zeros(3), np.zeros(2, np.float32)]
+    assert len({signature(None, head) for head in heads}) == 3
+    assert signature({"a": [], "b": {}}, heads[0]) == signature({"b": {}, "a": []}, heads[0])
+    assert signature({"a": []}, heads[0]) != signature({"a": {}}, heads[0])
+
+
+@pytest.mark.parametrize(
+    ("state", "advice"),
+    [
+        (5, "state must be a dict"),
+        ({"nested": [{"model": object()}]}, r"state\['nested'\]\[0\]\['model'\] .* use arrays"),
+        ([type("Adam", (), {"variables": None})()], "attribute `variables`"),
+        ([type("PrivacyEngine", (), {})()], "only its accountant"),
+        ([type("Half", (), {"state_dict": dict, "get_state": dict, "assign": None})()], "arrays"),
+        (
+            [type("Half", (), {"load_state_dict": dict, "set_state": dict, "numpy": None})()],
+            "arrays",
+        ),
+        ([make_dataclass("Mutable", ["steps"])(0)], "use arrays"),
+        ([Holder(lambda: None)], "cannot save state"),
+    ],
+)
+def test_refuses_a_value_that_it_cannot_restore_when_the_script_joins(
+    state: Any, advice: str
+) -> None:
+    with raises("wrong-type", "state") as caught:
+        ScriptState({"w": np.zeros(2)}, [], state)
+
+    caught.match(advice)
+
+
+def test_explains_a_snapshot_that_does_not_fit() -> None:
+    snapshot = to_bytes(begun({"c": np.zeros(3)}).capture())
+
+    with pytest.raises(ConfigError, match=r"does not fit state\['c'\].*rename the entry"):
+        begun({"c": np.zeros(2)}).restore(snapshot)
+    with pytest.raises(ConfigError, match=r"cannot read the saved state.*rename the entry"):
+        begun({"c": np.zeros(3)}).restore(snapshot[:10])
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize("is_in_dict", [False, True])
+def test_refuses_a_local_tensor_of_a_module_whose_shape_has_changed(is_in_dict: bool) -> None:
+    import torch
+
+    def new_state(outputs: int) -> ScriptState:
+        module = torch.nn.Linear(1, outputs)
+        return begun(None, {"head": module} if is_in_dict else module, keep_local=("*bias",))
+
+    with pytest.raises(ConfigError, match="has changed its shape"):
+        new_state(outputs=2).restore(to_bytes(new_state(outputs=1).capture()))
 
 
 @pytest.mark.torch

@@ -53,6 +53,19 @@ class Variable:
         return np.float32(self.value)
 
 
+class Immutable:
+    """An array of JAX."""
+
+    dtype = "float32"
+    __array_namespace__ = None
+
+    def __init__(self, size: int) -> None:
+        self.shape = (size,)
+
+    def __array__(self, *_: Any, **__: Any) -> Any:
+        return np.zeros(self.shape, self.dtype)
+
+
 @pytest.fixture(autouse=True)
 def _with_pytrees(monkeypatch: pytest.MonkeyPatch) -> None:
     tree_util = SimpleNamespace(
@@ -114,3 +127,43 @@ def test_restores_variables_in_place_in_the_state_and_among_the_local_tensors() 
     )
 
     assert (head.value, moment.value) == (2, 3)
+
+
+def test_a_tree_with_a_different_structure_keeps_its_own() -> None:
+    state = {"tree": Node(0.0, "relu")}
+    script_state = begun(state)
+    state["tree"] = Node(0.5, "tanh")
+
+    script_state.restore(to_bytes(script_state.capture()))
+
+    assert state["tree"] == Node(0.5, "tanh")
+
+
+def test_restores_the_mutable_parts_of_trees_and_frozen_dataclasses_in_place() -> None:
+    leaf = np.zeros(1)
+    field = np.zeros(1)
+    script_state = begun([Node(leaf, None), Frozen(field)])
+    leaf += 1
+    field += 1
+
+    script_state.restore(None)
+
+    assert (leaf.item(), field.item()) == (0, 0)
+
+
+def test_the_signature_includes_the_formats_of_leaves_and_variables() -> None:
+    wide = Variable(0)
+    wide.dtype = "float64"
+    values = [Node(Immutable(1), None), Node(Immutable(2), None), Variable(0), wide]
+
+    assert len({begun([value]).signature for value in values}) == 4
+
+
+def test_an_immutable_local_array_is_replaced_and_keeps_its_type() -> None:
+    saved = ScriptState({"head": Immutable(2)}, ["head"], None)
+    model = {"head": Immutable(1)}
+
+    ScriptState(model, ["head"], None).restore(to_bytes(saved.capture()))
+
+    assert isinstance(model["head"], Immutable)
+    assert model["head"].shape == (2,)

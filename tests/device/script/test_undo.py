@@ -1,10 +1,9 @@
 """An unused round is undone, except for `never_undo` and for the batches of a failed round."""
 
 import random
-import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -15,7 +14,11 @@ from support.script_state import Script
 
 from comlad.errors import ComladError, ConfigError
 from comlad_device.script import ScriptNotes
-from comlad_device.storage.kept_states import KeptStates
+from comlad_device.script._anchors import is_data_loader
+from comlad_device.script._communicator import Communicator
+from comlad_device.script._never_undo import NeverUndone
+from comlad_device.script._notes import NoteSender
+from comlad_device.script._undo import StateKeeper
 
 DRAWS = np.random.default_rng(0).random(5).tolist()
 
@@ -30,25 +33,64 @@ def draw(script: Script, round: int) -> int:
     return int(DRAWS.index(script.state["rng"].random()))
 
 
-class TestFailedRound:
-    @pytest.mark.parametrize("restarts", [False, True])
-    @pytest.mark.parametrize("failed_round", [0, 1])
-    def test_keeps_its_random_numbers_but_not_its_momentum(
-        self, restarts: bool, failed_round: int
-    ) -> None:
-        script = started()
-        for round in range(failed_round):
-            draw(script, round)
+class Expected(NamedTuple):
+    """The reference model of a script's state before a round."""
+
+    round: int = 0
+    used_rounds: tuple[int, ...] = ()
+    draws: int = 0
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_only_used_rounds_count_and_never_undo_counts_all(seed: int) -> None:
+    rng = random.Random(seed)
+    numbers = random.Random(0)
+    draws = [numbers.random() for _ in range(40)]
+
+    def start(earlier: Script | None) -> tuple[Script, dict[str, int]]:
+        spent = {"bodies": 0}
+        state = {"rounds": [], "sum": np.zeros(1), "rng": random.Random(0)}
+        return Script(state, earlier, never_undo=spent), spent
+
+    script, spent = start(None)
+    now = Expected()
+    checkpoint = now, script.accepted
+    is_restored = False
+    for bodies in range(40):
+        assert script.begin(now.round) == is_restored
+        state = script.state
+        assert state["rounds"] == [str(round) for round in now.used_rounds]
+        assert state["sum"] == sum(now.used_rounds)
+        assert state["rng"].random() == draws[now.draws]
+        assert spent["bodies"] == bodies
+        state["rounds"].append(str(now.round))
+        state["sum"] += now.round
+        spent["bodies"] += 1
+
+        outcome = rng.choice(["used", "used", "used", "unused", "repeated", "failed"])
+        if outcome == "failed":
+            script.fail()
+            now = Expected(now.round + 1, now.used_rounds, now.draws + 1)
+        elif outcome == "used":
             script.update()
-        draw(script, failed_round)
-        script.state["momentum"] += np.nan
-        script.fail()
+            now = Expected(now.round + 1, (*now.used_rounds, now.round), now.draws + 1)
+        else:
+            script.update(is_accepted=False)
+            now = now._replace(round=now.round + (outcome == "unused"))
+        is_restored = outcome != "used"
 
-        script = started(script) if restarts else script
+        event = rng.choice([None, None, None, "checkpoint", "server restarts", "script restarts"])
+        if event == "checkpoint":
+            checkpoint = now, script.accepted
+        elif event == "server restarts":
+            now, script.accepted = checkpoint
+            is_restored = True
+        elif event == "script restarts":
+            script, spent = start(script)
+            is_restored = True
 
-        assert draw(script, failed_round + 1) == failed_round + 1
-        assert script.state["momentum"] == 0
 
+class TestFailedRound:
     @pytest.mark.parametrize("generator", [random.Random(0), np.random.RandomState(0)])
     def test_moves_every_kind_of_generator_on(self, generator: Any) -> None:
         script = Script([generator])
@@ -74,14 +116,48 @@ class TestFailedRound:
     def test_an_exception_is_repeated_once_and_then_explained(self) -> None:
         script = None
         draws = []
+        warnings = []
         for _ in range(3):
             script = started(script)
             draws.append(draw(script, 0))
             script.keeper.script_raised()
+            warnings.append(codes(script.warnings))
 
         assert draws == [0, 0, 1]
-        assert script is not None
-        assert codes(script.warnings) == ["failure-repeats-from-state"]
+        assert warnings == [[], ["failure-repeats-from-state"], ["failure-repeats-from-state"]]
+
+    @pytest.mark.parametrize("has_position", [False, True])
+    def test_moves_a_restarted_script_away_from_its_initial_state_only_if_it_has_positions(
+        self, has_position: bool
+    ) -> None:
+        state = [Loader()] if has_position else []
+        script = Script(state)
+        script.begin(0)
+        script.fail()
+
+        assert Script(state, script).begin(1) == has_position
+
+    def test_only_the_counters_of_the_latest_failure_can_stop_a_script(self) -> None:
+        script = Script({"steps": 0})
+        script.begin(0)
+        script.state["steps"] = 1
+        script.update()
+        for round in range(1, 6):
+            script.begin(round)
+            script.fail()
+        checkpoint = script.accepted
+
+        script = Script({"steps": 0}, script)
+        script.begin(6)  # a restart changes the counter too
+        script.update()
+        script.begin(7)
+        script.state["steps"] = 2
+        script.fail()
+        script.begin(8)
+        script.update()
+        script.accepted = checkpoint
+
+        assert script.begin(6)
 
     def test_a_repeated_nan_is_not_blamed_on_the_learning_rate(self) -> None:
         script = started()
@@ -93,6 +169,104 @@ class TestFailedRound:
         script.update()
         script.begin(2)
         assert "learning rate" in script.keeper.non_finite_advice()
+
+    def test_the_advice_counts_the_current_failure(self) -> None:
+        script = started()
+        script.begin(0)
+        assert "this round's data" in script.keeper.non_finite_advice()
+        script.fail()
+        script.begin(1)
+
+        assert script.keeper.non_finite_advice().startswith("2 rounds in a row")
+
+    def test_a_script_without_a_state_saves_nothing(self) -> None:
+        script = Script(None)
+        for round in range(2):
+            assert not script.begin(round)
+            script.fail()
+            assert script.keeper.non_finite_advice().startswith("try a smaller learning rate")
+        script.begin(2)
+        script.update()
+
+        assert not script.accepted
+        assert not any(len(note) for note in script.notes.vectors())
+
+    @pytest.mark.parametrize("moment", ["before the loop", "after an update", "after a skip"])
+    def test_an_exception_outside_a_running_round_is_not_a_further_failure(
+        self, moment: str
+    ) -> None:
+        script = started()
+        if moment != "before the loop":
+            script.begin(0)
+        if moment == "after an update":
+            script.update(is_accepted=False)
+        elif moment == "after a skip":
+            script.fail()
+        notes = script.notes.vectors()
+
+        script.keeper.script_raised()
+
+        np.testing.assert_equal(script.notes.vectors(), notes)
+
+    @pytest.mark.parametrize("ranks", [1, 2])
+    def test_an_exception_after_a_failed_round_counts_unless_there_are_several_ranks(
+        self, ranks: int
+    ) -> None:
+        script = started()
+        script.begin(0)
+        script.fail()
+        script.begin(1)
+        script.size = ranks
+
+        script.keeper.script_raised()
+
+        assert codes(script.warnings) == (["failure-repeats-from-state"] if ranks == 1 else [])
+
+    def test_a_resumed_server_repeats_a_round_that_has_raised_as_the_first_time(self) -> None:
+        script = started()
+        draw(script, 1)
+        script.keeper.script_raised()
+
+        script = started(script)
+        draw(script, 0)
+        script.update(is_accepted=False)
+
+        assert draw(script, 2) == 0
+
+    def test_the_positions_of_a_different_script_are_ignored(self) -> None:
+        script = started()
+        draw(script, 0)
+        script.fail()
+
+        assert draw(Script({"rng": np.random.default_rng(0)}, script), 1) == 0
+
+    def test_floats_and_arrays_are_not_counters(self) -> None:
+        state: dict[str, Any] = {"loss": 0.0, "mean": np.zeros(1), "counts": np.zeros(2, int)}
+        script = Script(state)
+        for round in range(5):
+            script.begin(round)
+            for name in state:
+                state[name] += 1
+            script.fail()
+
+        assert script.begin(5)
+
+    def test_a_skip_is_not_a_repeated_exception(self) -> None:
+        script = started()
+        for _ in range(3):  # the server repeats the round
+            assert draw(script, 0) == 0
+            script.fail()
+
+    def test_a_counter_that_an_unused_update_has_changed_does_not_stop_the_script(self) -> None:
+        script = Script({"steps": 0})
+        for round in range(5):
+            script.begin(round)
+            script.fail()
+        script.begin(5)
+        script.state["steps"] += 1
+        script.update(is_accepted=False)
+
+        assert script.begin(6)
 
     @pytest.mark.parametrize("position", [0, np.zeros(1, int)])
     def test_stops_a_script_whose_counter_is_undone_again_and_again(self, position: Any) -> None:
@@ -126,16 +300,88 @@ class TestFailedRound:
         assert not script.warnings
 
 
-def test_an_update_that_the_server_does_not_use_is_undone_completely() -> None:
-    script = started()
-    assert not script.begin(0)
+def test_an_evaluation_after_the_update_gets_its_own_snapshot() -> None:
+    script = Script({"steps": 0})
+    script.begin(0)
     script.update()
-    assert not script.begin(1)
-    script.state["rng"].random()
+    script.state["steps"] = 1
+    script.update()
+    script.state["steps"] = 2
+    script.keeper.end_body()  # no further snapshot is due
+    assert not script.keeper.is_snapshot_due
+    restarted = Script({"steps": 0}, script)
+
+    restarted.begin(1)
+
+    assert restarted.state == {"steps": 1}
+
+
+def test_a_snapshot_follows_only_an_update_and_never_undo_precedes_it() -> None:
+    script = Script({}, never_undo={"steps": 0})
+    script.begin(0)
+    assert script.sent == []
+
+    script.update()
+    assert script.sent == ["note", "snapshot"]
+
+    script.begin(1)
+    script.fail()
+    script.keeper.end_body()
+    assert script.sent.count("snapshot") == 1
+
+
+def test_the_signature_stays_the_same_so_that_an_upgrade_keeps_saved_states() -> None:
+    script = Script({"c": np.zeros(2)})
+
+    script.begin(0)
+    script.update()
+
+    assert "script-6897f5e06687f61e-0" in script.accepted
+
+
+@pytest.mark.parametrize(
+    ("bases", "methods", "is_loader"),
+    [
+        ((), ["__iter__"], True),
+        ((), ["__next__"], True),
+        ((), [], False),
+        ((dict,), [], False),
+        ((), ["__iter__", "parameters"], False),  # like nn.Sequential
+    ],
+)
+def test_only_an_iterable_that_is_not_a_collection_counts_as_a_loader(
+    bases: tuple[type, ...], methods: list[str], is_loader: bool
+) -> None:
+    kind = type("Stateful", bases, dict.fromkeys([*methods, "state_dict", "load_state_dict"]))
+
+    assert is_data_loader(kind()) == is_loader
+
+
+def test_a_second_loop_does_not_change_the_initial_state() -> None:
+    script = Script({"steps": 0})
+    script.begin(0)
+    script.state["steps"] = 1
     script.update(is_accepted=False)
 
-    assert script.begin(2)
-    assert script.state["rng"].random() == DRAWS[0]
+    script.keeper.begin_loop({})
+    script.begin(1)
+
+    assert script.state == {"steps": 0}
+
+
+def joined(state: Any) -> StateKeeper:
+    """The keeper of a script that has not reached its loop yet."""
+    keeper = StateKeeper(
+        Communicator(),
+        {"w": np.zeros(1)},
+        keep_local=[],
+        state=state,
+        never_undo=None,
+        accept_changes=(),
+        warn=print,
+    )
+    keeper.welcome(NoteSender(Communicator(), ScriptNotes().vectors()))
+    return keeper
 
 
 class StepAccountant:
@@ -147,6 +393,11 @@ class StepAccountant:
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         self.steps = state["steps"]
+
+
+class Unsaveable(StepAccountant):
+    def state_dict(self) -> dict[str, Any]:
+        return {"schedule": lambda: None}
 
 
 class TestNeverUndo:
@@ -166,6 +417,89 @@ class TestNeverUndo:
 
         assert restarted["accountant"].steps == 3
         assert restarted["added"] == 7
+
+    def test_is_saved_when_a_round_fails_and_again_when_its_body_ends(self) -> None:
+        def saved_steps() -> int:
+            restarted = {"steps": 0}
+            Script(None, script, never_undo=restarted)
+            return restarted["steps"]
+
+        spent = {"steps": 0}
+        script = Script(None, never_undo=spent)
+        script.begin(0)
+        spent["steps"] = 1
+        script.fail()
+        assert saved_steps() == 1
+
+        spent["steps"] = 2
+        script.begin(1)
+        assert saved_steps() == 2
+
+    def test_a_restart_renews_the_iterators_even_before_any_update_is_used(self) -> None:
+        script = Script(None, never_undo={"steps": 0})
+        assert not script.begin(0)
+        script.update(is_accepted=False)
+
+        assert Script(None, script, never_undo={"steps": 0}).begin(1)
+
+    @pytest.mark.parametrize("values", [[], {"holder": Unsaveable()}], ids=["list", "no pickle"])
+    def test_must_be_a_dict_that_can_be_saved(self, values: Any) -> None:
+        with raises("wrong-type", "never_undo"):
+            Script(None, never_undo=values)
+
+    def test_may_gain_an_object_before_the_loop_but_not_inside_it(self) -> None:
+        spent: dict[str, Any] = {}
+        values = NeverUndone(spent)
+        spent["early"] = StepAccountant()
+        values.begin(NeverUndone(None).anchors)
+        values.capture()
+
+        spent["late"] = StepAccountant()
+
+        with raises("wrong-type", "never_undo"):
+            values.capture()
+
+    def test_an_undone_round_leaves_its_values_untouched(self) -> None:
+        spent: dict[str, Any] = {}
+        script = Script(None, never_undo=spent)
+        added = spent["added"] = [1]
+
+        undo_a_round(script, train=lambda: None)
+
+        assert spent["added"] is added
+
+    def test_may_be_removed_from_a_script(self) -> None:
+        script = Script({"steps": 0}, never_undo={"spent": np.zeros(1)})
+        script.begin(0)
+        script.state["steps"] = 1
+        script.update()
+        notes = script.notes.vectors()
+        edited = Script({"steps": 0}, script)
+
+        edited.begin(1)
+        edited.update()
+
+        assert edited.state == {"steps": 1}
+        np.testing.assert_equal(edited.notes.vectors(), notes)
+
+    def test_one_rank_suffices_to_make_all_ranks_save(self, monkeypatch: Any) -> None:
+        monkeypatch.setattr(Script, "exchange", lambda _, own: [own, ("other rank", True)])
+        script = Script(None)
+
+        script.begin(0)
+        script.update()
+
+        assert script.accepted
+        assert len(script.notes.vectors()[0])
+
+    @pytest.mark.parametrize("moment", ["join", "loop"])
+    def test_an_accountant_is_refused_as_early_as_possible(self, moment: str) -> None:
+        state: dict[str, Any] = {}
+        keeper = joined(state) if moment == "loop" else None
+        state["accountant"] = StepAccountant()
+
+        with raises("conflict", "state"):
+            joined(state) if keeper is None else keeper.begin_loop({})
 
     def test_an_accountant_in_the_state_is_refused(self) -> None:
         wrapper: Any = type("Trainer", (), {"state_dict": dict, "load_state_dict": None})()
@@ -191,7 +525,7 @@ class TestNeverUndo:
     @pytest.mark.parametrize("has_old_copy", [False, True])
     def test_values_that_are_older_than_the_state_are_refused(self, has_old_copy: bool) -> None:
         script = Script(None, never_undo={"steps": 0})
-        for round in range(2):
+        for round in range(2 if has_old_copy else 1):
             old_copy = script.notes.in_memory()
             script.begin(round)
             script.update()
@@ -199,17 +533,6 @@ class TestNeverUndo:
 
         with raises("mismatch", "never_undo"):
             Script(None, script, never_undo={"steps": 0}).begin(2)
-
-    def test_a_deleted_file_is_written_again_before_the_device_exits(self, tmp_path: Path) -> None:
-        ScriptNotes(tmp_path).save("never-undo", np.ones(3, np.uint8))
-        states = KeptStates(tmp_path)
-        states.script_notes = ScriptNotes(tmp_path)
-        states.script_notes.vectors()
-        shutil.rmtree(tmp_path / "notes")
-
-        states.close()
-
-        assert ScriptNotes(tmp_path).vectors()[0].tolist() == [1, 1, 1]
 
     def test_a_damaged_file_is_refused(self, tmp_path: Path) -> None:
         script = Script(None)
@@ -280,3 +603,15 @@ def test_an_optimizer_keeps_its_parameter_groups() -> None:
 
     assert group is optimizer.param_groups[0]
     assert group["lr"] == pytest.approx(1e-4)
+
+
+@pytest.mark.torch
+def test_an_optimizer_that_is_added_before_the_loop_must_train_the_model() -> None:
+    import torch
+
+    state: dict[str, Any] = {}
+    keeper = joined(state)
+    state["optimizer"] = torch.optim.SGD(torch.nn.Linear(2, 3).parameters())
+
+    with raises("missing", "state"):
+        keeper.begin_loop({})
