@@ -96,7 +96,7 @@ def _mixed_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
 def prepared(*assignments: str) -> PreparedRun:
     problem = {"kind": "softmax-regression", "data": "digits", "weights": "samples"}
     unset = dict.fromkeys(["coding", "estimator", "compressor", "aggregator", "attack"])
-    return small("rounds=4", *assignments, problem=problem, devices={"count": DEVICES}, **unset)
+    return small("rounds=3", *assignments, problem=problem, devices={"count": DEVICES}, **unset)
 
 
 def run(simulation: Simulation, rounds: int) -> tuple[ServerState, list[RoundRecord]]:
@@ -120,20 +120,16 @@ def records_in(directory: Path) -> Sequence[RoundRecord]:
     ids=["mean", "median", "overlap"],
 )
 def test_later_rounds_carry_only_the_changing_values(settings: tuple[str, ...]) -> None:
-    state, records = run(Simulation(prepared(*settings)), rounds=4)
+    state, records = run(Simulation(prepared(*settings)), rounds=3)
 
     assert state.buffers[CONSTANTS].tobytes() == INITIAL[CONSTANTS].tobytes()
     assert state.buffers[2] == 0.1  # a weighted mean of equal values must not round
     assert buffer_bytes(records[0], "down") == INITIAL.nbytes
     assert 0 < max(buffer_bytes(record, "up") for record in records) <= MAX_CHANGE_BYTES
     assert 0 < max(buffer_bytes(record, "down") for record in records[1:]) <= MAX_CHANGE_BYTES
-
-
-def test_a_value_that_has_changed_once_is_sent_once() -> None:
-    _, records = run(Simulation(prepared()), rounds=3)
-
     # Only round 1 delivers the third value.
     assert buffer_bytes(records[1], "down") - buffer_bytes(records[2], "down") >= 8
+    assert [set(record.accounts) for record in records[:2]] == [{"setup", "rounds"}, {"rounds"}]
 
 
 def test_overlap_does_not_undo_a_change_of_the_previous_round(
@@ -167,21 +163,15 @@ def test_an_attacker_cannot_make_the_server_resend_constants() -> None:
 
 
 def test_a_resumed_run_sends_the_bytes_of_an_uninterrupted_run() -> None:
-    experiment = prepared("devices.per_round=3", "rounds=8")
+    experiment = prepared("devices.per_round=3", "rounds=4")
     first = Simulation(experiment)
-    run(first, rounds=4)
+    run(first, rounds=2)
 
-    state, records = run(Simulation(experiment, snapshot=first.snapshot()), rounds=4)
+    state, records = run(Simulation(experiment, snapshot=first.snapshot()), rounds=2)
 
-    expected_state, expected = run(first, rounds=4)
+    expected_state, expected = run(first, rounds=2)
     assert state.buffers.tobytes() == expected_state.buffers.tobytes()
     assert [record.bytes for record in records] == [record.bytes for record in expected]
-
-
-def test_only_the_first_download_is_setup() -> None:
-    _, records = run(Simulation(prepared()), rounds=2)
-
-    assert [set(record.accounts) for record in records] == [{"setup", "rounds"}, {"rounds"}]
 
 
 def test_both_engines_give_the_same_model_and_bytes(tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def undisturbed(tables: dict[str, Any], directory: Path) -> Any:
 def test_has_the_bits_of_one_process(preset: str, attack: str, tmp_path: Path) -> None:
     settings = f"preset={preset}", "devices.byzantine=1", f"attack.kind={attack}"
 
-    compare_engines(prepare(read_experiment(exchanging(*settings, rounds=5))), tmp_path, 2)
+    compare_engines(prepare(read_experiment(exchanging(*settings, rounds=3))), tmp_path, 2)
 
 
 @pytest.mark.long

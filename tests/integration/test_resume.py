@@ -255,52 +255,52 @@ def test_an_interrupted_command_can_be_resumed(
 
 @needs_linux("TCP counters")
 def test_a_finished_run_can_be_resumed_with_more_rounds(tmp_path: Path) -> None:
-    ten, twenty = (run(prepared(BASE, rounds), tmp_path / f"{rounds}") for rounds in (10, 20))
-    shutil.copytree(tmp_path / "10", tmp_path / "networked" / "out")
+    short, whole = (run(prepared(BASE, rounds), tmp_path / f"{rounds}") for rounds in (3, 6))
+    shutil.copytree(tmp_path / "3", tmp_path / "networked" / "out")
 
-    again = run(prepared(BASE, 10), tmp_path / "10", resume=True)
-    longer = run(prepared(BASE, 20), tmp_path / "10", resume=True)
-    with loopback_server(BASE | {"rounds": 20}, tmp_path / "networked", resume=True) as server:
+    again = run(prepared(BASE, 3), tmp_path / "3", resume=True)
+    longer = run(prepared(BASE, 6), tmp_path / "3", resume=True)
+    with loopback_server(BASE | {"rounds": 6}, tmp_path / "networked", resume=True) as server:
         with server.devices(range(4), [4]):
             networked = server.finish()
 
-    assert again["model_sha256"] == ten["model_sha256"]
+    assert again["model_sha256"] == short["model_sha256"]
     for summary in (longer, networked):
-        assert summary["model_sha256"] == twenty["model_sha256"]
-        assert summary["bytes"]["up"].items() >= twenty["bytes"]["up"].items()
-    assert longer["traffic"] == twenty["traffic"]
-    # Only the last ten rounds have TCP bytes, and the others must not lower their mean.
+        assert summary["model_sha256"] == whole["model_sha256"]
+        assert summary["bytes"]["up"].items() >= whole["bytes"]["up"].items()
+    assert longer["traffic"] == whole["traffic"]
+    # Only the last three rounds have TCP bytes, and the others must not lower their mean.
     per_round = networked["traffic"]["per_round"]["up"]
     assert per_round["tcp"]["median"] > per_round["message"]["median"]
-    for out in (tmp_path / "10", server.out):
-        assert [record["round"] for record in read_rounds(out)] == list(range(20))
+    for out in (tmp_path / "3", server.out):
+        assert [record["round"] for record in read_rounds(out)] == list(range(6))
 
 
 def test_a_networked_run_resumes_with_the_states_that_the_server_has(tmp_path: Path) -> None:
     """Its checkpoint has no device states: all devices recover theirs, on both engines."""
     tables = DEVICE_STATES | {"attack": {"kind": "sign-flip"}}
-    with loopback_server(tables | {"rounds": 10}, tmp_path) as server:
+    with loopback_server(tables | {"rounds": 2}, tmp_path) as server:
         with server.devices(range(4), [4]):
             server.finish()
     shutil.copytree(server.out, tmp_path / "simulated")
 
-    with loopback_server(tables | {"rounds": 20}, tmp_path, resume=True) as server:
+    with loopback_server(tables | {"rounds": 4}, tmp_path, resume=True) as server:
         with server.devices(range(4), [4]):
             networked = server.finish()
-    simulated = run(prepared(tables, 20), tmp_path / "simulated", resume=True)
+    simulated = run(prepared(tables, 4), tmp_path / "simulated", resume=True)
 
     assert networked["model_sha256"] == simulated["model_sha256"]
-    uninterrupted = run(prepared(tables, 20), tmp_path / "uninterrupted")
+    uninterrupted = run(prepared(tables, 4), tmp_path / "uninterrupted")
     assert networked["model_sha256"] != uninterrupted["model_sha256"]
     for out, summary in ((server.out, networked), (tmp_path / "simulated", simulated)):
         recovered = {r["round"]: r["recovered"] for r in read_rounds(out) if "recovered" in r}
-        assert recovered == {10: [0, 1, 2, 3, 4]}
+        assert recovered == {2: [0, 1, 2, 3, 4]}
         assert summary["lost_states"] == dict.fromkeys("01234", 1)
     assert server.count("lost_state") == 5
 
 
 def test_a_damaged_checkpoint_is_refused_before_anything_is_written(tmp_path: Path) -> None:
-    experiment = prepared(BASE, 10)
+    experiment = prepared(BASE, 1)
     run(experiment, tmp_path)
     newest = max((tmp_path / "checkpoints").iterdir())
     newest.write_bytes(newest.read_bytes()[:-100])

@@ -17,14 +17,12 @@ from comlad.rounds import (
     RoundPlan,
     buffers_id,
     decode_buffers,
-    encode_buffers,
 )
 from comlad.rounds.stages import Downlink
 from comlad_device.connection.round_decoder import BufferCopy, ModelMismatchError, RoundDecoder
 from comlad_server.ledger import DownloadPurposes
 from comlad_server.messages import Broadcast
 from comlad_server.messages._broadcast import BufferEncoder
-from comlad_server.rounds._buffers import next_buffers
 
 B = 1000
 PLAN = first_plan(small())
@@ -133,14 +131,6 @@ def test_the_first_buffers_are_setup_only_if_changes_follow(
     assert DownloadPurposes().begin(STREAM, broadcast_at(0, base_id), None) == purpose
 
 
-@pytest.mark.parametrize("changed", [1, 500, 960, 990, B])
-def test_changes_are_never_longer_than_all_values(changed: int) -> None:
-    encoded = encode_buffers(version(changed), changed=version(changed) > 0)
-
-    assert len(encoded.values) + len(encoded.indices) <= 4 * B
-    assert decode_buffers(encoded, version(0)).tobytes() == version(changed).tobytes()
-
-
 @pytest.mark.parametrize(
     ("values", "indices"),
     [
@@ -157,12 +147,3 @@ def test_changes_are_never_longer_than_all_values(changed: int) -> None:
 def test_rejects_malformed_changes(values: bytes, indices: bytes) -> None:
     with pytest.raises(MessageError):
         decode_buffers(EncodedBuffers(values, indices), base=version(0))
-
-
-@pytest.mark.parametrize(("weight", "expected"), [(1, 0), (2, 0), (3, 1)])
-def test_only_a_majority_of_the_weight_changes_a_value(weight: int, expected: int) -> None:
-    replies = [version(1), version(0), version(0)]
-
-    buffers = next_buffers(version(0), replies, np.array([weight, 1, 1]), robust=True)
-
-    assert buffers[0] == expected

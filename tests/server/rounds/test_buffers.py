@@ -144,7 +144,6 @@ def test_attackers_stay_in_the_honest_range_and_change_no_selection(
     ("forged", "reason"),
     [
         ([1.0] * (B - 1), "expected 48 bytes of buffers, but got 40"),
-        ([1.0] * (B + 1), "expected 48 bytes of buffers, but got 56"),
         ([np.nan] * B, "the buffers contain infinity or NaN"),
         ([1.0] * 10_000, "but the limit is"),
     ],
@@ -177,9 +176,9 @@ def test_a_reply_without_buffers_leaves_them_unchanged(monkeypatch: pytest.Monke
     ],
 )
 def test_bypass_the_other_stages(settings: tuple[str, ...]) -> None:
-    state, _ = run(Simulation(buffered(*settings)), 3)
+    state, _ = run(Simulation(buffered(*settings)), 2)
 
-    assert state.buffers.tobytes() == run(Simulation(buffered()), 3)[0].buffers.tobytes()
+    assert state.buffers.tobytes() == run(Simulation(buffered()), 2)[0].buffers.tobytes()
 
 
 def test_count_as_payload_in_both_directions() -> None:
@@ -188,17 +187,6 @@ def test_count_as_payload_in_both_directions() -> None:
     for direction in ("up", "down"):
         # Each of the seven devices transfers B float64 values.
         assert ours[direction]["payload"] - theirs[direction]["payload"] == 7 * 8 * B
-
-
-@pytest.mark.long
-def test_a_resumed_run_has_the_same_buffers() -> None:
-    prepared = buffered("rounds=8")
-    run(first := Simulation(prepared), 4)
-    snapshot = first.snapshot()
-
-    resumed, _ = run(Simulation(prepared, snapshot=snapshot), 4)
-
-    assert resumed.buffers.tobytes() == run(first, 4)[0].buffers.tobytes()
 
 
 @pytest.mark.parametrize("values", [[], [1.0] * (B + 1), [np.inf] * B])

@@ -2,7 +2,7 @@
 
 import io
 import json
-from dataclasses import asdict, fields
+from dataclasses import asdict, fields, replace
 from typing import Any
 
 import numpy as np
@@ -20,14 +20,25 @@ from comlad.rounds.stages import ModelUpdate, SentModel
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.hooks import HookState
 from comlad_server.records import Participation
-from comlad_server.session import Session, Snapshot
+from comlad_server.rounds import plan_round
+from comlad_server.session import Snapshot
 from comlad_server.setup import PreparedRun
 
-ROUNDS = 5
+ROUNDS = 4
 # A device that misses every second round.
 PARTICIPATION = [
     Participation(frozenset({4}) if round % 2 else frozenset()) for round in range(ROUNDS)
 ]
+METHOD = small().method
+UPDATE = ModelUpdate(
+    base=2**64 - 2,
+    value_count=2,
+    values=b"values",
+    indices=b"indices",
+    mask_key=b"key",
+    round=0,
+    base_implies_key=True,
+)
 
 
 def through_a_file(snapshot: Snapshot) -> Snapshot:
@@ -62,7 +73,6 @@ ESTIMATORS: list[dict[str, Any]] = [
     {"kind": "rosdhb"},
     {"kind": "ef21", "start": "warm"},
     {"kind": "byz-dm21"},
-    {"kind": "byz-vr-dm21"},
     {"kind": "diana"},
     {"kind": "byz-dasha-page"},
     {"kind": "byz-vr-marina", "probability": 0.3},
@@ -82,7 +92,16 @@ def stateful(estimator: dict[str, Any]) -> dict[str, Any]:
 
 
 CHANGES: dict[str, dict[str, Any]] = {
-    "centered-clipping": {"aggregator": {"kind": "centered-clipping"}},
+    "server states": {
+        "aggregator": {"kind": "centered-clipping"},
+        "step": {"learning_rate": 1e-4, "momentum": 0.9, "cosine": True},
+        "evaluation": {"every": 3},
+        "attack": {"kind": "straggler", "delay": 2},
+    },
+    "device states": {
+        **stateful({"kind": "byz-vr-dm21"}),
+        "step": {"kind": "adam", "learning_rate": 1e-4},
+    },
     "bucketing": {"aggregator": {"kind": "median", "before": [{"kind": "bucketing"}]}},
     **{
         name_of(attack): {"attack": attack}
@@ -94,28 +113,14 @@ CHANGES: dict[str, dict[str, Any]] = {
         "compressor": {"kind": "identity"},
     },
     "own subsets": {"downlink": {"permutation": "own", "dtype": "float32"}},
-    "a few evaluations": {"evaluation": {"every": 3}},
     "inverse_time": {"step": {"learning_rate": 1e-4, "inverse_time": 0.5}},
-    "momentum": {"step": {"learning_rate": 1e-4, "momentum": 0.9, "cosine": True}},
-    "adam": {"step": {"kind": "adam", "learning_rate": 1e-4}},
     **{name_of(estimator): stateful(estimator) for estimator in ESTIMATORS},
 }
 
 
 @pytest.mark.parametrize(
     "changes",
-    long_values_except(
-        CHANGES,
-        "centered-clipping",
-        "mimic()",
-        "straggler(delay=2)",
-        "a few evaluations",
-        "momentum",
-        "adam",
-        "ef14()",
-        "byz-vr-dm21()",
-        "byz-vr-marina(probability=0.3)",
-    ),
+    long_values_except(CHANGES, "server states", "device states", "byz-vr-marina(probability=0.3)"),
 )
 def test_continues_as_if_it_had_never_stopped(changes: dict[str, Any]) -> None:
     prepared = eleven(changes)
@@ -124,15 +129,6 @@ def test_continues_as_if_it_had_never_stopped(changes: dict[str, Any]) -> None:
 
 
 def test_restores_every_field_of_the_servers_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    update = ModelUpdate(
-        base=2**64 - 2,
-        value_count=2,
-        values=b"values",
-        indices=b"indices",
-        mask_key=b"key",
-        round=0,
-        base_implies_key=True,
-    )
     values: dict[str, Any] = {
         "round": 9,
         "model": np.arange(6.0),
@@ -141,7 +137,7 @@ def test_restores_every_field_of_the_servers_state(monkeypatch: pytest.MonkeyPat
         "aggregate": np.full(6, 3.0),
         "aggregator_state": {"rows": np.arange(3)},
         "step_state": {"momentum": np.full(6, 2.0)},
-        "sent": SentModel(np.full(6, 4.0), 2**64 - 1, (update,)),
+        "sent": SentModel(np.full(6, 4.0), 2**64 - 1, (UPDATE,)),
         "buffers": np.array([5.0, 6.0]),
         "discarded": 7,
         "buffer_history": BufferHistory(np.array([2**64 - 1, 8], "u8"), np.array([0, 1], "u1")),
@@ -167,10 +163,10 @@ def test_restores_the_devices_and_the_hooks() -> None:
     state = ServerState(9, np.arange(6.0))
 
     snapshot = through_a_file(
-        Snapshot.from_states(state, {3: 2**40}, hooks, {"absent": [2]}, devices)
+        Snapshot.from_states(state, {3: 2**40, 1: 5}, hooks, {"absent": [2]}, devices)
     )
 
-    assert snapshot.samples() == {3: 2**40}
+    assert snapshot.samples() == {1: 5, 3: 2**40}
     assert snapshot.absent() == {2}
     np.testing.assert_equal(snapshot.device_states(), devices)
     np.testing.assert_equal(snapshot.hook_states(), hooks)
@@ -216,10 +212,53 @@ def test_must_have_the_experiments_model(model: Any) -> None:
     arrays = {} if model is None else {"model": model}
 
     with raises("mismatch"):
-        Session(small(), Snapshot(1, arrays))
+        Snapshot(1, arrays).server_state(METHOD)
+
+
+@pytest.mark.parametrize(("saved", "expected"), [(2, 0), (0, 2), (1, 2)])
+def test_must_have_the_experiments_buffers(saved: int, expected: int, monkeypatch: Any) -> None:
+    monkeypatch.setattr(type(METHOD), "initial_buffers", property(lambda _: np.zeros(expected)))
+    state = ServerState(1, np.zeros(6), buffers=np.zeros(saved))
+
+    with raises("mismatch"):
+        Snapshot.from_states(state, {}, {}, {}, {}).server_state(METHOD)
+
+
+def test_a_run_without_optional_states_saves_none_and_restores_the_defaults() -> None:
+    state = ServerState(9, np.arange(6.0))
+
+    snapshot = Snapshot.from_states(state, {}, {}, {}, {}).with_transit({}, None, None)
+    snapshot = through_a_file(snapshot)
+
+    assert snapshot.arrays.keys() == {"model", "samples", "last_accepted"}
+    assert snapshot.values == {"hooks": {}}
+    assert snapshot.delta_base(METHOD, state) is None
+    assert (snapshot.absent(), snapshot.samples(), snapshot.device_states()) == (set(), {}, {})
+    np.testing.assert_equal(asdict(snapshot.server_state(METHOD)), asdict(state))
+
+
+def test_restores_the_messages_in_transit() -> None:
+    method = small("downlink.bits=4").method
+    updates = tuple(UPDATE._replace(round=round) for round in (7, 8))
+    sent = SentModel(np.ones(6), 5, updates)
+    state = ServerState(9, np.arange(6.0), sent=sent)
+    previous = plan_round(METHOD, ServerState(8, np.full(6, 8.0)))
+    plain = Snapshot.from_states(state, {}, {}, {}, {})
+
+    snapshot = plain.with_transit({"now": 2.5}, sent, previous, buffer_ids=[((0, 1), 7)])
+    snapshot = through_a_file(snapshot)
+
+    assert plain.values == {"hooks": {}}
+    assert snapshot.values == {"hooks": {}, "clock": {"now": 2.5}, "buffer_ids": [[[0, 1], 7]]}
+    np.testing.assert_equal(asdict(snapshot.server_state(method)), asdict(state))
+    base = snapshot.delta_base(METHOD, replace(state, sent=None))
+    assert base is not None
+    assert (base.round, base.model.tolist()) == (8, [8] * 6)
 
 
 class TestFixedSettings:
+    default = fixed_settings(read_experiment(tables()))
+
     def settings(self, *assignments: str, **changes: Any) -> dict[str, Any]:
         return fixed_settings(read_experiment(tables(*assignments, **changes)))
 
@@ -236,7 +275,7 @@ class TestFixedSettings:
         ],
     )
     def test_omits_the_keys_that_may_change_on_resume(self, assignment: str) -> None:
-        assert self.settings(assignment) == self.settings()
+        assert self.settings(assignment) == self.default
 
     @pytest.mark.parametrize(
         "assignment",
@@ -258,7 +297,7 @@ class TestFixedSettings:
         ],
     )
     def test_differs_for_a_different_experiment(self, assignment: str) -> None:
-        assert self.settings(assignment) != self.settings()
+        assert self.settings(assignment) != self.default
 
     def test_has_the_quorum_if_it_decides_which_rounds_are_skipped(self) -> None:
         skipping = self.settings("devices.too_few='skip'", "devices.quorum=4")

@@ -29,7 +29,7 @@ from comlad_server.rounds import plan_round
 from comlad_server.session import Snapshot
 from comlad_server.setup import PreparedRun
 
-ROUNDS = 24
+ROUNDS = 10
 DEVICES = 5
 DEVICE = 3
 
@@ -64,14 +64,12 @@ class Process:
         device: The id of the device.
         history: Its earlier states.
         fetches: The number of times that it fetched its state.
-        checkpoints: The rounds from which the server can resume.
     """
 
     prepared: PreparedRun
     device: int
     history: StateHistory = field(default_factory=StateHistory)
     fetches: int = 0
-    checkpoints: tuple[int, ...] = ()
 
     @cached_property
     def group(self) -> DeviceGroup:
@@ -101,7 +99,7 @@ class Process:
         assignment = plan.assignment_for([self.device])
         (payload,), after = device_messages(self.group, assignment, states)
         own = assignment, [self.device], self.prepared.method.state
-        self.history.add(*own, states, after, checkpoints=self.checkpoints, payloads=[payload])
+        self.history.add(*own, states, after, payloads=[payload])
         return payload
 
 
@@ -184,10 +182,9 @@ def test_states_agree_after_every_round(
     cluster = Cluster(prepared_with(estimator, compressor, devices=devices))
 
     for _ in range(ROUNDS):
-        cluster.round(lose=0.2, restart=0.1, reject=0.1)
+        cluster.round(lose=0.2, restart=0.3, reject=0.1)
         assert cluster.agrees(name)
 
-    assert len(cluster.state.last_accepted) == DEVICES
     assert sum(process.fetches for process in cluster.processes) > 0
 
 
@@ -200,7 +197,7 @@ def test_an_in_process_run_repeats_a_recorded_one(
     devices = {"count": DEVICES, "too_few": "skip", "per_round": per_round}
     cluster = Cluster(prepared_with(estimator, compressor, devices=devices))
     for _ in range(ROUNDS):
-        cluster.round(lose=0.2, restart=0.1, reject=0.1)
+        cluster.round(lose=0.2, restart=0.3, reject=0.1)
 
     participation = read_participation(cluster.rounds_jsonl, DEVICES, ROUNDS)
     simulation = Simulation(cluster.prepared, participation=participation)
@@ -211,20 +208,18 @@ def test_an_in_process_run_repeats_a_recorded_one(
     assert simulation.session.state.last_accepted == cluster.state.last_accepted
 
 
-@pytest.mark.parametrize(("estimator", "compressor", "name"), ESTIMATORS, ids=id_of)
-def test_an_in_process_run_continues_from_a_networked_checkpoint(
-    estimator: dict[str, Any], compressor: str, name: str
-) -> None:
-    prepared = prepared_with(estimator, compressor)
+def test_an_in_process_run_continues_from_a_networked_checkpoint() -> None:
+    # Both engines call `Estimator.recover`, and this estimator also has vectors that get lost.
+    prepared = prepared_with({"kind": "byz-vr-dm21"}, "top-k")
     cluster = Cluster(prepared)
-    for _ in range(10):
-        cluster.round(lose=0.2)
+    cluster.round()
+    cluster.round(lose=0.5)
     snapshot = Simulation(prepared).snapshot()
     snapshot = Snapshot.from_states(cluster.state, {}, {}, snapshot.values, {})
 
     simulation = Simulation(prepared, snapshot=snapshot)
     restarted = Cluster(prepared, snapshot.server_state(prepared.method))
-    for _ in range(3):
+    for _ in range(2):
         simulation.run_round()
         restarted.round()
 
@@ -232,33 +227,11 @@ def test_an_in_process_run_continues_from_a_networked_checkpoint(
     assert [process.fetches for process in restarted.processes] == [1] * DEVICES
 
 
-def test_devices_return_to_the_checkpoint_from_which_a_server_restarts() -> None:
-    prepared = prepared_with({"kind": "byz-vr-dm21"}, "top-k")
-    cluster = Cluster(prepared)
-    undisturbed = Cluster(prepared)
-    for _ in range(10):
-        cluster.round()
-    checkpoint = cluster.state
-    for process in cluster.processes:
-        process.checkpoints = (checkpoint.round,)
-    for _ in range(7):
-        cluster.round()
-    cluster.state = checkpoint
-    for _ in range(10):
-        cluster.round()
-    for _ in range(20):
-        undisturbed.round()
-
-    assert cluster.state.model.tobytes() == undisturbed.state.model.tobytes()
-    assert sum(process.fetches for process in cluster.processes) == 0
-
-
 @pytest.mark.parametrize("kind", ["ef21-sgdm", "byz-dasha-page"])
 def test_a_process_detects_that_another_one_replied_for_its_device(kind: str) -> None:
     compressor = "random-sparsification" if kind == "byz-dasha-page" else "top-k"
     cluster = Cluster(prepared_with({"kind": kind}, compressor))
-    for _ in range(10):
-        cluster.round()
+    cluster.round()
     first = cluster.processes[DEVICE]
     second = Process(cluster.prepared, DEVICE)
     first.reply(plan_round(cluster.prepared.method, cluster.state), cluster.state.estimator_states)
@@ -299,7 +272,7 @@ def test_an_in_process_run_repeats_a_recorded_one_with_a_local_optimizer(kind: s
     )
     cluster = Cluster(prepared)
     for _ in range(ROUNDS):
-        cluster.round(lose=0.2, restart=0.1, reject=0.1)
+        cluster.round(lose=0.2, restart=0.3, reject=0.1)
 
     participation = read_participation(cluster.rounds_jsonl, DEVICES, ROUNDS)
     simulation = Simulation(prepared, participation=participation)

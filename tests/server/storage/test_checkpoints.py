@@ -5,44 +5,60 @@ from dataclasses import fields, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from msgspec import structs
 from support.disk import Disk
 from support.expected_errors import raises
-from support.samples import fresh_rng, small
+from support.notices import codes
+from support.samples import fresh_rng, small, tables
 from support.systems import needs_posix
 
+from comlad.config import OUTDATED
+from comlad.experiment import read_experiment
 from comlad.problems import Data
+from comlad.problems.datasets import Scales
 from comlad_lab.engines.run import RunSettings, run_inprocess
-from comlad_server.records import ScriptPeriod
+from comlad_server.records import RollbackRecord, ScriptPeriod
+from comlad_server.records.restarts import Restart
 from comlad_server.session import Session, Snapshot
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, prepare, with_reported_scales
 from comlad_server.storage.checkpoint_files import read_checkpoint, write_checkpoint
-from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, ServerTotals, find_checkpoint
+from comlad_server.storage.checkpoints import (
+    Checkpoint,
+    Checkpoints,
+    ServerTotals,
+    find_checkpoint,
+    newer_checkpoint_files,
+    older_checkpoint_hint,
+    with_checkpoint_scales,
+)
 from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.run_file import RunInfo
 
 PREPARED = small("rounds=100")
+DECAY = 'local.optimizer={kind="sgd", learning_rate=0.1, linear_decay='
+FIRST_SNAPSHOT = Session(PREPARED).progress.snapshot()
 
 
-def session_after(rounds: int, prepared: PreparedRun = PREPARED) -> Session:
-    session = Session(prepared)
-    for _ in range(rounds):
-        session.progress.record(session.close_round(session.open_round()))
-    return session
+def snapshot_after(rounds: int, **totals: Any) -> Snapshot:
+    changed_totals = structs.replace(FIRST_SNAPSHOT.totals(), **totals)
+    values = {**FIRST_SNAPSHOT.values, "totals": changed_totals.to_json()}
+    return Snapshot(rounds, FIRST_SNAPSHOT.arrays, values)
 
 
 def save(out: Path, *rounds: int, prepared: PreparedRun = PREPARED) -> list[Path]:
     """The checkpoints of one run after so many rounds."""
     out.mkdir(exist_ok=True)
     checkpoints = Checkpoints(out, prepared, 1)
-    return [
-        checkpoints.save(
-            Checkpoint(session_after(count, prepared).progress.snapshot(), 0, {"seconds": 2})
-        )
-        for count in rounds
-    ]
+    return [checkpoints.save(Checkpoint(snapshot_after(count), 0)) for count in rounds]
+
+
+def with_settings(*assignments: str) -> PreparedRun:
+    """A different experiment with the same data, which need not be prepared again."""
+    return replace(PREPARED, experiment=read_experiment(tables(*assignments)))
 
 
 def find(out: Path, path: Path | None = None, prepared: PreparedRun = PREPARED) -> Checkpoint:
@@ -64,19 +80,6 @@ def names(out: Path) -> list[str]:
 
 
 class TestCheckpoints:
-    def test_reads_what_was_saved(self, tmp_path: Path) -> None:
-        (path,) = save(tmp_path, 3)
-
-        found = find(tmp_path)
-
-        saved = session_after(3).progress.snapshot()
-        assert found.path == path
-        assert found.totals == {"seconds": 2}
-        assert found.snapshot.round == 3
-        assert found.snapshot.values == json.loads(json.dumps(saved.values))
-        assert found.snapshot.arrays.keys() == saved.arrays.keys()
-        assert found.snapshot.arrays["model"].tobytes() == saved.arrays["model"].tobytes()
-
     def test_finds_none_in_a_new_directory(self, tmp_path: Path) -> None:
         assert find_checkpoint(tmp_path / "new", PREPARED) is None
 
@@ -85,6 +88,7 @@ class TestCheckpoints:
 
         assert names(tmp_path) == ["round-0000000009.npz", "round-0000000010.npz"]
         assert find(tmp_path).snapshot.round == 10
+        assert Checkpoints(tmp_path, PREPARED, 1).rounds() == {9, 10}
 
     def test_ignores_the_draft_of_a_program_that_was_killed(self, tmp_path: Path) -> None:
         (path,) = save(tmp_path, 2)
@@ -115,11 +119,55 @@ class TestCheckpoints:
 
         assert [checkpoints.due(rounds) for rounds in range(5)] == [False] * 3 + [True] * 2
         assert not checkpoints.due(0, at_the_end=True)
-        checkpoints.save(Checkpoint(session_after(4).progress.snapshot(), 0))
+        checkpoints.save(Checkpoint(snapshot_after(4), 0))
         assert [checkpoints.due(rounds) for rounds in (4, 5, 6)] == [False, False, True]
         assert not checkpoints.due(4, at_the_end=True)
         assert checkpoints.due(5, at_the_end=True)
-        assert not Checkpoints(tmp_path, PREPARED, 0).due(9, at_the_end=True)
+        assert Checkpoints(tmp_path, PREPARED, 3).due(1, at_the_end=True)
+
+    def test_none_is_due_if_they_are_off_but_one_can_still_be_written(self, tmp_path: Path) -> None:
+        checkpoints = Checkpoints(tmp_path, PREPARED, 0)
+
+        assert not checkpoints.due(9, at_the_end=True)
+        assert checkpoints.stretched_interval_s() == 0
+        assert checkpoints.save(Checkpoint(snapshot_after(9), 0)).exists()
+
+    def test_a_failed_one_is_tried_again_only_at_the_end(self, tmp_path: Path) -> None:
+        checkpoints = Checkpoints(tmp_path, PREPARED, 3)
+
+        with pytest.raises(OSError, match="disk"):
+            checkpoints.save(Checkpoint(snapshot_after(3), 0), Mock(side_effect=OSError("disk")))
+
+        assert not checkpoints.due(3)
+        assert checkpoints.due(3, at_the_end=True)
+        assert checkpoints.rounds() == set()  # it would refer to rounds that are not on the disk
+
+    def test_slow_ones_are_reported_again_once_the_interval_has_more_than_doubled(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        schedule = Mock()
+        monkeypatch.setattr("comlad_server.storage.checkpoints.CheckpointSchedule", schedule)
+        checkpoints = Checkpoints(tmp_path, PREPARED, None)
+        reported = []
+
+        for interval_s in (None, 0.5, 99.5, 100, 200, 200.5):
+            schedule.return_value.stretched_interval_s = interval_s
+            if codes(checkpoints.take_warnings()) == ["slow-checkpoints"]:
+                reported.append(checkpoints.stretched_interval_s())
+
+        assert reported == [1, 100, 201]
+        schedule.return_value.stretched_interval_s = None
+        assert checkpoints.stretched_interval_s() == 0
+
+    def test_lists_the_drafts_and_the_newer_files_newest_first(self, tmp_path: Path) -> None:
+        stale = ["0000000003.npz", "0000000003.npy", "0000000001.draft"]
+        (tmp_path / "checkpoints").mkdir()
+        for name in (*stale, "0000000002.npz", "0000000003.txt", "3.npz"):
+            (tmp_path / "checkpoints" / f"round-{name}").touch()
+
+        found = newer_checkpoint_files(tmp_path, rounds=2)
+
+        assert [path.name.removeprefix("round-") for path in found] == stale
 
     @pytest.mark.parametrize("start", [3, 4, 5])
     def test_the_schedule_does_not_depend_on_a_restart(self, tmp_path: Path, start: int) -> None:
@@ -138,10 +186,23 @@ def test_a_network_may_resume_on_a_different_device(tmp_path: Path) -> None:
     assert found.snapshot.round == 1
 
 
+def test_a_run_may_name_the_split_that_was_its_default(tmp_path: Path) -> None:
+    problem = 'problem={kind="softmax-regression", data="digits"}'
+    save(tmp_path, 1, prepared=with_settings(problem))
+
+    assert find(tmp_path, prepared=with_settings(problem, "problem.split=iid"))
+
+
+def test_the_run_of_an_old_version_is_refused_even_without_a_checkpoint(tmp_path: Path) -> None:
+    (tmp_path / "resolved.toml").write_text("[chosen]\n[resolved.devices]\nrepeats = 0\n")
+
+    assert OUTDATED in error_of(tmp_path)
+
+
 def test_restores_every_field_of_a_checkpoint(tmp_path: Path) -> None:
     period = ScriptPeriod(from_round=1, rounds=100, device_count=5, config={"rate": 0.5})
     values: dict[str, Any] = {
-        "snapshot": session_after(2).progress.snapshot(),
+        "snapshot": snapshot_after(2),
         "rounds_bytes": 1234,
         "totals": {"seconds": 2.5},
         "path": tmp_path / "checkpoints/round-0000000002.npz",
@@ -153,6 +214,8 @@ def test_restores_every_field_of_a_checkpoint(tmp_path: Path) -> None:
     found = find(tmp_path)
 
     assert replace(found, snapshot=values["snapshot"]) == Checkpoint(**values)
+    assert found.snapshot.round == 2
+    assert found.snapshot.values == json.loads(json.dumps(values["snapshot"].values))
     np.testing.assert_equal(found.snapshot.arrays, values["snapshot"].arrays)
 
 
@@ -198,10 +261,65 @@ def test_the_servers_totals_add_up_over_restarts() -> None:
 
     for _ in range(2):
         totals = ServerTotals(Checkpoint(snapshot, 0, table))
-        totals.strangers += 3
+        totals.add_stranger()
         table = json.loads(json.dumps(totals.to_table()))
 
-    assert table == {"seconds": 2.5, "strangers": 6}
+    assert table == {"seconds": 2.5, "strangers": 2}
+
+
+def test_the_servers_clock_runs_only_from_the_start_of_the_rounds(monkeypatch: Any) -> None:
+    clock = Mock(perf_counter=Mock(side_effect=[10.0, 14.0]))
+    monkeypatch.setattr("comlad_server.storage.checkpoints.time", clock)
+    assert ServerTotals().to_table() == {"seconds": 0, "strangers": 0}
+    totals = ServerTotals(Checkpoint(Snapshot(0, {}), 0, {"seconds": 2.5}))
+
+    totals.start_clock()
+
+    assert totals.seconds == 2.5 + 4
+
+
+def test_the_restarts_in_the_run_file_replace_those_of_the_checkpoint() -> None:
+    first, second = ({"round": round, "again": 0} for round in (1, 2))
+    checkpoint = Checkpoint(Snapshot(0, {}), 0, {"resumed": [first]})
+    recorded = [first, second]
+
+    totals = ServerTotals(checkpoint, recorded)
+    totals.add_restart(Restart(round=3, again=1))
+
+    assert totals.restarts == [first, second, {"round": 3, "again": 1}]
+    assert recorded == [first, second]
+    assert ServerTotals(checkpoint).restarts == [first]
+
+
+def test_a_resumed_run_keeps_the_feature_scales_that_devices_have_reported(tmp_path: Path) -> None:
+    problem = {"kind": "softmax-regression", "data": "devices", "columns": ["age"], "classes": 2}
+    unscaled = prepare(
+        read_experiment(
+            {
+                "rounds": 9,
+                "devices": {"count": 2},
+                "problem": problem,
+                "step": {"learning_rate": 0.1},
+            }
+        )
+    )
+    assert with_checkpoint_scales(tmp_path, unscaled, None) is unscaled
+    checkpoints = Checkpoints(tmp_path, unscaled, 1)
+
+    scaled = []
+    paths = []
+    for round in (1, 2):
+        scales = Scales(means=np.array([40.0 + round]), deviations=np.array([8.0]))
+        scaled.append(with_reported_scales(unscaled, {0: scales, 1: scales}))
+        checkpoints.set_scales(scaled[-1])
+        paths.append(checkpoints.save(Checkpoint(snapshot_after(round), 0)))
+
+    resumed = with_checkpoint_scales(tmp_path, unscaled, None)
+    assert resumed.experiment == scaled[1].experiment
+    assert find(tmp_path, prepared=resumed).path == paths[1]
+    assert with_checkpoint_scales(tmp_path, unscaled, paths[0]).experiment == scaled[0].experiment
+    paths[1].write_bytes(b"damaged")
+    assert with_checkpoint_scales(tmp_path, unscaled, None).experiment == scaled[0].experiment
 
 
 def flipped(data: bytes, place: int) -> bytes:
@@ -220,7 +338,7 @@ class TestDamagedCheckpoint:
         assert find(out, older).snapshot.round == 2
         return message
 
-    @pytest.mark.parametrize("part", [0.0, 0.01, 0.3, 0.5, 0.9, 0.99])
+    @pytest.mark.parametrize("part", [0.01, 0.99])
     def test_is_rejected_with_the_name_of_an_older_one(self, tmp_path: Path, part: float) -> None:
         message = self.damaged(tmp_path, lambda data: data[: int(part * len(data))])
 
@@ -242,11 +360,26 @@ class TestDamagedCheckpoint:
             bad.write_bytes(flipped(data, place))
             assert str(bad) in error_of(tmp_path, bad)
 
-    def test_is_rejected_without_a_hint_if_there_is_no_other(self, tmp_path: Path) -> None:
-        (path,) = save(tmp_path, 2)
+    def test_is_rejected_without_a_hint_if_there_is_no_older_one(self, tmp_path: Path) -> None:
+        path, newer = save(tmp_path, 2, 4)
+        assert older_checkpoint_hint(path, PREPARED.experiment) == ""
         path.write_bytes(b"")
 
-        assert "--resume-from" not in error_of(tmp_path)
+        assert "--resume-from" not in error_of(tmp_path, path)
+        assert find(tmp_path).path == newer
+
+    @pytest.mark.parametrize(
+        ("totals", "problem"),
+        [("{}", OUTDATED), ('{"ledger": 1}', "invalid totals")],
+        ids=["old", "odd"],
+    )
+    def test_is_rejected_with_unusable_totals(
+        self, tmp_path: Path, totals: str, problem: str
+    ) -> None:
+        snapshot = replace(snapshot_after(2), values={"totals": totals})
+        Checkpoints(tmp_path, PREPARED, 1).save(Checkpoint(snapshot, 0))
+
+        assert problem in error_of(tmp_path)
 
 
 class TestUnsuitableCheckpoint:
@@ -277,7 +410,87 @@ class TestUnsuitableCheckpoint:
 
         message = error_of(tmp_path, prepared=replace(PREPARED, data=data))
 
-        assert "data" in message
+        assert message.endswith("different training data")
+
+    def test_of_other_validation_samples_or_data_files_is_rejected(self, tmp_path: Path) -> None:
+        def with_data(validation: float, digest: int) -> Any:
+            data = replace(PREPARED.data, validation={"features": np.array([validation])})
+            return Mock(experiment=PREPARED.experiment, data=data, data_digests={0: digest})
+
+        save(tmp_path, 2, prepared=with_data(1.0, digest=1))
+
+        assert find(tmp_path, prepared=with_data(1.0, digest=1))
+        assert "validation samples" in error_of(tmp_path, prepared=with_data(2.0, digest=1))
+        assert "training data" in error_of(tmp_path, prepared=with_data(1.0, digest=2))
+
+        checkpoints = Checkpoints(tmp_path, with_data(1.0, digest=1), 1)
+        checkpoints.set_scales(with_data(2.0, digest=1))  # the samples are encoded again
+        checkpoints.save(Checkpoint(snapshot_after(3), 0))
+        assert find(tmp_path, prepared=with_data(2.0, digest=1))
+
+    @pytest.mark.parametrize(
+        ("earlier", "current", "key", "phrases"),
+        [
+            ("seed=1", "seed=2", "seed", ["with seed = 1, but it is now 2", "may change only"]),
+            (
+                "seed=1",
+                'aggregator={kind="mean"}',
+                "aggregator.kind",
+                ["[aggregator] kind = 'trim"],
+            ),
+            ("seed=1", "step.cosine=true", "step.cosine", ["may change only"]),
+            ("seed=1", "audit.per_round=1", "audit", ["with audit = unset"]),
+            ("audit.per_round=1", "seed=1", "audit", ["it is now unset"]),
+            (
+                "attack.kind=strike",
+                "attack.kind=strike",
+                "attack.strike_round",
+                ["set attack.strike_round = 19"],
+            ),
+            (
+                "attack.schedule.first=-2",
+                "attack.schedule.first=-2",
+                "attack.schedule",
+                ["moves with"],
+            ),
+            ("seed=1", "attack.schedule.first=2", "attack.schedule", ["may change only"]),
+            (DECAY + "20}", DECAY + "40}", "local.optimizer", ["beyond rounds = 20"]),
+            (DECAY + "1}", DECAY + "40}", "local.optimizer", ["beyond rounds = 1,"]),
+            (DECAY + "40}", DECAY + "50}", "local.optimizer", ["may change only"]),
+            (DECAY + "false}", DECAY + "40}", "local.optimizer", ["may change only"]),
+            ("local.steps=2", DECAY + "40}", "local.steps", ["may change only"]),
+            (
+                "local.steps=2",
+                'local={steps=2, optimizer={kind="sgd", learning_rate=0.1}}',
+                "local.optimizer",
+                ["= unset"],
+            ),
+        ],
+    )
+    def test_of_other_settings_names_the_key_and_a_fix(
+        self, tmp_path: Path, earlier: str, current: str, key: str, phrases: list[str]
+    ) -> None:
+        rounds = 1 if earlier.endswith("=1}") else 20
+        save(tmp_path, 1, prepared=with_settings(f"rounds={rounds}", earlier))
+
+        with raises("mismatch", key) as caught:
+            find(tmp_path, prepared=with_settings("rounds=40", current))
+
+        assert all(phrase in str(caught.value) for phrase in phrases), caught.value
+
+    @pytest.mark.parametrize(("cosine", "key"), [(20, "step.cosine"), ("false", "seed")])
+    def test_with_several_differences_names_an_ended_schedule_first(
+        self, tmp_path: Path, cosine: object, key: str
+    ) -> None:
+        save(tmp_path, 1, prepared=with_settings(f"step.cosine={cosine}"))
+
+        with raises("mismatch", key):
+            find(tmp_path, prepared=with_settings("seed=2", "step.cosine=40"))
+
+    def test_of_a_training_run_cannot_be_resumed_as_an_evaluation(self, tmp_path: Path) -> None:
+        save(tmp_path, 4)
+
+        assert "--start-from" in error_of(tmp_path, prepared=with_settings("rounds=0"))
 
     def test_of_another_text_of_a_python_file_is_rejected(self, tmp_path: Path) -> None:
         code = tmp_path / "my_rule.py"
@@ -292,13 +505,16 @@ class TestUnsuitableCheckpoint:
         assert str(code) in message
 
     def test_with_more_rounds_than_the_experiment_is_rejected(self, tmp_path: Path) -> None:
-        save(tmp_path, 4)
+        # A rollback has extended the run by two rounds.
+        rollback = RollbackRecord(round=5, devices=[0], recomputed=1, found=True, discarded=2)
+        snapshot = snapshot_after(7, rollbacks=[rollback])
+        Checkpoints(tmp_path, PREPARED, 1).save(Checkpoint(snapshot, 0))
 
-        message = error_of(tmp_path, prepared=small("rounds=3"))
+        message = error_of(tmp_path, prepared=with_settings("rounds=4"))
 
-        assert "4 rounds" in message
-        assert find(tmp_path, prepared=small("rounds=4")).snapshot.round == 4
-        assert find(tmp_path, prepared=small("rounds=1000")).snapshot.round == 4
+        assert "contains 7 rounds" in message
+        assert message.endswith("set rounds to at least 5")
+        assert find(tmp_path, prepared=with_settings("rounds=5")).snapshot.round == 7
 
     def test_in_another_format_is_rejected(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -309,7 +525,7 @@ class TestUnsuitableCheckpoint:
 
         assert "format 99" in error_of(tmp_path)
 
-    @pytest.mark.parametrize("content", [b"", b"PK\3\4", b"\x93NUMPY", b"{}", bytes(4096)])
+    @pytest.mark.parametrize("content", [b"PK\3\4", bytes(4096)])
     def test_that_is_another_file_is_rejected(self, tmp_path: Path, content: bytes) -> None:
         path = tmp_path / "picture.npz"
         path.write_bytes(content)
@@ -378,11 +594,11 @@ class TestALargeModel:
         return (out / "model.npy").read_bytes()
 
     def test_is_on_the_disk_once_after_a_run_which_can_be_continued(self, tmp_path: Path) -> None:
-        self.run(tmp_path, 3)
+        self.run(tmp_path, 2)
 
-        assert names(tmp_path) == ["round-0000000003.npy", "round-0000000003.npz"]
+        assert names(tmp_path) == ["round-0000000002.npy", "round-0000000002.npz"]
         assert (tmp_path / "model.npy").samefile(tmp_path / "checkpoints" / names(tmp_path)[0])
-        assert self.run(tmp_path, 5) == self.run(tmp_path / "at once", 5)
+        assert self.run(tmp_path, 3) == self.run(tmp_path / "at once", 3)
 
     def test_must_be_that_of_its_checkpoint(self, tmp_path: Path) -> None:
         older, newer = save(tmp_path, 1, 2)

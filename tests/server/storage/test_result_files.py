@@ -1,5 +1,6 @@
 import json
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -28,14 +29,24 @@ PREPARED = small("rounds=100")
 EXPERIMENT = PREPARED.experiment
 
 
+@cache
+def first_rounds() -> list[tuple[RoundRecord, Snapshot]]:
+    """The record of each round, and the snapshot after it."""
+    session = Session(PREPARED)
+    rounds = []
+    for _ in range(5):
+        record = session.progress.record(session.close_round(session.open_round()))
+        rounds.append((record, session.progress.snapshot()))
+    return rounds
+
+
 def interrupted_run(out: Path, *saved: int, rounds: int) -> None:
     """Write the files of a run that was killed, with checkpoints after `saved` rounds."""
-    session = Session(PREPARED)
     with ResultFiles(out, PREPARED, checkpoint_every=1) as results:
-        for _ in range(rounds):
-            results.add_round(session.progress.record(session.close_round(session.open_round())))
+        for record, snapshot in first_rounds()[:rounds]:
+            results.add_round(record)
             if results.rounds in saved:
-                results.save(results.checkpoint(session.progress.snapshot(), totals={}))
+                results.save(results.checkpoint(snapshot, totals={}))
 
 
 def resume(out: Path, path: Path | None = None) -> ResultFiles:
@@ -62,6 +73,8 @@ class TestResumedRun:
     def test_keeps_the_rounds_up_to_the_checkpoint(self, tmp_path: Path) -> None:
         interrupted_run(tmp_path, 3, rounds=5)
         kept = (tmp_path / "rounds.jsonl").read_bytes().splitlines()[:3]
+        with (tmp_path / "rounds.jsonl").open("a") as file:
+            file.write('{"round": 5, "los')  # half a line is not a finished round
 
         with resume(tmp_path) as results:
             assert results.restart is not None
@@ -72,17 +85,6 @@ class TestResumedRun:
             *kept,
             json.dumps(RECORD.to_json()).encode(),
         ]
-
-    def test_removes_half_a_line(self, tmp_path: Path) -> None:
-        interrupted_run(tmp_path, 3, rounds=3)
-        with (tmp_path / "rounds.jsonl").open("a") as file:
-            file.write('{"round": 3, "los')
-
-        with resume(tmp_path) as results:
-            assert results.restart is not None
-            assert results.restart.again == 0
-
-        assert len(lines(tmp_path)) == 3
 
     def test_needs_all_rounds_up_to_the_checkpoint(self, tmp_path: Path) -> None:
         interrupted_run(tmp_path, 1, 3, rounds=3)
@@ -98,24 +100,17 @@ class TestResumedRun:
         with resume(tmp_path, checkpoint(tmp_path, 1)) as results:
             assert results.rounds == 1
 
-    def test_removes_newer_checkpoints(self, tmp_path: Path) -> None:
+    def test_removes_newer_checkpoints_and_all_drafts(self, tmp_path: Path) -> None:
         interrupted_run(tmp_path, 2, 4, rounds=5)
+        draft = write(checkpoint(tmp_path, 1).with_suffix(".draft"))
         damaged = checkpoint(tmp_path, 4)
         damaged.write_bytes(damaged.read_bytes()[:-1])
 
         resume(tmp_path, checkpoint(tmp_path, 2)).close()
 
+        assert not draft.exists()
         with resume(tmp_path) as results:
             assert results.rounds == len(lines(tmp_path)) == 2
-
-    def test_removes_drafts(self, tmp_path: Path) -> None:
-        interrupted_run(tmp_path, 2, rounds=5)
-        draft = checkpoint(tmp_path, 5).with_suffix(".draft")
-        draft.write_bytes(b"half")
-
-        resume(tmp_path).close()
-
-        assert not draft.exists()
 
     def test_removes_the_summary_and_the_model(self, tmp_path: Path) -> None:
         interrupted_run(tmp_path, 2, rounds=2)
@@ -164,16 +159,16 @@ def write(path: Path, text: str = "unrelated") -> Path:
     return path
 
 
-@pytest.mark.parametrize("name", ["resnet.pt", "best.npz", "round-1.draft", "devices/phone/a.npy"])
-def test_ignores_and_keeps_unrelated_checkpoints(tmp_path: Path, name: str) -> None:
-    unrelated = write(tmp_path / "checkpoints" / name)
+def test_ignores_and_keeps_unrelated_checkpoints(tmp_path: Path) -> None:
+    names = ["resnet.pt", "best.npz", "round-1.draft", "devices/phone/a.npy"]
+    unrelated = [write(tmp_path / "checkpoints" / name) for name in names]
     interrupted_run(tmp_path, 2, rounds=3)
     state = write(tmp_path / "checkpoints/devices/0123456789abcdef/history.json")
 
     resume(tmp_path).close()
     ResultFiles(tmp_path, PREPARED, overwrite=True).close()
 
-    assert unrelated.read_text() == "unrelated"
+    assert {path.read_text() for path in unrelated} == {"unrelated"}
     assert not state.parent.exists()
     assert not checkpoint(tmp_path, 2).exists()
 
@@ -229,10 +224,9 @@ def test_a_ban_survives_a_crash_before_the_first_checkpoint(
     assert finding.exists() == is_kept
 
 
-@pytest.mark.parametrize("saved", [(), (2,)], ids=["no checkpoint", "older checkpoint"])
 @pytest.mark.parametrize(
-    ("failed_in", "needed"),
-    [(30, 31), (104, 100)],  # earlier findings can extend a run beyond its 100 rounds
+    ("saved", "failed_in", "needed"),
+    [((), 30, 31), ((2,), 104, 100)],  # earlier findings can extend a run beyond its 100 rounds
 )
 def test_refuses_a_resume_that_would_end_before_a_failed_audit(
     tmp_path: Path, saved: tuple[int, ...], failed_in: int, needed: int
