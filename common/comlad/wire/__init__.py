@@ -61,7 +61,6 @@ from comlad.wire._control import (
     parse_join,
     parse_ready,
     parse_report,
-    parse_request,
     parse_response,
     report_bound,
 )
@@ -97,6 +96,7 @@ from comlad.wire._pieces import (
     as_field,
     field_head,
     field_size,
+    parse_request,
     require_size,
     starts_with_event,
     total_size,

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import field_head, parse
+from comlad.wire._pieces import field_head, parse_event
 
 _DIAGNOSTICS_TAG = field_head(pb.TrainRequest.DIAGNOSTICS_FIELD_NUMBER, size=0)[:-1]
 _UTILIZATION_TAG = field_head(pb.TrainRequest.UTILIZATION_FIELD_NUMBER, size=0)[:-1]
@@ -43,10 +43,7 @@ def is_diagnostics(data: bytes) -> bool:
 
 def parse_diagnostics(data: bytes) -> Diagnostics:
     """Return the content of a serialized Diagnostics message, or raise MessageError."""
-    request = parse(pb.TrainRequest, data)
-    if request.WhichOneof("event") != "diagnostics":
-        raise MessageError("diagnostics must be the only event in its message", key="event")
-    message = request.diagnostics
+    message = parse_event(data, "diagnostics", _MAX_BYTES).diagnostics
     return Diagnostics(message.has_unsaved_state, message.update_digest)
 
 
@@ -83,11 +80,7 @@ def is_utilization(data: bytes) -> bool:
 
 def parse_utilization(data: bytes) -> Utilization:
     """Return the content of a serialized Utilization message, or raise MessageError."""
-    request = parse(pb.TrainRequest, data)
-    if request.WhichOneof("event") != "utilization":
-        raise MessageError("utilization must be the only event in its message", key="event")
-
-    message = request.utilization
+    message = parse_event(data, "utilization", _MAX_BYTES).utilization
     if not 0 <= message.computing_s <= message.elapsed_s <= _MAX_ELAPSED_S:
         reason = f"Utilization requires 0 ≤ computing_s ≤ elapsed_s ≤ {_MAX_ELAPSED_S:g}"
         raise MessageError(reason, key="computing_s")

@@ -6,7 +6,7 @@ from comlad.errors import MessageError
 from comlad.rounds.stages import Failure, FailureReason
 from comlad.system.printable import printable
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import parse, too_large
+from comlad.wire._pieces import parse_event
 
 # A version appears in logs, tables and warnings, so it cannot contain spaces or markup.
 _VERSION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+:/-]{0,63}")
@@ -59,14 +59,10 @@ def encode_declined(failure: Failure) -> bytes:
 
 def parse_declined(data: bytes) -> Failure:
     """Return the reason in a serialized Declined message, or raise MessageError."""
-    if len(data) > _MAX_DECLINED_BYTES:
-        raise too_large(len(data), _MAX_DECLINED_BYTES)
-    request = parse(pb.TrainRequest, data)
-    if request.WhichOneof("event") != "declined":
-        raise MessageError("declined must be the only event in its message", key="event")
-    if not request.declined.HasField("failure"):
+    declined = parse_event(data, "declined", _MAX_DECLINED_BYTES).declined
+    if not declined.HasField("failure"):
         return Failure(FailureReason.SKIPPED)
-    return parse_failure(request.declined.failure, ends_script=False)
+    return parse_failure(declined.failure, ends_script=False)
 
 
 def encode_unused(round: int, reason: str) -> bytes:

@@ -119,6 +119,24 @@ def parse(kind: type[M], data: Buffer) -> M:
         raise MessageError(f"the message is not a valid {kind.__name__}") from error
 
 
+def parse_request(data: Buffer, max_bytes: int) -> pb.TrainRequest:
+    """Parse a device's message; raises MessageError if it is too large or malformed."""
+    if len(data) > max_bytes:
+        raise too_large(len(data), max_bytes)
+    return parse(pb.TrainRequest, data)
+
+
+def parse_event(data: bytes, event: str, max_bytes: int) -> pb.TrainRequest:
+    """Parse a message that starts with this event, or raise MessageError.
+
+    The event is checked again, because protobuf lets a later event in a message replace the first.
+    """
+    request = parse_request(data, max_bytes)
+    if request.WhichOneof("event") != event:
+        raise MessageError(f"{event} must be the only event in its message", key="event")
+    return request
+
+
 def starts_with_event(request: Buffer, event: str) -> bool:
     """Return True if a serialized TrainRequest starts with this event, such as "report"."""
     number = pb.TrainRequest.DESCRIPTOR.fields_by_name[event].number
