@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from comlad.algorithms.coding import Cyclic
@@ -12,6 +13,9 @@ from comlad.wire._replies import encode_reply
 from comlad_server.messages import Broadcast, encode_welcome
 from comlad_server.setup import PreparedRun
 from support.samples import small
+
+# `small`, prepared only once for the same assignments. A test must not change the result.
+shared_run = cache(small)
 
 
 def reply_to(plan: RoundPlan | Assignment, payloads: Sequence[Payload | None]) -> bytes:
@@ -45,12 +49,16 @@ def welcome_to(prepared: PreparedRun, devices: Sequence[int]) -> Welcome:
 
 def sample_welcome(device_count: int, dimension: int, devices: int = 1, **changes: Any) -> Welcome:
     """A Welcome with these numbers; by default stateless and without compression."""
-    small_welcome = welcome_to(small(compressor={"kind": "identity"}), (0,))
     return replace(
-        small_welcome,
+        _uncompressed_welcome(),
         device_count=device_count,
         dimension=dimension,
         devices=tuple(range(devices)),
         coding=Cyclic(min(2, device_count)),
         **changes,
     )
+
+
+@cache
+def _uncompressed_welcome() -> Welcome:
+    return welcome_to(small(compressor={"kind": "identity"}), (0,))

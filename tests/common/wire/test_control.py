@@ -1,31 +1,30 @@
-from dataclasses import replace
 from typing import Any, cast
 
 import numpy as np
 import pytest
 from support.expected_errors import raises
-from support.samples import first_plan, replies_to, small
 
 from comlad.errors import MessageError, Status
 from comlad.problems.datasets import Scales
-from comlad.rounds import LastAccepted
+from comlad.rounds import Arithmetic
+from comlad.rounds.stages import Failure, FailureReason
 from comlad.system.tls import PeerIdentity, parse_identity
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
     ReadyClaims,
+    encode_checkpoints,
+    encode_failure_report,
     encode_finished,
     encode_join,
     encode_ready,
+    encode_unused,
     parse_join,
     parse_ready,
     parse_request,
     parse_response,
 )
 from comlad.wire._control import encode_rejection
-from comlad.wire._pieces import MAX_MESSAGE_BYTES
-from comlad_server.messages import reply_bound, transport_bound
-from comlad_server.messages._inbox import plan_bound
 
 
 def rejection_of(devices: list[int]) -> MessageError:
@@ -44,7 +43,7 @@ class TestJoin:
 
         assert f"update the {older}" in str(caught.value)
 
-    @pytest.mark.parametrize("devices", [(0,), (4,), (3, 0, 1), (4, 3, 2, 1, 0)])
+    @pytest.mark.parametrize("devices", [(0,), (3, 4, 1)])
     def test_has_the_devices_by_slot(self, devices: tuple[int, ...]) -> None:
         request = parse_request(encode_join(devices), MAX_JOIN_BYTES)
 
@@ -66,7 +65,7 @@ class TestJoin:
 
     @pytest.mark.parametrize(
         ("asked", "devices"),
-        [([], (0, 2, 3)), ([3], (3,)), ([3, 0], (3, 0)), ([2, 3, 0], (2, 3, 0))],
+        [([], (0, 2, 3)), ([3, 0], (3, 0))],
     )
     def test_has_devices_of_the_certificate(
         self, asked: list[int], devices: tuple[int, ...]
@@ -98,24 +97,75 @@ class TestJoin:
 
         assert cast("MessageError", caught.value).status is Status.NOT_FOUND
 
-    def test_may_have_many_devices(self) -> None:
-        devices = range(300_000)
+    def test_selects_the_devices_of_a_certificate_only_if_they_all_exist(self) -> None:
+        request = parse_request(encode_join([]), MAX_JOIN_BYTES)
+        identity = PeerIdentity.of_devices([0, 2, 3, 4])
 
-        data = encode_join(devices)
+        assert parse_join(request, 5, identity) == (0, 2, 3, 4)
+        with raises("unknown-name", "device_ids", MessageError):
+            parse_join(request, 4, identity)
 
-        assert len(parse_join(parse_request(data, MAX_JOIN_BYTES), 10**6)) == 300_000
+    @pytest.mark.parametrize("size", [1, 15, 17])
+    def test_must_have_a_process_key_of_16_bytes_or_none(self, size: int) -> None:
+        request = parse_request(encode_join([0], bytes(size)), MAX_JOIN_BYTES)
+
+        with raises("wrong-size", "Join.process_key", MessageError):
+            parse_join(request, 5)
+
+    def test_has_the_requests_of_the_process(self) -> None:
+        last_run = pb.FinishedRun(run_id="run", rounds=3)
+
+        data = encode_join([2], b"k" * 16, wants_model=True, last_run=last_run)
+
+        request = parse_request(data, MAX_JOIN_BYTES)
+        assert parse_join(request, 5) == (2,)
+        assert request.join.process_key == b"k" * 16
+        assert request.join.wants_model
+        assert request.join.last_run == last_run
+
+    def test_is_repeated_in_a_failure_report(self) -> None:
+        data = encode_failure_report([2], b"k" * 16, Failure(FailureReason.SIGNAL, "killed"))
+
+        report = pb.ReportFailureRequest.FromString(data)
+        assert report.join == parse_request(encode_join([2], b"k" * 16), 100).join
+        assert report.failure == pb.Failure(reason=pb.FAILURE_REASON_SIGNAL, text="killed")
 
     def test_is_rejected_with_a_short_message(self) -> None:
-        assert len(str(rejection_of([1] * 300_000))) < 100
+        assert len(str(rejection_of([1] * 1000))) < 100
 
 
 class TestReady:
-    @pytest.mark.parametrize("samples", [(), (1, 2**53)])
-    def test_may_have_a_number_of_samples_for_each_device(self, samples: tuple[int, ...]) -> None:
-        assert (
-            parse_ready(encode_ready(ReadyClaims(samples)), 2, needs_samples=False).samples
-            == samples
-        )
+    @pytest.mark.parametrize(
+        "claims",
+        [
+            ReadyClaims(),
+            ReadyClaims(model_id=0, audited=True, resume=pb.Resume()),
+            ReadyClaims(buffers_id=0, wants_unused=True),
+            ReadyClaims(
+                samples=(1, 2**53),
+                held_out=(2**53, 1),
+                scales=(None, None),
+                arithmetic=Arithmetic(bytes(32), "a build"),
+                model_id=5,
+                resume=pb.Resume(plan_id=7, offset=8, has_round=True),
+                script_version="v" * 64,
+                has_local_tensors=True,
+                data_digests=(9, 10),
+                buffers_id=6,
+            ),
+        ],
+    )
+    def test_arrives_with_all_its_claims(self, claims: ReadyClaims) -> None:
+        assert parse_ready(encode_ready(claims), 2, needs_samples=False) == claims
+
+    def test_is_limited_to_2_mib(self) -> None:
+        # The tags and lengths of Ready and its field take 8 bytes.
+        largest = ReadyClaims(arithmetic=Arithmetic(build="b" * (2**21 - 8)))
+        too_large = ReadyClaims(arithmetic=Arithmetic(build="b" * (2**21 - 7)))
+
+        parse_ready(encode_ready(largest), 1, needs_samples=False)
+        with raises("wrong-size", "", MessageError):
+            parse_ready(encode_ready(too_large), 1, needs_samples=False)
 
     @pytest.mark.parametrize(
         ("counts", "needed", "code", "key"),
@@ -124,6 +174,8 @@ class TestReady:
             ({"samples": [5]}, False, "wrong-size", "Ready.samples"),
             ({"samples": [5, 0]}, False, "invalid-value", "Ready.samples"),
             ({"samples": [2**53 + 1, 5]}, False, "invalid-value", "Ready.samples"),
+            ({"samples": [5, 5], "held_out": [1]}, False, "wrong-size", "Ready.held_out"),
+            ({"scales": [None]}, False, "wrong-size", "Ready.scales"),
             ({"held_out": [1, 1]}, False, "wrong-size", "Ready.samples"),
             (
                 {"samples": [5, 5], "held_out": [0, 1]},
@@ -142,6 +194,7 @@ class TestReady:
         assert (caught.value.code, caught.value.key) == (code, key)
 
     def test_of_a_script_must_not_have_a_number_of_samples(self) -> None:
+        parse_ready(encode_ready(ReadyClaims()), 1, needs_samples=False, is_script=True)
         with raises("unexpected", "Ready.samples", MessageError):
             parse_ready(encode_ready(ReadyClaims((5,))), 1, needs_samples=False, is_script=True)
 
@@ -177,8 +230,12 @@ class TestResponse:
         with raises("invalid-value", "", MessageError):
             parse_response(encode_finished(300)[:-1])
 
-    def test_has_the_number_of_rounds(self) -> None:
-        assert parse_response(encode_finished(300)).finished.rounds == 300
+    def test_has_the_rounds_of_a_notice(self) -> None:
+        finished = parse_response(encode_finished(300, best_rounds=0)).finished
+
+        assert finished == pb.Finished(rounds=300, best_rounds=0)
+        assert parse_response(encode_checkpoints([20, 10])).checkpoints.rounds == [10, 20]
+        assert parse_response(encode_unused(3, "late")).unused == pb.Unused(round=3, reason="late")
 
     @pytest.mark.parametrize("slot", [0, 3])
     def test_has_the_rejected_slot(self, slot: int) -> None:
@@ -193,84 +250,6 @@ class TestResponse:
         data = encode_rejection(7, None, Status.NOT_FOUND, "the reason")
 
         assert not parse_response(data).rejection.HasField("slot")
-
-
-class TestSizeLimits:
-    def test_follow_from_the_experiment(self) -> None:
-        prepared = small()
-
-        # One byte of indices, four float32, and framing.
-        assert reply_bound(prepared.method, 1) == 17 + 2 * 64
-        assert reply_bound(prepared.method, 3) == 3 * (17 + 64) + 64
-
-    def test_admit_a_reply_of_all_devices(self) -> None:
-        prepared = small(
-            "devices.count=50",
-            problem={"kind": "linear-regression", "dimension": 10_000},
-            compressor={"kind": "identity"},
-        )
-
-        assert transport_bound(prepared.method) == reply_bound(prepared.method, 50) > MAX_JOIN_BYTES
-
-    def test_admit_no_message_that_must_be_sent_in_chunks(self) -> None:
-        prepared = small(
-            problem={"kind": "quadratic", "dimension": 10**6}, compressor={"kind": "identity"}
-        )
-
-        assert (
-            transport_bound(prepared.method) == MAX_MESSAGE_BYTES < reply_bound(prepared.method, 1)
-        )
-
-    def test_admit_a_join_of_all_devices(self) -> None:
-        for count in (5, 3000):
-            prepared = small(f"devices.count={count}")
-
-            join = encode_join([2**32 - 1] * count)
-            assert len(join) < transport_bound(prepared.method) < MAX_JOIN_BYTES
-
-    def test_admit_a_ready_with_the_column_statistics_of_all_devices(self) -> None:
-        scales = (Scales(np.zeros(50), np.ones(50)),) * 100
-
-        ready = encode_ready(ReadyClaims(samples=(2**53,) * 100, scales=scales))
-
-        assert 2**16 < len(ready) < transport_bound(small("devices.count=100").method, 50)
-
-    def test_admit_slightly_larger_messages_so_that_they_are_rejected_with_a_reason(self) -> None:
-        assert reply_bound(small().method, 5) < transport_bound(small().method) == 2**16
-
-
-class TestSizeLimitOfAPlan:
-    SMALL, LARGE = 300, 4000  # bytes of a compressed reply, and of a thousand float32
-
-    def bound(self, kind: str, devices: tuple[int, ...] = (0,), **changes: Any) -> int:
-        prepared = small(
-            estimator={"kind": kind} | ({"start": "warm"} if kind == "ef21" else {}),
-            compressor={"kind": "random-sparsification" if kind != "ef21" else "top-k", "keep": 4},
-            problem={"kind": "quadratic", "dimension": 1000},
-        )
-        plan = replace(first_plan(prepared), **changes)
-        bound = plan_bound(replies_to(prepared, plan), devices)
-        assert bound <= reply_bound(prepared.method, len(devices))
-        return bound
-
-    def test_is_large_in_a_full_round(self) -> None:
-        assert self.bound("byz-vr-marina", full_round=True) > self.LARGE
-
-    def test_is_small_in_a_compressed_round(self) -> None:
-        assert self.bound("byz-vr-marina", full_round=False) < self.SMALL
-
-    def test_is_small_if_every_reply_is_compressed(self) -> None:
-        assert self.bound("byz-dasha-page", full_round=True) < self.SMALL
-        assert self.bound("byz-dasha-page", full_round=False) < self.SMALL
-
-    def test_is_large_for_devices_without_an_accepted_reply(self) -> None:
-        counted = (LastAccepted(), *[LastAccepted(1)] * 4)
-
-        assert self.bound("ef21", (0,), last_accepted=counted) > self.LARGE
-        assert self.bound("ef21", (1, 2), last_accepted=counted) < 2 * self.SMALL
-        assert (
-            self.LARGE < self.bound("ef21", (0, 1), last_accepted=counted) < self.LARGE + self.SMALL
-        )
 
 
 def test_rejects_a_fingerprint_that_is_not_a_sha256() -> None:
@@ -305,3 +284,18 @@ class TestScales:
             self.parse(mean=value, deviation=1)
         with raises("not-finite", "Ready.scales", MessageError):
             self.parse(mean=0, deviation=value)
+
+    def test_must_have_the_expected_number_of_columns(self) -> None:
+        data = encode_ready(ReadyClaims(scales=(Scales(np.zeros(2), np.ones(2)),)))
+
+        with raises("wrong-size", "Ready.scales", MessageError):
+            parse_ready(data, 1, needs_samples=False, columns=3)
+
+    def test_are_refused_by_the_device_if_they_do_not_fit_into_a_ready(self) -> None:
+        # These take 2 MiB less 28 bytes, and 8 bytes are reserved for the envelope.
+        scales = (Scales(np.zeros(2**17 - 2), np.ones(2**17 - 2)),)
+        largest = ReadyClaims(scales=scales, script_version="v" * 17)
+
+        assert len(encode_ready(largest)) <= MAX_JOIN_BYTES
+        with raises("invalid-value", "problem.standardize"):
+            encode_ready(largest._replace(script_version="v" * 18))

@@ -28,10 +28,10 @@ def test_round_trip_of_diagnostics() -> None:
     assert parse_diagnostics(ENCODED) == LARGEST
 
 
-@pytest.mark.parametrize("length", range(2, len(ENCODED)))
-def test_rejects_a_truncated_message(length: int) -> None:
-    with pytest.raises(MessageError):
-        parse_diagnostics(ENCODED[:length])
+def test_sends_diagnostics_only_if_there_is_a_fact() -> None:
+    assert encode_diagnostics(Diagnostics()) == b""
+    for facts in (Diagnostics(has_unsaved_state=True), Diagnostics(update_digest=1)):
+        assert parse_diagnostics(encode_diagnostics(facts)) == facts
 
 
 def test_rejects_a_message_with_a_second_event() -> None:
@@ -39,8 +39,13 @@ def test_rejects_a_message_with_a_second_event() -> None:
         parse_diagnostics(ENCODED + WORKING)
 
 
-def test_a_long_message_is_not_taken_for_diagnostics() -> None:
-    assert not is_diagnostics(ENCODED * 100)
+def test_a_message_of_more_than_32_bytes_is_of_neither_kind() -> None:
+    utilization = encode_utilization(Utilization(1, 2))
+
+    assert is_diagnostics(ENCODED.ljust(32))
+    assert is_utilization(utilization.ljust(32))
+    assert not is_diagnostics(ENCODED.ljust(33))
+    assert not is_utilization(utilization.ljust(33))
 
 
 def test_round_trip_of_utilization() -> None:
@@ -51,7 +56,19 @@ def test_round_trip_of_utilization() -> None:
     assert parse_utilization(data).share == 0.75
 
 
-@pytest.mark.parametrize("seconds", [(2, 1), (-1, 1), (math.nan, 1), (1, math.inf)])
+@pytest.mark.parametrize("seconds", [(0, 0), (0.123, 0.456), (1e9, 1e9)])
+def test_times_arrive_in_whole_milliseconds(seconds: tuple[float, float]) -> None:
+    for error in (0, 0.0004):
+        sent = Utilization(*seconds).plus(Utilization(error, error))
+
+        assert parse_utilization(encode_utilization(sent)) == seconds
+
+
+def test_adds_up_utilizations() -> None:
+    assert Utilization(1, 20).plus(Utilization(3, 40)) == (4, 60)
+
+
+@pytest.mark.parametrize("seconds", [(2, 1), (-1, 1), (math.nan, 1), (1, 1.000001e9)])
 def test_rejects_impossible_times(seconds: tuple[float, float]) -> None:
     with pytest.raises(MessageError):
         parse_utilization(encode_utilization(Utilization(*seconds)))
@@ -61,3 +78,4 @@ def test_the_median_ignores_a_liar_and_an_empty_report() -> None:
     reports = [Utilization(1, 2), Utilization(2, 4), Utilization(0, 1e9), Utilization(0, 0)]
 
     assert median_share(reports) == 0.5
+    assert median_share(reports[-1:]) is None

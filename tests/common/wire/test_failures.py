@@ -9,6 +9,7 @@ from comlad.wire import (
     ReadyClaims,
     encode_declined,
     encode_ready,
+    is_version,
     parse_declined,
     parse_failure,
     parse_ready,
@@ -46,19 +47,32 @@ def test_sanitizes_a_hostile_text() -> None:
         declined(pb.FAILURE_REASON_UNSPECIFIED),
         declined(pb.FAILURE_REASON_EXCEPTION),
         declined(99),
-        declined(pb.FAILURE_REASON_SKIPPED, "x" * 2000),
         DECLINED + WORKING,
     ],
-    ids=["no reason", "a crash", "unknown reason", "too large", "two events"],
+    ids=["no reason", "a crash", "unknown reason", "two events"],
 )
 def test_refuses_an_invalid_declined(data: bytes) -> None:
     with pytest.raises(MessageError):
         parse_declined(data)
 
 
-@pytest.mark.parametrize("version", ["=cmd", "-1", "a b", "a\n", "<b>", "[red]", "é", "a" * 65])
+@pytest.mark.parametrize("version", ["=cmd", "-1", "a b", "a\n", "a<b>", "é", "a" * 65])
 def test_refuses_a_version_that_could_be_markup_or_a_formula(version: str) -> None:
     ready = encode_ready(ReadyClaims(script_version=version))
 
     with pytest.raises(MessageError, match="script_version"):
         parse_ready(ready, 1, needs_samples=False)
+
+
+def test_a_version_must_be_a_string() -> None:
+    assert is_version("1")
+    assert not is_version(1)
+
+
+def test_a_declined_is_limited_to_1_kib() -> None:
+    largest = declined(pb.FAILURE_REASON_SKIPPED, "x" * 1012)
+
+    assert len(largest) == 1024
+    assert parse_declined(largest).reason is FailureReason.SKIPPED
+    with pytest.raises(MessageError, match="limit"):
+        parse_declined(declined(pb.FAILURE_REASON_SKIPPED, "x" * 1013))

@@ -5,16 +5,15 @@ from typing import Any
 import numpy as np
 import pytest
 from google.protobuf.descriptor import Descriptor
-from support.reply_samples import chunked_reply_to, messages_to, round_to
+from support.reply_samples import chunked_reply_to, messages_to, round_to, shared_run
 from support.samples import GOOD, dense_payload, first_plan, small
 from support.wire_trees import Nodes, parse
 
 from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad_server.messages import Broadcast
 
-LARGE = MAX_MESSAGE_BYTES // 8 + 1
+LARGE = 2**13 + 1  # float64 values that need a second chunk
 
 
 def assert_no_field_twice(nodes: Nodes, kind: Descriptor | None) -> None:
@@ -40,20 +39,15 @@ def assert_one_event(messages: list[bytes], event: Any, chunks: bool) -> None:
     assert_no_field_twice(nodes, event.DESCRIPTOR)
 
 
-@pytest.mark.parametrize("dimension", [6, LARGE])
 @pytest.mark.parametrize(
-    "changes",
+    ("dimension", "settings"),
     [
-        {},
-        {"estimator": {"kind": "ef21"}, "compressor": {"kind": "top-k", "keep": 2}},
-        {"compressor": {"kind": "random-sparsification", "keep": 4, "index": "common"}},
-        {"compressor": {"kind": "random-sparsification", "keep": 4, "index": "seeded"}},
-        {"downlink": {"permutation": "own"}},
+        (6, ["compressor.index=common", "estimator={kind='momentum'}"]),
+        (LARGE, ["compressor.index=seeded", "downlink.permutation=own"]),
     ],
-    ids=["plain", "state", "common mask", "own masks", "own subsets"],
 )
-def test_in_a_round(dimension: int, changes: dict[str, Any]) -> None:
-    prepared = small(**{"problem": {"kind": "quadratic", "dimension": dimension}, **changes})
+def test_in_a_round(dimension: int, settings: list[str]) -> None:
+    prepared = small(*settings, problem={"kind": "quadratic", "dimension": dimension})
     broadcast = Broadcast(first_plan(prepared), prepared.experiment.downlink)
 
     messages = [message for message, _ in messages_to(broadcast, (4, 1))]
@@ -76,10 +70,10 @@ def test_in_a_change_of_the_model(dimension: int, changed: int) -> None:
     assert response.round.WhichOneof("model") == "model_change"
 
 
-@pytest.mark.parametrize("dimension", [6, 8000, LARGE])
+@pytest.mark.parametrize("dimension", [6, LARGE])
 def test_in_a_reply(dimension: int) -> None:
     dense = dense_payload(np.ones(dimension))
 
-    messages = list(chunked_reply_to(first_plan(small()), [dense, GOOD, None]))
+    messages = list(chunked_reply_to(first_plan(shared_run()), [dense, GOOD, None]))
 
     assert_one_event(messages, pb.TrainRequest, chunks=dimension == LARGE)

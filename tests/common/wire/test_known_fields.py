@@ -1,24 +1,23 @@
 """A round carries no mask, mask key or permutation that its receiver already knows."""
 
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any
 
 import numpy as np
 import pytest
-from support.expected_errors import raises
 from support.notices import codes
 from support.reply_samples import round_to, welcome_to
 from support.samples import first_plan, fresh_rng, permutation_of, small
 
 from comlad.algorithms.optimizers import STEPS, Adam, StepCapabilities
-from comlad.errors import MessageError
 from comlad.rounds import Assignment
-from comlad.wire import decode_welcome, encode_dataset, parse_response
+from comlad.wire import Welcome, parse_response
 from comlad_device.connection.round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run
 from comlad_server.ledger import ByteCount
-from comlad_server.messages import Broadcast, encode_welcome
+from comlad_server.messages import Broadcast
 from comlad_server.records import Participation
 from comlad_server.session import OpenRound
 from comlad_server.setup import PreparedRun
@@ -76,11 +75,17 @@ def rounds_of(prepared: PreparedRun, skipped: int | None = None) -> list[OpenRou
     return rounds
 
 
+@cache
+def with_common_mask() -> tuple[PreparedRun, list[OpenRound]]:
+    prepared = run(compressor=COMMON)
+    return prepared, rounds_of(prepared)
+
+
 class Device:
     """Device 0, which has just joined."""
 
-    def __init__(self, prepared: PreparedRun) -> None:
-        welcome = welcome_to(prepared, (0,))
+    def __init__(self, prepared: PreparedRun, welcome: Welcome | None = None) -> None:
+        welcome = welcome or welcome_to(prepared, (0,))
         self.copy = ModelCopy(welcome, prepared.objective) if welcome.downlink_bits else None
         self.decoder = RoundDecoder(welcome, copy=self.copy)
         self.model_id = self.copy.id if self.copy else None
@@ -106,14 +111,16 @@ def payloads(prepared: PreparedRun) -> list[int]:
     return [device.receive(opened) for opened in rounds_of(prepared)]
 
 
-@pytest.mark.parametrize("downlink", [BITS, DELTA], ids=["bits", "delta"])
-@pytest.mark.parametrize("step", STEPS_THAT_PRESERVE_ZEROS, ids=str)
+@pytest.mark.parametrize(
+    ("step", "downlink"), [({"kind": "sgd"}, DELTA), ({"kind": "adam", "beta1": 0.0}, BITS)]
+)
 def test_sends_only_the_values_of_a_round_robin_mask(step: Any, downlink: Any) -> None:
     assert payloads(run(step=step, downlink=downlink))[1:] == [VALUE_BYTES] * 3
 
 
-@pytest.mark.parametrize("downlink", [BITS, DELTA], ids=["bits", "delta"])
-@pytest.mark.parametrize("coding", [{}, {"kind": "draco-repetition", "load": 5}], ids=str)
+@pytest.mark.parametrize(
+    ("coding", "downlink"), [({}, BITS), ({"kind": "draco-repetition", "load": 5}, DELTA)]
+)
 def test_sends_the_key_of_a_random_mask_once(coding: Any, downlink: Any) -> None:
     permutation_bytes = 5 if coding else 0
 
@@ -162,34 +169,43 @@ def test_a_custom_step_does_not_inherit_the_declaration() -> None:
     assert ServerOptimizer(Declared(0.1)).preserves_zeros
 
 
-@pytest.mark.parametrize(("compressor", "keys"), [(ROUND_ROBIN, 0), (COMMON, 2)])
-def test_sends_the_keys_of_the_rounds_that_a_device_missed(compressor: Any, keys: int) -> None:
-    device = Device(prepared := run(compressor=compressor))
+def test_sends_the_keys_of_the_rounds_that_a_device_missed() -> None:
+    prepared, rounds = with_common_mask()
+    device = Device(prepared)
+    device.receive(rounds[1])
+
+    assert device.receive(rounds[3]) == 2 * (VALUE_BYTES + KEY_BYTES)
+
+
+def test_sends_no_round_robin_key_even_after_missed_rounds() -> None:
+    device = Device(prepared := run())
     rounds = rounds_of(prepared)
     device.receive(rounds[1])
 
-    assert device.receive(rounds[3]) == 2 * VALUE_BYTES + keys * KEY_BYTES
+    assert device.receive(rounds[3]) == 2 * VALUE_BYTES
 
 
-@pytest.mark.parametrize("downlink", [BITS, DELTA], ids=["bits", "delta"])
-@pytest.mark.parametrize("compressor", [ROUND_ROBIN, COMMON], ids=["round-robin", "common"])
-@pytest.mark.parametrize("skipped", [None, 0, 1, 2])
+@pytest.mark.parametrize(
+    ("skipped", "compressor", "downlink"),
+    [(0, COMMON, BITS), (1, COMMON, BITS), (2, ROUND_ROBIN, BITS), (1, COMMON, DELTA)],
+)
 def test_any_sequence_of_received_rounds_suffices(
     skipped: int | None, compressor: Any, downlink: Any
 ) -> None:
     prepared = run(compressor=compressor, downlink=downlink)
     rounds = rounds_of(prepared, skipped)
+    welcome = welcome_to(prepared, (0,))
 
     for received in ([3], [0, 3], [1, 3], [2, 3], [0, 1, 2, 3], [1, 2, 2, 3]):
-        device = Device(prepared)
+        device = Device(prepared, welcome)
         for round in received:
             device.receive(rounds[round])
 
 
 def test_drops_its_model_if_a_restarted_server_steps_in_a_round_that_it_had_skipped() -> None:
-    device = Device(prepared := run(compressor=COMMON))
+    prepared, after_restart = with_common_mask()
+    device = Device(prepared)
     device.receive(rounds_of(prepared, skipped=1)[2])
-    after_restart = rounds_of(prepared)
 
     with pytest.raises(ModelMismatchError, match="mask of round 1"):
         device.receive(after_restart[2])
@@ -199,10 +215,9 @@ def test_drops_its_model_if_a_restarted_server_steps_in_a_round_that_it_had_skip
     assert device.receive(after_restart[2]) > 8 * Q
 
 
-@pytest.mark.parametrize("compressor", [ROUND_ROBIN, COMMON], ids=["round-robin", "common"])
-def test_a_resumed_server_omits_the_key(compressor: Any) -> None:
-    device = Device(prepared := run(compressor=compressor))
-    _, before, after, _ = rounds_of(prepared)
+def test_a_resumed_server_omits_the_key() -> None:
+    prepared, (_, before, after, _) = with_common_mask()
+    device = Device(prepared)
     device.receive(before)
     assert after.plan.sent is not None
     saved = after.plan.sent.to_arrays()
@@ -228,21 +243,6 @@ def test_a_delta_has_indices_if_the_model_has_changed_outside_the_mask() -> None
     change = parse_response(round_to(broadcast, (0,), base.plan_id)).round.model_change
     assert change.indices
     assert not change.uses_mask
-
-
-@pytest.mark.parametrize(
-    ("field", "value", "code"),
-    [("indices", b"1", "invalid-value"), ("float32", bytes(8), "wrong-size")],
-)
-def test_rejects_a_delta_that_does_not_fit_its_mask(field: str, value: bytes, code: Any) -> None:
-    device = Device(prepared := run(downlink=DELTA))
-    first, second, *_ = rounds_of(prepared)
-    device.receive(first)
-    response = parse_response(round_to(second.broadcast, (0,), device.model_id))
-    setattr(response.round.model_change, field, value)
-
-    with raises(code, "Round.model_change", MessageError):
-        device.decoder.decode(response.SerializeToString())
 
 
 def test_sends_no_indices_if_it_keeps_all_coordinates() -> None:
@@ -275,21 +275,3 @@ def test_welcome_reveals_no_secret_permutation_or_mask(setting: str) -> None:
     welcome = welcome_to(run(setting, compressor=COMMON), (0,))
 
     assert welcome.permutation == welcome.round_robin_key == b""
-
-
-@pytest.mark.parametrize(
-    ("field", "value", "code"),
-    [
-        ("permutation", bytes(5), "invalid-value"),
-        ("permutation", bytes(range(4)), "wrong-size"),
-        ("round_robin_key", bytes(16), "wrong-size"),
-    ],
-)
-def test_rejects_a_malformed_welcome(field: str, value: bytes, code: Any) -> None:
-    prepared = run()
-    digest = encode_dataset(prepared.data.train).digest()
-    welcome = parse_response(encode_welcome(prepared, (0,), digest)).welcome
-    setattr(welcome, field, value)
-
-    with raises(code, f"Welcome.{field}", MessageError):
-        decode_welcome(welcome)

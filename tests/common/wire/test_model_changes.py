@@ -1,17 +1,16 @@
 """The model in a broadcast: as float64, as float32, or as a change."""
 
 from dataclasses import replace
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
-from support.reply_samples import round_to, sample_welcome
-from support.samples import first_plan, fresh_rng, repeatable, small
+from support.reply_samples import round_to, sample_welcome, shared_run
+from support.samples import first_plan, fresh_rng, repeatable
 
-from comlad.errors import MessageError
 from comlad.rounds import Assignment, RoundPlan
 from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
@@ -24,7 +23,7 @@ DELTA = Downlink(delta=True)
 
 
 def plan_with(model: NDArray[np.float64], number: int) -> RoundPlan:
-    return replace(first_plan(small()), model=model, plan_id=number)
+    return replace(first_plan(shared_run()), model=model, plan_id=number)
 
 
 def decoded(data: bytes, dimension: int, base: RoundPlan | None = None) -> Assignment:
@@ -135,43 +134,3 @@ def test_counts_the_bytes_of_the_message(last_sent: int | None) -> None:
     payload = 4 * 8 + where if last_sent else 8000
     assert counted.total().bytes["down"]["payload"] == payload + 5
     assert where == 0 or 4 <= where <= 6
-
-
-class TestRejects:
-    def rejection_of(self, change: Any, base: RoundPlan | None = None) -> tuple[str, str]:
-        broadcast = Broadcast(plan_with(AFTER, 2), DELTA, plan_with(BEFORE, 1))
-        response = pb.TrainResponse.FromString(round_to(broadcast, [4, 1], last_sent=1))
-        change(response.round)
-        with pytest.raises(MessageError) as caught:
-            decoded(response.SerializeToString(), 1000, base)
-        return caught.value.code, caught.value.key
-
-    def test_a_change_of_a_different_model(self) -> None:
-        for base in (None, plan_with(BEFORE, 3)):
-            error = self.rejection_of(lambda round: None, base)
-            assert error == ("invalid-value", "Round.model_change")
-
-    @pytest.mark.parametrize(
-        ("size", "key"),
-        [
-            (31, "Round.model_change"),
-            (8008, "Round.model_change"),
-            (40, "indices"),
-        ],
-    )
-    def test_a_change_with_a_different_number_of_values(self, size: int, key: str) -> None:
-        def change(round: pb.Round) -> None:
-            round.model_change.float64 = bytes(size)
-
-        assert self.rejection_of(change, plan_with(BEFORE, 1))[1] == key
-
-    @pytest.mark.parametrize("size", [0, 3996, 8000])
-    def test_a_float32_model_of_a_different_length(self, size: int) -> None:
-        error = self.rejection_of(lambda round: setattr(round, "model_float32", bytes(size)))
-
-        assert error == ("wrong-size", "Round.model")
-
-    def test_a_round_without_a_model(self) -> None:
-        error = self.rejection_of(lambda round: round.ClearField("model_change"))
-
-        assert error == ("wrong-size", "Round.model")

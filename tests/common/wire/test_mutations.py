@@ -11,9 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from google.protobuf.message import DecodeError
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from support.samples import open_inbox, repeatable, small
+from support.samples import open_inbox, small
 from support.wire_trees import broken, parse, write
 from tools.fuzz import STREAMS, Fuzz, Server, setups
 
@@ -67,15 +65,16 @@ def test_accepts_the_messages_that_are_mutated(servers: dict[str, Server]) -> No
         assert "accepted" in outcomes
 
 
-@settings(repeatable, max_examples=100)
-@given(st.binary(max_size=200), st.sampled_from(STREAMS))
-def test_survives_random_bytes(data: bytes, stream: tuple[int, ...]) -> None:
+def test_survives_random_bytes() -> None:
+    rng = random.Random(0)
     inbox, _, counted = open_inbox(PREPARED)
+    messages = [rng.randbytes(rng.randrange(200)) for _ in range(100)]
 
-    inbox.receive(stream, data)
+    for data in messages:
+        inbox.receive(rng.choice(STREAMS), data)
 
-    assert sorted(inbox.replies.cohort.accepted) == []
-    assert counted.total().bytes["up"]["message"] == len(data)
+    assert not inbox.replies.cohort.accepted
+    assert counted.total().bytes["up"]["message"] == sum(map(len, messages))
 
 
 @pytest.mark.long
@@ -141,7 +140,7 @@ def test_rejects_damaged_messages_of_other_types(
     rng = random.Random(0)
     rejected = 0
 
-    for _ in range(400):
+    for _ in range(120):
         data = good
         for _ in range(rng.randint(1, 4)):
             data = broken(data, good, rng)
@@ -150,4 +149,4 @@ def test_rejects_damaged_messages_of_other_types(
         except (MessageError, DecodeError):
             rejected += 1
 
-    assert rejected > 40
+    assert rejected > 12

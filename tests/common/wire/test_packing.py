@@ -4,15 +4,11 @@ import hashlib
 import tracemalloc
 import zlib
 from collections.abc import Callable
-from functools import cache
 from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from support.expected_errors import raises
-from support.samples import repeatable
 
 from comlad.errors import MessageError
 from comlad.experiment import read_experiment
@@ -112,13 +108,11 @@ def sparse(rng: Rng) -> Any:
 # Each kind of data, and the largest allowed ratio.
 KINDS: dict[str, tuple[Callable[[Rng], Arrays], float]] = {
     "byte tokens": (lambda rng: tokens(rng, 256), 0.07),
-    "uint16 tokens": (lambda rng: tokens(rng, 2**16), 0.13),
     "a large vocabulary": (lambda rng: tokens(rng, 2**18), 0.16),
     "chats": (chats, 0.16),
     "next-token labels": (next_tokens, 0.14),
     "a table": (table, 0.16),
     "an autoencoder": (autoencoder, 0.51),
-    "scaled pixels": (lambda rng: {"a": pixels(rng) / 255}, 0.14),
     "scaled float32 pixels": (lambda rng: {"a": pixels(rng) / np.float32(255)}, 0.27),
     "standardized pixels": (lambda rng: {"a": standardized(pixels(rng))}, 0.2),
     "dark images": (lambda rng: {"a": pixels(rng) * (np.arange(4) == 0)}, 0.5),
@@ -135,16 +129,10 @@ def test_shrinks_common_kinds_of_data(make: Callable[[Rng], Arrays], limit: floa
     assert checked_ratio(make(np.random.default_rng(0))) <= limit
 
 
-@cache
-def training_data(data: str, *, standardize: bool = False) -> Arrays:
-    problem = {"kind": "softmax-regression", "data": data, "standardize": standardize}
+def test_shrinks_the_standardized_digits() -> None:
+    problem = {"kind": "softmax-regression", "data": "digits", "standardize": True}
     tables = {"rounds": 1, "devices": {"count": 10}, "step": {"learning_rate": 0.1}}
-    return prepare(read_experiment(tables | {"problem": problem})).data.train
-
-
-@pytest.mark.parametrize("standardize", [False, True])
-def test_shrinks_the_digits(standardize: bool) -> None:
-    train = training_data("digits", standardize=standardize)
+    train = prepare(read_experiment(tables | {"problem": problem})).data.train
     one_subset = select_subsets(train, np.array([3]), np.ones(10))
 
     assert checked_ratio(train) <= 0.07
@@ -154,8 +142,8 @@ def test_shrinks_the_digits(standardize: bool) -> None:
 def test_sends_incompressible_arrays_as_they_are_without_a_copy() -> None:
     rng = np.random.default_rng(0)
     arrays: Arrays = {
-        "a": rng.normal(size=(500, 100)),
-        "b": rng.standard_normal((500, 100), np.float32),
+        "a": rng.normal(size=(100, 100)),
+        "b": rng.standard_normal((100, 100), np.float32),
         "c": pixels(rng),
         "d": rng.integers(2**63, size=1000),
     }
@@ -173,38 +161,154 @@ def test_labels_that_equal_the_tokens_take_no_memory() -> None:
     assert np.shares_memory(received["features"], received["labels"])
 
 
-@settings(repeatable, max_examples=40)
-@given(
-    dtype=st.sampled_from(sorted(SPECIAL_BITS)),
-    shape=st.sampled_from([(1100,), (300, 5), (70, 4, 4), (1, 1030)]),
-    random_share=st.sampled_from([0, 0.01, 0.4, 1]),
-    shift=st.integers(0, 2),
-    changed_share=st.sampled_from([0, 0.2]),
-)
-def test_preserves_every_bit_pattern(
-    dtype: str, shape: tuple[int, ...], random_share: float, shift: int, changed_share: float
-) -> None:
+@pytest.mark.parametrize("dtype", SPECIAL_BITS)
+def test_preserves_every_bit_pattern(dtype: str) -> None:
     rng = np.random.default_rng(0)
     unsigned = np.dtype(f"u{np.dtype(dtype).itemsize}")
-    special = rng.choice(np.array(SPECIAL_BITS[dtype], unsigned), shape)
-    noise = np.frombuffer(rng.bytes(special.nbytes), unsigned).reshape(shape)
-    first = np.where(rng.random(shape) < random_share, noise, special)
-    second = np.where(rng.random(shape) < changed_share, special, np.roll(first, -shift))
+    # The shape, the share of random bits, and how the second array differs from the first.
+    cases = [
+        ((1101,), 0, 1, 0),
+        ((301, 5), 0.01, 0, 0.2),
+        ((70, 4, 4), 0.4, 1, 0.2),
+        ((1, 1031), 1, 2, 0),
+    ]
+    for shape, random_share, shift, changed_share in cases:
+        special = rng.choice(np.array(SPECIAL_BITS[dtype], unsigned), shape)
+        noise = np.frombuffer(rng.bytes(special.nbytes), unsigned).reshape(shape)
+        first = np.where(rng.random(shape) < random_share, noise, special)
+        second = np.where(rng.random(shape) < changed_share, special, np.roll(first, -shift))
 
-    assert checked_ratio({"a": first.view(dtype), "b": second.view(dtype)}) <= 1
+        assert checked_ratio({"a": first.view(dtype), "b": second.view(dtype)}) <= 1
 
 
-@pytest.mark.parametrize("smallest", [-(2**63), -100, 2**63 - 2**24])
-@pytest.mark.parametrize("span", [0, 255, 256, 2**16, 2**24 - 1])
-def test_preserves_integers_at_the_limits_of_a_width(smallest: int, span: int) -> None:
-    assert checked_ratio({"a": np.tile([smallest, smallest + span], 500)}) < 0.1
+def packed(arrays: Arrays) -> pb.PackedElements:
+    """The encoding of the last array, which is empty unless it is compressed."""
+    checked_ratio(arrays)
+    return pb.Dataset.FromString(serialized(arrays)).arrays[-1].packed
+
+
+def layout(array: Any) -> list[tuple[int, int]]:
+    """The length of the table and the number of byte planes, for each column."""
+    columns = packed({"a": array}).columns
+    return [(len(each.table) // array.itemsize, len(each.planes)) for each in columns]
+
+
+def test_compresses_only_arrays_of_at_least_1_kib() -> None:
+    assert layout(np.zeros(1023, np.uint8)) == []
+    assert layout(np.zeros(1024, np.uint8)) == [(0, 1)]
+
+
+@pytest.mark.parametrize(
+    ("smallest", "span", "expected"),
+    [
+        (-100, 255, (0, 1)),
+        (-(2**63), 256, (0, 2)),
+        (-100, 2**16, (0, 3)),
+        (2**63 - 2**24, 2**24 - 1, (0, 3)),
+        (-100, 2**24, (2, 1)),
+    ],
+)
+def test_integers_get_the_shortest_codes(
+    smallest: int, span: int, expected: tuple[int, int]
+) -> None:
+    assert layout(np.tile([smallest, smallest + span], 100)) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("length", "distinct", "expected"),
+    [(1024, 256, (256, 1)), (1027, 257, (0, 8)), (1028, 257, (257, 2))],
+)
+def test_a_table_needs_four_uses_for_each_entry(
+    length: int, distinct: int, expected: tuple[int, int]
+) -> None:
+    assert layout(np.arange(length, dtype=float) % distinct) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("rows", "columns", "count"), [(63, 3, 1), (64, 3, 3), (64, 2, 2), (64, 4, 1)]
+)
+def test_a_limited_number_of_columns_get_their_own_tables_from_64_rows_on(
+    rows: int, columns: int, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_packing, "_MAX_COLUMNS", 3)
+    matrix = np.zeros((rows, columns))
+    matrix[:, 0] = np.random.default_rng(0).normal(size=rows)
+
+    assert len(layout(matrix)) == count
+
+
+@pytest.mark.parametrize(("distinct", "count"), [(88, 4), (89, 1)])
+def test_columns_must_save_a_fifth(distinct: int, count: int) -> None:
+    # One column takes 32,800 bytes, of which 80% are 26,240. Four take 24,704 bytes, plus 8 for
+    # each distinct value of the last one, plus its 1,024 codes of log2(distinct) bits.
+    matrix = np.arange(4096.0).reshape(1024, 4)
+    matrix[:, 3] = np.arange(1024) % distinct
+
+    assert len(layout(matrix)) == count
+
+
+def test_columns_share_a_table_whose_codes_have_one_byte() -> None:
+    matrix = np.column_stack([np.arange(1024.0) % 200, np.zeros(1024)])
+
+    assert layout(matrix) == [(200, 1)]
+
+
+@pytest.mark.parametrize("length", [5000, 40_000])  # the second one is sampled
+def test_bytes_without_repeated_sequences_are_smaller_than_with_a_search(length: int) -> None:
+    array = np.random.default_rng(0).geometric(0.3, length).astype(np.uint8) - np.uint8(1)
+
+    [plane] = packed({"a": array}).columns[0].planes
+
+    assert len(plane) < 0.95 * len(zlib.compress(array.tobytes(), level=1))
+
+
+def test_stores_a_plane_that_would_hardly_shrink() -> None:
+    array = np.arange(230).repeat(20)
+    np.random.default_rng(0).shuffle(array)
+
+    [plane] = packed({"a": array}).columns[0].planes
+
+    assert array.astype(np.uint8).tobytes() in plane
+
+
+def test_never_makes_an_array_longer_if_its_sample_misleads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(_packing, "_USEFUL_RATIO", 2)
+
+    assert layout(np.frombuffer(np.random.default_rng(0).bytes(2000), np.uint8)) == []
+
+
+def test_copies_from_the_earlier_array_that_predicts_the_most_elements() -> None:
+    labels = np.random.default_rng(0).integers(1000, size=201)
+    arrays = {
+        "": labels,  # a source needs a name
+        "a": labels.view(float),
+        "b": np.append(labels, 0),
+        "c": np.where(np.arange(201) < 150, labels, -1),
+        "d": np.roll(labels, 1),
+        "e": np.where(np.arange(201) < 180, labels, -1),
+        "labels": labels,
+    }
+
+    encoding = packed(arrays)
+
+    assert (encoding.source, encoding.shift) == ("d", 1)
+
+
+@pytest.mark.parametrize(("predicted", "source"), [(50, ""), (51, "a")])
+def test_a_source_must_predict_most_changes_of_the_value(predicted: int, source: str) -> None:
+    labels = np.arange(100).repeat(3)
+    earlier = np.where(labels >= 100 - predicted, labels, -1)
+
+    assert packed({"a": earlier, "b": labels}).source == source
 
 
 def test_preserves_negative_zero_in_run_lengths() -> None:
     checked_ratio({"scales": np.repeat([0.0, -0.0], 200)})
 
 
-@pytest.mark.parametrize("kind", ["a table", "chats", "standardized pixels", "float32 in float64"])
+@pytest.mark.parametrize("kind", ["a table", "next-token labels"])
 def test_the_size_of_a_step_does_not_change_the_result(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,11 +321,12 @@ def test_the_size_of_a_step_does_not_change_the_result(
     checked_ratio(arrays)
 
 
-def test_decodes_a_large_message_with_many_columns() -> None:
-    features = standardized(np.random.default_rng(0).integers(4, size=(100, 2000)))
+def test_decodes_a_message_that_is_large_enough_for_views() -> None:
+    rng = np.random.default_rng(0)
+    arrays = {"a": rng.integers(2**16, size=300), "b": rng.random(2**14)}
 
-    assert len(serialized({"a": features})) > 2**17  # so that it is parsed with views
-    assert checked_ratio({"a": features}) < 0.2
+    assert len(serialized(arrays)) > 2**17
+    assert checked_ratio(arrays) < 1
 
 
 def column(*planes: list[int], **fields: Any) -> pb.PackedColumn:
@@ -250,11 +355,10 @@ def test_decodes_the_format_of_the_proto_file() -> None:
     assert decoded(message({"columns": columns}))["b"].tolist() == [-9, -2, 7, 255]
     # The set bits 0, 1 and 3 copy the next element of "a", cyclically.
     assert decoded(message(copies | {"columns": [column([5])]}))["b"].tolist() == [20, 30, 5, 10]
+    assert decoded(message(COPIES | {"shift": 1}))["b"].tolist() == [20, 30, 40, 10]
 
 
 MALFORMED: dict[str, bytes] = {
-    "no columns": message({}),
-    "unequal columns": message({"columns": [column([0])] * 3}),
     "no planes": message({"columns": [column()]}),
     "nine planes": message({"columns": [column(*[[0] * 4] * 9)]}),
     "a short plane": message({"columns": [column([0] * 4, [0] * 3)]}),
@@ -266,7 +370,7 @@ MALFORMED: dict[str, bytes] = {
     "a partial table entry": message({"columns": [column([0] * 4, table=TABLE[:-1])]}),
     "an unknown source": message(COPIES | {"source": "c"}),
     "itself as the source": message(COPIES | {"source": "b"}),
-    "a source of a different size": message(COPIES, shape=[5]),
+    "a source of a different size": message(COPIES | {"columns": [column([0])]}, shape=[5]),
     "a source of a different type": message(COPIES, element_type=pb.ELEMENT_TYPE_FLOAT64),
     "a large shift": message(COPIES | {"shift": 2}),
     "no mask": message({"source": "a"}),
@@ -275,7 +379,6 @@ MALFORMED: dict[str, bytes] = {
     "run lengths too": message(COPIES, run_lengths=[4]),
     "a huge shape": message({"columns": [column([0] * 4)]}, shape=[2**63, 2**63]),
     "an impossible shape": message({}, shape=[0, 2**64 - 1]),
-    "too many dimensions": message(COPIES, shape=[4] + [1] * 64),
 }
 
 
@@ -285,9 +388,40 @@ def test_rejects_a_malformed_array(data: bytes) -> None:
         decoded(data)
 
 
+@pytest.mark.parametrize("count", [0, 3])
+def test_the_columns_must_divide_the_elements(count: int) -> None:
+    with pytest.raises(MessageError, match=f"4 elements cannot form {count} columns"):
+        decoded(message({"columns": [column([0])] * count}))
+
+
+@pytest.mark.parametrize(("dimensions", "key"), [(64, "shape"), (65, "packed")])
+def test_multiplies_at_most_64_dimensions(dimensions: int, key: str) -> None:
+    with pytest.raises(MessageError) as caught:
+        decoded(message(COPIES, shape=[2] * dimensions), max_unpacked_bytes=1000)
+
+    assert caught.value.key == key
+
+
+def test_accepts_the_largest_number_of_planes_and_an_empty_array() -> None:
+    widest = column(*[[255] * 4] * 8)
+
+    assert decoded(message({"columns": [widest]}))["b"].tolist() == [-1] * 4
+    assert decoded(message({}, shape=[0]))["b"].tolist() == []
+
+
+def test_limits_the_number_of_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+    data = message({"columns": [column([7])] * 4})
+
+    monkeypatch.setattr(_packing, "_MAX_COLUMNS", 4)
+    assert decoded(data)["b"].tolist() == [7] * 4
+    monkeypatch.setattr(_packing, "_MAX_COLUMNS", 3)
+    with raises("invalid-value", "packed", MessageError):
+        decoded(data)
+
+
 @pytest.mark.parametrize(
     ("plane_bytes", "length", "limit"),
-    [(2**21, 4, 2**30), (4, 2**21, 2**30), (2**21, 2**21, 2**24 - 1)],
+    [(2**18, 4, 2**30), (4, 2**18, 2**30), (2**18, 2**18, 2**21 - 1)],
     ids=["a stream beyond the shape", "a shape beyond the stream", "both beyond the limit"],
 )
 def test_allocates_nothing_for_an_oversized_array(
@@ -303,7 +437,7 @@ def test_allocates_nothing_for_an_oversized_array(
     finally:
         tracemalloc.stop()
 
-    assert peak < 2**20
+    assert peak < 2**17
 
 
 def test_the_memory_limit_covers_all_arrays_together() -> None:

@@ -42,9 +42,9 @@ def test_a_malformed_claim_is_replaced(version: str, expected: str) -> None:
     assert parse_program_claim(join) == ProgramClaim(expected, "unknown")
 
 
-@pytest.mark.parametrize(("size", "is_kept"), [(16_384, True), (16_386, False)])
+@pytest.mark.parametrize(("size", "is_kept"), [(16_384, True), (16_385, False)])
 def test_an_attack_is_kept_up_to_its_limit_in_bytes(size: int, is_kept: bool) -> None:
-    attack = "é" * (size // 2)  # two bytes each
+    attack = "é" * 8192 + "a" * (size - 16_384)  # "é" has two bytes
     request = pb.TrainRequest.FromString(encode_join([0], claim=ProgramClaim(attack=attack)))
 
     assert parse_program_claim(request.join).attack == (attack if is_kept else "")

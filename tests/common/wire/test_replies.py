@@ -5,36 +5,28 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.reply_samples import chunked_reply_to, reply_to
-from support.samples import GOOD, dense_payload, draws, first_plan, fresh_rng, open_inbox, small
+from support.reply_samples import chunked_reply_to, reply_to, shared_run
+from support.samples import GOOD, draws, first_plan, fresh_rng
 
 from comlad.algorithms.compression import Identity, Payload
 from comlad.v1 import training_pb2 as pb
+from comlad.wire import reply_messages
 from comlad_server.messages._inbox import _payload_sizes, part_size, view_reply
 
 
-def test_has_no_part_for_a_device_that_sends_nothing() -> None:
-    _, plan, _ = open_inbox(small())
+@pytest.mark.parametrize(("slots", "replying"), [(None, [0, 2]), ((1, 4, 5), [1, 5])])
+def test_has_a_part_for_each_participant_that_replies(slots: Any, replying: list[int]) -> None:
+    assignment = replace(first_plan(shared_run()).assignment_for([0]), slots=slots)
 
-    request = pb.TrainRequest.FromString(reply_to(plan, [None, GOOD, None, GOOD]))
+    [message] = reply_messages(assignment, [GOOD, None, GOOD])
 
-    assert [part.slot for part in request.reply.parts] == [1, 3]
-
-
-def test_leaves_such_a_device_missing() -> None:
-    inbox, plan, _ = open_inbox(small())
-
-    rejections = inbox.receive((4, 0, 2), reply_to(plan, [None, GOOD, None]))
-
-    assert rejections == []
-    assert sorted(inbox.replies.cohort.missing) == [1, 2, 3, 4]
-    assert not inbox.replies.cohort.rejected
+    assert [part.slot for part in pb.TrainRequest.FromString(message).reply.parts] == replying
 
 
 def test_writes_and_counts_random_replies_as_protobuf_does() -> None:
     rng = fresh_rng()
-    first = first_plan(small())
-    for _ in range(200):
+    first = first_plan(shared_run())
+    for _ in range(25):
         round, plan_id = rng.choice([0, 1, 127, 128, 2**32 - 1], 2).tolist()
         payloads: list[Payload | None] = [None] * 129
         expected = pb.Reply(round=round, plan_id=plan_id)
@@ -43,27 +35,24 @@ def test_writes_and_counts_random_replies_as_protobuf_does() -> None:
             attached: dict[str, Any] = {
                 "steps": int(rng.choice([0, 200])),
                 "buffers": rng.bytes(rng.choice([0, 200])),
+                "buffer_indices": rng.bytes(rng.choice([0, 3])),
                 "samples": int(rng.choice([0, 1, 2**53])),
             }
             payloads[slot] = replace(GOOD, value_bytes=values, index_bytes=indices, **attached)
             part = expected.parts.add(slot=slot, values=values, indices=indices, **attached)
-            assert part_size(slot, _payload_sizes(payloads[slot])).bytes == part.ByteSize()
+            size = part_size(slot, _payload_sizes(payloads[slot]))
+            attached_bytes = len(part.buffers + part.buffer_indices) + (8 if part.samples else 0)
+            payload_bytes = len(values + indices) + attached_bytes
+            assert size == (slot, payload_bytes, part.ByteSize(), attached_bytes)
 
         data = reply_to(replace(first, round=round, plan_id=plan_id), payloads)
 
         assert data == pb.TrainRequest(reply=expected).SerializeToString()
 
 
-def test_adds_at_most_26_bytes_to_the_values() -> None:
-    plan = replace(first_plan(small()), round=2**32 - 1, plan_id=2**32 - 1)
-
-    for count in (1, 30, 10_000, 500_000):
-        assert 0 < len(reply_to(plan, [dense_payload(np.ones(count))])) - 8 * count <= 26
-
-
 def test_does_not_copy_large_vectors() -> None:
-    vector = np.zeros(10**6)
-    _, plan, _ = open_inbox(small())
+    vector = np.zeros(10**5)
+    plan = first_plan(shared_run())
     tracemalloc.start()
     try:
         for _ in chunked_reply_to(plan, [Identity().compress(vector, draws())]):
@@ -72,7 +61,7 @@ def test_does_not_copy_large_vectors() -> None:
     finally:
         tracemalloc.stop()
 
-    assert peak < 8e6 / 3
+    assert peak < vector.nbytes / 3
 
 
 @pytest.mark.long

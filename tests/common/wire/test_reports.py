@@ -7,7 +7,15 @@ from support.expected_errors import raises
 from comlad.errors import ConfigError, ErrorCode, MessageError
 from comlad.rounds import MetricReport
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_join, encode_report, parse_report, starts_with_event
+from comlad.wire import (
+    as_field,
+    check_metrics,
+    encode_join,
+    encode_report,
+    parse_report,
+    report_bound,
+    starts_with_event,
+)
 
 
 def message(round: int = 20, *parts: dict[str, Any]) -> bytes:
@@ -43,12 +51,13 @@ MANY = {"names": [str(i) for i in range(33)], "values": [0.0] * 33}
         (message(20, GOOD | {"names": ["a", "a"], "values": [1, 2]}), "invalid-value", "names"),
         (message(20, GOOD | {"names": [""]}), "invalid-value", "names"),
         (message(20, GOOD | {"names": ["\x1b[2J"]}), "invalid-value", "names"),
-        (message(20, GOOD | {"names": ["é" * 33]}), "invalid-value", "names"),
+        (message(20, GOOD | {"names": ["é" * 32 + "a"]}), "invalid-value", "names"),
         (message(20, GOOD | MANY), "invalid-value", "names"),
-        (message(20, *[GOOD] * 1000), "wrong-size", ""),
+        (message(20, GOOD | {"names": ["a", "b"]}), "invalid-value", "names"),
         (message(20, GOOD) + encode_join([1]), "invalid-value", "event"),
         (message(20, GOOD)[:-1], "invalid-value", ""),
     ],
+    ids=lambda value: value if isinstance(value, str) else "report",
 )
 def test_rejects_an_invalid_report(data: bytes, code: ErrorCode, key: str) -> None:
     assert starts_with_event(data, "report")
@@ -57,14 +66,46 @@ def test_rejects_an_invalid_report(data: bytes, code: ErrorCode, key: str) -> No
         parse_report(data, (4, 0))
 
 
-def test_accepts_the_largest_report_that_can_be_encoded() -> None:
-    metrics = [{f"{i:064}": 0.1 for i in range(32)}] * 200
+def test_has_no_part_for_a_device_without_metrics() -> None:
+    data = encode_report(3, [{}, {"a": 1}])
 
-    assert len(parse_report(encode_report(2**32 - 1, metrics), range(200))[1]) == 200
+    assert parse_report(data, (4, 0)) == (3, {0: MetricReport(3, {"a": 1.0})})
 
 
-def test_refuses_to_encode_a_report_that_no_server_accepts() -> None:
-    metrics = [{f"{i:064}": 0.1 for i in range(32)}] * 1800
+def test_the_name_of_a_metric_must_be_a_string() -> None:
+    metrics: Any = {1: 0.5}
 
+    with pytest.raises(ValueError, match="printable text"):
+        check_metrics(metrics)
+
+
+LARGEST = {f"{i:064}": 0.1 for i in range(32)}
+
+
+@pytest.mark.parametrize("devices", [1, 3])
+def test_accepts_the_largest_report_that_can_be_encoded(devices: int) -> None:
+    data = encode_report(2**32 - 1, [LARGEST] * devices)
+
+    assert len(parse_report(data, range(devices))[1]) == devices
+
+
+def test_refuses_to_encode_a_report_that_no_server_accepts(monkeypatch: pytest.MonkeyPatch) -> None:
+    limit = len(encode_report(0, [{"a": 1}]))
+    monkeypatch.setattr("comlad.wire._control.MAX_MESSAGE_BYTES", limit)
+
+    encode_report(0, [{"a": 1}])
     with pytest.raises(ConfigError, match="run fewer devices per process"):
-        encode_report(0, metrics)
+        encode_report(0, [{"ab": 1}])
+    with pytest.raises(ValueError, match="32 metrics"):
+        encode_report(0, [LARGEST | {"a": 1}])
+
+
+def test_is_limited_in_size() -> None:
+    limit = 2 * (32 * 77 + 12) + 16  # two devices with 32 metrics of 77 bytes, and the framing
+    report = message(20, GOOD)
+    largest = report + b"".join(as_field(15, [bytes(limit - len(report) - 3)]))
+
+    assert len(largest) == report_bound(2)
+    parse_report(largest, (4, 0))
+    with raises("wrong-size", "", MessageError):
+        parse_report(largest + b"\0", (4, 0))

@@ -7,21 +7,20 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.samples import first_plan, small
+from support.reply_samples import sample_welcome, shared_run
+from support.samples import first_plan
 
 from comlad.algorithms.compression import Buffer, Payload
 from comlad.errors import MessageError
-from comlad.problems import Arrays
 from comlad.rounds import Assignment
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import decode_welcome, encode_arrays
-from comlad.wire._arrays import DatasetDigest, _decode
+from comlad.wire import encode_arrays
+from comlad.wire._arrays import _decode
 from comlad.wire._pieces import as_field, total_size
 from comlad.wire._replies import encode_reply
 from comlad.wire._views import MIN_VIEWED_BYTES, parse_large, parse_with_views
 from comlad_device.connection.round_decoder import RoundDecoder
-from comlad_server.messages import encode_welcome
 from comlad_server.messages._broadcast import _change_field
 from comlad_server.messages._inbox import view_reply
 
@@ -62,7 +61,7 @@ def join(tmp_path: Path) -> Join:
 def test_reads_a_huge_reply(vector: memoryview, join: Join) -> None:
     payload = Payload(np.empty(0), vector, index_bytes=b"ab", buffers=b"cd", samples=2**53)
 
-    viewed = view_reply(join(encode_reply(first_plan(small()), [(0, payload)])), devices=1)
+    viewed = view_reply(join(encode_reply(first_plan(shared_run()), [(0, payload)])), devices=1)
 
     assert viewed is not None
     [part] = viewed[1]
@@ -71,9 +70,7 @@ def test_reads_a_huge_reply(vector: memoryview, join: Join) -> None:
 
 
 def test_reads_a_huge_dense_round(vector: memoryview, join: Join) -> None:
-    sent = pb.TrainResponse.FromString(encode_welcome(small(), (0,), DatasetDigest(0, bytes(32))))
-    sent.welcome.dimension = HUGE
-    decoder = RoundDecoder(decode_welcome(sent.welcome, (0,)), np.float32)
+    decoder = RoundDecoder(sample_welcome(5, HUGE), np.float32)
     model = as_field(pb.Round.MODEL_FLOAT32_FIELD_NUMBER, [vector])
     rest = pb.Round(round=7, tasks=[0]).SerializeToString()
 
@@ -117,13 +114,6 @@ def test_reads_a_huge_array_without_copying_it(vector: memoryview, join: Join) -
     assert not array.flags.writeable
 
 
-def test_a_small_array_does_not_keep_a_large_message_in_memory() -> None:
-    arrays: Arrays = {"a": np.zeros(MIN_VIEWED_BYTES), "b": np.zeros(8, np.uint8)}
-    data = b"".join(encode_arrays(arrays).pieces)
-
-    assert not np.may_share_memory(_decode(data)["b"], np.frombuffer(data, np.uint8))
-
-
 def test_the_last_of_two_values_counts_as_in_protobuf() -> None:
     first = dataset_pb2.Array(data=b"first").SerializeToString()
     second = dataset_pb2.Array(data=b"second").SerializeToString()
@@ -133,6 +123,20 @@ def test_the_last_of_two_values_counts_as_in_protobuf() -> None:
     assert viewed is not None
     array, views = viewed
     assert views.of(array.data) == b"second"
+
+
+def test_keeps_empty_unknown_and_mistyped_fields_as_protobuf_does() -> None:
+    others = bytes.fromhex("1200 1807 7a0178")  # empty values, indices as a varint, and field 15
+    data = bytearray(pb.DevicePart(values=b"first", buffers=b"cd").SerializeToString() + others)
+
+    viewed = parse_with_views(pb.DevicePart, memoryview(data), max_fields=5)
+
+    assert viewed is not None
+    part, views = viewed
+    assert views.of(part.values) == views.of(part.indices) == b""
+    assert memoryview(views.of(part.buffers)).readonly
+    part.buffers = bytes(views.of(part.buffers))
+    assert part == pb.DevicePart.FromString(bytes(data))
 
 
 def test_gives_up_on_a_message_with_too_many_fields() -> None:

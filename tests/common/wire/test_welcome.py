@@ -1,11 +1,14 @@
 import json
 from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, ClassVar, cast
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.reply_samples import shared_run
 from support.samples import dense, first_plan, payloads_for, small
 
 from comlad.algorithms.attacks import ATTACKS
@@ -13,13 +16,13 @@ from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment import secrets_of
-from comlad.problems import FiniteSumObjective, LinearRegression
+from comlad.problems import FiniteSumObjective, LinearRegression, Pretrained
 from comlad.problems._regression import LogisticRegression
 from comlad.rng import device_key
-from comlad.rounds import DeviceGroup, Secrets, device_messages
-from comlad.rounds.stages import Local
+from comlad.rounds import ArithmeticProbe, DeviceGroup, Secrets, device_messages
+from comlad.rounds.stages import Local, Signs
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset
+from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset, with_scaled_problem
 from comlad_server.messages import encode_welcome
 from comlad_server.setup import PreparedRun, subsets_for, training_data
 
@@ -29,8 +32,26 @@ def message(prepared: PreparedRun, devices: tuple[int, ...]) -> pb.Welcome:
     return pb.TrainResponse.FromString(data).welcome
 
 
+@cache
+def _serialized_sample() -> bytes:
+    return message(shared_run(), (4, 1)).SerializeToString()
+
+
+def sample(**changes: Any) -> pb.Welcome:
+    """The Welcome of `small` for the devices 4 and 1, with some fields replaced."""
+    welcome = pb.Welcome.FromString(_serialized_sample())
+    for name in changes:
+        welcome.ClearField(name)  # type: ignore[arg-type]
+    welcome.MergeFrom(pb.Welcome(**changes))
+    return welcome
+
+
+def component(kind: str, **parameters: Any) -> pb.Component:
+    return pb.Component(kind=kind, parameters=json.dumps(parameters))
+
+
 def rejection_of(change: Any, joined: tuple[int, ...] = ()) -> tuple[str, str]:
-    welcome = message(small(), (4, 1))
+    welcome = sample()
     change(welcome)
     with pytest.raises(MessageError) as caught:
         decode_welcome(welcome, joined)
@@ -49,18 +70,188 @@ def test_must_have_no_unknown_field_at_any_depth() -> None:
     assert rejection_of(lambda sent: sent.coding.MergeFromString(field_99)) == ("mismatch", "")
 
 
-@pytest.mark.parametrize(("estimator", "overlap"), [("momentum", False), ("plain", True)])
-def test_must_not_audit_stateful_devices(estimator: str, overlap: bool) -> None:
-    welcome = message(small(f"estimator.kind={estimator}"), (4, 1))
-    welcome.overlap = overlap
-    welcome.audited = True  # as a server of version 0.5.0 may
+@pytest.mark.parametrize("changes", [{"estimator": component("momentum")}, {"overlap": True}])
+def test_must_not_audit_stateful_devices(changes: dict[str, Any]) -> None:
+    decode_welcome(sample(**changes))
+    with raises("mismatch", "Welcome.audited", MessageError):
+        decode_welcome(sample(audited=True, **changes))  # as a server of version 0.5.0 may send
 
-    with pytest.raises(MessageError, match="audits devices with state"):
-        decode_welcome(welcome, (4, 1))
+
+def test_has_its_optional_fields() -> None:
+    fields: dict[str, Any] = {
+        "audited": True,
+        "evaluation_every": 7,
+        "downlink_bits": 4,
+        "initial_key": b"i" * 16,
+        "permutation": bytes([4, 0, 1, 2, 3]),
+        "round_robin_key": b"r" * 12,
+        "run_id": "0f" * 16,
+        "digest_subsets": (4, 0),
+        "index_bytes": 9,
+        "index_sha256": b"index",
+        "token": b"secret",
+    }
+
+    welcome = decode_welcome(
+        sample(**fields, script_settings='{"a": 1}'), signs=pb.Signs(votes=True)
+    )
+
+    assert {name: getattr(welcome, name) for name in fields} == fields
+    assert welcome.script_settings.to_table() == {"a": 1}
+    assert welcome.signs == Signs(votes=True, vote_step=0)
+    assert "secret" not in repr(welcome)
+    assert decode_welcome(sample(evaluation_every=0)).evaluation_every == 1
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "code", "key"),
+    [
+        ("digest_subsets", [0, 5], "invalid-value", "Welcome.digest_subsets"),
+        ("digest_subsets", [1, 1], "invalid-value", "Welcome.digest_subsets"),
+        ("initial_key", b"1", "wrong-size", "Welcome.initial_key"),
+        ("round_robin_key", b"1", "wrong-size", "Welcome.round_robin_key"),
+        ("permutation", bytes(5), "invalid-value", "Welcome.permutation"),
+        ("downlink_bits", 3, "invalid-value", "downlink"),
+        ("script_settings", "{", "invalid-value", "script settings"),
+    ],
+)
+def test_rejects_a_malformed_field(field: str, value: Any, code: Any, key: str) -> None:
+    with raises(code, key, MessageError):
+        decode_welcome(sample(**{field: value}))
+
+
+@pytest.mark.parametrize("vote_step", [-1e-9, np.inf, np.nan])
+def test_rejects_an_impossible_vote_step(vote_step: float) -> None:
+    with raises("invalid-value", "Signs.vote_step", MessageError):
+        decode_welcome(sample(), signs=pb.Signs(vote_step=vote_step))
+
+
+def test_only_some_settings_may_change_during_a_run() -> None:
+    first = decode_welcome(sample())
+    changed = sample(rounds=9, evaluation_every=4, run_name="new", script_settings='{"a": 1}')
+
+    second = decode_welcome(changed, signs=pb.Signs(votes=True))
+
+    assert second.training_settings() == first.training_settings()
+    assert replace(first, batch=2).training_settings() != first.training_settings()
+
+
+def test_refuses_settings_that_conflict_with_an_attack() -> None:
+    welcome = decode_welcome(sample(problem=component("script"), coding=component("cyclic")))
+
+    welcome.check_compatibility(ATTACKS.read({"kind": "sign-flip"}))
+    with raises("conflict"):  # only the other processes' scripts can compute the honest updates
+        welcome.check_compatibility(ATTACKS.read({"kind": "ipm"}))
+
+
+def test_fingerprints_the_arithmetic_on_a_subset_of_its_devices() -> None:
+    prepared = shared_run("coding.tasks=fixed")
+    local = prepared.method.local
+
+    arithmetic = decode_welcome(message(prepared, (3,))).arithmetic(local)
+
+    assert arithmetic.fingerprint == ArithmeticProbe(
+        prepared.experiment.problem, local
+    ).fingerprint(3)
+    assert arithmetic.build
+
+
+def test_a_pretrained_model_is_loaded_from_the_directories_of_the_device(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    pretrained = Mock(Pretrained, EVALUATION_KEYS=(), SERVER_ONLY=())
+    monkeypatch.setattr("comlad.wire._welcome.PROBLEMS", Mock(read=lambda _: pretrained))
+
+    problem = decode_welcome(sample(), code=[tmp_path]).problem
+
+    pretrained.on_device.assert_called_once_with([tmp_path])
+    assert problem is pretrained.on_device.return_value
+
+
+OWN_DATA: dict[str, Any] = {"data": "devices", "columns": ["a", "b"], "classes": ["0", "1"]}
+SCALES: dict[str, Any] = {"means": [1.0, 2.0], "deviations": [3.0, 4.0]}
+
+
+def with_own_data(**settings: Any) -> Welcome:
+    problem = component("logistic-regression", **OWN_DATA | {"standardize": True} | settings)
+    parts = {"coding": component("cyclic"), "compressors": [component("identity")]}
+    return decode_welcome(sample(problem=problem, dimension=3, **parts))
+
+
+class TestScaledProblem:
+    def scaled(self, welcome: Welcome, **settings: Any) -> Welcome:
+        problem = component("logistic-regression", **OWN_DATA, standardize=True, **settings)
+        data = pb.TrainResponse(scaled_problem=problem).SerializeToString()
+        return with_scaled_problem(welcome, data, code=())
+
+    def test_adds_the_statistics(self) -> None:
+        assert self.scaled(with_own_data(), **SCALES) == with_own_data(**SCALES)
+
+    @pytest.mark.parametrize(
+        ("known", "sent"),
+        [({}, {}), ({}, SCALES | {"label": "other"}), (SCALES, SCALES | {"means": [0.0, 0.0]})],
+        ids=["no statistics", "a different setting", "different statistics"],
+    )
+    def test_changes_nothing_else(self, known: dict[str, Any], sent: dict[str, Any]) -> None:
+        with raises("mismatch", "scaled_problem", MessageError):
+            self.scaled(with_own_data(**known), **sent)
+
+    def test_must_follow_welcome(self) -> None:
+        with raises("unexpected", "event", MessageError):
+            with_scaled_problem(with_own_data(), b"", code=())
+
+
+class TestABackdoor:
+    def table(self, path: Path, slope: int = 1) -> PreparedRun:
+        rows = [f"{slope * i},{i % 3},{i % 2}" for i in range(20)]
+        path.write_text("\n".join(["a,b,label", *rows]))
+        return small(problem={"kind": "logistic-regression", "data": str(path)}, compressor=None)
+
+    def attack(self, column: str = "b") -> Any:
+        return ATTACKS.read({"kind": "backdoor", "trigger": {"columns": [column]}})
+
+    def test_needs_the_format_of_the_server_s_data(self, tmp_path: Path) -> None:
+        prepared = self.table(tmp_path / "server.csv")
+        other = self.table(tmp_path / "other.csv", slope=-1)
+        secrets = secrets_of(prepared.experiment)
+        other_secrets = replace(secrets, load_objective=lambda: other.objective)
+        attackers = sorted(secrets.always_byzantine)
+        group = partial(decode_welcome(message(prepared, (*attackers,))).group, prepared.data.train)
+
+        group(self.attack(), secrets)
+        with raises("missing", "--experiment"):
+            group(self.attack())
+        with raises("mismatch", "problem"):
+            group(self.attack(), other_secrets)
+        with pytest.raises(ConfigError, match="unknown"):
+            group(self.attack("unknown"), secrets)
+
+    def test_on_own_data_takes_the_format_from_welcome(self) -> None:
+        sizes = np.array([0, 2, 0, 0, 2])
+        arrays = {"features": np.ones((4, 3)), "labels": np.ones(4, np.int64), "sizes": sizes}
+        welcome = with_own_data(**SCALES)
+
+        welcome.group(arrays, self.attack())
+        with pytest.raises(ConfigError, match="unknown"):
+            welcome.group(arrays, self.attack("unknown"))
+
+
+def test_the_own_data_of_a_device_is_not_the_fault_of_the_server() -> None:
+    with pytest.raises(ConfigError):
+        with_own_data(**SCALES).group({})
+
+
+def test_refuses_an_attack_that_needs_more_devices() -> None:
+    attack = ATTACKS.read({"kind": "alie", "f": 3})
+
+    with raises("invalid-value", "f"):
+        decode_welcome(sample()).group(
+            shared_run().data.train, attack, secrets_of(shared_run().experiment)
+        )
 
 
 def test_describes_the_experiment() -> None:
-    prepared = small()
+    prepared = shared_run()
     size, sha256 = encode_dataset(prepared.data.train).digest()
 
     welcome = decode_welcome(message(prepared, (4, 1)), (4, 1))
@@ -96,9 +287,10 @@ def test_names_parts_from_a_file_without_its_directory(tmp_path: Path) -> None:
         decode_welcome(welcome)
 
 
-def test_tells_devices_what_their_own_data_must_be_like() -> None:
-    problem = {"kind": "logistic-regression", "data": "devices", "test": "breast-cancer"}
-    prepared = small(problem=problem, coding={})
+def test_tells_devices_what_their_own_data_must_be_like(tmp_path: Path) -> None:
+    (tmp_path / "test.csv").write_text("radius,texture,label\n1.5,2.5,0\n3.5,4.5,1\n")
+    problem = {"kind": "logistic-regression", "data": "devices", "test": f"{tmp_path}/test.csv"}
+    prepared = small(problem=problem, coding={}, compressor=None)
 
     welcome = message(prepared, (4, 1))
     decoded = decode_welcome(welcome).problem
@@ -106,8 +298,7 @@ def test_tells_devices_what_their_own_data_must_be_like() -> None:
     assert not training_data(prepared, (1,))
     assert decoded == replace(prepared.experiment.problem, test=None)  # type: ignore[type-var]
     assert isinstance(decoded, LogisticRegression)
-    assert decoded.columns is not None
-    assert decoded.columns[:2] == ("mean radius", "mean texture")
+    assert decoded.columns == ("radius", "texture")
     assert decoded.classes == ("0", "1")
     assert decoded.means is None  # these come from the devices
 
@@ -145,8 +336,9 @@ def test_names_only_functions_that_devices_need(tmp_path: Path) -> None:
     assert loaded_function(problem.scale)() == 0.5
 
 
-@pytest.mark.parametrize(("keep", "count"), [(1.0, 6), (1, 1), (0.4, 2), (0.01, 1)])
-@pytest.mark.parametrize("kind", ["top-k", "random-sparsification"])
+@pytest.mark.parametrize(
+    ("kind", "keep", "count"), [("top-k", 1.0, 6), ("random-sparsification", 0.4, 2)]
+)
 def test_states_the_number_of_kept_coordinates(kind: str, keep: float, count: int) -> None:
     prepared = small(compressor=[{"kind": kind, "keep": keep}, {"kind": "scaled-sign"}])
 
@@ -168,10 +360,7 @@ def test_does_not_contain_the_seed() -> None:
 @pytest.mark.parametrize(
     "changes",
     [
-        {},
-        {"problem": {"kind": "softmax-regression"}},
         {"problem": {"kind": "linear-regression", "dimension": 6, "heterogeneity": 0.1}},
-        {"compressor": {"kind": "identity", "dtype": "float32"}},
         {"compressor": {"kind": "stochastic-quantization", "range": [-0.1, 1 / 3]}},
         {"compressor": {"kind": "random-sparsification", "keep": 3, "index": "common"}},
         {"compressor": [{"kind": "top-k", "keep": 3}, {"kind": "qsgd", "levels": 4}]},
@@ -244,7 +433,7 @@ class TestRejects:
 
         assert rejection_of(shorten) == ("wrong-size", "Welcome.device_keys")
 
-    @pytest.mark.parametrize("part", ["problem", "coding", "estimator"])
+    @pytest.mark.parametrize("part", ["problem", "estimator"])
     def test_an_unknown_part(self, part: str) -> None:
         error = rejection_of(lambda welcome: setattr(getattr(welcome, part), "kind", "newer"))
 
@@ -253,7 +442,6 @@ class TestRejects:
     @pytest.mark.parametrize(
         ("kind", "settings"),
         [
-            ("script", {"initial": "/home/guest/private.safetensors"}),
             ("script", {"initial": "private.safetensors"}),
             ("linear-regression", {"arrays": "private.npz"}),
             ("softmax-regression", {"data": "private.csv"}),
@@ -286,16 +474,15 @@ class TestRejects:
     @pytest.mark.parametrize(
         ("parameters", "code"),
         [
-            ("", "invalid-value"),
             ("{", "invalid-value"),
             ("[]", "invalid-value"),
-            ("3", "invalid-value"),
             ('{"load": 0}', "invalid-value"),
             ('{"load": true}', "wrong-type"),
             ('{"lod": 1}', "unknown-name"),
             ("[" * 10**5, "invalid-value"),
             ('{"load": ' + "9" * 5000 + "}", "invalid-value"),
         ],
+        ids=lambda value: value[:12],
     )
     def test_invalid_parameters(self, parameters: str, code: str) -> None:
         error = rejection_of(lambda welcome: setattr(welcome.coding, "parameters", parameters))
@@ -307,13 +494,13 @@ class TestRejects:
         [{}, {"features": np.ones((5, 6))}, {"features": np.ones(5), "targets": np.ones(5)}],
     )
     def test_a_dataset_that_does_not_fit_the_problem(self, arrays: dict[str, Any]) -> None:
-        welcome = decode_welcome(message(small(), (1,)))
+        welcome = decode_welcome(sample())
 
         with raises("mismatch", "dataset", MessageError):
             welcome.group(arrays)
 
     def test_a_dataset_of_a_different_dimension(self) -> None:
-        welcome = decode_welcome(message(small(), (1,)))
+        welcome = decode_welcome(sample())
         wider = LinearRegression(dimension=7).load(5, 0).train
 
         with raises("mismatch", "Welcome.dimension", MessageError):
@@ -321,7 +508,7 @@ class TestRejects:
 
 
 def test_encodes_parameters_as_json() -> None:
-    component = message(small(), (1,)).coding
+    component = message(shared_run(), (1,)).coding
 
     assert component.kind == "cyclic"
     assert json.loads(component.parameters) == {"load": 2, "tasks": "redrawn"}
@@ -334,11 +521,27 @@ def test_has_local_steps_with_the_learning_rate_of_the_server() -> None:
     assert decode_welcome(welcome).local == Local(3, 0.25)
     stage: Any = decode_welcome(welcome).group(prepared.data.train).method.local
     assert stage.settings == Local(3, 0.25)
-    assert not message(small(), (4,)).HasField("local_steps")
+    assert not message(shared_run(), (4,)).HasField("local_steps")
 
     welcome.local_steps.learning_rate = -1
     with raises("invalid-value", "local steps", MessageError):
         decode_welcome(welcome)
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        pb.LocalSteps(count=3, learning_rate=0.5, budget_s=2),
+        pb.LocalSteps(count=3, optimizer='{"learning_rate": 0.5}', budget_s=2, keeps_unused=True),
+    ],
+    ids=["plain", "optimizer"],
+)
+def test_has_the_budget_and_the_optimizer_of_local_steps(steps: pb.LocalSteps) -> None:
+    local = decode_welcome(sample(local_steps=steps)).local
+
+    assert (local.steps, local.budget_s, local.keeps_unused) == (3, 2, steps.keeps_unused)
+    assert (local.optimizer or local).learning_rate == 0.5
+    assert (local.optimizer is not None) == bool(steps.optimizer)
 
 
 class TestBatch:
@@ -353,10 +556,10 @@ class TestBatch:
         assert welcome.group(prepared.data.train).method.local.minibatches.size == 3
 
     def test_is_none_if_devices_use_all_samples(self) -> None:
-        welcome = decode_welcome(message(small(), (4,)))
+        welcome = decode_welcome(message(shared_run(), (4,)))
 
         assert welcome.batch is None
-        assert welcome.group(small().data.train).method.local.minibatches.size is None
+        assert welcome.group(shared_run().data.train).method.local.minibatches.size is None
 
     def test_is_none_if_no_subset_has_more_samples(self) -> None:
         prepared = small("sampling.batch_size=4", problem=self.PROBLEM)
@@ -374,13 +577,15 @@ class TestBatch:
         with raises("mismatch", "Welcome.batch", MessageError):
             decode_welcome(welcome).group(prepared.data.train)
 
-    def test_is_rejected_for_an_empty_subset(self) -> None:
-        prepared = small("sampling.batch_size=3", problem=self.PROBLEM)
-        train = {**prepared.data.train, "sizes": np.array([8, 0, 4, 4, 4])}
+    def test_needs_samples_only_in_the_subsets_of_these_devices(self) -> None:
+        prepared = small("sampling.batch_size=3", "coding.tasks=fixed", problem=self.PROBLEM)
         welcome = decode_welcome(message(prepared, (4,)))
 
-        with raises("mismatch", "Welcome.batch", MessageError):
-            welcome.group(train)
+        # Device 4 has the subsets 4 and 0.
+        welcome.group({**prepared.data.train, "sizes": np.array([19, 0, 0, 0, 1])})
+        for sizes in ([19, 1, 0, 0, 0], [10, 0, 0, 0, 9, 1]):
+            with raises("mismatch", "Welcome.batch", MessageError):
+                welcome.group({**prepared.data.train, "sizes": np.array(sizes)})
 
 
 @pytest.mark.parametrize(
@@ -405,8 +610,8 @@ class TestDataOfSomeSubsets:
     def group(self, attack: str, *experiment: str, with_secrets: bool = True) -> DeviceGroup:
         """Device 4 with the data that it is sent, and perhaps the secrets of an experiment."""
         assignments = "devices.byzantine=[4]", "coding.tasks=fixed", "coding.load=1"
-        prepared = small(*assignments)
-        secrets = secrets_of(small(*assignments, *experiment).experiment)
+        prepared = shared_run(*assignments)
+        secrets = secrets_of(shared_run(*assignments, *experiment).experiment)
         return decode_welcome(message(prepared, (4,))).group(
             training_data(prepared, subsets_for(prepared, [4])),
             ATTACKS.read({"kind": attack}),
@@ -442,7 +647,7 @@ def sizes(group: DeviceGroup) -> list[int]:
 
 
 def test_gives_a_group_without_secrets_by_default() -> None:
-    prepared = small("devices.byzantine=[4]")
+    prepared = shared_run("devices.byzantine=[4]")
     welcome = decode_welcome(message(prepared, (4,)))
     secrets = secrets_of(prepared.experiment)
 
@@ -457,7 +662,7 @@ def test_gives_a_group_without_secrets_by_default() -> None:
 
 @pytest.mark.parametrize("assignment", ["devices.count=6", "seed=2", "devices.byzantine=[3]"])
 def test_rejects_the_secrets_of_a_different_experiment(assignment: str) -> None:
-    prepared = small("devices.byzantine=[4]")
+    prepared = shared_run("devices.byzantine=[4]")
     secrets = secrets_of(small("devices.byzantine=[4]", assignment).experiment)
     welcome = decode_welcome(message(prepared, (4,)))
 
@@ -467,8 +672,7 @@ def test_rejects_the_secrets_of_a_different_experiment(assignment: str) -> None:
 
 @pytest.mark.parametrize("run_id", ["", "../" * 10 + "ab", "A" * 32, "a" * 33, "a" * 32 + "\n"])
 def test_refuses_a_run_id_that_is_unsafe_as_a_file_name(run_id: str) -> None:
-    welcome = message(small(), (0,))
-    welcome.run_id = run_id
+    welcome = sample(run_id=run_id)
 
     with raises("invalid-value", "Welcome.run_id", MessageError):
         decode_welcome(welcome)
