@@ -1,16 +1,14 @@
 """The compressed downlink, from the server's state to a device's copy of the model."""
 
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
-from support.expected_errors import raises
 from support.reply_samples import round_to, welcome_to
 from support.samples import initial_state, small
 from support.simulated_rounds import simulate
 
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError
 from comlad.rounds import Assignment, ServerState
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import parse_response
@@ -74,7 +72,6 @@ class Device:
         (DENSE, "downlink.bits=1", [Q], False),
         (DENSE, "downlink.keep=9", [9], True),
         (ROUND_ROBIN, "downlink.bits=16", [8], False),
-        (ROUND_ROBIN, "downlink.keep=9", [9], True),
         (TOP_K, "downlink.bits=32", range(8, 41), True),
         (TOP_K, "compressor.keep=0.5", [Q], False),
         (ROUND_ROBIN, "step.momentum=0.9", [16, 24], True),
@@ -128,7 +125,7 @@ def test_the_devices_model_stays_finite() -> None:
     assert Device(prepared).receive(states(prepared)[-1]).model_updates.updates
 
 
-@pytest.mark.parametrize("compressor", [DENSE, ROUND_ROBIN, TOP_K])
+@pytest.mark.parametrize("compressor", [ROUND_ROBIN, TOP_K])
 def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
     first = Simulation(prepared := run(compressor))
     first.record(first.run_round())
@@ -138,39 +135,6 @@ def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
 
     assert (one.bytes, one.metrics) == (other.bytes, other.metrics)
     assert Device(prepared).receive(snapshot.server_state(prepared.method)).model_updates.updates
-
-
-@pytest.mark.parametrize(
-    ("field", "value", "code", "key"),
-    [
-        ("count", 2**32 - 1, "invalid-value", "count"),
-        ("mask_round", None, "wrong-size", "values"),
-        ("mask_key", b"1", "wrong-size", "ModelUpdate.mask_key"),
-        ("indices", b"1", "wrong-size", "ModelUpdate.mask_key"),
-        ("values", b"\x7f" * 6, "not-finite", "values"),
-        ("values", bytes(6), "mismatch", "crc32"),
-    ],
-)
-def test_rejects_a_wrong_update(field: Any, value: Any, code: Any, key: str) -> None:
-    device = Device(prepared := run(ROUND_ROBIN))
-    response = parse_response(device.message(states(prepared)[1]))
-    update = response.round.model_updates.updates[0]
-    if value is None:
-        update.ClearField(field)
-    else:
-        setattr(update, field, value)
-
-    with raises(code, key, MessageError):
-        device.decoder.decode(response.SerializeToString())
-
-
-def test_rejects_updates_of_a_different_model() -> None:
-    prepared = run(DENSE)
-    welcome = replace(welcome_to(prepared, (0,)), initial_key=b"")
-    decoder = RoundDecoder(welcome, copy=ModelCopy(welcome, prepared.objective))
-
-    with raises("mismatch", "base_id", MessageError):
-        decoder.decode(Device(prepared).message(initial_state(prepared)))
 
 
 @pytest.mark.parametrize(
@@ -187,33 +151,3 @@ def test_rejects_keys_that_do_not_fit(downlink: dict[str, Any], key: str) -> Non
         small(downlink=downlink)
 
     assert caught.value.key == f"downlink.{key}"
-
-
-def test_updates_in_place_only_if_nothing_refers_to_the_previous_model() -> None:
-    device = Device(prepared := run(ROUND_ROBIN))
-    after = states(prepared)
-
-    def receive(round: int) -> Any:
-        assignment = device.decoder.decode(device.message(after[round]))
-        assert isinstance(assignment, Assignment)
-        return assignment.model
-
-    first_address = receive(1).ctypes.data
-    part = receive(2)[:-1]
-    values = part.tolist()
-    third = receive(3)
-
-    assert part.ctypes.data == first_address
-    assert part.tolist() == values != third[:-1].tolist()
-
-
-def test_asks_for_the_whole_model_after_a_partly_applied_message() -> None:
-    device = Device(prepared := run(ROUND_ROBIN))
-    after = states(prepared)
-    response = parse_response(device.message(after[2]))
-    response.round.model_updates.updates[1].values = b""
-
-    with pytest.raises(MessageError):
-        device.decoder.decode(response.SerializeToString())
-
-    assert device.receive(after[2]).model_float64

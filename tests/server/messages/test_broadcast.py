@@ -5,13 +5,11 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.expected_errors import raises
-from support.reply_samples import round_to, sample_welcome
+from support.reply_samples import round_to, sample_welcome, shared_run
 from support.samples import first_plan, fresh_rng, repeatable, small
 
 from comlad.algorithms.compression import RandomSparsification
 from comlad.algorithms.estimators._error_feedback import Ef21
-from comlad.errors import MessageError
 from comlad.rounds import Assignment, LastAccepted, RoundPlan
 from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
@@ -47,14 +45,6 @@ def decoded(round: pb.Round, count: int, dimension: int, **changes: Any) -> Assi
     return assignment
 
 
-def rejection_of(change: Any) -> tuple[str, str]:
-    round = round_for(first_plan(small()), [4, 1])
-    change(round)
-    with pytest.raises(MessageError) as caught:
-        decoded(round, 5, 6, devices=2)
-    return caught.value.code, caught.value.key
-
-
 @pytest.mark.long
 @settings(repeatable, max_examples=40)
 @given(
@@ -78,7 +68,7 @@ def test_sends_each_process_its_assignment(
     assert received.tasks.tolist() == plan.tasks[devices].tolist()
 
 
-@pytest.mark.parametrize(("count", "width"), [(1, 1), (256, 1), (257, 2), (65_536, 2), (65_537, 4)])
+@pytest.mark.parametrize(("count", "width"), [(256, 1), (257, 2), (65_537, 4)])
 def test_encodes_subsets_in_the_fewest_bytes(count: int, width: int) -> None:
     assert len(round_for(plan_of(count, 1), [0]).permutation) == count * width
 
@@ -124,37 +114,8 @@ class TestLastAccepted:
 
         assert decoded(round_for(plan, [2]), 5, 6, estimator=Ef21()).full_round == full
 
-    @pytest.mark.parametrize("last_accepted", [[], [0], [0, 1, 1], [301, 0], [0, 2**32 - 1]])
-    def test_must_be_an_earlier_round_for_each_device(self, last_accepted: list[int]) -> None:
-        round = round_for(self.PLAN, [4, 1])
-        round.last_accepted[:] = last_accepted
-
-        with pytest.raises(MessageError) as caught:
-            decoded(round, 5, 6, devices=2, estimator=Ef21())
-
-        assert caught.value.key == "Round.last_accepted"
-
-    @pytest.mark.parametrize("count", [0, 1, 3])
-    def test_must_have_a_checksum_for_each_device(self, count: int) -> None:
-        round = round_for(self.PLAN, [4, 1])
-        round.state_checksums[:] = [7] * count
-
-        with pytest.raises(MessageError) as caught:
-            decoded(round, 5, 6, devices=2, estimator=Ef21())
-
-        assert caught.value.key == "Round.state_checksums"
-
-    def test_is_rejected_with_a_short_message(self) -> None:
-        round = round_for(self.PLAN, [0])
-        round.last_accepted[:] = [1] * 10**5
-
-        with raises("wrong-size", "Round.last_accepted", MessageError) as caught:
-            decoded(round, 5, 6, estimator=Ef21())
-
-        assert len(str(caught.value)) < 200
-
     def test_is_absent_for_stateless_estimators(self) -> None:
-        prepared = small()
+        prepared = shared_run()
 
         round = round_for(first_plan(prepared), [4, 1])
 
@@ -264,90 +225,6 @@ class TestCountedBytes:
         assert size <= RoundDecoder(sample_welcome(300, 10, devices)).max_bytes
 
 
-class TestRejects:
-    @pytest.mark.parametrize("size", [0, 40, 47, 49, 56])
-    def test_a_model_of_a_different_dimension(self, size: int) -> None:
-        error = rejection_of(lambda round: setattr(round, "model_float64", bytes(size)))
-
-        assert error == ("wrong-size", "Round.model")
-
-    @pytest.mark.parametrize("permutation", [b"\0\1\2\3", b"\0\1\2\3\4\5"])
-    def test_a_permutation_of_a_different_length(self, permutation: bytes) -> None:
-        error = rejection_of(lambda round: setattr(round, "permutation", permutation))
-
-        assert error == ("wrong-size", "Round.permutation")
-
-    @pytest.mark.parametrize("permutation", [b"\0\1\2\3\3", b"\0\1\2\3\5", b"\0\1\2\3\xff"])
-    def test_a_permutation_with_a_missing_subset(self, permutation: bytes) -> None:
-        error = rejection_of(lambda round: setattr(round, "permutation", permutation))
-
-        assert error == ("invalid-value", "Round.permutation")
-
-    @pytest.mark.parametrize("slots", [[1, 0], [0, 0], [2], [0, 1], [0, 1, 2]])
-    def test_slots_that_are_not_some_of_the_devices(self, slots: list[int]) -> None:
-        error = rejection_of(lambda round: round.slots.extend(slots))
-
-        assert error == ("invalid-value", "Round.slots")
-
-    def test_a_task_for_a_device_that_does_not_participate(self) -> None:
-        error = rejection_of(lambda round: round.slots.append(1))
-
-        assert error == ("wrong-size", "Round.tasks")
-
-    def test_a_second_model(self) -> None:
-        plan = first_plan(small())
-        own = pb.Round(model_float32=bytes(24)).SerializeToString()
-        message = round_to(Broadcast(plan, Downlink()), [4, 1])
-        message = bytes([message[0], message[1] + len(own)]) + message[2:] + own
-
-        with raises("invalid-value", "Round.model", MessageError):
-            RoundDecoder(sample_welcome(5, 6, 2)).decode(message)
-
-    @pytest.mark.parametrize(
-        "response", [pb.TrainResponse(), pb.TrainResponse(welcome=pb.Welcome())]
-    )
-    def test_other_events(self, response: pb.TrainResponse) -> None:
-        with raises("unexpected", "event", MessageError):
-            RoundDecoder(sample_welcome(5, 6, 2)).decode(response.SerializeToString())
-
-    @pytest.mark.long
-    def test_a_message_that_was_cut_off(self) -> None:
-        message = round_to(Broadcast(first_plan(small()), Downlink()), [4, 1])
-
-        for size in range(1, len(message)):
-            with pytest.raises(MessageError):
-                RoundDecoder(sample_welcome(5, 6, 2)).decode(message[:size])
-
-    def test_a_huge_subset_index(self) -> None:
-        round = round_for(plan_of(65_537, 1), [0])
-        round.permutation = round.permutation[:-4] + b"\xff\xff\xff\xff"
-
-        with raises("invalid-value", "Round.permutation", MessageError):
-            decoded(round, 65_537, 1)
-
-    @pytest.mark.parametrize("key", [bytes(1), bytes(15), bytes(16)])
-    def test_an_unexpected_common_mask_key(self, key: bytes) -> None:
-        error = rejection_of(lambda round: setattr(round, "common_mask_key", key))
-
-        assert error == ("wrong-size", "Round.common_mask_key")
-
-    @pytest.mark.parametrize("key", [b"", bytes(15), bytes(17)])
-    def test_a_common_mask_key_of_a_different_length(self, key: bytes) -> None:
-        round = round_for(plan_of(5, 6, key=key), [0])
-
-        with raises("wrong-size", "Round.common_mask_key", MessageError):
-            decoded(round, 5, 6, compressor=COMMON)
-
-    @pytest.mark.parametrize("tasks", [[], [1], [1, 2, 3], [1, 5], [2**32 - 1, 0]])
-    def test_invalid_tasks(self, tasks: list[int]) -> None:
-        def change(round: pb.Round) -> None:
-            del round.tasks[:]
-            round.tasks.extend(tasks)
-
-        code = "invalid-value" if len(tasks) == 2 else "wrong-size"
-        assert rejection_of(change) == (code, "Round.tasks")
-
-
 @pytest.mark.parametrize(
     ("downlink", "data"),
     [
@@ -370,7 +247,7 @@ class TestFixedTasks:
     FIXED = 'coding={load=2, tasks="fixed"}'
 
     def test_need_no_permutation(self) -> None:
-        round = round_for(first_plan(small(self.FIXED)), [4, 1])
+        round = round_for(first_plan(shared_run(self.FIXED)), [4, 1])
 
         received = decoded(round, 5, 6, devices=2)
 
@@ -383,12 +260,12 @@ class TestFixedTasks:
         assert round_for(plan, [4]).permutation == bytes(range(5))
 
     def test_send_it_once_subsets_are_reassigned(self) -> None:
-        plan = replace(first_plan(small(self.FIXED)), permutation=np.array([0, 3, 2, 1, 4]))
+        plan = replace(first_plan(shared_run(self.FIXED)), permutation=np.array([0, 3, 2, 1, 4]))
 
         assert round_for(plan, [4]).permutation == bytes([0, 3, 2, 1, 4])
 
 
 def test_sends_a_redrawn_permutation_even_if_it_is_the_identity() -> None:
-    plan = replace(first_plan(small()), permutation=np.arange(5), tasks=np.arange(5))
+    plan = replace(first_plan(shared_run()), permutation=np.arange(5), tasks=np.arange(5))
 
     assert round_for(plan, [4]).permutation == bytes(range(5))

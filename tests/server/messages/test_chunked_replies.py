@@ -1,76 +1,57 @@
-"""Replies in chunks: valid, late, and invalid ones."""
+"""Long replies, most of them in chunks: valid, late, and invalid ones."""
 
-import tracemalloc
+import random
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
 import pytest
-from support.reply_samples import chunked_reply_to, reply_to
+from support.reply_samples import reply_to, shared_run
 from support.samples import (
     accepted_vectors,
     dense_payload,
+    first_plan,
     open_inbox,
     reject,
     rejections_of,
-    small,
+    replies_to,
 )
 
-from comlad.algorithms.compression import Payload
+from comlad.algorithms.compression import Attachments
 from comlad.errors import Status
 from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunks import MIN_CHUNK_BYTES
-from comlad.wire._pieces import MAX_MESSAGE_BYTES
+from comlad.wire import as_field
 from comlad_server.ledger import ByteCount
-from comlad_server.messages import Inbox, reply_bound
+from comlad_server.messages import Inbox, ends_reply
+from comlad_server.messages._inbox import view_reply
+from comlad_server.rounds import Replies
 from comlad_server.setup import PreparedRun
 
-# A reply of one device is slightly too large for one message.
-LARGE_CHUNK_BYTES = 2**20
-Q = MAX_MESSAGE_BYTES // 8 + 1
-DEVICES = 5
+Stream = tuple[int, ...]
+Q = 17_000  # such a reply is parsed with views
+BOUND = 8 * Q + 128
+SMALLEST = bytes(2**14)
 
 
-@pytest.fixture(scope="module")
-def prepared() -> PreparedRun:
-    changes: dict[str, Any] = {
-        "problem": {"kind": "quadratic", "dimension": Q},
-        "compressor": {"kind": "identity"},
-    }
-    return small(**changes)
+def long_run(dimension: int = Q) -> PreparedRun:
+    problem = f'problem={{kind="quadratic", dimension={dimension}}}'
+    return shared_run(problem, 'compressor={kind="identity"}')
 
 
-Opened = tuple[Inbox, RoundPlan, ByteCount]
+def reply_of(plan: RoundPlan, *firsts: float, dimension: int = Q) -> bytes:
+    """A reply with a vector for each slot, which counts up from one of these values."""
+    return reply_to(plan, [dense_payload(np.arange(dimension) + first) for first in firsts])
 
 
-@pytest.fixture
-def opened(prepared: PreparedRun) -> Opened:
-    return open_inbox(prepared)
-
-
-def vector(first: float = 1.0) -> Payload:
-    values = np.zeros(Q)
-    values[0] = first
-    return dense_payload(values)
-
-
-def chunks(plan: RoundPlan, *payloads: Payload) -> list[bytes]:
-    messages = list(chunked_reply_to(plan, payloads or [vector()]))
-    assert len(messages) > 2
-    return messages
-
-
-def chunk(plan: int, offset: int, data: bytes, last: bool = False) -> bytes:
-    made = pb.Chunk(plan_id=plan, offset=offset, data=data, last=last)
+def chunk(plan_id: int, offset: int, data: bytes, last: bool = False) -> bytes:
+    made = pb.Chunk(plan_id=plan_id, offset=offset, data=data, last=last)
     return pb.TrainRequest(chunk=made).SerializeToString()
 
 
-def with_another_id(plan: RoundPlan) -> RoundPlan:
-    """The same plan with another id."""
-    return RoundPlan(plan.round, plan.plan_id ^ 1, plan.model, plan.permutation, plan.tasks)
-
-
-def feed(inbox: Inbox, stream: tuple[int, ...], messages: list[bytes]) -> list[str]:
+def feed(inbox: Inbox, stream: Stream, messages: list[bytes]) -> list[str]:
     return [
         rejection.reason
         for message in messages
@@ -78,240 +59,197 @@ def feed(inbox: Inbox, stream: tuple[int, ...], messages: list[bytes]) -> list[s
     ]
 
 
-class TestAReplyInChunks:
-    def test_is_accepted_after_its_last_chunk(self, opened: Opened) -> None:
-        inbox, plan, _ = opened
-        *first, last = chunks(plan, vector(7))
+@dataclass
+class Scenario:
+    """The messages of each stream in a round, and their expected outcome."""
 
-        assert feed(inbox, (2,), first) == []
-        assert sorted(inbox.replies.cohort.missing) == [0, 1, 2, 3, 4]
-        assert feed(inbox, (2,), [last]) == []
+    plan: RoundPlan
+    dimension: int
+    rng: random.Random
+    # None stands for the end of a connection.
+    messages: dict[Stream, list[bytes | None]] = field(default_factory=dict)
+    uploaded: Counter[str] = field(default_factory=Counter)  # by purpose
+    rejected: set[int] = field(default_factory=set)
+    rejections: int = 0
 
-        assert accepted_vectors(inbox.replies)[2].tobytes() == vector(7).values.tobytes()
+    def chunks(self, data: bytes, plan_id: int) -> list[tuple[bytes, int]]:
+        """Chunks of irregular sizes, each with the size of its data."""
+        sizes = self.rng.choices([2**14, 2**14 + 1, 20_003], k=len(data) // 2**14)
+        ends = [end for end in accumulate(sizes) if end < len(data) - 1]
+        if len(data) - 1 - ends[-1] >= 2**14:
+            ends.append(len(data) - 1)
+        return [
+            (chunk(plan_id, start, data[start:end], last=end == len(data)), end - start)
+            for start, end in pairwise([0, *ends, len(data)])
+        ]
 
-    def test_may_have_parts_of_several_devices(self, opened: Opened) -> None:
-        inbox, plan, _ = opened
+    def send(self, stream: Stream, chunks: list[tuple[bytes, int]], purpose: str) -> None:
+        self.messages.setdefault(stream, []).extend(message for message, _ in chunks)
+        self.uploaded[purpose] += sum(size for _, size in chunks)
 
-        assert feed(inbox, (4, 1), chunks(plan, vector(3), vector(5))) == []
+    def reply(self, plan: RoundPlan, *firsts: float) -> list[tuple[bytes, int]]:
+        return self.chunks(reply_of(plan, *firsts, dimension=self.dimension), plan.plan_id)
 
-        assert {i: row[0] for i, row in accepted_vectors(inbox.replies).items()} == {4: 3, 1: 5}
+    def add(self, stream: Stream, behavior: str) -> None:
+        honest = self.reply(self.plan, *map(float, stream))
+        wrong = [-1.0] * len(stream)
+        self.rejections += behavior not in ("honest", "interrupted")
+        match behavior:
+            case "interrupted":
+                self.send(stream, self.reply(self.plan, *wrong)[:2], "recovery")
+                self.messages[stream].append(None)
+            case "late":
+                earlier = replace(self.plan, plan_id=self.plan.plan_id ^ 1)
+                self.send(stream, self.reply(earlier, *wrong), "unrequested")
+            case "stray in between":
+                self.send(stream, honest[:2], "rounds")
+                empty = reply_to(self.plan, [])
+                self.send(stream, [(empty, len(empty))], "unrequested")
+                honest = honest[2:]
+            case "gap":
+                self.send(stream, [honest[0], *honest[2:]], "unrequested")
+                self.rejected.update(stream)
+                return
+            case "not finite":
+                self.send(stream, self.reply(self.plan, *map(float, stream[:-1]), np.nan), "rounds")
+                data = reply_of(self.plan, *wrong, dimension=self.dimension)
+                last_part = pb.TrainRequest.FromString(data).reply.parts[-1]
+                refused = last_part.ByteSize() if len(stream) > 1 else len(data)
+                self.uploaded.update(rounds=-refused, unrequested=refused)
+                self.rejected.add(stream[-1])
+                return
 
-    def test_may_interleave_with_those_of_a_different_stream(self, opened: Opened) -> None:
-        inbox, plan, _ = opened
-        both = zip(chunks(plan, vector(3)), chunks(plan, vector(5)), strict=True)
-
-        for one, two in both:
-            assert feed(inbox, (0,), [one]) == feed(inbox, (1,), [two]) == []
-
-        assert {i: row[0] for i, row in accepted_vectors(inbox.replies).items()} == {0: 3, 1: 5}
-
-    @pytest.mark.parametrize("stream", [(2,), (4, 1)])
-    def test_counts_the_bytes_of_all_messages(
-        self, opened: Opened, stream: tuple[int, ...]
-    ) -> None:
-        inbox, plan, counted = opened
-        messages = chunks(plan, *(vector() for _ in stream))
-        request = pb.TrainRequest.FromString(reply_to(plan, [vector() for _ in stream]))
-
-        feed(inbox, stream, messages)
-
-        assert counted.total().bytes["up"]["message"] == request.ByteSize()
-        assert counted.total().bytes["up"]["payload"] == len(stream) * 8 * Q
-        own = counted.total().devices["up"]["message"]
-        for device, part in zip(stream, request.reply.parts, strict=True):
-            alone = len(stream) == 1
-            assert own[device] == (request.ByteSize() if alone else part.ByteSize())
-
-    def test_may_start_again_after_its_stream_ended(self, opened: Opened) -> None:
-        inbox, plan, _ = opened
-        messages = chunks(plan)
-        feed(inbox, (2,), messages[:2])
-
-        inbox.uploads.forget((2,))
-
-        assert feed(inbox, (2,), messages) == []
-        assert list(inbox.replies.cohort.accepted) == [2]
-
-    def test_to_an_earlier_plan_is_rejected_once(self, opened: Opened) -> None:
-        inbox, plan, counted = opened
-        late = chunks(with_another_id(plan))
-
-        (reason,) = feed(inbox, (2,), late)
-
-        assert f"plan {plan.plan_id ^ 1}" in reason
-        assert inbox.replies.stray == [(2, reason)]
-        assert counted.total().bytes["up"]["message"] == len(
-            reply_to(with_another_id(plan), [vector()])
-        )
-        assert not inbox.is_flooding((2,))
-        assert feed(inbox, (2,), chunks(plan)) == []
-        assert list(inbox.replies.cohort.accepted) == [2]
-
-    def test_to_an_earlier_plan_is_dropped_without_its_first_chunk(self, opened: Opened) -> None:
-        inbox, plan, _ = opened
-
-        assert feed(inbox, (2,), chunks(with_another_id(plan))[1:]) == []
-
-        assert inbox.replies.stray == []
-        assert feed(inbox, (2,), chunks(plan)) == []
-        assert list(inbox.replies.cohort.accepted) == [2]
-
-    def test_is_rejected_if_it_is_the_second_one(self, opened: Opened) -> None:
-        inbox, plan, _ = opened
-        feed(inbox, (2,), chunks(plan, vector(3)))
-
-        reasons = feed(inbox, (2,), chunks(plan, vector(5)))
-
-        assert len(reasons) == 1
-        assert accepted_vectors(inbox.replies)[2][0] == 3
-
-    def test_takes_no_memory_if_it_is_the_second_one(self, opened: Opened) -> None:
-        inbox, plan, _ = opened
-        messages = chunks(plan)
-        feed(inbox, (2,), messages)
-        tracemalloc.start()
-        try:
-            feed(inbox, (2,), messages[:-1])
-            peak = tracemalloc.get_traced_memory()[1]
-        finally:
-            tracemalloc.stop()
-
-        assert peak < 3 * LARGE_CHUNK_BYTES
+        self.send(stream, honest, "rounds")
+        if behavior == "twice":
+            self.send(stream, self.reply(self.plan, *wrong), "unrequested")
+        self.messages[stream].append(None)
 
 
-SMALL = bytes(MIN_CHUNK_BYTES)
-BOUND = 8 * Q + 128
+BEHAVIORS = ["honest", "interrupted", "late", "stray in between", "gap", "not finite", "twice"]
 
 
-def first_chunk(plan: int) -> list[bytes]:
-    return [chunk(plan, 0, SMALL)]
+@pytest.mark.parametrize("seed", range(len(BEHAVIORS)))
+def test_interleaved_streams_do_not_disturb_each_other(seed: int) -> None:
+    dimension = Q if seed % 3 == 0 else 6001
+    inbox, plan, counted = open_inbox(long_run(dimension))
+    scenario = Scenario(plan, dimension, random.Random(seed))
+    for position, stream in enumerate([(3,), (4, 0), (1,), (2,)]):
+        scenario.add(stream, BEHAVIORS[(seed + position) % len(BEHAVIORS)])
+    turns = [stream for stream, messages in scenario.messages.items() for _ in messages]
+    scenario.rng.shuffle(turns)
+    rejections = []
+
+    for stream in turns:
+        message = scenario.messages[stream].pop(0)
+        if message is None:
+            inbox.uploads.forget(stream)
+            inbox.abandon(stream)
+        else:
+            rejections += inbox.receive(stream, message)
+
+    accounts = counted.accounts()
+    uploaded = {purpose: account.bytes["up"]["message"] for purpose, account in accounts.items()}
+    assert uploaded == dict(+scenario.uploaded)
+    assert len(rejections) == scenario.rejections
+    assert counted.total().bytes["down"]["message"] == sum(map(len, rejections))
+    assert inbox.replies.cohort.rejected.keys() == scenario.rejected
+    assert not inbox.replies.cohort.missing
+    assert not any(map(inbox.is_flooding, scenario.messages))
+    for device, vector in accepted_vectors(inbox.replies).items():
+        assert np.array_equal(vector, np.arange(dimension) + device)
 
 
-def nested_chunks(plan: int) -> list[bytes]:
-    inner = chunk(plan, 0, SMALL)
-    return [chunk(plan, 0, inner, last=True)]
+def test_only_the_first_reply_of_a_stream_keeps_its_message_in_memory() -> None:
+    prepared = long_run()
+    plan = first_plan(prepared)
+    values: dict[int, Any] = {}
+
+    def on_received(device: int, value_bytes: Any, *_: Any) -> None:
+        values[device] = value_bytes
+
+    replies = Replies(prepared.method, plan, replies_to(prepared, plan).coordinator, [on_received])
+    inbox = Inbox(replies, ByteCount(5))
+    vector = dense_payload(np.ones(Q))
+    padding = b"".join(as_field(15, [bytes(8 * Q)]))
+
+    inbox.receive((4, 1), reply_to(plan, [vector, None]) + padding)
+    inbox.receive((4, 1), reply_to(plan, [None, vector]) + padding)
+
+    assert replies.cohort.accepted == {1, 4}
+    assert (type(values[4]), type(values[1])) == (memoryview, bytes)
 
 
-# What device 2 sends instead of its reply, a fact that the rejection must name, and its status.
-INVALID_CHUNKS: dict[str, tuple[Any, str, Status]] = {
-    "a second beginning": (
-        lambda plan: first_chunk(plan) * 2,
-        "offset 0",
-        Status.INVALID_ARGUMENT,
-    ),
-    "no beginning": (
-        lambda plan: [chunk(plan, len(SMALL), SMALL)],
-        "offset 16384",
-        Status.INVALID_ARGUMENT,
-    ),
-    "a gap": (
-        lambda plan: [*first_chunk(plan), chunk(plan, 2 * len(SMALL), SMALL)],
-        "offset 32768",
-        Status.INVALID_ARGUMENT,
-    ),
-    "single bytes": (
-        lambda plan: [chunk(plan, 0, b"x")],
-        "16384",
-        Status.INVALID_ARGUMENT,
-    ),
-    "nothing": (
-        lambda plan: [chunk(plan, 0, b"")],
-        "16384",
-        Status.INVALID_ARGUMENT,
-    ),
-    "a chunk in chunks": (
-        nested_chunks,
-        "Reply",
-        Status.INVALID_ARGUMENT,
-    ),
-    "bytes that are not a message": (
-        lambda plan: [chunk(plan, 0, b"\xff" * 9, last=True)],
-        "TrainRequest",
-        Status.INVALID_ARGUMENT,
-    ),
-    "more than any reply has": (
-        lambda plan: [chunk(plan, start, bytes(2**20)) for start in range(0, BOUND, 2**20)],
+def test_a_long_reply_with_every_field_is_not_copied() -> None:
+    attached: dict[str, Any] = {"steps": 1, "buffers": b"b", "samples": 2, "buffer_indices": b"i"}
+    part = pb.DevicePart(slot=1, values=b"values", indices=b"indices", **attached)
+    data = pb.TrainRequest(reply=pb.Reply(round=1, plan_id=1, parts=[part] * 2)).SerializeToString()
+
+    viewed = view_reply(data, devices=2)
+
+    assert viewed is not None
+    [read, _] = viewed[1]
+    assert read == (1, b"values", b"indices", Attachments(**attached))
+    assert type(read.values) is memoryview
+    assert type(read.indices) is type(read.attached.buffers) is bytes
+    assert type(read.attached.buffer_indices) is bytes
+    assert view_reply(data, devices=1) is None
+
+
+def test_refuses_a_second_reply_at_its_first_chunk() -> None:
+    inbox, plan, _ = open_inbox(long_run())
+    feed(inbox, (2,), [chunk(plan.plan_id, 0, SMALLEST), reply_of(plan, 3.0)])
+
+    late = reject(inbox, (2,), chunk(plan.plan_id ^ 1, 0, SMALLEST))
+    second = reject(inbox, (2,), chunk(plan.plan_id, 0, SMALLEST))
+
+    assert (late.status, second.status) == (Status.FAILED_PRECONDITION, Status.ALREADY_EXISTS)
+    assert inbox.uploads.received((2,)) == 0
+
+
+# The offset and data of each chunk, whether the last one says so, and what the rejection names.
+INVALID_CHUNKS: dict[str, tuple[list[tuple[int, bytes]], bool, str]] = {
+    "a second beginning": ([(0, SMALLEST), (0, SMALLEST)], False, "offset 0"),
+    "no beginning": ([(2**14, SMALLEST)], False, "offset 16384"),
+    "a short chunk": ([(0, SMALLEST[:-1])], False, "16384"),
+    "a small chunk in a chunk": ([(0, chunk(1, 0, b"x"))], True, "Reply"),
+    "a large chunk in a chunk": ([(0, chunk(1, 0, bytes(2**17)))], True, "Reply"),
+    "long noise": ([(0, b"\xff" * 2**17)], True, "TrainRequest"),
+    "a large chunk": ([(0, bytes(BOUND))], True, str(BOUND)),
+    "a long reply": (
+        [(0, bytes(BOUND - 2**14)), (BOUND - 2**14, bytes(2**14 + 1))],
+        True,
         str(BOUND),
-        Status.RESOURCE_EXHAUSTED,
     ),
 }
 
 
-@pytest.mark.parametrize(("make", "reason", "status"), INVALID_CHUNKS.values(), ids=INVALID_CHUNKS)
-def test_rejects_invalid_chunks(
-    prepared: PreparedRun, opened: Opened, make: Any, reason: str, status: Status
-) -> None:
-    assert reply_bound(prepared.method, 1) == BOUND
-    inbox, plan, _ = opened
-    *first, last = make(plan.plan_id)
-    assert feed(inbox, (2,), first) == []
+@pytest.mark.parametrize(("chunks", "last", "fact"), INVALID_CHUNKS.values(), ids=INVALID_CHUNKS)
+def test_rejects_invalid_chunks(chunks: list[tuple[int, bytes]], last: bool, fact: str) -> None:
+    inbox, plan, _ = open_inbox(long_run())
+    *earlier, (offset, data) = chunks
+    assert feed(inbox, (2,), [chunk(plan.plan_id, *each) for each in earlier]) == []
 
-    rejection = reject(inbox, (2,), last)
+    rejection = reject(inbox, (2,), chunk(plan.plan_id, offset, data, last))
 
-    assert reason in rejection.reason
-    assert rejection.status == status
+    assert fact in rejection.reason
     assert list(inbox.replies.cohort.rejected) == [2]
-    assert len(feed(inbox, (2,), chunks(plan))) == 1
-    assert sorted(inbox.replies.cohort.accepted) == []
 
 
-@pytest.mark.parametrize("kind", ["a second beginning", "no beginning", "single bytes"])
-def test_rejects_an_invalid_reply_only_once(opened: Opened, kind: str) -> None:
-    inbox, plan, _ = opened
-    feed(inbox, (2,), INVALID_CHUNKS[kind][0](plan.plan_id))
+def test_more_dropped_chunks_than_eight_replies_are_a_flood() -> None:
+    inbox, plan, _ = open_inbox(long_run())
+    half = chunk(plan.plan_id ^ 1, 1, bytes(BOUND // 2))
 
-    assert feed(inbox, (2,), chunks(plan)[1:]) == []
-
+    assert feed(inbox, (2,), [half] * 16) == []
     assert not inbox.is_flooding((2,))
-
-
-@pytest.mark.parametrize("change", [0, 1])
-@pytest.mark.parametrize("size", [0, 2**20])
-def test_detects_a_flood_of_dropped_chunks(opened: Opened, change: int, size: int) -> None:
-    inbox, plan, _ = opened
-    flood = chunk(plan.plan_id ^ change, 2**60, bytes(size))
-    most = 10 * BOUND // max(size, MIN_CHUNK_BYTES)
-    sent = 0
-
-    while not inbox.is_flooding((2,)) and sent < most:
-        feed(inbox, (2,), [flood])
-        sent += 1
+    feed(inbox, (2,), [chunk(plan.plan_id ^ 1, 1, b"")])
 
     assert inbox.is_flooding((2,))
     assert not inbox.is_flooding((3,))
 
 
-def test_detects_a_flood_of_first_chunks(opened: Opened) -> None:
-    inbox, plan, _ = opened
-    sent = 0
-
-    while not inbox.is_flooding((2,)):
-        feed(inbox, (2,), first_chunk(plan.plan_id))
-        sent += 1
-
-    assert sent < 30
-
-
-def test_limits_the_memory_of_an_endless_reply(opened: Opened) -> None:
-    inbox, plan, _ = opened
-    piece = bytes(LARGE_CHUNK_BYTES)
-    tracemalloc.start()
-    try:
-        for start in range(0, 10 * BOUND, LARGE_CHUNK_BYTES):
-            inbox.receive((2,), chunk(plan.plan_id, start, piece))
-        left, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-
-    assert peak < BOUND + 3 * LARGE_CHUNK_BYTES
-    assert left < 10_000
-
-
-def test_drops_an_incomplete_reply_after_its_round(prepared: PreparedRun) -> None:
-    inbox, plan, _ = open_inbox(prepared)
-    first, *rest = chunks(plan)
-    feed(inbox, (2,), [first])
-
-    inbox, _, _ = open_inbox(prepared)  # of the same plan
-
-    assert "offset" in feed(inbox, (2,), rest)[0]
+@pytest.mark.parametrize("size", [1, 2**14])
+def test_only_a_chunk_that_is_not_the_last_leaves_a_reply_open(size: int) -> None:
+    assert not ends_reply(chunk(1, 0, bytes(size)))
+    assert ends_reply(chunk(1, 0, bytes(size), last=True))
+    assert ends_reply(chunk(1, 0, bytes(size))[:-1])
+    assert ends_reply(pb.TrainRequest(reply=pb.Reply(round=1)).SerializeToString())

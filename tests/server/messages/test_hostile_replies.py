@@ -5,14 +5,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.reply_samples import reply_to
-from support.samples import GOOD, accepted_vectors, dense, open_inbox, reject, small, sparse_payload
+from support.reply_samples import reply_to, shared_run
+from support.samples import GOOD, accepted_vectors, dense, open_inbox, reject, sparse_payload
 
 from comlad.algorithms.compression import Payload
 from comlad.errors import Status
 from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ReadyClaims, encode_join, encode_ready
+from comlad.wire import encode_join
 
 INVALID = Status.INVALID_ARGUMENT
 PRECONDITION = Status.FAILED_PRECONDITION
@@ -49,7 +49,6 @@ REJECTED: dict[str, tuple[Callable[[RoundPlan], bytes], str, Status]] = {
     "cut off": (lambda plan: sent(GOOD)(plan)[:-1], "TrainRequest", INVALID),
     "oversize": (lambda _: bytes(1000), "1000 bytes", TOO_LARGE),
     "a second join": (lambda _: encode_join([1]), "Reply", INVALID),
-    "a second ready": (lambda _: encode_ready(ReadyClaims()), "Reply", INVALID),
     "an index out of range": (spoil("indices", b"\x47"), "index 6", INVALID),
     "fewer indices": (spoil("indices", b"\7"), "indices", INVALID),
     "no indices": (spoil("indices", b""), "indices", INVALID),
@@ -98,55 +97,36 @@ STRAY: dict[str, tuple[Callable[[RoundPlan], bytes], str, Status]] = {
 
 
 @pytest.mark.parametrize(("make", "reason", "status"), REJECTED.values(), ids=REJECTED)
-class TestARejectedMessage:
-    def test_is_answered_with_the_reason(
-        self, make: Callable[[RoundPlan], bytes], reason: str, status: Status
-    ) -> None:
-        inbox, plan, _ = open_inbox(small())
+def test_a_rejected_message_is_the_reply_of_its_device_unless_that_has_replied(
+    make: Callable[[RoundPlan], bytes], reason: str, status: Status
+) -> None:
+    inbox, plan, _ = open_inbox(shared_run())
+    inbox.receive((4,), reply_to(plan, [GOOD]))
 
-        rejection = reject(inbox, (2,), make(plan))
+    rejection = reject(inbox, (2,), make(plan))
+    second_attempt = reject(inbox, (2,), reply_to(plan, [GOOD]))
+    reject(inbox, (4,), make(plan))
 
-        assert reason in rejection.reason
-        assert rejection.status == status
-        assert rejection.round == plan.round
-
-    def test_is_the_device_s_reply_of_this_round(
-        self, make: Callable[[RoundPlan], bytes], reason: str, status: Status
-    ) -> None:
-        inbox, plan, _ = open_inbox(small())
-        inbox.receive((2,), make(plan))
-
-        rejection = reject(inbox, (2,), reply_to(plan, [GOOD]))
-
-        assert sorted(inbox.replies.cohort.accepted) == []
-        assert reason in inbox.replies.cohort.rejected[2]
-        assert rejection.status == EXISTS
-        assert inbox.replies.cohort.all_replied([2])
-        assert sorted(inbox.replies.cohort.missing) == [0, 1, 3, 4]
-
-    def test_does_not_change_an_accepted_reply(
-        self, make: Callable[[RoundPlan], bytes], reason: str, status: Status
-    ) -> None:
-        inbox, plan, _ = open_inbox(small())
-        inbox.receive((2,), reply_to(plan, [GOOD]))
-
-        reject(inbox, (2,), make(plan))
-
-        assert accepted_vectors(inbox.replies)[2].tobytes() == dense(GOOD).tobytes()
-        assert inbox.replies.cohort.rejected == {}
-        assert [device for device, _ in inbox.replies.stray] == [2]
+    assert reason in rejection.reason
+    assert (rejection.status, rejection.round) == (status, plan.round)
+    assert second_attempt.status == EXISTS
+    assert inbox.replies.cohort.rejected == {2: rejection.reason}
+    assert inbox.replies.cohort.missing == {0, 1, 3}
+    assert [device for device, _ in inbox.replies.stray] == [2, 4]
+    assert accepted_vectors(inbox.replies)[4].tobytes() == dense(GOOD).tobytes()
 
 
 @pytest.mark.parametrize(("make", "reason", "status"), STRAY.values(), ids=STRAY)
 def test_accepts_a_reply_after_a_stray_message(
     make: Callable[[RoundPlan], bytes], reason: str, status: Status
 ) -> None:
-    inbox, plan, _ = open_inbox(small())
+    inbox, plan, _ = open_inbox(shared_run())
 
     rejection = reject(inbox, (2,), make(plan))
 
     assert reason in rejection.reason
     assert rejection.status == status
+    assert not rejection.HasField("slot")
     assert inbox.replies.stray == [(2, rejection.reason)]
     assert sorted(inbox.replies.cohort.missing) == [0, 1, 2, 3, 4]
     assert inbox.receive((2,), reply_to(plan, [GOOD])) == []

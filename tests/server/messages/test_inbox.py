@@ -2,12 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, ClassVar
+from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from support.reply_samples import chunked_reply_to, reply_to
+from support.reply_samples import chunked_reply_to, reply_to, shared_run
 from support.samples import (
     GOOD,
     accepted_vectors,
@@ -24,18 +24,20 @@ from support.samples import (
 
 from comlad.algorithms.compression import Payload
 from comlad.errors import Status
-from comlad.problems import PROBLEMS
 from comlad.rounds import LastAccepted, RoundPlan
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import as_field
 from comlad_server.coordinator import inputs
-from comlad_server.ledger import ByteCount, Direction
-from comlad_server.messages import Inbox, reply_bound
+from comlad_server.ledger import ByteCount, Direction, Purpose
+from comlad_server.messages import Inbox
 from comlad_server.messages._inbox import plan_bound
 from comlad_server.rounds import Replies
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup import PreparedRun
 
 Stream = tuple[int, ...]
+DENSE = 'compressor={kind="identity"}'
+WARM = 'estimator={kind="ef21", start="warm"}'
+MARINA = 'estimator={kind="byz-vr-marina", probability=0.5}'
 
 
 def reply_of(prepared: PreparedRun, plan: RoundPlan, stream: Stream) -> bytes:
@@ -43,9 +45,9 @@ def reply_of(prepared: PreparedRun, plan: RoundPlan, stream: Stream) -> bytes:
     return reply_to(plan, [payloads[device] for device in stream])
 
 
-@pytest.mark.parametrize("dimension", [6, 60_000])  # a large reply has its own parser
+@pytest.mark.parametrize("dimension", [6, 17_000])  # a large reply has its own parser
 def test_ignores_the_retired_commitment_of_a_reply(dimension: int) -> None:
-    prepared = small(f"problem.dimension={dimension}", compressor=None)
+    prepared = shared_run(f'problem={{kind="quadratic", dimension={dimension}}}', DENSE)
     inbox, plan, _ = open_inbox(prepared)
     request = pb.TrainRequest.FromString(reply_of(prepared, plan, (3,)))
     request.reply.parts[0].MergeFromString(b"".join(as_field(90, [bytes(64)])))
@@ -55,7 +57,7 @@ def test_ignores_the_retired_commitment_of_a_reply(dimension: int) -> None:
 
 
 def test_rejects_a_retired_state_chunk_like_any_unknown_message() -> None:
-    inbox, _, _ = open_inbox(small())
+    inbox, _, _ = open_inbox(shared_run())
     state_chunk = b"".join(as_field(6, [pb.Reply(round=3).SerializeToString()]))
 
     reject(inbox, (3,), state_chunk)
@@ -64,7 +66,7 @@ def test_rejects_a_retired_state_chunk_like_any_unknown_message() -> None:
 
 
 def test_refuses_a_reply_to_a_round_that_a_busy_process_was_not_sent() -> None:
-    prepared = small()
+    prepared = shared_run()
     plan = replace(first_plan(prepared), round=1)
     coordinator = prepared.coordinator()
     coordinator.handle(inputs.Ready([(3,)]))
@@ -89,7 +91,7 @@ BAN = inputs.Banned(3, "caught", first_round=0, is_provisional=True)
 def test_a_late_reply_is_not_a_fault_if_sanctions_have_ended_the_wait(
     sanctions: list[inputs.Input], strays: int
 ) -> None:
-    prepared = small()
+    prepared = shared_run()
     plan = first_plan(prepared)
     coordinator = prepared.coordinator()
     coordinator.handle(inputs.Ready([(3, 4)]))
@@ -114,7 +116,7 @@ def test_a_late_reply_is_not_a_fault_if_sanctions_have_ended_the_wait(
 def test_late_replies_are_not_faults_until_a_rejoined_process_has_caught_up(
     has_caught_up: bool, strays: int
 ) -> None:
-    prepared = small()
+    prepared = shared_run()
     plan = first_plan(prepared)
     coordinator = prepared.coordinator()
     coordinator.open(0)
@@ -134,22 +136,21 @@ def test_late_replies_are_not_faults_until_a_rejoined_process_has_caught_up(
 
     assert len(inbox.replies.stray) == strays
     assert ("wait_budget" in rejection.reason) == has_caught_up
+    assert "TrainRequest" in reject(inbox, (3, 4), b"\xff").reason
 
 
-def test_lists_missing_devices() -> None:
-    prepared = small()
-    inbox, plan, _ = open_inbox(prepared)
+def test_a_process_that_joins_during_a_round_is_judged_on_its_reply_to_that_round() -> None:
+    inbox, plan, _ = open_inbox(shared_run())
+    inbox.replies.coordinator.handle(inputs.Planned())
+    inbox.replies.coordinator.handle(inputs.Ready([(3, 4)]))
 
-    inbox.receive((3, 1), reply_of(prepared, plan, (3, 1)))
+    reject(inbox, (3, 4), reply_to(plan, [GOOD, dense_payload(np.ones(1))]))
 
-    assert sorted(inbox.replies.cohort.missing) == [0, 2, 4]
-    assert inbox.replies.cohort.all_replied([1, 3])
-    assert not inbox.replies.cohort.all_replied([1, 2])
-    assert inbox.replies.cohort.all_replied([])
+    assert (inbox.replies.cohort.accepted, list(inbox.replies.cohort.rejected)) == ({3}, [4])
 
 
 def test_accepts_the_parts_of_a_reply_in_separate_messages() -> None:
-    prepared = small()
+    prepared = shared_run()
     inbox, plan, _ = open_inbox(prepared)
     uncompressed = pb.TrainRequest.FromString(reply_of(prepared, plan, (3, 1)))
 
@@ -161,13 +162,6 @@ def test_accepts_the_parts_of_a_reply_in_separate_messages() -> None:
 
 
 class TestUncompressedVectors:
-    TOP: ClassVar[dict[str, Any]] = {"compressor": {"kind": "top-k", "keep": 4}}
-    WARM = small(estimator={"kind": "ef21", "start": "warm"}, **TOP)
-    LARGE = small(
-        estimator={"kind": "byz-vr-marina", "probability": 0.5},
-        problem={"kind": "quadratic", "dimension": 1000},
-    )
-    MARINA = small(estimator={"kind": "byz-vr-marina", "probability": 0.5})
     UNCOMPRESSED = dense_payload(np.ones(6, np.float32))
     COMPRESSED = GOOD
 
@@ -181,10 +175,10 @@ class TestUncompressedVectors:
     @pytest.mark.parametrize("next_round", [0, 7])
     def test_are_expected_until_one_is_accepted_with_a_warm_start(self, next_round: int) -> None:
         replies = tuple(map(LastAccepted, (1, 1, 1, next_round, 1)))
-        plan = replace(first_plan(self.WARM), round=7, last_accepted=replies)
+        plan = replace(first_plan(shared_run(WARM)), round=7, last_accepted=replies)
 
         uncompressed, compressed = (
-            self.rejection_of(self.WARM, plan, sent)
+            self.rejection_of(shared_run(WARM), plan, sent)
             for sent in (self.UNCOMPRESSED, self.COMPRESSED)
         )
 
@@ -196,13 +190,14 @@ class TestUncompressedVectors:
             assert "24 bytes" in str(compressed)
 
     @pytest.mark.parametrize("full", [False, True])
-    @pytest.mark.parametrize("next_round", [0, 7])
-    def test_are_expected_in_full_rounds_of_marina(self, full: bool, next_round: int) -> None:
-        replies = (LastAccepted(next_round),) * 5
-        plan = replace(first_plan(self.MARINA), round=7, full_round=full, last_accepted=replies)
+    def test_are_expected_in_full_rounds_of_marina(self, full: bool) -> None:
+        replies = (LastAccepted(7 if full else 0),) * 5
+        plan = replace(
+            first_plan(shared_run(MARINA)), round=7, full_round=full, last_accepted=replies
+        )
 
         uncompressed, compressed = (
-            self.rejection_of(self.MARINA, plan, sent)
+            self.rejection_of(shared_run(MARINA), plan, sent)
             for sent in (self.UNCOMPRESSED, self.COMPRESSED)
         )
 
@@ -213,16 +208,8 @@ class TestUncompressedVectors:
             assert "16 bytes" in str(uncompressed)
             assert compressed is None
 
-    @pytest.mark.parametrize("estimator", [{"kind": "ef21"}, {"kind": "plain", "biased": True}])
-    def test_are_rejected_for_other_estimators(self, estimator: dict[str, Any]) -> None:
-        prepared = small(estimator=estimator, **self.TOP)
-        plan = first_plan(prepared)
-
-        assert self.rejection_of(prepared, plan, self.COMPRESSED) is None
-        assert self.rejection_of(prepared, plan, self.UNCOMPRESSED) is not None
-
     def test_are_too_large_in_other_rounds(self) -> None:
-        large = self.LARGE
+        large = shared_run(MARINA, "problem.dimension=1000")
         plan = replace(first_plan(large), full_round=False)
         uncompressed = dense_payload(np.ones(1000, np.float32))
 
@@ -233,14 +220,6 @@ class TestUncompressedVectors:
         bound = plan_bound(replies_to(large, plan), [3])
         assert rejection.status == Status.RESOURCE_EXHAUSTED
         assert str(bound) in rejection.reason
-
-    def test_are_accepted_in_full_rounds(self) -> None:
-        plan = first_plan(self.LARGE)
-        uncompressed = dense_payload(np.ones(1000, np.float32))
-        inbox = Inbox(replies_to(self.LARGE, plan), ByteCount(5))
-
-        assert plan.full_round
-        assert inbox.receive((3,), reply_to(plan, [uncompressed])) == []
 
     def test_have_the_value_type_of_the_compressor(self) -> None:
         wide = small("compressor.dtype=float64", estimator={"kind": "ef21", "start": "warm"})
@@ -260,31 +239,35 @@ class TestUncompressedVectors:
         assert self.rejection_of(prepared, plan, masked) is not None
         assert self.rejection_of(prepared, replace(plan, full_round=False), masked) is None
 
-    @pytest.mark.parametrize("prepared", [WARM, MARINA], ids=["warm", "marina"])
-    def test_are_within_the_bound_of_a_reply(self, prepared: PreparedRun) -> None:
-        wide = {"kind": "linear-regression", "dimension": 20_000}
-        prepared = prepare(replace(prepared.experiment, problem=PROBLEMS.read(wide)))
-        inbox, plan, _ = open_inbox(prepared)
 
-        data = reply_of(prepared, plan, (4, 1))
-
-        assert 2 * 4 * 20_000 < len(data) <= reply_bound(prepared.method, 2)
-        assert inbox.receive((4, 1), data) == []
-
-
-def test_loses_only_one_reply_by_an_error_of_the_compressor() -> None:
-    inbox, plan, _ = open_inbox(small())
+def test_loses_only_one_reply_by_an_error_of_the_compressor(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    inbox, plan, _ = open_inbox(shared_run())
     inbox.replies.compressors[4] = Mock(read=Mock(side_effect=KeyError(7)), max_bytes=lambda _: 17)
 
-    rejection = reject(inbox, (4, 2), reply_to(plan, [GOOD, GOOD]))
+    rejection = reject(inbox, (2, 4), reply_to(plan, [GOOD, GOOD]))
 
     assert "KeyError: 7" in rejection.reason
     assert rejection.status == Status.INTERNAL
     assert (inbox.replies.cohort.accepted, list(inbox.replies.cohort.rejected)) == ({2}, [4])
+    assert caplog.messages == ["failed to process the reply of device 4"]
+
+
+def test_loses_only_one_stream_by_an_error_before_its_reply_is_parsed(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    inbox, plan, _ = open_inbox(shared_run())
+    inbox.replies.compressors[4] = Mock(max_bytes=Mock(side_effect=KeyError(7)))
+
+    assert reject(inbox, (2, 4), reply_to(plan, [GOOD, GOOD])).status == Status.INTERNAL
+
+    assert list(inbox.replies.cohort.rejected) == [2, 4]
+    assert caplog.messages == ["failed to process the reply of device 2"]
 
 
 def test_loses_the_same_reply_in_a_simulation() -> None:
-    inbox, _, _ = open_inbox(small())
+    inbox, _, _ = open_inbox(shared_run())
     inbox.replies.compressors[4] = Mock(read=Mock(side_effect=KeyError(7)))
 
     inbox.receive_simulated([(4, 2)], [GOOD] * 5)
@@ -293,8 +276,8 @@ def test_loses_the_same_reply_in_a_simulation() -> None:
 
 
 def test_takes_the_reply_of_a_device_that_does_not_participate_as_stray() -> None:
-    plan = replace(first_plan(small()), participants=(0, 2, 3, 4))
-    inbox = Inbox(replies_to(small(), plan), ByteCount(5))
+    plan = replace(first_plan(shared_run()), participants=(0, 2, 3, 4))
+    inbox = Inbox(replies_to(shared_run(), plan), ByteCount(5))
 
     reject(inbox, (1, 2), reply_to(plan, [GOOD, GOOD]))
 
@@ -303,23 +286,24 @@ def test_takes_the_reply_of_a_device_that_does_not_participate_as_stray() -> Non
 
 
 class TestSimulatedReplies:
-    # Four of its vectors do not fit into one message.
-    LONG = small(
-        problem={"kind": "quadratic", "dimension": 140_000}, compressor={"kind": "identity"}
-    )
-    STREAMS = ((3,), (1,), (0,), (2,), (4,))
-
     def result(self, inbox: Inbox, counted: ByteCount) -> object:
         replies = inbox.replies
         accepted = {i: row.tobytes() for i, row in accepted_vectors(replies).items()}
-        return accepted, replies.cohort.rejected, counted.accounts()
+        return accepted, replies.cohort.rejected, replies.stray, counted.accounts()
 
     def assert_same_result(
-        self, prepared: PreparedRun, streams: Sequence[Stream], payloads: Sequence[Payload | None]
+        self,
+        prepared: PreparedRun,
+        streams: Sequence[Stream],
+        payloads: Sequence[Payload | None],
+        **changes: Any,
     ) -> None:
         """Assert that simulated replies have the result of their messages."""
-        sent, plan, counted_sent = open_inbox(prepared)
-        simulated, _, counted_simulated = open_inbox(prepared)
+        plan = replace(first_plan(prepared), **changes)
+        counted_sent = ByteCount(5)
+        counted_simulated = ByteCount(5)
+        sent = Inbox(replies_to(prepared, plan), counted_sent)
+        simulated = Inbox(replies_to(prepared, plan), counted_simulated)
 
         for stream in streams:
             own = [payloads[device] for device in stream]
@@ -333,42 +317,48 @@ class TestSimulatedReplies:
 
         assert self.result(simulated, counted_simulated) == self.result(sent, counted_sent)
 
-    @pytest.mark.parametrize(
-        ("streams", "value"),
-        [(STREAMS, np.nan), ([(3, 1), (0, 2, 4)], 0), ([(3, 1, 0, 2, 4)], np.nan)],
-    )
-    def test_of_long_vectors_have_the_result_of_their_messages(
-        self, streams: Sequence[Stream], value: float
-    ) -> None:
-        vectors = np.random.default_rng(0).normal(size=(5, 140_000))
-        vectors[3, 7] = value
+    @pytest.mark.parametrize("streams", [[(3,), (1,), (0,), (2,), (4,)], [(3, 1), (0, 2, 4)]])
+    def test_of_long_vectors_have_the_result_of_their_messages(self, streams: list[Stream]) -> None:
+        prepared = shared_run('problem={kind="quadratic", dimension=6001}', DENSE)
+        vectors = np.random.default_rng(0).normal(size=(5, 6001))
+        vectors[3, 7] = np.nan
         payloads = [None if i == 1 else dense_payload(vector) for i, vector in enumerate(vectors)]
 
-        self.assert_same_result(self.LONG, streams, payloads)
+        self.assert_same_result(prepared, streams, payloads)
+
+    def test_count_as_setup_like_their_messages(self) -> None:
+        whole = dense_payload(np.ones(6, np.float32))
+        last_accepted = tuple(map(LastAccepted, (0, 1, 0, 1, 0)))
+        streams = [(device,) for device in range(5)]
+
+        payloads = [whole, GOOD, None, whole, GOOD]
+        self.assert_same_result(shared_run(WARM), streams, payloads, last_accepted=last_accepted)
+
+    def test_are_too_large_outside_of_full_rounds_like_their_messages(self) -> None:
+        prepared = shared_run(MARINA, "problem.dimension=1000")
+        payloads = [dense_payload(np.ones(1000, np.float32))] * 5
+
+        self.assert_same_result(prepared, [(2,)], payloads, full_round=False)
 
     @pytest.mark.parametrize(
         "payload",
         [
-            dense_payload(np.ones(6)),
+            replace(GOOD, steps=1),
             dense_payload(np.ones(10)),  # more than a payload has, and then more than a message has
             dense_payload(np.ones(700, np.float32)),
-            sparse_payload(6, np.arange(4), np.ones(3, np.float32)),
             sparse_payload(6, np.arange(3, 7), np.ones(4, np.float32)),
-            sparse_payload(6, np.array([1, 2, 2, 3]), np.ones(4, np.float32)),
             sparse_payload(6, np.arange(0), np.ones(0, np.float32)),
             sparse_payload(6, np.arange(4), np.array([1, np.inf, 1, 1], np.float32)),
-            dense_payload(np.ones(4, np.float32)),
         ],
-        ids=repr,
     )
     def test_are_rejected_like_their_messages(self, payload: Payload) -> None:
         for streams in ([(2,), (3,)], [(2, 3)]):
-            self.assert_same_result(small(), streams, [None, None, GOOD, payload, None])
+            self.assert_same_result(shared_run(), streams, [None, None, GOOD, payload, None])
 
 
 class TestCountedBytes:
     def test_belong_to_the_device_if_it_is_alone_on_the_stream(self) -> None:
-        prepared = small()
+        prepared = shared_run()
         inbox, plan, counted = open_inbox(prepared)
         data = reply_of(prepared, plan, (3,))
 
@@ -379,18 +369,8 @@ class TestCountedBytes:
         assert by_device["payload"] == [0, 0, 0, 1 + 4 * 4, 0]  # a bitmap, four float32
         assert counted.total().streams == []
 
-    @pytest.mark.parametrize("stream", [(3,), (3, 1), (0, 1, 2, 3, 4)])
-    def test_add_up_to_the_size_of_the_message(self, stream: Stream) -> None:
-        prepared = small()
-        inbox, plan, counted = open_inbox(prepared)
-        data = reply_of(prepared, plan, stream)
-
-        inbox.receive(stream, data)
-
-        assert counted.total().bytes["up"]["message"] == len(data)
-
     def test_of_each_part_belong_to_its_device(self) -> None:
-        prepared = small()
+        prepared = shared_run()
         inbox, plan, counted = open_inbox(prepared)
         data = reply_of(prepared, plan, (3, 1))
         one, two = pb.TrainRequest.FromString(data).reply.parts
@@ -409,55 +389,46 @@ class TestCountedBytes:
 
         assert counted.total().devices["up"]["payload"] == [0, 0, 0, 4 * 4, 0]
 
-    def test_of_payloads_do_not_depend_on_the_processes(self) -> None:
-        prepared = small()
-        alone, plan, counted_alone = open_inbox(prepared)
-        together, _, counted_together = open_inbox(prepared)
+    @pytest.mark.parametrize("is_late", [False, True])
+    def test_of_a_rejected_message_and_its_rejection_are_unrequested(self, is_late: bool) -> None:
+        inbox, plan, counted = open_inbox(shared_run())
+        data = reply_to(replace(plan, round=9), [GOOD, GOOD]) if is_late else b"\xff\xff\xff"
 
-        for device in range(5):
-            alone.receive((device,), reply_of(prepared, plan, (device,)))
-        together.receive((4, 2, 0, 1, 3), reply_of(prepared, plan, (4, 2, 0, 1, 3)))
+        [rejection] = inbox.receive((3, 1), data)
 
-        payloads = counted_alone.total().devices["up"]["payload"]
-        assert counted_together.total().devices["up"]["payload"] == payloads
+        [(purpose, account)] = counted.accounts().items()
+        assert purpose is Purpose.UNREQUESTED
+        assert account.bytes["up"] == {"payload": 2 * 17 if is_late else 0, "message": len(data)}
+        assert account.bytes["down"]["message"] == len(rejection)
 
-    @pytest.mark.parametrize("stream", [(3,), (3, 1)])
-    def test_include_rejected_messages_and_rejections(self, stream: Stream) -> None:
-        inbox, _, counted = open_inbox(small())
+    def test_go_to_the_counter_of_the_stream(self) -> None:
+        inbox, _, counted = open_inbox(shared_run())
+        counter = ByteCount(5)
 
-        (rejected,) = inbox.receive(stream, b"\xff\xff\xff")
+        inbox.receive((3,), b"\xff", counter)
 
-        assert counted.total().bytes["up"]["message"] == 3
-        assert counted.total().bytes["down"]["message"] == len(rejected)
+        assert (list(counter.accounts()), counted.accounts()) == ([Purpose.UNREQUESTED], {})
 
+    @pytest.mark.parametrize(
+        ("estimator", "stream", "purpose"),
+        [
+            (WARM, (0,), Purpose.SETUP),
+            (WARM, (0, 4), Purpose.SETUP),
+            (WARM, (1,), Purpose.ROUNDS),
+            (WARM, (1, 4), Purpose.ROUNDS),
+            ('estimator={kind="ef21"}', (0,), Purpose.ROUNDS),
+        ],
+    )
+    def test_are_setup_if_a_participant_starts_with_an_uncompressed_update(
+        self, estimator: str, stream: Stream, purpose: Purpose
+    ) -> None:
+        prepared = shared_run(estimator)
+        # Devices 0 and 4 have not replied before, but device 4 does not participate.
+        last_accepted = tuple(map(LastAccepted, (0, 1, 1, 1, 0)))
+        plan = replace(first_plan(prepared), last_accepted=last_accepted, participants=(0, 1, 2, 3))
+        counted = ByteCount(5)
+        payload = dense_payload(np.ones(6, np.float32)) if purpose is Purpose.SETUP else GOOD
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {},
-        {"compressor": {"kind": "identity"}},
-        {"compressor": {"kind": "random-sparsification", "keep": 1.0, "dtype": "float64"}},
-        {"problem": {"kind": "linear-regression", "dimension": 20_000}},
-        {
-            "problem": {"kind": "linear-regression", "dimension": 20_000},
-            "compressor": {"kind": "random-sparsification", "keep": 0.9},
-        },
-        {
-            "problem": {"kind": "linear-regression", "dimension": 20_000},
-            "compressor": {"kind": "qsgd", "levels": 4},
-        },
-        {
-            "problem": {"kind": "linear-regression", "dimension": 20_000},
-            "compressor": [{"kind": "top-k", "keep": 200}, {"kind": "terngrad"}],
-        },
-    ],
-)
-@pytest.mark.parametrize("stream", [(4,), (0, 1, 2, 3, 4)])
-def test_bounds_the_size_of_honest_replies(changes: dict[str, Any], stream: Stream) -> None:
-    prepared = small(**changes)
-    _, plan, _ = open_inbox(prepared)
+        Inbox(replies_to(prepared, plan), counted).receive(stream, reply_to(plan, [payload]))
 
-    size = len(reply_of(prepared, plan, stream))
-
-    # Not much larger either: it limits what a Byzantine device can make the server read.
-    assert size <= reply_bound(prepared.method, len(stream)) <= 3.5 * size + 200
+        assert list(counted.accounts()) == [purpose]

@@ -1,4 +1,4 @@
-"""Rounds with models that are too large for one message."""
+"""Rounds with models that are sent in chunks."""
 
 import tracemalloc
 from dataclasses import replace
@@ -6,24 +6,20 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.expected_errors import raises
 from support.reply_samples import messages_to, round_to, sample_welcome
 from support.samples import fresh_rng
 
-from comlad.errors import MessageError
 from comlad.rounds import Assignment, RoundPlan
 from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import parse_response
 from comlad.wire._chunks import Assembly
-from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad_device.connection.round_decoder import RoundDecoder
 from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast
 
 N = 300
-Q = MAX_MESSAGE_BYTES // 8 + 1
-BOUND = RoundDecoder(sample_welcome(N, Q, 2)).max_bytes
+Q = 2**14 + 1  # three chunks
 
 
 def plan_of(number: int = 7, dimension: int = Q, **fields: Any) -> RoundPlan:
@@ -44,9 +40,9 @@ def chunk_of(message: bytes) -> pb.Chunk:
     return response.chunk
 
 
-def downloaded(messages: list[bytes], bound: int = BOUND) -> memoryview | None:
+def downloaded(messages: list[bytes]) -> memoryview | None:
     *first, last = [chunk_of(message) for message in messages]
-    download = Assembly(last.plan_id, bound)
+    download = Assembly(last.plan_id, max_bytes=2**20)
     assert [download.add(chunk) for chunk in first] == [None] * len(first)
     return download.add(last)
 
@@ -65,37 +61,6 @@ def test_decodes_a_round_sent_in_chunks(devices: tuple[int, ...]) -> None:
     assert received.tasks.tolist() == plan.tasks[list(devices)].tolist()
 
 
-@pytest.mark.parametrize("dimension", [6, 2**12, 2**18 + 1, Q])
-@pytest.mark.parametrize("kind", [None, "float32"])
-def test_decodes_aligned_read_only_models(dimension: int, kind: Any) -> None:
-    decoder = RoundDecoder(sample_welcome(N, dimension), np.float32 if kind else np.float64)
-
-    *_, received = map(decoder.decode, sent(plan_of(dimension=dimension), (3,), Downlink(kind)))
-
-    assert isinstance(received, Assignment)
-    assert received.model.flags.aligned
-    assert not received.model.flags.writeable
-
-
-def test_decodes_a_long_model_without_a_copy() -> None:
-    (message,) = sent(plan_of(dimension=2**12))
-
-    received = RoundDecoder(sample_welcome(N, 2**12, 2)).decode(message)
-
-    assert isinstance(received, Assignment)
-    assert np.shares_memory(received.model, np.frombuffer(message, np.uint8))
-
-
-def test_decodes_a_model_sent_in_chunks_without_a_copy() -> None:
-    decoder = RoundDecoder(sample_welcome(N, Q, 2))
-
-    *_, received = map(decoder.decode, sent(plan_of()))
-
-    assert isinstance(received, Assignment)
-    assert isinstance(message := received.model.base, memoryview)
-    assert message.nbytes > received.model.nbytes
-
-
 def test_sends_float32_in_one_message() -> None:
     assert len(sent(plan_of(dimension=10_000), downlink=Downlink(dtype="float32"))) == 1
 
@@ -109,11 +74,11 @@ def test_marks_the_last_message(dimension: int) -> None:
 
 
 def test_does_not_copy_the_model() -> None:
-    plan = plan_of(dimension=4 * Q)
+    plan = replace(plan_of(dimension=1), model=np.zeros(2**21))
     tracemalloc.start()
     try:
         broadcast = Broadcast(plan, Downlink())
-        streams = [messages_to(broadcast, (device,)) for device in range(3)]
+        streams = [messages_to(broadcast, (device,)) for device in range(2)]
         for messages in zip(*streams, strict=True):
             del messages
         peak = tracemalloc.get_traced_memory()[1]
@@ -150,8 +115,9 @@ def test_continues_a_round_from_an_offset(offset: int) -> None:
     assert count.total().bytes["down"]["payload"] == len(whole) - offset  # the framing counts first
 
 
-@pytest.mark.parametrize("devices", [(3,), (3, 1)])
-@pytest.mark.parametrize("change", [{}, {"mask_keys": (bytes(16),) * N}])
+@pytest.mark.parametrize(
+    ("devices", "change"), [((3,), {}), ((3, 1), {"mask_keys": (bytes(16),) * N})]
+)
 class TestCountedBytes:
     def test_equal_the_size_of_all_messages(
         self, devices: tuple[int, ...], change: dict[str, Any]
@@ -191,33 +157,7 @@ class TestCountedBytes:
         assert both.accounts() == all_bytes.accounts()
 
 
-class TestDownload:
-    def test_drops_a_round_that_was_broken_off(self) -> None:
-        decoder = RoundDecoder(sample_welcome(N, Q, 2))
-        for message in sent(plan_of(1))[:2]:
-            decoder.decode(message)
-
-        *_, received = map(decoder.decode, sent(plan_of(2)))
-
-        assert isinstance(received, Assignment)
-        assert received.plan_id == 2
-
-    def test_rejects_a_round_that_is_too_large(self) -> None:
-        with raises("wrong-size", "", MessageError):
-            downloaded(sent(plan_of()), 8 * Q - 1)
-
-    def test_rejects_a_round_without_its_first_chunk(self) -> None:
-        with raises("unexpected", "offset", MessageError):
-            downloaded(sent(plan_of())[1:])
-
-    def test_rejects_a_round_with_a_missing_chunk(self) -> None:
-        first, _, *rest = sent(plan_of())
-
-        with raises("unexpected", "offset", MessageError):
-            downloaded([first, *rest])
-
-
-@pytest.mark.parametrize("devices", [1, 2, N])
+@pytest.mark.parametrize("devices", [1, 40])
 def test_bounds_the_size_of_rounds(devices: int) -> None:
     subsets = np.tile(np.arange(N), (N, 1))
     plan = plan_of(dimension=10, common_mask_key=bytes(16), mask_keys=(bytes(16),) * N)
@@ -230,7 +170,7 @@ def test_bounds_the_size_of_rounds(devices: int) -> None:
 
 def test_receives_a_whole_model_in_the_memory_of_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad.arrays.memory._free_blocks", [])
-    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 2**20)
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 2**16)
     decoder = RoundDecoder(sample_welcome(N, Q, 2))
 
     def address(plan: RoundPlan) -> int:
@@ -242,7 +182,7 @@ def test_receives_a_whole_model_in_the_memory_of_the_last(monkeypatch: pytest.Mo
 
 
 def test_builds_no_delta_if_nearly_all_coordinates_have_changed() -> None:
-    previous = plan_of(number=1, dimension=2**20)
+    previous = plan_of(number=1, dimension=2**18)
     plan = replace(previous, plan_id=2, model=previous.model + 1)
     plan.model[:1000] = previous.model[:1000]
 

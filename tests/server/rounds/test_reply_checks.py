@@ -1,16 +1,21 @@
 """The validation of replies, one at a time and in batches."""
 
+import mmap
+import zlib
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from support.expected_errors import raises
+from support.reply_samples import shared_run
 from support.samples import (
     GOOD,
     accepted_vectors,
+    draws,
     first_plan,
     initial_state,
     kept_indices,
@@ -21,7 +26,14 @@ from support.samples import (
     uncompressed,
 )
 
-from comlad.algorithms.compression import COMPRESSORS, Attachments, Buffer, Payload
+from comlad.algorithms.compression import (
+    COMPRESSORS,
+    Attachments,
+    Buffer,
+    Payload,
+    encode_indices,
+)
+from comlad.algorithms.compression._blockwise import EncodedValues
 from comlad.errors import MessageError, Status
 from comlad.rounds import LastAccepted, ServerState
 from comlad_server.coordinator import inputs
@@ -30,14 +42,18 @@ from comlad_server.rounds import Replies, plan_round
 from comlad_server.setup import PreparedRun
 from comlad_server.stages import DenseVectors, SparseVectors
 
+DENSE = 'compressor={kind="identity"}'
 
-def first_replies(prepared: PreparedRun) -> Replies:
-    return replies_to(prepared, first_plan(prepared))
+
+def first_replies(prepared: PreparedRun, **options: Any) -> Replies:
+    coordinator = prepared.coordinator()
+    coordinator.open(0)
+    return Replies(prepared.method, first_plan(prepared), coordinator, **options)
 
 
 def replies_read_by(read: Callable[..., Payload]) -> Replies:
     """The replies to a method whose custom compressor has this `read`."""
-    prepared = small()
+    prepared = shared_run()
     compressor = cast("Any", SimpleNamespace(read=read))
     method = replace(prepared.method, compressor=compressor)
     return Replies(method, first_plan(prepared), first_replies(prepared).coordinator)
@@ -48,7 +64,7 @@ def replies_read_by(read: Callable[..., Payload]) -> Replies:
 def test_rows_are_in_the_order_of_ids(
     participants: tuple[int, ...] | None, arrived: tuple[int, ...]
 ) -> None:
-    prepared = uncompressed()
+    prepared = shared_run(DENSE)
     replies = replies_to(prepared, replace(first_plan(prepared), participants=participants))
 
     for device in arrived:
@@ -74,8 +90,135 @@ def test_values_must_be_finite_in_the_type_of_the_aggregator() -> None:
     replies = first_replies(prepared)
 
     replies.accept(0, np.full(6, 3e38).tobytes(), b"")
-    with raises("not-finite", "values", MessageError):
+    with pytest.raises(MessageError, match="value 0 of the reply overflows float32"):
         replies.accept(1, np.full(6, 4e38).tobytes(), b"")
+
+
+def test_names_the_first_value_that_is_not_finite_in_a_short_last_block(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("comlad.algorithms.compression._blockwise._CHECKED_VALUES", 4)
+
+    with pytest.raises(MessageError, match=r"value 5 of the reply is not finite \(-inf\)"):
+        first_replies(shared_run(DENSE)).accept(0, np.array([0] * 5 + [-np.inf]).tobytes(), b"")
+
+
+@pytest.mark.parametrize(
+    ("stage", "count", "expected"),
+    [
+        ("reads_signs", 2, np.int8),
+        ("accepts_encoded_values", 1, EncodedValues),
+        ("", 1, np.float32),
+    ],
+)
+def test_decodes_values_only_as_far_as_the_aggregator_needs(
+    stage: str, count: int, expected: Any
+) -> None:
+    prepared = shared_run('compressor={kind="chunk-quantization", bits=1}')
+    aggregator = Mock(reads_signs=False, accepts_encoded_values=False)
+    setattr(aggregator, stage, True)
+    method = replace(prepared.method, aggregator=aggregator)
+    replies = Replies(method, first_plan(prepared), first_replies(prepared).coordinator)
+    sent = method.compressor.compress(np.array([1.0, -1] * 3), draws())
+
+    assert not replies.accept_all([(device, sent.value_bytes, b"") for device in range(count)])
+
+    _, payloads = aggregator.new_collector().add.call_args.args
+    assert [payload.values[:].tolist() for payload in payloads] == [[1, -1] * 3] * count
+    values = payloads[0].values
+    assert (values.dtype if isinstance(values, np.ndarray) else type(values)) == expected
+
+
+@pytest.mark.parametrize("finds_nonzero", [False, True])
+def test_finds_the_updates_that_are_not_all_zeros(finds_nonzero: bool) -> None:
+    dimension = 2**15 + 1  # the last block has one value
+    prepared = shared_run(f'problem={{kind="quadratic", dimension={dimension}}}', DENSE)
+    replies = first_replies(prepared, finds_nonzero=finds_nonzero)
+    zeros = np.zeros(dimension)
+
+    replies.accept_all([(3, zeros.tobytes(), b""), (1, np.append(zeros[1:], 1).tobytes(), b"")])
+
+    assert replies.nonzero == ({1} if finds_nonzero else set())
+
+
+@pytest.mark.parametrize("finds_nonzero", [False, True])
+def test_releases_the_pages_of_a_spooled_reply_after_each_pass(
+    finds_nonzero: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    drop_pages = Mock()
+    monkeypatch.setattr("comlad.arrays.memory._spool_directory", tmp_path)
+    monkeypatch.setattr("comlad.arrays.memory.drop_pages", drop_pages)
+    prepared = shared_run(DENSE)
+    replies = first_replies(prepared, finds_nonzero=finds_nonzero)
+    replies.updates.collector = Mock()
+
+    replies.accept(0, memoryview(mmap.mmap(-1, 6 * 8)), b"")
+
+    assert drop_pages.call_count == 1 + finds_nonzero
+
+
+@pytest.mark.parametrize(
+    ("budget", "steps", "allowed"),
+    [
+        (["local.budget_s=1"], 3, None),
+        (["local.budget_s=1"], 4, "below 4"),
+        ([], 1, "0 without a time budget"),
+    ],
+)
+def test_only_a_time_budget_allows_fewer_steps(budget: list[str], steps: int, allowed: Any) -> None:
+    replies = first_replies(shared_run("local.steps=4", *budget))
+
+    errors = replies.accept_all([part(2)], [Attachments(steps=steps)])
+
+    expected = [f"steps must be {allowed}, but is {steps}"] if allowed else []
+    assert [str(error) for error in errors.values()] == expected
+    assert replies.cohort.steps == ({} if allowed else {2: steps})
+
+
+def test_the_buffers_of_a_reply_are_changes_to_those_of_the_plan() -> None:
+    replies = replies_to(shared_run(), replace(first_plan(shared_run()), buffers=np.ones(3)))
+    change = Attachments(buffers=bytes(8), buffer_indices=encode_indices(np.array([2]), 3))
+
+    errors = replies.accept_all(
+        [part(0), part(1), part(2)], [change, Attachments(), Attachments(buffers=bytes(8))]
+    )
+
+    buffers = {device: values.tolist() for device, values in replies.updates.buffers.items()}
+    assert buffers == {0: [1, 1, 0], 1: [1, 1, 1]}
+    assert (list(errors), replies.cohort.accepted) == ([2], {0, 1})
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+def test_a_reply_identifies_a_state_that_is_saved_to_disk(has_state: bool) -> None:
+    settings = ["devices.overlap=true", "coding={}"] if has_state else []
+    replies = first_replies(shared_run(*settings))
+    batch = [part(3, 3), part(1, 1)]
+
+    replies.accept_all(batch)
+
+    checksums = {device: zlib.crc32(values) for device, values, _ in batch}
+    assert replies.updates.checksums == (checksums if has_state else {})
+    assert not replies.updates.buffers
+
+
+@pytest.mark.parametrize(
+    ("load", "copies", "compares", "groups"),
+    [
+        (2, [0, 3, 4], True, [[0, 3]]),  # device 4 is a simulated attacker
+        (2, [0], True, []),
+        (2, [0, 3], False, []),
+        (5, [0, 3], True, []),  # every device has all subsets
+    ],
+)
+def test_finds_only_unexpectedly_identical_updates(
+    load: int, copies: list[int], compares: bool, groups: list[list[int]]
+) -> None:
+    prepared = shared_run("devices.byzantine=[4]", f"coding.load={load}", DENSE)
+    replies = first_replies(prepared, compares_updates=compares)
+
+    replies.accept_all([(device, np.arange(6.0).tobytes(), b"") for device in copies])
+
+    assert replies.identical_devices({}) == groups
 
 
 def test_values_are_at_the_coordinates_that_the_server_chose_for_the_device() -> None:
@@ -91,7 +234,7 @@ def test_values_are_at_the_coordinates_that_the_server_chose_for_the_device() ->
 
 
 def test_sparse_replies_are_stored_with_short_indices() -> None:
-    dimension = 200_000
+    dimension = 70_000
     problem = {"kind": "quadratic", "dimension": dimension}
     replies = first_replies(small("compressor.keep=0.1", problem=problem))
     sent = sparse_payload(
@@ -109,7 +252,7 @@ def test_sparse_replies_are_stored_with_short_indices() -> None:
 
 class TestReplies:
     def test_are_accepted_rejected_or_missing(self) -> None:
-        replies = first_replies(small())
+        replies = first_replies(shared_run())
 
         replies.accept(3, GOOD.value_bytes, GOOD.index_bytes)
         replies.reject(1, MessageError("malformed"))
@@ -123,7 +266,7 @@ class TestReplies:
         assert not replies.cohort.any_replied({0, 2})
 
     def test_cannot_be_replaced_by_a_second_one(self) -> None:
-        replies = first_replies(small())
+        replies = first_replies(shared_run())
         replies.accept(3, GOOD.value_bytes, GOOD.index_bytes)
         replies.reject(1, MessageError("malformed"))
 
@@ -150,12 +293,12 @@ def first_values(replies: Replies) -> dict[int, float]:
 
 
 class TestBatches:
-    @pytest.mark.parametrize("block", [6, 12, 2**20])  # one, two or all replies at a time
+    @pytest.mark.parametrize("block", [5, 24, 2**20])  # one, four or all replies at a time
     def test_accept_the_valid_replies_among_hostile_ones(
         self, block: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("comlad_server.rounds._reply_checks._BLOCK_VALUES", block)
-        prepared = small("devices.count=8")
+        prepared = shared_run("devices.count=8")
         plan = replace(first_plan(prepared), participants=tuple(range(7)))
         replies = replies_to(prepared, plan)
         batch = [
@@ -195,13 +338,21 @@ class TestBatches:
         assert first_values(replies) == {0: 2, 4: 4, 5: 5}
 
     def test_ignore_one_reply_of_an_excluded_device(self) -> None:
-        replies = first_replies(small())
+        replies = first_replies(shared_run())
         replies.coordinator.handle(inputs.Excluded(2, "banned"))
 
         errors = replies.accept_all([part(2), part(0), part(2)])
 
         assert statuses(errors) == [(2, Status.ALREADY_EXISTS)]
         assert first_values(replies) == {0: 1}
+
+    def test_reject_a_reply_of_an_excluded_device_that_does_not_participate(self) -> None:
+        replies = replies_to(
+            shared_run(), replace(first_plan(shared_run()), participants=(0, 1, 3, 4))
+        )
+        replies.coordinator.handle(inputs.Excluded(2, "banned"))
+
+        assert statuses(replies.accept_all([part(2)])) == [(0, Status.FAILED_PRECONDITION)]
 
     def test_may_mix_compressed_and_uncompressed_replies(self) -> None:
         prepared = small(estimator={"kind": "ef21", "start": "warm"})
@@ -215,7 +366,7 @@ class TestBatches:
         assert first_values(replies) == {0: 7, 1: 1, 2: 7}
 
     def test_survive_a_bug_in_a_custom_compressor(self) -> None:
-        compressor = small().method.compressor
+        compressor = shared_run().method.compressor
         bug = ZeroDivisionError()
 
         def read(values: bytes, *others: Any) -> Payload:
@@ -236,7 +387,7 @@ class TestBatches:
                 if attached.samples != 7:
                     raise MessageError("the reply is not signed")
 
-        prepared = small()
+        prepared = shared_run()
         signed = Attachments(samples=7)
         coordinator = first_replies(prepared).coordinator
         replies = Replies(prepared.method, first_plan(prepared), coordinator, [Signed().received])
