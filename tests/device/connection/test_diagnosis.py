@@ -71,6 +71,20 @@ def test_nothing_is_wrong_if_neither_has_keys() -> None:
     assert reason(None, None) is None
 
 
+@pytest.mark.parametrize(
+    ("server_has_keys", "fix"), [(True, "pass --keys"), (False, "does not use TLS")]
+)
+def test_is_refused_if_only_one_side_has_keys(keys: Path, server_has_keys: bool, fix: str) -> None:
+    own = None if server_has_keys else read_keys(keys / "device-0")
+
+    with server(keys / "server" if server_has_keys else None) as address:
+        failure = explain_failure(address, own)
+
+    assert failure is not None
+    assert failure.cause is Cause.KEYS
+    assert fix in failure.reason
+
+
 @pytest.mark.parametrize("begin", [-3 * DAY, 2 * DAY], ids=["expired", "not yet valid"])
 def test_names_the_dates_of_an_invalid_server_certificate(
     tmp_path: Path, keys: Path, begin: timedelta

@@ -21,46 +21,27 @@ from comlad_device.connection.reconnect import Connector, NoServerError, ServerR
 from comlad_lab.commands.watch import WatchError
 
 
-@pytest.mark.parametrize(
-    ("of_server", "of_client", "reason"),
-    [
-        ("ours", "others", "different CA"),
-        ("ours", "none", "pass --keys"),
-        ("none", "ours", "does not use TLS"),
-    ],
-)
 def test_keys_that_do_not_fit_give_one_message_in_either_order(
-    *,
-    tmp_path: Path,
-    keys: Path,
-    caplog: pytest.LogCaptureFixture,
-    of_server: str,
-    of_client: str,
-    reason: str,
+    tmp_path: Path, keys: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    make_keys(tmp_path / "others", 1)
-    directories = {"ours": keys, "others": tmp_path / "others"}
+    make_keys(others := tmp_path / "others", 1)
     address = free_address()
-    own = directories.get(of_client)
 
     def run_device() -> str:
-        with pytest.raises(ServerRefusedError, match=reason) as caught:
-            asyncio.run(
-                new_client(
-                    address, (0,), keys=own and own / "device-0", connect_timeout_s=PATIENCE_S
-                ).run()
-            )
+        client = new_client(address, (0,), keys=others / "device-0", connect_timeout_s=PATIENCE_S)
+        with pytest.raises(ServerRefusedError, match="different CA") as caught:
+            asyncio.run(client.run())
         return str(caught.value)
 
     with ThreadPoolExecutor() as threads:
         early = threads.submit(run_device)
-        watcher = threads.submit(watch, address, own)
+        watcher = threads.submit(watch, address, others)
         wait_until(lambda: caplog.text.count("yet: connection refused") == 2, "their lines")
         assert caplog.text.count("WARNING") == 1  # the watcher does not expect to start first
-        with loopback_server(SMALL, tmp_path, listen=address, keys=directories.get(of_server)):
+        with loopback_server(SMALL, tmp_path, listen=address, keys=keys):
             assert early.result(PATIENCE_S) == run_device()
-            with pytest.raises(WatchError, match=reason):
+            with pytest.raises(WatchError, match="different CA"):
                 watcher.result(PATIENCE_S)
 
 

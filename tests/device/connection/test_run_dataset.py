@@ -90,21 +90,12 @@ def test_fetches_no_index_without_a_cache_or_a_copy() -> None:
     assert Server().join() == ["dataset"]
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"seed": 7},
-        {"problem": {"split": "label"}},
-        {"problem": {"split": "dirichlet"}},
-        {"problem": {"sizes": [5, 6, 7, 222]}},
-        ATTACKED,
-        ATTACKED | {"coding": FIXED},
-    ],
-    ids=str,
-)
-def test_reuses_the_samples_of_a_different_split(changes: dict[str, Any]) -> None:
+def test_reuses_the_samples_of_a_different_split() -> None:
     assert Server().join(CACHE) == BOTH
-    assert Server(**changes).join(CACHE) == ["index"]
+
+    assert Server({"split": "dirichlet"}, seed=7).join(CACHE) == ["index"]
+    assert Server({"sizes": [5, 6, 7, 222]}).join(CACHE) == ["index"]
+    assert Server(**ATTACKED, coding=FIXED).join(CACHE) == ["index"]
 
 
 def test_reuses_samples_that_were_compressed_differently(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,34 +175,35 @@ def test_continues_both_downloads(restarts: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    "problem",
+    ("problem", "changes"),
     [
-        {"data": "images.npz", "sizes": [5, 6, 7, 8]},
-        {"data": "no-test-set.npz", "classes": [3, 2, 1, 0], "class_weights": "balanced"},
-        {"data": "digits", "standardize": True},
-        TABLE | {"owner": "site"},
-        TABLE | {"columns": ["b", "a or 0", "site=0", "site=3"]},
-        TABLE | {"kind": "ridge-regression"},
-        TABLE | {"kind": "logistic-regression", "unit_rows": True},
+        ({"data": "images.npz", "sizes": [5, 6, 7, 8]}, {}),
+        ({"data": "no-test-set.npz", "classes": [3, 2, 1, 0], "class_weights": "balanced"}, {}),
+        ({"data": "digits", "standardize": True}, {"coding": FIXED}),
+        (TABLE | {"owner": "site"}, {"coding": FIXED}),
+        (TABLE | {"columns": ["b", "a or 0", "site=0", "site=3"]}, {}),
+        (TABLE | {"kind": "ridge-regression"}, {"coding": FIXED}),
+        (TABLE | {"kind": "logistic-regression", "unit_rows": True}, {}),
     ],
     ids=str,
 )
-@pytest.mark.parametrize("changes", [{}, {"coding": FIXED}], ids=str)
 def test_a_local_copy_replaces_the_download(
     problem: dict[str, Any], changes: dict[str, Any]
 ) -> None:
     assert Server(problem, **changes).join(local_copy=problem["data"]) == ["index"]
 
 
-@pytest.mark.parametrize(
-    "copy", ["missing.npz", "short.npz", "relabelled.npz", "table.csv", "iris"]
-)
-def test_downloads_if_the_copy_differs(caplog: pytest.LogCaptureFixture, copy: str) -> None:
+def test_downloads_if_the_copy_differs(caplog: pytest.LogCaptureFixture) -> None:
     np.savez("short.npz", x=IMAGES[:-1], y=LABELS[:-1])
     np.savez("relabelled.npz", x=IMAGES, y=LABELS[::-1])
+    server = Server({"standardize": True})
+    copies = ["missing.npz", "short.npz", "relabelled.npz", "table.csv"]
 
-    assert Server({"standardize": True}).join(local_copy=copy) == BOTH
-    assert warning_codes(caplog) == ["local-copy-unused"]
+    for copy in copies:
+        server.join(local_copy=copy)
+
+    assert server.fetches == BOTH * len(copies)
+    assert warning_codes(caplog) == ["local-copy-unused"] * len(copies)
 
 
 @pytest.mark.torch

@@ -46,7 +46,7 @@ def test_an_omniscient_attack_survives_a_round_without_honest_devices(kind: str)
     changes = {"devices": devices, "attack": {"kind": kind}, "aggregator": {"kind": "median"}}
     simulation = Simulation(small("rounds=30", **PLAIN | changes))
 
-    drawn = [simulation.run_round().opened.plan.participants or () for _ in range(30)]
+    drawn = (simulation.run_round().opened.plan.participants or () for _ in range(30))
 
     assert any(max(participants) < 4 for participants in drawn)
 

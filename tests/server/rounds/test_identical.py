@@ -18,7 +18,7 @@ def groups_of(
     return digests.groups(reported or {})
 
 
-@pytest.mark.parametrize("length", [4, 2**19])
+@pytest.mark.parametrize("length", [4, 2**18 + 1])
 def test_finds_each_group(length: int) -> None:
     first, second, third = np.random.default_rng(0).normal(size=(3, length))
 

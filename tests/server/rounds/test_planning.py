@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from support.reply_samples import shared_run
 from support.samples import (
     close_with,
     first_plan,
@@ -16,14 +17,14 @@ from comlad_server.rounds import plan_round
 
 
 def test_starts_from_zero() -> None:
-    state = initial_state(small())
+    state = initial_state(shared_run())
 
     assert state.round == 0
     assert state.model.tolist() == [0.0] * 6
 
 
 def test_gives_every_device_a_task_and_a_subset() -> None:
-    plan = first_plan(small())
+    plan = first_plan(shared_run())
 
     assert sorted(plan.tasks.tolist()) == list(range(5))
     assert sorted(permutation_of(plan).tolist()) == list(range(5))
@@ -32,14 +33,14 @@ def test_gives_every_device_a_task_and_a_subset() -> None:
 def test_has_the_round_and_the_model() -> None:
     model = np.arange(6.0)
 
-    plan = plan_round(small().method, ServerState(41, model))
+    plan = plan_round(shared_run().method, ServerState(41, model))
 
     assert plan.round == 41
     assert plan.model.tobytes() == model.tobytes()
 
 
 def test_depends_on_the_seed_and_the_round_alone() -> None:
-    first = plan_round(small().method, ServerState(2, np.zeros(6)))
+    first = plan_round(shared_run().method, ServerState(2, np.zeros(6)))
     second = plan_round(small("step.learning_rate=1").method, ServerState(2, np.ones(6)))
 
     assert first.tasks.tolist() == second.tasks.tolist()
@@ -60,8 +61,8 @@ def test_is_different_in_every_round_and_for_every_seed() -> None:
 
 
 def test_has_a_common_mask_key_only_for_a_common_mask() -> None:
-    own = first_plan(small())
-    common = first_plan(small("compressor.index=common"))
+    own = first_plan(shared_run())
+    common = first_plan(shared_run("compressor.index=common"))
 
     assert own.common_mask_key == b""
     assert len(common.common_mask_key) == 16
@@ -72,7 +73,7 @@ def test_has_a_common_mask_key_only_for_a_common_mask() -> None:
 
 
 def test_draws_a_new_key_in_every_round() -> None:
-    prepared = small("compressor.index=common")
+    prepared = shared_run("compressor.index=common")
 
     keys = {
         plan_round(prepared.method, ServerState(round, np.zeros(6))).common_mask_key
@@ -83,7 +84,7 @@ def test_draws_a_new_key_in_every_round() -> None:
 
 
 def test_assigns_a_process_the_tasks_of_its_devices() -> None:
-    plan = first_plan(small())
+    plan = first_plan(shared_run())
 
     assignment = plan.assignment_for([4, 1])
 
@@ -100,7 +101,9 @@ class TestFullRounds:
 
     def after(self, kind: str, *accepted: bool) -> RoundPlan:
         """The plan after rounds in which the replies of all devices are accepted, or of none."""
-        prepared = small("devices.byzantine=0", estimator={"kind": kind, "probability": 1e-9})
+        prepared = shared_run(
+            "devices.byzantine=0", f'estimator={{kind="{kind}", probability=1e-9}}'
+        )
         state = initial_state(prepared)
         for all_accepted in accepted:
             plan = plan_round(prepared.method, state)

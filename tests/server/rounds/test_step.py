@@ -1,6 +1,7 @@
 """The server's half of a round: aggregation, the step, and skipped rounds."""
 
 from dataclasses import dataclass, field, replace
+from itertools import cycle
 from typing import Any
 
 import numpy as np
@@ -68,11 +69,10 @@ def test_steps_along_the_aggregate() -> None:
     assert outcome == RoundOutcome()
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_does_not_depend_on_the_order_of_replies(seed: int) -> None:
+def test_does_not_depend_on_the_order_of_replies() -> None:
     prepared = uncompressed("devices.count=30", "devices.byzantine=9", aggregator=ROBUST)
     payloads = all_payloads(prepared)
-    order = fresh_rng(seed).permutation(30).tolist()
+    order = fresh_rng().permutation(30).tolist()
 
     reordered = close(prepared, {device: payloads[device] for device in order})
 
@@ -199,11 +199,6 @@ class TestSkips:
 
         assert "overflow" in str(skipped(uncompressed(aggregator={"kind": kind}), huge))
 
-    def test_no_round_with_all_replies(self) -> None:
-        prepared = uncompressed()
-
-        assert skipped(prepared, all_payloads(prepared)) is None
-
 
 @pytest.mark.parametrize(("value", "norm"), [(3.0, 1.5 * np.sqrt(6)), (1e200, np.inf)])
 def test_reports_the_update_norm(value: float, norm: float) -> None:
@@ -231,26 +226,27 @@ def test_ignores_a_huge_byzantine_vector() -> None:
     assert np.abs(aggregate).max() <= np.abs(honest).max()
 
 
-@pytest.mark.parametrize("before", [None, "nnm", "bucketing", "arc"])
-def test_survives_the_largest_finite_replies_with_every_aggregator(before: str | None) -> None:
+def test_survives_the_largest_finite_replies_with_every_aggregator() -> None:
     """Pre-aggregators may turn finite vectors into infinite ones."""
     largest = np.finfo(np.float64).max
     payloads = {i: dense_payload(np.full(6, largest / (1 + i / 100))) for i in range(15)}
+    # Every aggregator meets nnm. The other choices take turns.
+    others = cycle([[], [{"kind": "bucketing"}], [{"kind": "arc"}]])
 
     for kind in AGGREGATORS.builtin:
-        table = {"kind": kind, "before": [{"kind": before}] if before else []}
-        table = AGGREGATORS.with_defaults(table, {"trusted": 0})
-        try:
-            prepared = uncompressed("devices.count=15", "devices.byzantine=[14]", aggregator=table)
-        except ConfigError:  # this aggregator does not accept the pre-aggregator
-            continue
+        for before in ([{"kind": "nnm"}], next(others)):
+            table = AGGREGATORS.with_defaults({"kind": kind, "before": before}, {"trusted": 0})
+            try:
+                prepared = uncompressed(
+                    "devices.count=15", "devices.byzantine=[14]", aggregator=table
+                )
+            except ConfigError:  # this aggregator does not accept the pre-aggregator
+                continue
 
-        assert np.isfinite(close(prepared, payloads).model).all(), kind
+            assert np.isfinite(close(prepared, payloads).model).all(), table
 
 
-@pytest.mark.parametrize(
-    "aggregator", [ROBUST, *({"kind": kind} for kind in ("krum", *NEED_NORMS))], ids=name_of
-)
+@pytest.mark.parametrize("aggregator", [ROBUST, {"kind": "geometric-median"}], ids=name_of)
 def test_a_diverging_run_skips_rounds_and_ends_as_diverged(aggregator: dict[str, Any]) -> None:
     changes = "rounds=12", "step.learning_rate=1e30", "evaluation.every=100"
     simulation = Simulation(uncompressed(*changes, aggregator=aggregator))

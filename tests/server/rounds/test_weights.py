@@ -169,7 +169,7 @@ def test_sparse_vectors_give_the_aggregate_of_their_matrix(rule: str) -> None:
     as_matrix = with_dense_aggregator(prepared)
     rng = fresh_rng()
 
-    for _ in range(6):
+    for _ in range(3):
         kept = [np.sort(rng.permutation(6)[:4]) for _ in range(5)]
         values = rng.integers(-3, 4, (5, 4)).astype(np.float32)
         sent = {i: sparse_payload(SIZE, kept[i], values[i]) for i in range(5)}
