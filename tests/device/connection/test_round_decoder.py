@@ -92,10 +92,10 @@ def test_follows_any_sequence_of_models_changes_and_abandoned_rounds(dimension: 
     model = np.zeros(dimension)
     history = []
 
-    for plan_id in range(1, 9):
+    for plan_id in range(1, 10):
         dtype = ("float64", "float32", "float16")[plan_id % 3]
         fields: Fields = {"plan_id": plan_id, "starts_with_model": plan_id != 3}
-        if plan_id % 2:
+        if plan_id in (1, 3, 5, 9):
             model = np.arange(dimension) % 100.0 + plan_id
             fields[f"model_{dtype}"] = model.astype(dtype).tobytes()
         else:
@@ -147,6 +147,7 @@ class TestARound:
         assert assignment.full_round
         assert assignment.last_accepted == (LastAccepted(3, 8), LastAccepted(0, 9))
         assert assignment.model.tolist() == MODEL.tolist()
+        assert assignment.model.flags.aligned
         assert not assignment.model.flags.writeable
 
     @pytest.mark.parametrize("announced", [b"", bytes([4, 3, 2, 1, 0])])
@@ -173,19 +174,31 @@ class TestARound:
         assert received(decoder, message()).common_mask_key == round_mask_key(KEY[:12], 3)
         assert received(decoder, message(common_mask_key=KEY)).common_mask_key == KEY
 
-    @pytest.mark.parametrize("is_chunked", [False, True])
-    def test_does_not_copy_a_model_that_comes_first(self, is_chunked: bool) -> None:
+    def test_does_not_copy_an_aligned_model_that_comes_first(self) -> None:
         data = message(model_float64=bytes(8 * LONG))
-        messages = chunks_of(data, 2**14) if is_chunked else [data]
 
-        model: Any = received(decoder_for(LONG), *messages).model
+        model = received(decoder_for(LONG), data).model
+
+        assert np.shares_memory(model, np.frombuffer(data, np.uint8))
+
+    # The lengths of the Round and of its model take 1, 2 or 3 bytes, and not always the same.
+    @pytest.mark.parametrize("dimension", [Q, 30, 3000, 2**12])
+    @pytest.mark.parametrize("dtype", ["float32", "float64"])
+    def test_does_not_copy_a_model_that_comes_in_chunks(self, dtype: str, dimension: int) -> None:
+        model_field: Fields = {f"model_{dtype}": np.zeros(dimension, dtype).tobytes()}
+        data = message(**model_field)
+        decoder = RoundDecoder(sample_welcome(5, dimension, 3), dtype)
+
+        model: Any = received(decoder, *chunks_of(data)).model
 
         assert bytes(model.base) == data
 
     def test_is_accepted_in_chunks_up_to_its_size_limit(self) -> None:
         decoder = decoder_for()
+        # The model, a permutation, the framing, and each slot's subsets and other fields.
+        limit = 8 * Q + 4 * 5 + 256 + 3 * (4 * 5 + 45)
         # The tags and lengths of the Round and the unknown field take 5 bytes more than before.
-        padding = decoder.max_bytes - len(message()) - 5
+        padding = limit - len(message()) - 5
 
         def padded(size: int) -> list[bytes]:
             unknown_field = b"".join(as_field(99, [bytes(size)]))
@@ -300,6 +313,11 @@ def test_rejects_a_second_model() -> None:
 
     with raises("invalid-value", "Round.model", MessageError):
         decoder_for().decode(round_of(message()[2:], second))
+
+
+def test_rejects_slots_that_ascend_only_in_part() -> None:
+    with raises("invalid-value", "Round.slots", MessageError):
+        RoundDecoder(sample_welcome(5, Q, 4)).decode(message(slots=[0, 2, 1]))
 
 
 def test_rejects_a_round_that_ends_early() -> None:
@@ -437,6 +455,10 @@ class TestBuffers:
 
         assert copy.id == 0
 
+    def test_have_no_id_in_a_run_without_buffers(self) -> None:
+        with raises("mismatch", "buffers_id", ModelMismatchError):
+            decoder_for().decode(message(buffers_id=buffers_id(np.zeros(0))))
+
     def test_without_an_id_are_no_base_for_changes(self) -> None:
         copy = self.started()
 
@@ -509,6 +531,26 @@ class TestTheModelCopy:
 
         assert process.update(ones()).base.obj is memory()
 
+    def test_empties_the_memory_pool_only_after_a_download(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        pool = ["a free block"]
+        monkeypatch.setattr("comlad.arrays.memory._free_blocks", pool)
+        process = Process()
+
+        process.update(ones())
+        assert pool
+        process.receive(model_float64=MODEL.tobytes())
+        process.update(ones())
+        assert not pool
+
+    def test_checks_a_short_last_block(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("comlad.algorithms.compression._blockwise._CHECKED_VALUES", 4)
+        values = np.array([0, 0, 0, 0, 0, np.inf], "<f4")
+
+        with raises("not-finite", "values", MessageError):
+            Process().update(ones(values=values.tobytes()))
+
     def test_starts_as_a_copy_of_the_weights_of_a_script(self) -> None:
         weights = MODEL.copy()
         process = Process(weights)
@@ -565,7 +607,6 @@ class TestTheModelCopy:
             (ones(4, mask_key=KEY, mask_round=3), COMMON, "wrong-size", "ModelUpdate.mask_key"),
             (ones(4, mask_key=b"1"), SEEDED, "wrong-size", "ModelUpdate.mask_key"),
             (ones(4, mask_key=KEY), SEEDED, "wrong-size", "ModelUpdate.mask_key"),
-            (ones(values=bytes(20) + b"\0\0\x80\x7f"), COMMON, "not-finite", "values"),
         ],
     )
     def test_has_no_id_after_an_invalid_update(
