@@ -126,16 +126,22 @@ class TestAView:
         assert isinstance(view.data, memoryview)
         assert view.data.obj is data
 
+    def test_needs_data_that_fill_half_of_the_message(self) -> None:
+        data = request(chunk(0, bytes(2**14)))
+        padding = 2**15 - len(data) - 4  # the unknown field has 4 bytes of tag and length
+
+        assert view_chunk(data + b"".join(as_field(99, [bytes(padding)])), pb.TrainRequest)
+        assert not view_chunk(data + b"".join(as_field(99, [bytes(padding + 1)])), pb.TrainRequest)
+
     @pytest.mark.parametrize(
         "data",
         [
             request(chunk(0, bytes(100))),
             request(chunk(0, bytes(2**14)))[:-1],
             request(chunk(0, bytes(2**14))) + b"\x1a\x00",
-            request(chunk(0, bytes(2**14))) + b"".join(as_field(99, [bytes(2**14)])),
             pb.TrainResponse(chunk=chunk(0, bytes(2**14))).SerializeToString(),
         ],
-        ids=["small", "cut off", "a later reply", "mostly unknown fields", "the wrong direction"],
+        ids=["small", "cut off", "a later reply", "the wrong direction"],
     )
     def test_is_not_made_of_any_other_message(self, data: bytes) -> None:
         assert view_chunk(data, pb.TrainRequest) is None

@@ -16,7 +16,7 @@ from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment import secrets_of
-from comlad.problems import FiniteSumObjective, LinearRegression, Pretrained
+from comlad.problems import FiniteSumObjective, LinearRegression, Pretrained, Trigger
 from comlad.problems._regression import LogisticRegression
 from comlad.rng import device_key
 from comlad.rounds import ArithmeticProbe, DeviceGroup, Secrets, device_messages
@@ -225,6 +225,17 @@ class TestABackdoor:
             group(self.attack(), other_secrets)
         with pytest.raises(ConfigError, match="unknown"):
             group(self.attack("unknown"), secrets)
+
+    @pytest.mark.parametrize("encoding", [None, Mock(classes=())])
+    def test_compares_the_data_only_if_it_has_classes(self, encoding: Any) -> None:
+        prepared = shared_run()
+        secrets = Mock(load_objective=lambda: Mock(encoding=encoding))
+        trigger = Mock(Trigger, size=Mock(side_effect=ConfigError("the trigger does not fit")))
+
+        with pytest.raises(ConfigError, match="the trigger does not fit"):
+            decode_welcome(sample()).group(
+                prepared.data.train, Mock(["trigger"], trigger=trigger), secrets
+            )
 
     def test_on_own_data_takes_the_format_from_welcome(self) -> None:
         sizes = np.array([0, 2, 0, 0, 2])
@@ -572,10 +583,21 @@ class TestBatch:
     def test_is_rejected_for_a_problem_without_samples(self) -> None:
         prepared = small(problem={"kind": "quadratic", "dimension": 6})
         welcome = message(prepared, (4,))
+        decode_welcome(welcome).group(prepared.data.train)
         welcome.batch = 3
 
         with raises("mismatch", "Welcome.batch", MessageError):
             decode_welcome(welcome).group(prepared.data.train)
+
+    def test_must_suit_the_objective(self) -> None:
+        check_batches = Mock(side_effect=ConfigError("batch norm needs two samples"))
+        problem = Mock(objective=lambda _: Mock(check_batches=check_batches))
+        welcome = replace(decode_welcome(sample(batch=1)), problem=problem)
+
+        with raises("mismatch", "dataset", MessageError):
+            welcome.group({})
+
+        check_batches.assert_called_once_with(1)
 
     def test_needs_samples_only_in_the_subsets_of_these_devices(self) -> None:
         prepared = small("sampling.batch_size=3", "coding.tasks=fixed", problem=self.PROBLEM)

@@ -75,6 +75,7 @@ class Server:
 @pytest.fixture(autouse=True)
 def data_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(downloads, "fetch_dataset", Server.fetch)
+    monkeypatch.setattr(downloads, "available_memory", lambda: 2**30)
     monkeypatch.chdir(tmp_path)
     np.savez("images.npz", x_train=IMAGES, y_train=LABELS, x_test=IMAGES // 2, y_test=LABELS)
     np.savez("no-test-set.npz", x=IMAGES, y=LABELS)
@@ -118,7 +119,8 @@ def test_a_device_with_fixed_tasks_caches_only_its_own_samples() -> None:
 
 @pytest.mark.parametrize(("keys", "fetches"), [({}, BOTH), ({"data_seed": 0}, [])])
 def test_a_drawn_test_set_needs_a_fixed_data_seed(keys: dict[str, Any], fetches: list[str]) -> None:
-    problem = {"data": "no-test-set.npz", "standardize": True} | keys
+    np.savez("narrow.npz", x=IMAGES[:, 0], y=LABELS)
+    problem = {"data": "narrow.npz", "standardize": True} | keys
     Server(problem).join(CACHE)
 
     assert Server(problem, seed=7).join(CACHE) == fetches

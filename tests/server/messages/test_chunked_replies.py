@@ -24,8 +24,8 @@ from comlad.errors import Status
 from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import as_field
-from comlad_server.ledger import ByteCount
-from comlad_server.messages import Inbox, ends_reply
+from comlad_server.ledger import ByteCount, Purpose
+from comlad_server.messages import Inbox, ends_reply, reply_bound
 from comlad_server.messages._inbox import view_reply
 from comlad_server.rounds import Replies
 from comlad_server.setup import PreparedRun
@@ -122,7 +122,6 @@ class Scenario:
         self.send(stream, honest, "rounds")
         if behavior == "twice":
             self.send(stream, self.reply(self.plan, *wrong), "unrequested")
-        self.messages[stream].append(None)
 
 
 BEHAVIORS = ["honest", "interrupted", "late", "stray in between", "gap", "not finite", "twice"]
@@ -135,6 +134,7 @@ def test_interleaved_streams_do_not_disturb_each_other(seed: int) -> None:
     scenario = Scenario(plan, dimension, random.Random(seed))
     for position, stream in enumerate([(3,), (4, 0), (1,), (2,)]):
         scenario.add(stream, BEHAVIORS[(seed + position) % len(BEHAVIORS)])
+        scenario.messages[stream].append(None)
     turns = [stream for stream, messages in scenario.messages.items() for _ in messages]
     scenario.rng.shuffle(turns)
     rejections = []
@@ -170,10 +170,11 @@ def test_only_the_first_reply_of_a_stream_keeps_its_message_in_memory() -> None:
     replies = Replies(prepared.method, plan, replies_to(prepared, plan).coordinator, [on_received])
     inbox = Inbox(replies, ByteCount(5))
     vector = dense_payload(np.ones(Q))
-    padding = b"".join(as_field(15, [bytes(8 * Q)]))
 
-    inbox.receive((4, 1), reply_to(plan, [vector, None]) + padding)
-    inbox.receive((4, 1), reply_to(plan, [None, vector]) + padding)
+    for payloads in ([vector, None], [None, vector]):
+        data = reply_to(plan, payloads)
+        room = reply_bound(prepared.method, 2) - len(data) - 4  # less a tag and a length
+        inbox.receive((4, 1), data + b"".join(as_field(15, [bytes(room)])))
 
     assert replies.cohort.accepted == {1, 4}
     assert (type(values[4]), type(values[1])) == (memoryview, bytes)
@@ -192,6 +193,11 @@ def test_a_long_reply_with_every_field_is_not_copied() -> None:
     assert type(read.values) is memoryview
     assert type(read.indices) is type(read.attached.buffers) is bytes
     assert type(read.attached.buffer_indices) is bytes
+
+
+def test_a_reply_with_more_parts_than_devices_is_left_to_the_flood_check() -> None:
+    data = pb.TrainRequest(reply=pb.Reply(parts=[{}, {}])).SerializeToString()
+
     assert view_reply(data, devices=1) is None
 
 
@@ -204,6 +210,21 @@ def test_refuses_a_second_reply_at_its_first_chunk() -> None:
 
     assert (late.status, second.status) == (Status.FAILED_PRECONDITION, Status.ALREADY_EXISTS)
     assert inbox.uploads.received((2,)) == 0
+
+
+def test_a_first_update_that_is_abandoned_or_rejected_is_not_setup() -> None:
+    warm = 'estimator={kind="ef21", start="warm"}'
+    inbox, plan, counted = open_inbox(
+        shared_run('problem={kind="quadratic", dimension=5000}', warm)
+    )
+    for stream in ((1,), (2,)):
+        inbox.receive(stream, chunk(plan.plan_id, 0, SMALLEST))
+    assert list(counted.accounts()) == [Purpose.SETUP]
+
+    inbox.abandon((1,))
+    reject(inbox, (2,), chunk(plan.plan_id, 1, SMALLEST))
+
+    assert set(counted.accounts()) == {Purpose.RECOVERY, Purpose.UNREQUESTED}
 
 
 # The offset and data of each chunk, whether the last one says so, and what the rejection names.

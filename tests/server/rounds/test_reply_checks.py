@@ -108,6 +108,7 @@ def test_names_the_first_value_that_is_not_finite_in_a_short_last_block(
     [
         ("reads_signs", 2, np.int8),
         ("accepts_encoded_values", 1, EncodedValues),
+        ("accepts_encoded_values", 2, np.float32),  # a batch is decoded at once
         ("", 1, np.float32),
     ],
 )
@@ -190,7 +191,7 @@ def test_the_buffers_of_a_reply_are_changes_to_those_of_the_plan() -> None:
 
 @pytest.mark.parametrize("has_state", [False, True])
 def test_a_reply_identifies_a_state_that_is_saved_to_disk(has_state: bool) -> None:
-    settings = ["devices.overlap=true", "coding={}"] if has_state else []
+    settings = ["devices.overlap=true", "local.steps=2", "coding={}"] if has_state else []
     replies = first_replies(shared_run(*settings))
     batch = [part(3, 3), part(1, 1)]
 
@@ -219,6 +220,7 @@ def test_finds_only_unexpectedly_identical_updates(
     replies.accept_all([(device, np.arange(6.0).tobytes(), b"") for device in copies])
 
     assert replies.identical_devices({}) == groups
+    assert replies.identical_devices({0: 7, 3: 8}) == []  # these scripts' digests differ
 
 
 def test_values_are_at_the_coordinates_that_the_server_chose_for_the_device() -> None:
@@ -231,6 +233,14 @@ def test_values_are_at_the_coordinates_that_the_server_chose_for_the_device() ->
     chosen = [kept_indices(payload) for payload in payloads_for(prepared, replies.plan)]
     assert [np.flatnonzero(row).tolist() for row in accepted_vectors(replies).values()] == chosen
     assert chosen != [chosen[0]] * 5
+
+
+def test_a_single_device_may_have_its_own_mask() -> None:
+    prepared = small(
+        "compressor.index=seeded", devices={"count": 1}, coding=None, aggregator=None, attack=None
+    )
+
+    assert not first_replies(prepared).accept_all([(0, GOOD.value_bytes, b"")])
 
 
 def test_sparse_replies_are_stored_with_short_indices() -> None:
@@ -345,6 +355,18 @@ class TestBatches:
 
         assert statuses(errors) == [(2, Status.ALREADY_EXISTS)]
         assert first_values(replies) == {0: 1}
+
+    @pytest.mark.parametrize(("block", "sizes"), [(5, [1, 1, 1]), (17, [2, 1])])
+    def test_have_a_limited_number_of_values(
+        self, block: int, sizes: list[int], monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("comlad_server.rounds._reply_checks._BLOCK_VALUES", block)
+        replies = first_replies(shared_run())
+        replies.updates.collector = collector = Mock()
+
+        replies.accept_all([part(0), part(1), part(2)])
+
+        assert [len(call.args[0]) for call in collector.add.call_args_list] == sizes
 
     def test_reject_a_reply_of_an_excluded_device_that_does_not_participate(self) -> None:
         replies = replies_to(
