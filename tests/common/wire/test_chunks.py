@@ -122,7 +122,7 @@ class TestAView:
         view = view_chunk(data, pb.TrainRequest)
 
         assert view is not None
-        assert view == (PLAN, 2**64 - 1, fresh_rng().bytes(2**14), True)
+        assert tuple(view) == (PLAN, 2**64 - 1, fresh_rng().bytes(2**14), True)
         assert isinstance(view.data, memoryview)
         assert view.data.obj is data
 

@@ -157,7 +157,7 @@ class TestARound:
         assert assignment.permutation is not None
         assert assignment.permutation.tolist() == list(announced or range(5))
         assert not assignment.permutation.flags.writeable
-        assert assignment.slots is assignment.last_accepted is None
+        assert (assignment.slots, assignment.last_accepted) == (None, None)
 
     @pytest.mark.parametrize(("count", "dtype"), [(256, "u1"), (257, "<u2")])
     def test_may_list_the_subsets_of_each_task(self, count: int, dtype: str) -> None:
@@ -479,8 +479,8 @@ class Process:
         self._common_key = KEY if settings["compressor"] is COMMON else b""
 
     def receive(self, **fields: Any) -> Any:
-        fields = {"model_id": self.copy.id + 1, "common_mask_key": self._common_key} | fields
-        return received(self.decoder, message(**fields)).model
+        data = message(model_id=self.copy.id + 1, common_mask_key=self._common_key, **fields)
+        return received(self.decoder, data).model
 
     def update(self, *updates: Fields, **fields: Any) -> Any:
         sent: Fields = {"base_id": self.copy.id, "updates": updates} | fields
@@ -613,7 +613,8 @@ class TestTheModelCopy:
         self, update: Fields, compressor: Any, code: Any, key: str
     ) -> None:
         process = Process(compressor=compressor)
-        updates = pb.ModelUpdates(base_id=process.copy.id, updates=[ones(), update])
+        sent = [pb.ModelUpdate(**ones()), pb.ModelUpdate(**update)]
+        updates = pb.ModelUpdates(base_id=process.copy.id, updates=sent)
 
         with raises(code, key, MessageError):
             process.copy.updated(updates)

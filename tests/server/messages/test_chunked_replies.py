@@ -189,14 +189,14 @@ def test_a_long_reply_with_every_field_is_not_copied() -> None:
 
     assert viewed is not None
     [read, _] = viewed[1]
-    assert read == (1, b"values", b"indices", Attachments(**attached))
+    assert tuple(read) == (1, b"values", b"indices", Attachments(**attached))
     assert type(read.values) is memoryview
     assert type(read.indices) is type(read.attached.buffers) is bytes
     assert type(read.attached.buffer_indices) is bytes
 
 
 def test_a_reply_with_more_parts_than_devices_is_left_to_the_flood_check() -> None:
-    data = pb.TrainRequest(reply=pb.Reply(parts=[{}, {}])).SerializeToString()
+    data = pb.TrainRequest(reply=pb.Reply(parts=[pb.DevicePart()] * 2)).SerializeToString()
 
     assert view_reply(data, devices=1) is None
 
@@ -213,10 +213,12 @@ def test_refuses_a_second_reply_at_its_first_chunk() -> None:
 
 
 def test_a_first_update_that_is_abandoned_or_rejected_is_not_setup() -> None:
-    warm = 'estimator={kind="ef21", start="warm"}'
-    inbox, plan, counted = open_inbox(
-        shared_run('problem={kind="quadratic", dimension=5000}', warm)
+    prepared = shared_run(
+        'problem={kind="quadratic", dimension=5000}',
+        'estimator={kind="ef21", start="warm"}',
+        'compressor={kind="top-k", keep=4}',
     )
+    inbox, plan, counted = open_inbox(prepared)
     for stream in ((1,), (2,)):
         inbox.receive(stream, chunk(plan.plan_id, 0, SMALLEST))
     assert list(counted.accounts()) == [Purpose.SETUP]
