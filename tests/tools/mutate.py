@@ -5,7 +5,8 @@
 
 The tests are collected once, and run once to record their lines. Each mutant then runs in a forked
 process, against the tests that reach it. No file is changed, so the programs that a test starts do
-not contain the mutant. Run it from the root of the repository, on Linux.
+not contain the mutant, and neither do the values that are computed during an import. Run it from
+the root of the repository, on Linux.
 
 A survivor points to a missing test or to dead code, unless it behaves like the original.
 equivalent_mutants/ lists those with a reason, and they are not counted.
@@ -77,6 +78,8 @@ AREAS = {
     ],
 }
 EQUIVALENT_MUTANTS = Path(__file__).with_name("equivalent_mutants")
+# Tests import these late, which each forked process would otherwise repeat.
+SLOW_IMPORTS = ("torch", "torch._dynamo", "sklearn.datasets", "pandas", "matplotlib.figure")
 # A test hangs if it needs this many times its recorded duration, plus the margin.
 SLOWDOWN = 5
 CPU_MARGIN_S = 2
@@ -89,6 +92,7 @@ class Recording:
 
     seconds: dict[str, float]
     tests_by_line: dict[Path, dict[int, list[str]]]
+    modules: set[str]
 
 
 def main() -> None:
@@ -173,6 +177,8 @@ class Trials:
         self._items = {item.nodeid: item for item in session.items}
         self._set_up_session_fixtures(session.items)
         (recording,) = in_child_process(self._record)
+        for name in recording.modules.intersection(SLOW_IMPORTS):
+            import_module(name)
 
         caught = sum(self._is_caught(mutant, recording) for mutant in self._mutants)
         print(f"{caught} of {len(self._mutants)} mutants were caught")
@@ -198,7 +204,7 @@ class Trials:
 
         data = tracer.get_data()
         tests_by_line = {file: dict(data.contexts_by_lineno(paths[file])) for file in paths}
-        report(Recording(seconds, tests_by_line))
+        report(Recording(seconds, tests_by_line, modules=set(sys.modules)))
 
     def _is_caught(self, mutant: Mutant, recording: Recording) -> bool:
         """Try a mutant, and print the outcome."""
