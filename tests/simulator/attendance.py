@@ -120,6 +120,14 @@ class Attendance:
         return not self.owing.isdisjoint(trusted)
 
     @property
+    def has_all_replies(self) -> bool:
+        """True if no device owes the open round anything, and no latecomer can join its draw."""
+        round = self.round
+        if round is None or self.is_delivering:
+            return False
+        return not self.owing and len(round.drawn) == self.devices.participants
+
+    @property
     def has_too_few(self) -> bool:
         """True if the open round lacks updates, or the next one lacks devices."""
         round = self.round

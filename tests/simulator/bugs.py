@@ -1,5 +1,6 @@
 """Bugs that the product had, or could have. Putting one in shows that the simulator finds it."""
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
@@ -31,6 +32,7 @@ from comlad_server.records import Finding, read_traffic_file
 from comlad_server.security.limits import DownloadLimit
 from comlad_server.storage.join_file import JoinFile
 from comlad_server.storage.result_files import ResultFiles
+from simulator.limits import PATIENCE_S
 
 _Patch = AbstractContextManager[object]
 
@@ -114,6 +116,17 @@ def _resume_waits_for_everybody() -> _Patch:
 
 def _start_waits_for_everybody() -> _Patch:
     return patch.object(StartPolicy, "_lacks_only_last_devices", lambda *_: False)
+
+
+def _waits_after_all_replies() -> _Patch:
+    """A round with too few updates waits for ten minutes, even if no device can still reply."""
+    original = RoundWait._give_up_time
+
+    def give_up_time(wait: RoundWait) -> float:
+        give_up_at = original(wait)
+        return wait._started_at + PATIENCE_S if give_up_at == -math.inf else give_up_at
+
+    return patch.object(RoundWait, "_give_up_time", give_up_time)
 
 
 def _unreported_delay() -> _Patch:
@@ -324,6 +337,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "count-in-ready": _count_in_ready,
     "resume-waits-for-everybody": _resume_waits_for_everybody,
     "start-waits-for-everybody": _start_waits_for_everybody,
+    "waits-after-all-replies": _waits_after_all_replies,
     "unreported-delay": _unreported_delay,
     "unreported-left-out": _unreported_left_out,
     "account-never-charged": _account_never_charged,

@@ -1,12 +1,14 @@
 """The promise about time: a server needs at most (1 + b) × T + 60 s, plus its own work.
 
 T is the time for which more than f connected devices owe something, or a round has too few updates.
-The wait for a trusted device counts too.
+The wait for a trusted device counts too. Once all replies have arrived, waiting can improve neither
+the number of updates nor their sample counts, so `time_after_replies_s` limits the rest of a round.
 
 The bound holds at every moment, with any faults and settings. The clock runs from the first round,
 or from the moment at which a run could resume, until the wait for the final model ends.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -17,6 +19,7 @@ from simulator.machine import now
 FIRST_BALANCE_S = 60.0
 _SHARED_DATA_BUDGET = 1.0
 _OWN_DATA_BUDGET = 9.0
+_SHORTEST_DEADLINE_S = 10.0
 # The server's own work takes a millisecond of virtual time for each thread that it starts.
 SLACK_S = 0.25
 
@@ -27,6 +30,21 @@ def promised_budget(experiment: Experiment, configured: float | None) -> float |
         return configured
     has_own_data = experiment.keeps_subsets and not experiment.reassigns_subsets
     return _OWN_DATA_BUDGET if has_own_data else _SHARED_DATA_BUDGET
+
+
+def time_after_replies_s(attendance: Attendance) -> float:
+    """The time for which the open round may stay open; infinite while a wait can still help."""
+    round = attendance.round
+    if round is None or not attendance.has_all_replies or not attendance.ready:
+        return math.inf
+
+    # Attackers could use up the rounds if an invalid reply made the server give up at once.
+    devices = attendance.devices
+    gives_up_early = devices.skips_rounds or devices.too_few == "stop"
+    lacks_updates = round.drawn != round.accepted - round.banned
+    if gives_up_early and lacks_updates and attendance.has_too_few:
+        return devices.deadline_s or _SHORTEST_DEADLINE_S
+    return 0.0
 
 
 class TimeOracle:
@@ -52,6 +70,8 @@ class TimeOracle:
         self._is_running = False
         self._is_needed = False  # the time since the last update belongs to T
         self._updated_at = now()
+        self._after_replies_s = 0.0  # the time since the open round has had all replies
+        self._limit_after_replies_s = math.inf
 
     @property
     def allowance_s(self) -> float:
@@ -91,11 +111,20 @@ class TimeOracle:
             waits_for_many or attendance.awaits_trusted_device or attendance.has_too_few
         )
 
+        limit_s = time_after_replies_s(attendance)
+        if limit_s != self._limit_after_replies_s:
+            self._after_replies_s = 0.0
+        self._limit_after_replies_s = limit_s
+
     def check(self) -> None:
         seconds = now() - self._updated_at
         self._updated_at = now()
         if not self._is_running:
             return
+
+        self._after_replies_s += seconds
+        if self._after_replies_s > self._limit_after_replies_s + SLACK_S:
+            self._violate(f"a round is still open {self._after_replies_s:.2f} s after all replies")
 
         if self._is_needed:
             self.needed_s += seconds
