@@ -222,7 +222,7 @@ class RoundWait:
             return []
         if now >= self._deadline:
             return self._report_missing(now)
-        if self._settings.grace is not None and self._budget_end > self._grace_end:
+        if self._grace_end < self._budget_end:
             return []
 
         if self._settings.wait_budget is not None:

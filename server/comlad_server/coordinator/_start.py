@@ -103,7 +103,7 @@ class StartPolicy:
         settings = self._settings
         waits_s = {}
         if settings.quorum is not None:
-            if self._has_quorum and self._suffice_for_round(connected, excluded):
+            if self._suffice_for_round(connected, excluded):  # a round needs the quorum too
                 waits_s["quorum"] = settings.deadline_s or SHORTEST_DEADLINE_S
         elif self._was_absent is not None:
             absent_before = self._was_absent - excluded
