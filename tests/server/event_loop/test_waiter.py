@@ -1,0 +1,244 @@
+"""The server's waits, with a real coordinator and a virtual clock."""
+
+import asyncio
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from support.coordinator_driver import Driver
+
+from comlad.errors import RoundError
+from comlad_server.coordinator import Process, inputs, outputs
+from comlad_server.event_loop import _waiting
+from comlad_server.event_loop._waiting import Waiter
+from comlad_server.events import Event
+from comlad_server.events.measurements import DelayMeasured, ReplyOverdue
+from comlad_server.events.shutdown import FinalModelPending
+from comlad_server.events.startup import DevicesAwaited
+from comlad_server.events.training import RepliesLate, RoundExtended, RoundPaused, RoundStillOpen
+
+_DOWN_BYTES = 123
+
+
+class Server:
+    """A waiter, for which this class plays the dispatcher, the backlog and the clock.
+
+    Attributes:
+        changes: The changes that end a sleep, by their time.
+        woke_at: The end of each sleep.
+        saved_at: The times at which the backlog was asked to save.
+        streamless: The processes for which the dispatcher has no transfer.
+    """
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, count: int = 5, **keys: Any) -> None:
+        self.driver = Driver(count, **keys)
+        self.changes: dict[float, Callable[[], object]] = {}
+        self.events: list[Event] = []
+        self.woke_at: list[float] = []
+        self.saved_at: list[float] = []
+        self.streamless: set[Process] = set()
+        self.is_stopped = False
+        self.is_over = False
+        self.finish_evaluation: Callable[[], object] = lambda: None
+
+        parts: Any = self
+        session = Mock(coordinator=self.driver.coordinator, progress=parts)
+        self.waiter = Waiter(session, parts, parts, self.events.append)
+        monkeypatch.setattr(_waiting, "time", parts)
+
+    def monotonic(self) -> float:
+        return self.driver.now
+
+    def tick(self) -> list[outputs.Action]:
+        return self.driver.handle(inputs.Tick())
+
+    def owed_by(self, process: Process) -> Mock | None:
+        if process in self.streamless:
+            return None
+        return Mock(exchange=self.driver.coordinator.owed[process], down_bytes=_DOWN_BYTES)
+
+    async def wait_for_change(self, timeout_s: float | None) -> None:
+        timeout = math.inf if timeout_s is None else self.driver.now + timeout_s
+        self.driver.now = min([timeout, *self.changes])
+        assert self.driver.now < 1000, "the wait has no end"
+        self.woke_at.append(self.driver.now)
+        self.changes.pop(self.driver.now, lambda: None)()
+        if self.is_stopped:
+            raise RoundError("stopped", code="unavailable")
+
+    async def record_finished_evaluation(self) -> None:
+        self.finish_evaluation()
+
+    def save_while_waiting(self) -> None:
+        self.saved_at.append(self.driver.now)
+
+    def wait(self) -> bool:
+        return asyncio.run(self.waiter.wait())
+
+    def wait_for_start(self, peers: str = "", max_connections: int = 100) -> None:
+        """Each letter of `peers` is a ready stream, and names its connection."""
+        streams = Mock(ready=[Mock(peer=peer) for peer in peers])
+        asyncio.run(self.waiter.wait_for_start(streams, max_connections))
+
+    def wait_for_final_model(self) -> None:
+        """Publish a model that only device 4 wants."""
+        self.driver.handle(inputs.Joined((4,), wants_model=True))
+        self.driver.handle(inputs.Published())
+        asyncio.run(self.waiter.wait_for_final_model())
+
+    def stop(self) -> None:
+        self.is_stopped = True
+
+
+NewServer = Callable[..., Server]
+
+
+@pytest.fixture
+def new_server(monkeypatch: pytest.MonkeyPatch) -> NewServer:
+    return partial(Server, monkeypatch)
+
+
+class TestRound:
+    def test_saves_once_a_second_and_closes_at_its_deadline(self, new_server: NewServer) -> None:
+        server = new_server(tolerate=1, deadline_s=3.25)
+        server.driver.open().reply(0, 1, 2)
+        server.changes[1.5] = partial(server.driver.reply, 3)
+
+        assert server.wait()
+        assert server.woke_at == [1, 1.5, 2, 3, 3.25]
+        assert server.saved_at == [1, 2, 3]
+
+    def test_is_abandoned_if_an_evaluation_ends_the_run(self, new_server: NewServer) -> None:
+        server = new_server()
+        server.driver.open()
+        server.finish_evaluation = partial(setattr, server, "is_over", True)
+
+        assert not server.wait()
+        assert server.woke_at == [1]
+
+    def test_reports_its_overdue_replies(self, new_server: NewServer) -> None:
+        server = new_server(7, tolerate=2, deadline_s=3.0)
+        server.driver.open().reply(0, 1, 2, 3, 4)
+        server.streamless.add((5,))
+
+        server.wait()
+
+        exchange = server.driver.coordinator.owed[(6,)]
+        assert server.events == [
+            ReplyOverdue(exchange, down_bytes=_DOWN_BYTES, missed_at=3),
+            RepliesLate(round=0, devices=[5, 6]),
+        ]
+
+    def test_reports_the_wait_for_a_silent_device(self, new_server: NewServer) -> None:
+        server = new_server(tolerate=1)
+        server.driver.open().reply(0, 1, 2, 3)
+        server.streamless.add((4,))
+
+        server.wait()
+
+        assert server.events == [
+            RoundStillOpen(round=0, seconds=30, devices=[4]),
+            DelayMeasured(outputs.Delayed([4], seconds=60, others_s=0)),
+            RepliesLate(round=0, devices=[4], waited_s=60),
+        ]
+
+    def test_reports_its_extensions_and_then_stops_the_run(self, new_server: NewServer) -> None:
+        server = new_server(quorum=5, connected=range(4))
+        server.driver.open().reply(0, 1, 2, 3)
+
+        with pytest.raises(RoundError, match="the quorum is 5"):
+            server.wait()
+
+        # The notices are due every minute from 10 s to 550 s.
+        reason = "round 0: 4 of 5 devices replied, but the quorum is 5"
+        extended = RoundExtended(round=0, devices=[4], reason=reason, left=9, may_be_skipped=False)
+        assert server.events[1] == extended
+        assert server.driver.now == 600
+
+    def test_reports_its_pause(self, new_server: NewServer) -> None:
+        server = new_server(quorum=5, too_few="wait", connected=range(4))
+        server.driver.open().reply(0, 1, 2, 3)
+        server.changes[20] = server.stop
+
+        with pytest.raises(RoundError, match="stopped"):
+            server.wait()
+
+        reason = "4 of 5 devices replied, but the quorum is 5"
+        assert server.events == [RoundPaused(round=0, devices=[4], reason=reason, seconds=10)]
+
+
+class TestStart:
+    def test_names_the_absent_devices_until_they_join(self, new_server: NewServer) -> None:
+        server = new_server(connected=range(4))
+        server.changes[15] = partial(server.driver.join, 4)
+
+        server.wait_for_start()
+
+        advice = "to start with fewer devices, set [devices] quorum"
+        assert server.events == [DevicesAwaited(devices=[4], advice=advice)]
+        assert server.woke_at == [10, 15]
+
+    def test_ends_with_the_error_of_the_first_evaluation(self, new_server: NewServer) -> None:
+        server = new_server(connected=())
+        server.finish_evaluation = lambda: 1 / 0
+
+        with pytest.raises(ZeroDivisionError):
+            server.wait_for_start()
+
+    @pytest.mark.parametrize("keys", [{}, {"quorum": 4}])
+    def test_fails_if_needed_devices_cannot_connect(
+        self, new_server: NewServer, keys: dict[str, int]
+    ) -> None:
+        server = new_server(connected=range(3), **keys)
+
+        with pytest.raises(RoundError, match="2 devices cannot join"):
+            server.wait_for_start("abc", max_connections=3)
+
+    def test_continues_at_the_limit_of_connections_with_a_quorum(
+        self, new_server: NewServer
+    ) -> None:
+        server = new_server(connected=range(3), quorum=3)
+
+        server.wait_for_start("abc", max_connections=3)
+
+        assert server.driver.now == 10
+
+    def test_counts_a_shared_connection_once(self, new_server: NewServer) -> None:
+        server = new_server(connected=range(3))
+        server.changes[1] = partial(server.driver.join, 3, 4)
+
+        server.wait_for_start("aab", max_connections=3)
+
+        assert server.driver.now == 1
+
+
+class TestFinalModel:
+    def test_measures_transfers_every_second_until_it_is_confirmed(
+        self, new_server: NewServer
+    ) -> None:
+        server = new_server()
+        server.changes[2.5] = partial(server.driver.handle, inputs.Confirmed((4,)))
+
+        server.wait_for_final_model()
+
+        assert server.events == [FinalModelPending(devices=[4])]
+        assert server.woke_at == [1, 2, 2.5]
+
+    def test_is_given_up_without_an_error_if_the_server_stops(self, new_server: NewServer) -> None:
+        server = new_server()
+        server.changes[0.5] = server.stop
+
+        server.wait_for_final_model()
+
+        assert server.woke_at == [0.5]
+
+    def test_is_not_awaited_by_a_stopped_server(self, new_server: NewServer) -> None:
+        server = new_server()
+        server.stop()
+
+        server.wait_for_final_model()
+
+        assert not server.woke_at
