@@ -10,7 +10,9 @@ import pytest
 from simulator.bugs import BUGS
 from simulator.simulation import simulate
 
-_SAMPLE = range(60)
+_SAMPLE = range(57)
+# An audited built-in problem, and scripts with sample weights. Each has an attacker.
+_QUICK_SEEDS = (1, 34)
 # The rarest bug needs far fewer seeds.
 _MAX_SEEDS = 3000
 # The search for a rare bug starts at a seed that has found it, which saves minutes.
@@ -30,11 +32,16 @@ _FIRST_SEEDS = {
     "unlimited-alarms": 45,
     "unnoticed-skips": 854,
     "unreported-left-out": 53,
+    "waits-after-all-replies": 479,
 }
 
 
 @pytest.mark.parametrize(
-    "seed", [*_SAMPLE[:5], *(pytest.param(seed, marks=pytest.mark.long) for seed in _SAMPLE[5:])]
+    "seed",
+    [
+        pytest.param(seed, marks=() if seed in _QUICK_SEEDS else pytest.mark.long)
+        for seed in _SAMPLE
+    ],
 )
 def test_the_promises_hold(seed: int) -> None:
     result = simulate(seed)

@@ -100,6 +100,11 @@ class Driver:
         """The times of all actions of one type so far."""
         return [time for time, action in self.log if isinstance(action, kind)]
 
+    def waited_s(self) -> tuple[float, float]:
+        """The total necessary and the total optional wait, without a wait that has not ended."""
+        account = self.coordinator.state()["stragglers"]["delays"]
+        return account["others_s"], account["delay_s"]
+
     def restart(self) -> None:
         """Replace the coordinator by a new one that continues from its saved state."""
         state = json.loads(json.dumps(self.coordinator.state()))

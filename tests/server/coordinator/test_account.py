@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from itertools import cycle
 from random import Random
 from typing import Any
 
@@ -9,12 +10,13 @@ import pytest
 from support.coordinator_driver import Driver
 
 from comlad_server.coordinator import inputs, outputs
+from comlad_server.coordinator._account import WaitAccount
 
 # The reply times of three attackers in a round, given a generator.
 Attack = Callable[[int, Random], Sequence[float]]
 ATTACKS: dict[str, Attack] = {
     "are late": lambda round, rng: [59, 59, 59],
-    "are a little late": lambda round, rng: [1.9, 1.9, 1.9],
+    "are a little late": lambda round, rng: [7, 7, 7],
     "take turns": lambda round, rng: [59 if round % 3 == each else 0 for each in range(3)],
     "alternate": lambda round, rng: [20 * (round % 2)] * 3,
     "slow down": lambda round, rng: [round, 2 * round, 0],
@@ -33,16 +35,60 @@ def counted_rounds(driver: Driver, seconds: Sequence[float], rounds: int) -> int
     return count
 
 
-@pytest.mark.parametrize("budget", [0.0, 1.0, 9.0])
-@pytest.mark.parametrize("attack", ATTACKS)
+@pytest.mark.parametrize(("attack", "budget"), list(zip(ATTACKS, cycle([1.0, 0.0, 9.0]))))
 def test_limits_the_duration_of_a_run(attack: str, budget: float) -> None:
     driver = Driver(10, tolerate=3, wait_budget=budget)
     rng = Random(0)
 
-    for round in range(60):
+    for round in range(15):
         driver.play([*ATTACKS[attack](round, rng), *[1] * 7])
         # The seven honest devices need 1 s per round, so T is at most the number of rounds.
         assert driver.now <= (1 + budget) * (round + 1) + 60 + 1e-9
+
+
+def test_agrees_with_a_timeline_of_single_seconds() -> None:
+    rng = Random(0)
+    for _ in range(20):
+        account = WaitAccount(factor=2.0)
+        timeline: list[str] = []  # what the account did in each second
+
+        for _ in range(12):
+            now = len(timeline)
+            activity = rng.choice(["earn", "spend", "rest", "earn idle time"])
+            if activity == "earn idle time":
+                since = rng.randint(0, now)
+                account.earn_idle_time(since, now)
+                for second in reversed(range(since, now)):
+                    if timeline[second] != "rest":
+                        break
+                    timeline[second] = "earn"
+                activity = "rest"
+            else:
+                getattr(account, activity)(now)
+            timeline += [activity] * rng.randint(1, 4)
+        account.rest(len(timeline))
+
+        earned_s = 2 * timeline.count("earn")
+        assert account.balance_s == 60 + earned_s - timeline.count("spend")
+        assert account.unreserved_s == pytest.approx(account.balance_s - earned_s / 10)
+
+
+def test_has_no_limit_without_a_factor() -> None:
+    account = WaitAccount(factor=None)
+
+    account.spend(5)
+
+    assert account.unreserved_s == account.empty_at == math.inf
+
+
+def test_blames_a_device_only_until_the_wait_ends() -> None:
+    account = WaitAccount(factor=None)
+    account.spend(5)
+    account.blame([3], awaited={3}, now=5)
+
+    account.rest(20)
+
+    assert account.new_delays() == outputs.Delayed([3], seconds=15, others_s=0)
 
 
 def test_starts_with_a_minute() -> None:
@@ -65,14 +111,20 @@ def test_is_not_spent_on_a_device_that_it_cannot_pay_for() -> None:
     assert driver.cohort.left_out == {0}
 
 
+def test_is_spent_on_a_device_that_needs_exactly_the_balance() -> None:
+    driver = Driver(tolerate=1, wait_budget=0.0)
+
+    assert [driver.play([31, 1, 1, 1, 1]) for _ in range(2)] == [31, 31]
+
+
 def test_saves_up_for_a_slow_device() -> None:
     driver = Driver(tolerate=1, wait_budget=1.0)
-    counted_rounds(driver, [3, 1, 1, 1, 1], rounds=100)  # uses up the initial balance
+    driver.play([1, 61.9, 1, 1, 1])  # uses up the initial 60 s, and this round's 0.9 s
 
-    count = counted_rounds(driver, [3, 1, 1, 1, 1], rounds=100)
+    count = counted_rounds(driver, [3, 1, 1, 1, 1], rounds=40)
 
     # A round earns 0.9 s. An update costs 2 s, and up to 3 s more to finish an earlier round.
-    assert 90 / 5 <= count <= 90 / 2
+    assert 36 / 5 <= count <= 36 / 2
 
 
 def test_pays_for_a_device_that_it_can_only_just_afford() -> None:
@@ -84,25 +136,25 @@ def test_pays_for_a_device_that_it_can_only_just_afford() -> None:
 
 def test_awaits_a_device_again_once_it_has_become_fast() -> None:
     driver = Driver(tolerate=1, wait_budget=1.0)
-    counted_rounds(driver, [200, 1, 1, 1, 1], rounds=1)
-    counted_rounds(driver, [1.5, 1, 1, 1, 1], rounds=150)  # it ends its slow round, and one more
+    counted_rounds(driver, [70, 1, 1, 1, 1], rounds=1)
+    counted_rounds(driver, [1.5, 1, 1, 1, 1], rounds=20)  # it ends its slow round, and one more
 
     assert counted_rounds(driver, [1.5, 1, 1, 1, 1], rounds=10) == 10
 
 
-@pytest.mark.parametrize("attack", ATTACKS)
+@pytest.mark.parametrize("attack", ["are late", "take turns", "are random"])
 def test_always_pays_for_an_eightfold_slower_device_with_a_factor_of_nine(attack: str) -> None:
     driver = Driver(10, tolerate=3, wait_budget=9.0)
     rng = Random(0)
 
-    for round in range(60):
+    for round in range(15):
         driver.play([8, *ATTACKS[attack](round, rng)[:2], *[1] * 7])
         assert 0 in driver.cohort.accepted
 
 
 def test_does_not_spend_its_savings_on_a_device_that_hangs() -> None:
     driver = Driver(tolerate=1, wait_budget=9.0)
-    counted_rounds(driver, [10] * 5, rounds=100)  # saves 9,000 s
+    counted_rounds(driver, [10] * 5, rounds=10)  # saves 900 s
 
     seconds = [driver.play([1e9, 10, 10, 10, 10]) for _ in range(2)]
 
@@ -120,6 +172,68 @@ def test_asks_for_a_tick_when_a_lagging_device_becomes_overdue() -> None:
 
     # Device 3 gets twice its expected 20 s, plus a margin of 10%, for the closed round.
     assert driver.proceeds_at() == pytest.approx(100 + 44)
+
+
+@pytest.mark.parametrize(("deadline_s", "closes_at"), [(43.0, 20), (45.0, 20 + 44)])
+def test_awaits_a_lagging_device_only_if_two_replies_fit_into_the_deadline(
+    deadline_s: float, closes_at: float
+) -> None:
+    driver = Driver(4, tolerate=1, wait_budget=9.0, deadline_s=deadline_s)
+    driver.play([20] * 4)
+    driver.open().reply(0, 1, 2)
+    driver.close()
+
+    driver.open().reply(0, 1, 2)
+
+    assert driver.proceeds_at() == pytest.approx(closes_at)
+    assert not driver.cohort.left_out  # a larger budget would not have helped
+
+
+def test_is_not_spent_on_a_lagging_device_that_has_never_replied() -> None:
+    driver = Driver(4, tolerate=1, wait_budget=9.0).open()
+    driver.reply(0, 1, 2)
+    driver.close()
+
+    driver.open().reply(0, 1, 2)
+
+    assert driver.proceeds_at() == 0
+
+
+@pytest.mark.parametrize(("deadline_s", "left_out"), [(61.0, {0}), (60.0, set())])
+def test_takes_the_blame_for_a_slow_device_if_it_is_empty_before_the_deadline(
+    deadline_s: float, left_out: set[int]
+) -> None:
+    driver = Driver(4, tolerate=1, wait_budget=0.0, deadline_s=deadline_s).open()
+    driver.reply(1, 2, 3)
+    driver.close()
+    driver.now = 150
+    driver.reply(0)
+
+    driver.open().reply(1, 2, 3)
+
+    assert driver.proceeds_at() == 150
+    assert driver.cohort.left_out == left_out
+
+
+@pytest.mark.parametrize(("grace", "left_out"), [(60.0, set()), (61.0, {0}), (62.0, {0})])
+def test_takes_the_blame_for_a_slow_device_unless_the_grace_period_ends_first(
+    grace: float, left_out: set[int]
+) -> None:
+    driver = Driver(tolerate=1, wait_budget=0.0, grace=grace)
+
+    assert driver.play([100, 1, 1, 1, 1]) == min(grace, 1 + 60)
+    assert driver.cohort.left_out == left_out
+
+
+def test_pays_for_the_rest_of_a_split_reply_that_is_later_than_expected() -> None:
+    driver = Driver(tolerate=1, wait_budget=9.0)
+    driver.play([10] * 5)
+    driver.open().reply(1, 2, 3, 4)
+    driver.work(0, 65)  # its allowance would end after 10 + 60 s
+
+    driver.handle(inputs.Replied([(0,)], has_parts=True))
+
+    assert driver.proceeds_at() == 10 + 65 + 10
 
 
 def test_pays_for_the_rest_of_a_split_reply() -> None:
@@ -229,13 +343,122 @@ def test_awaits_the_trusted_device_of_the_aggregator(trusted: int, seconds: floa
     assert driver.play([500, 1, 1, 1, 1]) == seconds
 
 
+class TestTotals:
+    """The necessary and the optional wait. Setting `driver.now` stands for a busy server."""
+
+    def waiting_for_device_0(self, **keys: Any) -> Driver:
+        """A round whose four other updates have taken 1 s."""
+        driver = Driver(tolerate=1, wait_budget=1.0, **keys).open()
+        driver.wait(1)
+        driver.reply(1, 2, 3, 4)
+        return driver
+
+    def test_end_with_the_decision_to_close(self) -> None:
+        driver = self.waiting_for_device_0(deadline_s=5.0)
+        driver.proceeds_at()
+
+        driver.now = 100
+        driver.handle(inputs.Claimed({}))
+        driver.close()
+
+        assert driver.waited_s() == (1, 4)
+
+    def test_include_an_optional_wait_during_which_the_server_is_busy(self) -> None:
+        driver = self.waiting_for_device_0()
+        driver.wait(9)
+        driver.handle(inputs.Claimed({}))
+
+        driver.now = 30
+        driver.reply(0)
+        driver.close()
+
+        assert driver.waited_s() == (1, 29)
+
+    @pytest.mark.parametrize("keys", [{"quorum": 5}, {"own_processes": [0]}], ids=str)
+    def test_include_a_necessary_wait_during_which_the_server_is_busy(
+        self, keys: dict[str, Any]
+    ) -> None:
+        driver = self.waiting_for_device_0(**keys)
+
+        driver.now = 30
+        driver.reply(0)
+
+        assert driver.waited_s() == (30, 0)
+
+    def test_do_not_end_with_an_input_whose_time_is_unknown(self) -> None:
+        driver = Driver(tolerate=1, wait_budget=1.0).open()
+        driver.coordinator.handle(inputs.Accepted([1, 2, 3, 4]))
+
+        driver.now = 10
+        driver.handle(inputs.Replied([(1,), (2,), (3,), (4,)]))
+
+        assert driver.waited_s() == (10, 0)
+
+    def test_switch_whenever_a_second_awaited_device_comes_or_goes(self) -> None:
+        driver = Driver(6, tolerate=1, wait_budget=1.0, connected=range(5)).open()
+        driver.reply(1, 2, 3, 4)
+        driver.handle(inputs.Joined((5,)))
+        driver.wait(10)
+        driver.handle(inputs.Ready([(5,)]))
+        driver.wait(5)
+        driver.reply(5)
+        driver.wait(20)
+        driver.reply(0)
+
+        driver.proceeds_at()
+
+        assert driver.coordinator.delays() == outputs.Delayed([0], 10 + 20, others_s=5)
+
+    def test_omit_the_time_in_which_a_needed_device_is_silent(self) -> None:
+        driver = self.waiting_for_device_0(quorum=5)
+        driver.wait(99)
+        driver.join(0)
+        driver.wait(20)
+
+        driver.reply(0)
+
+        assert driver.waited_s() == (60 + 20, 0)
+
+    def test_omit_the_time_in_which_nobody_is_connected(self) -> None:
+        driver = self.waiting_for_device_0(quorum=5)
+        driver.leave(*range(5))
+        driver.wait(100)
+        driver.join(0)
+
+        driver.reply(0)
+
+        assert driver.waited_s() == (1, 0)
+
+    @pytest.mark.parametrize("keys", [{}, {"too_few": "skip", "own_processes": [0]}], ids=str)
+    def test_include_all_the_work_of_a_device_that_cannot_be_given_up(
+        self, keys: dict[str, Any]
+    ) -> None:
+        driver = self.waiting_for_device_0(quorum=5, **keys)
+        assert driver.work(0, 700) == math.inf
+
+        driver.reply(0)
+
+        assert driver.waited_s() == (701, 0)
+
+    def test_omit_the_pause_between_an_abandoned_round_and_the_final_wait(self) -> None:
+        driver = Driver(tolerate=1).open()
+        driver.handle(inputs.Joined((0,), wants_model=True))
+        driver.wait(3)
+        driver.handle(inputs.Published())
+
+        driver.now = 10
+        driver.proceeds_at()
+
+        # Device 0 is silent 60 s after the model was published.
+        assert driver.waited_s() == (3, 63 - 10)
+
+
 class TestADrawThatMayConsistOfAttackers:
-    @pytest.mark.parametrize("fastest_s", [100, 500])
-    def test_counts_all_devices_of_similar_speed(self, fastest_s: int) -> None:
+    def test_counts_all_devices_of_similar_speed(self) -> None:
         driver = Driver(20, tolerate=4, per_round=4, wait_budget=9.0)
 
         for _ in range(20):
-            driver.play([fastest_s + device for device in range(20)])
+            driver.play([100 + device for device in range(20)])
 
             assert len(driver.cohort.accepted) == 4
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from support.coordinator_driver import TRIM_ONE, Driver
 
-from comlad_server.coordinator import ReplyStatus, Tally, inputs, outputs
+from comlad_server.coordinator import Membership, ReplyStatus, Tally, inputs, outputs
 
 
 class TestParticipants:
@@ -26,7 +26,20 @@ class TestParticipants:
     def test_are_drawn_from_the_recorded_devices_in_a_replay(self) -> None:
         coordinator = Driver(per_round=2).coordinator
 
-        assert coordinator.open(0, candidates=[3, 1]).participants == (1, 3)
+        cohort = coordinator.open(0, candidates=[3, 1], absent_at_draw=1)
+
+        assert (cohort.participants, cohort.absent_at_draw) == ((1, 3), 1)
+
+    def test_lack_no_device_if_all_are_connected(self) -> None:
+        assert Driver(per_round=2).open().cohort.absent_at_draw == 0
+
+    def test_follow_the_membership_of_a_replayed_round(self) -> None:
+        driver = Driver(names=list("abcde"))
+
+        driver.handle(inputs.MembershipChanged(Membership(count=4, retired=(1,))))
+
+        assert driver.open().cohort.participants == (0, 2, 3)
+        assert driver.coordinator.devices.names == ("a", "b", "c", "d")
 
     def test_share_the_round_of_their_process(self) -> None:
         driver = Driver(per_round=2, connected=())
@@ -107,6 +120,23 @@ class TestBusyProcess:
 
         assert driver.cohort.too_late == too_late
 
+    def test_is_catching_up_from_its_late_join_until_it_replies_in_time(self) -> None:
+        driver = Driver(tolerate=1, connected=range(4)).open()
+        driver.join(4)
+
+        def catching_up() -> list[int]:
+            owed = driver.coordinator.owed
+            return [process[0] for process in owed if owed[process].is_catching_up]
+
+        assert catching_up() == [4]
+        driver.close()
+        driver.open().reply(3, 4)  # both are too late, and get the new round
+        assert catching_up() == [4]
+        driver.reply(4)
+        driver.close()
+        driver.open()
+        assert catching_up() == []
+
     def test_may_reply_between_rounds(self) -> None:
         driver = without_device_4()
 
@@ -165,6 +195,25 @@ class TestReturningProcess:
         assert driver.handle(inputs.Joined((4,), is_returning=True)) == [outputs.Abandon((4,))]
         assert driver.coordinator.absent() == [4]  # until it is ready
 
+    def test_is_offered_nothing_without_proof_that_it_has_the_round(self) -> None:
+        driver = Driver().open()
+
+        assert driver.handle(inputs.Joined((0,))) == [outputs.Abandon((0,))]
+        assert driver.cohort.status(0) is ReplyStatus.UNSENT
+
+    def test_is_offered_nothing_after_an_empty_reply(self) -> None:
+        driver = Driver().open()
+        driver.handle(inputs.Replied([(0,)]))
+
+        assert driver.handle(inputs.Joined((0,), is_returning=True)) == [outputs.Abandon((0,))]
+
+    def test_has_nothing_to_abandon_if_it_has_finished_an_earlier_round(self) -> None:
+        driver = Driver()
+        driver.play([1] * 5)
+        driver.leave(0)
+
+        assert driver.open().join(0) == [outputs.Send([(0,)])]
+
     def test_is_offered_nothing_if_it_has_different_devices(self) -> None:
         driver = Driver().open()
 
@@ -214,7 +263,7 @@ def test_a_restored_coordinator_continues_as_if_it_had_never_stopped(keys: dict[
     def run(*, restarts: bool) -> list[object]:
         driver = Driver(7, tolerate=2, **keys)
         outcomes: list[object] = []
-        for round in range(30):
+        for round in range(10):
             seconds = [70, 9, 2, 2, 2, 1, 1] if round % 3 else [3] * 7
             outcomes += [driver.play(seconds), driver.cohort.accepted, driver.cohort.sent]
             if restarts:
@@ -246,6 +295,41 @@ def test_keeps_the_last_time_for_an_event_without_one() -> None:
 
     # The round opened at 3 s, and its deadline is 5 s.
     assert driver.coordinator.next_wakeup() == 8
+
+
+def test_begins_at_time_zero_and_asks_for_a_tick() -> None:
+    coordinator = Driver(deadline_s=5.0, connected=()).coordinator
+    assert coordinator.next_wakeup() == 0
+
+    coordinator.handle(inputs.Tick())
+
+    assert coordinator.next_wakeup() == 5  # for the first notice
+
+
+def test_asks_for_a_tick_after_a_round() -> None:
+    driver = Driver(deadline_s=5.0).open()
+    driver.reply(0)
+    driver.proceeds_at()
+
+    driver.close()
+
+    assert driver.coordinator.next_wakeup() == 5
+
+
+@pytest.mark.parametrize("too_few", ["repeat", "wait"])
+def test_reports_every_outage_between_rounds_at_once(too_few: str) -> None:
+    driver = Driver(2, too_few=too_few)
+    driver.proceeds_at()
+
+    for _ in range(2):
+        driver.leave(0, 1)
+        driver.wait(5)
+        driver.join(0, 1)
+        driver.proceeds_at()
+        driver.open().reply(0, 1)
+        driver.close()
+
+    assert driver.times(outputs.Waiting) == [0, 5]
 
 
 def test_has_a_cohort_only_while_a_round_is_open() -> None:

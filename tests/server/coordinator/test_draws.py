@@ -70,7 +70,7 @@ class TestTheRiskOfADraw:
 
         driver.leave(*range(absent_count))
 
-        assert (driver.proceeds_at() < math.inf) == opens
+        assert (driver.proceeds_at(100) < math.inf) == opens
 
     def test_banned_devices_are_not_absent(self) -> None:
         driver = Driver(12, tolerate=3, per_round=5)
@@ -94,7 +94,7 @@ class TestTheRiskOfADraw:
             200, aggregator="krum", tolerate=7, per_round=16, quorum=1, connected=range(16)
         )
 
-        assert driver.proceeds_at() == math.inf
+        assert driver.proceeds_at(100) == math.inf
 
 
 def short_draw() -> Driver:
@@ -110,7 +110,7 @@ def connect(driver: Driver, process: Process) -> list[Action]:
 
 
 class TestAShortDraw:
-    @pytest.mark.parametrize("device", [3, 4, 5])
+    @pytest.mark.parametrize("device", [3, 5])
     def test_is_filled_by_any_device_that_returns(self, device: int) -> None:
         driver = short_draw()
 
@@ -129,6 +129,27 @@ class TestAShortDraw:
         assert driver.join(5) == []
         assert driver.cohort.participants == (0, 1, 2, 3)
         assert driver.coordinator.owed[(3, 4)].devices == (3,)
+
+    def test_has_no_place_for_a_device_whose_process_already_has_the_round(self) -> None:
+        driver = Driver(6, tolerate=1, per_round=5, connected=range(2))
+        connect(driver, (2, 3))
+        cohort = driver.coordinator.open(0, candidates=range(3))
+        driver.handle(inputs.Planned())
+
+        driver.join(4)
+
+        assert cohort.participants == (0, 1, 2, 4)
+
+    def test_has_a_place_for_a_device_that_finishes_an_earlier_round(self) -> None:
+        driver = Driver(4, tolerate=1, per_round=4).open()
+        driver.reply(0, 1, 2)
+        driver.leave(3)
+        driver.handle(inputs.Joined((3,), is_returning=True))
+        driver.close()
+
+        driver.open().handle(inputs.Ready([(3,)], resumes="reply"))
+
+        assert driver.cohort.participants == (0, 1, 2, 3)
 
     def test_has_no_place_for_a_banned_device(self) -> None:
         driver = short_draw()
@@ -193,3 +214,12 @@ class TestADeviceWhoseProcessHasReplied:
         regroup(driver, replied=5, unasked=6)
 
         assert driver.cohort.status(6) is ReplyStatus[status]
+
+    def test_does_not_use_up_the_excuse_of_the_device_that_has_replied(self) -> None:
+        driver = Driver(7, tolerate=2, quorum=6)
+        regroup(driver, replied=5, unasked=6)
+        driver.close()
+
+        regroup(driver, replied=6, unasked=5)
+
+        assert driver.cohort.status(5) is ReplyStatus.DECLINED

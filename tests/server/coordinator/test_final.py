@@ -108,7 +108,7 @@ def test_expects_a_rejoining_device_that_may_still_be_acquitted() -> None:
 
 
 def test_awaits_a_working_device_without_limit_if_there_is_no_budget() -> None:
-    assert Delivery().seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
+    assert Delivery().seconds(OTHERS, work(4), confirm(700, 4)) == 700
 
 
 def test_a_long_download_survives_a_disconnect() -> None:
@@ -140,19 +140,25 @@ def test_waits_if_most_devices_evaluate_slowly() -> None:
 def test_awaits_a_trusted_device_while_it_works() -> None:
     delivery = Delivery(wait_budget=1.0, always_await=[4])
 
-    assert delivery.seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
+    assert delivery.seconds(OTHERS, work(4), confirm(700, 4)) == 700
+
+
+def test_spends_the_account_once_the_trusted_device_has_confirmed() -> None:
+    delivery = Delivery(wait_budget=0.0, always_await=[0])
+
+    assert delivery.seconds(OTHERS, work(4)) == 2 + 60
 
 
 def test_awaits_a_required_report_beyond_the_budget() -> None:
     delivery = Delivery(needs_reports=True, quorum=5, wait_budget=0.0)
 
-    assert delivery.seconds(OTHERS, work(4), confirm(2000, 4)) == 2000
+    assert delivery.seconds(OTHERS, work(4), confirm(700, 4)) == 700
 
 
 def test_awaits_an_indispensable_device_beyond_the_budget() -> None:
     delivery = Delivery(too_few="wait", quorum=5, wait_budget=0.0)
 
-    assert delivery.seconds(OTHERS, confirm(2000, 4)) == 2000
+    assert delivery.seconds(OTHERS, confirm(700, 4)) == 700
 
 
 def test_spends_the_account_once_only_f_devices_remain() -> None:
@@ -183,7 +189,13 @@ def test_attackers_cannot_take_turns() -> None:
 
 
 @pytest.mark.parametrize(
-    "event", [inputs.Joined((0,), wants_model=True), inputs.Left((0,)), inputs.Confirmed((0,))]
+    "event",
+    [
+        inputs.Joined((0,), wants_model=True),
+        inputs.Left((0,)),
+        inputs.Confirmed((0,)),
+        inputs.Banned(0, "a wrong update", first_round=0),
+    ],
 )
 def test_asks_for_a_tick_after_each_change(event: inputs.Input) -> None:
     coordinator = Delivery().coordinator
@@ -272,12 +284,22 @@ def test_spends_the_savings_of_the_rounds() -> None:
     assert driver.work(4, 1000) == 12 + 60 + 12
 
 
-@pytest.mark.parametrize(("reply_s", "ends_at"), [(1, math.inf), (1e9, 2 + 600)])
+@pytest.mark.parametrize(
+    ("keys", "replies", "ends_at"),
+    [
+        ({}, 5, math.inf),
+        ({}, 4, 10 + 600),
+        ({"always_await": [4]}, 4, math.inf),
+        ({"wait_budget": 90.0}, 4, 10 + 60 + 90 * 10),
+    ],
+    ids=str,
+)
 def test_limits_the_wait_for_a_device_that_is_stuck_in_a_round(
-    reply_s: float, ends_at: float
+    keys: dict[str, Any], replies: int, ends_at: float
 ) -> None:
-    driver = after_a_round(0, deadline_s=2.0)
-    driver.play([1, 1, 1, 1, reply_s])
+    driver = after_a_round(10, **keys)
+    driver.open().reply(*range(replies))
+    driver.close()
 
     publish(driver, others_s=0)
 

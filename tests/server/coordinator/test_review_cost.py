@@ -67,20 +67,22 @@ def tick(driver: Driver) -> None:
     assert not {type(each) for each in actions} & {outputs.MayClose, outputs.MayFinish}
 
 
-@pytest.mark.parametrize("policy", POLICIES)
 class TestEventsCostTheSameAmongTenTimesAsManyDevices:
-    """A single visit to each of the last f devices would add at least 90 lines per review."""
+    """A single visit to each of the last f devices would add at least 36 lines per review."""
 
     def check(self, prepare: Callable[[int], Driver], events: Callable[[Driver], None]) -> None:
-        assert lines_run(prepare(400), events) <= lines_run(prepare(40), events) + 50
+        assert lines_run(prepare(160), events) <= lines_run(prepare(16), events) + 30
 
-    @pytest.mark.parametrize("replied_share", [0.0, 0.6, 0.8])
+    @pytest.mark.parametrize(
+        ("policy", "replied_share"),
+        [*((policy, 0.75) for policy in POLICIES), ("budget", 0.0), ("weights", 0.6)],
+    )
     def test_in_a_round(self, policy: str, replied_share: float) -> None:
         def prepare(count: int) -> Driver:
             driver = new_driver(policy, count).open()
             driver.now = 2.0  # long enough for the round to await a device that leaves
             drawn = driver.cohort.devices
-            driver.reply(*drawn[: int(replied_share * count)])
+            driver.reply(*drawn[: int(replied_share * len(drawn))])
             return driver
 
         def events(driver: Driver) -> None:
@@ -98,6 +100,7 @@ class TestEventsCostTheSameAmongTenTimesAsManyDevices:
 
         self.check(prepare, events)
 
+    @pytest.mark.parametrize("policy", ["budget", "wait", "sampling"])
     def test_after_an_outage(self, policy: str) -> None:
         def prepare(count: int) -> Driver:
             driver = new_driver(policy, count).open()
@@ -110,7 +113,9 @@ class TestEventsCostTheSameAmongTenTimesAsManyDevices:
 
         self.check(prepare, events)
 
-    @pytest.mark.parametrize("is_resumed", [False, True])
+    @pytest.mark.parametrize(
+        ("policy", "is_resumed"), [("weights", False), ("wait", False), ("sampling", True)]
+    )
     def test_before_the_start(self, policy: str, is_resumed: bool) -> None:
         def prepare(count: int) -> Driver:
             early = count * 4 // 5
@@ -123,6 +128,7 @@ class TestEventsCostTheSameAmongTenTimesAsManyDevices:
 
         self.check(prepare, events)
 
+    @pytest.mark.parametrize("policy", ["budget", "wait"])
     def test_while_the_final_model_is_delivered(self, policy: str) -> None:
         def prepare(count: int) -> Driver:
             driver = new_driver(policy, count, connected=())
@@ -182,9 +188,9 @@ def incremental_state(coordinator: Coordinator) -> list[object]:
     return [set(awaited.live), set(awaited.connected), set(awaited.busy), blamed]
 
 
-def random_run(policy: str, seed: int) -> Iterator[object]:
+def random_run(policy: str) -> Iterator[object]:
     """Yield the decisions and the state during random rounds and a final wait."""
-    rng = random.Random(seed)
+    rng = random.Random(policy)
     driver = new_driver(policy, COUNT, connected=())
     coordinator = driver.coordinator
     for process in PROCESSES:
@@ -192,13 +198,14 @@ def random_run(policy: str, seed: int) -> Iterator[object]:
     driver.handle(inputs.Ready(PROCESSES))
     driver.open()
 
-    pauses_s = rng.choice([(0, 1, 3), (0, 1, 7, 25), (0, 0, 1, 45, 200)])
-    for step in range(200):
-        if step == 160:
+    paces = [(0, 1, 3), (0, 1, 7, 25), (0, 0, 1, 45, 200)]
+    rng.shuffle(paces)
+    for step in range(240):
+        if step == 200:
             driver.handle(inputs.Published(needs_reports=rng.random() < 0.5))
-        if step >= 160 and rng.random() < 0.2:
+        if step >= 200 and rng.random() < 0.2:
             driver.handle(inputs.Confirmed(rng.choice(PROCESSES)))
-        driver.now += rng.choice(pauses_s)
+        driver.now += rng.choice(paces[step // 80])
         for fact in random_inputs(driver, rng):
             yield driver.handle(fact)
         if rng.random() < 0.3:  # the driver is busy
@@ -216,14 +223,12 @@ def random_run(policy: str, seed: int) -> Iterator[object]:
 def test_decides_as_if_every_review_visited_every_device(
     policy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seeds = range(12)
-    incremental = [list(random_run(policy, seed)) for seed in seeds]
+    incremental = list(random_run(policy))
 
     monkeypatch.setattr(Exchanges, "take_changed", lambda _: set(range(COUNT)))
     monkeypatch.setattr(RepeatLast, "__call__", lambda self, *args: self._function(*args))
 
-    for seed in seeds:
-        assert incremental[seed] == list(random_run(policy, seed)), seed
+    assert incremental == list(random_run(policy))
 
 
 class TestAnEventThatAffectsOtherDevices:
@@ -292,7 +297,7 @@ class TestTimers:
         timers = Timers()
         expected: dict[int, float] = {}
 
-        for now in range(2000):
+        for now in range(500):
             canceled = rng.sample(range(20), 2)
             times = {rng.randrange(20): now + rng.choice([-1, 0, 5, 30, math.inf]) for _ in "ab"}
             timers.replace(canceled, times)

@@ -1,6 +1,9 @@
 """Bans and revocations, and their effect on the open and on later rounds."""
 
-from support.coordinator_driver import Driver
+from typing import Any
+
+import pytest
+from support.coordinator_driver import TRIM_ONE, Driver
 
 from comlad_server.coordinator import Tally, inputs
 
@@ -67,6 +70,25 @@ class TestBan:
             driver.play([1] * 5)
             assert {*driver.cohort.devices} == {*range(5)} - {device}
 
+    def test_ends_the_rounds_of_a_process_once_it_covers_all_of_its_devices(self) -> None:
+        driver = Driver(7, tolerate=3, connected=range(3))
+        driver.handle(inputs.Ready([(3, 4), (5, 6)]))
+        for device in (4, 5, 6):
+            driver.handle(ban(device))
+        driver.round = 1
+
+        assert driver.open().cohort.sent == {0, 1, 2, 3, 4}
+
+    def test_is_lifted_from_the_next_round_on(self) -> None:
+        driver = Driver(tolerate=1).open()
+        driver.handle(ban(2))
+
+        driver.handle(inputs.Cleared(2))
+
+        assert driver.cohort.excluded == {2}
+        driver.close()
+        assert not driver.open().cohort.excluded
+
     def test_of_all_devices_stops_the_run(self) -> None:
         driver = Driver(3)
         driver.play([1] * 3)
@@ -75,6 +97,34 @@ class TestBan:
             driver.handle(inputs.Dismissed([device]))
 
         assert "all devices have been banned" in str(driver.error().error)
+
+
+@pytest.mark.parametrize(
+    ("keys", "banned", "accused", "is_spared"),
+    [
+        # A ban lowers f by one, so a majority needs two updates fewer.
+        ({}, (), {0}, True),
+        ({}, (), {0, 1}, True),
+        ({}, (0,), {0}, True),
+        ({}, (0,), {1}, True),
+        ({}, (0, 1), {2}, False),  # f is already 0
+        ({"aggregator": TRIM_ONE, "tolerate": 1}, (), {0}, False),
+        ({"quorum": 6}, (), {0}, False),
+        ({"quorum": 7}, (), {0}, True),  # it refers to the devices that are not banned
+        ({"quorum": 6}, (1,), {0}, True),
+        ({"aggregator": {"kind": "fltrust", "trusted": 0}}, (), {0}, False),
+        ({"too_few": "wait", "always_await": [0]}, (), {0}, False),
+    ],
+    ids=str,
+)
+def test_a_run_can_spare_devices_if_their_ban_lowers_the_required_updates(
+    keys: dict[str, Any], banned: tuple[int, ...], accused: set[int], is_spared: bool
+) -> None:
+    driver = Driver(7, **{"tolerate": 2, **keys})
+    for device in banned:
+        driver.handle(ban(device))
+
+    assert driver.coordinator.can_spare(accused) == is_spared
 
 
 class TestRevocation:

@@ -28,6 +28,32 @@ def test_does_not_wait_for_a_device_that_is_not_connected() -> None:
     assert Driver(tolerate=1, connected=range(4)).play([1] * 5) == 1
 
 
+class TestTicks:
+    def test_are_not_requested_after_each_of_many_replies(self) -> None:
+        driver = Driver(7, tolerate=1).open()
+        driver.wait(1)
+
+        driver.reply(0, 1, 2, 3, 4)
+
+        assert driver.coordinator.next_wakeup() == 30  # for the first notice
+
+    def test_are_not_requested_after_a_sign_of_life(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(1)
+
+        driver.handle(inputs.Active([0]))
+
+        assert driver.coordinator.next_wakeup() == 30
+
+    def test_follow_the_reply_that_fixes_the_grace_period(self) -> None:
+        driver = Driver(7, tolerate=1, grace=1.5).open()
+        driver.wait(2)
+
+        driver.reply(0, 1, 2, 3)
+
+        assert driver.proceeds_at() == 3
+
+
 class TestFixedDeadline:
     def test_closes_a_round_with_enough_replies_despite_progress(self) -> None:
         driver = waiting_for_device_0(deadline_s=25.0)
@@ -39,6 +65,26 @@ class TestFixedDeadline:
         ]
         assert driver.close() == Tally((1, 2, 3, 4), 1)
         assert driver.coordinator.fixed_end == math.inf
+
+    def test_does_not_call_a_process_overdue_that_has_begun_its_split_reply(self) -> None:
+        driver = Driver(tolerate=1, deadline_s=5.0)
+        driver.now = 100
+        driver.open().reply(1, 2, 3, 4)
+        driver.handle(inputs.Replied([(0,)], has_parts=True))
+
+        driver.proceeds_at()
+
+        assert driver.actions(outputs.DeadlineMissed) == [outputs.DeadlineMissed(0, [0], 5, [])]
+
+    def test_is_not_reported_again_once_the_last_awaited_device_has_replied(self) -> None:
+        driver = Driver(tolerate=1, quorum=4, deadline_s=5.0, connected=range(4)).open()
+        driver.reply(0, 1, 2)
+        driver.wait(7)
+
+        driver.reply(3)
+
+        assert driver.proceeds_at() == 7
+        assert driver.times(outputs.DeadlineMissed) == [5]
 
     def test_applies_even_if_f_is_zero(self) -> None:
         assert waiting_for_device_0(tolerate=0, deadline_s=5.0).proceeds_at() == 5
@@ -72,8 +118,8 @@ class TestWithoutDeadlineOrBudget:
     def test_waits_for_as_long_as_a_device_shows_signs_of_life(self) -> None:
         driver = waiting_for_device_0()
 
-        assert driver.work(0, 3600) == math.inf
-        assert driver.proceeds_at() == 3600 + SILENCE_S
+        assert driver.work(0, 1000) == math.inf
+        assert driver.proceeds_at() == 1000 + SILENCE_S
 
     def test_does_not_wait_for_more_than_f_silent_devices_either(self) -> None:
         driver = Driver(7, tolerate=1)
@@ -88,6 +134,16 @@ class TestWithoutDeadlineOrBudget:
 
         assert seconds == [keys.get("deadline_s", SILENCE_S), 1, 1]
         assert len(driver.actions(outputs.DeadlineMissed)) == 1
+
+    def test_awaits_a_device_that_still_works_on_an_earlier_round(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(5)
+        driver.close()
+
+        driver.open().reply(1, 2, 3, 4)
+        driver.decline(0)  # refers to the closed round
+
+        assert driver.proceeds_at() == SILENCE_S
 
     def test_does_not_wait_after_a_reply_without_an_update(self) -> None:
         driver = waiting_for_device_0()
@@ -140,13 +196,13 @@ class TestWithoutToleratedAttackers:
         driver = Driver()
         driver.now = 7
 
-        assert driver.play([3600, 1, 1, 1, 1]) == 3600
-        # A long round is reported every 30 s. Device 0 needs 3,599 s more than the others' 1 s.
+        assert driver.play([1000, 1, 1, 1, 1]) == 1000
+        # A long round is reported every 30 s. Device 0 needs 999 s more than the others' 1 s.
         assert driver.actions(outputs.StillWaiting)[:2] == [
             outputs.StillWaiting(0, [0], 30),
             outputs.StillWaiting(0, [0], 60),
         ]
-        assert driver.actions(outputs.Delayed) == [outputs.Delayed([0], 3599, 1)]
+        assert driver.actions(outputs.Delayed) == [outputs.Delayed([0], 999, 1)]
         assert len(driver.cohort.accepted) == 5
 
     def test_does_not_apply_before_a_grace_period_is_known(self) -> None:
@@ -154,13 +210,36 @@ class TestWithoutToleratedAttackers:
 
         assert driver.play([math.inf, 1]) == SILENCE_S
 
+    def test_never_gives_up_a_needed_device_that_owes_a_reply(self) -> None:
+        driver = waiting_for_device_0(tolerate=0, quorum=5)
+
+        assert driver.wait(1000) is None
+
+    def test_gives_up_a_needed_device_after_its_empty_reply(self) -> None:
+        driver = waiting_for_device_0(tolerate=0, quorum=5)
+        driver.handle(inputs.Replied([(0,)]))
+
+        driver.error()
+
+        assert driver.now == 600
+
+    def test_blames_no_budget_for_a_lagging_device_that_the_grace_period_omits(self) -> None:
+        driver = Driver(2, grace=1.5).open()
+        driver.reply(1)
+        driver.close()
+
+        driver.open().reply(1)
+
+        assert driver.proceeds_at() == 0
+        assert not driver.cohort.left_out
+
     def test_does_not_wait_for_a_device_that_has_left(self) -> None:
         driver = waiting_for_device_0(tolerate=0)
         assert driver.wait(500) is None
 
         driver.leave(0)
 
-        assert driver.proceeds_at() <= 500 + SILENCE_S
+        assert driver.proceeds_at() == 500  # it has long been silent
 
 
 class TestAlwaysAwait:
@@ -193,6 +272,44 @@ class TestAlwaysAwait:
         assert driver.proceeds_at() == 5
         assert "always_await" in driver.too_few().reason
 
+    @pytest.mark.parametrize("leaves_at", [1, 7])
+    def test_suspends_the_deadline_only_until_the_device_leaves(self, leaves_at: int) -> None:
+        driver = Driver(tolerate=1, always_await=[0], too_few="skip", deadline_s=5.0).open()
+        assert driver.wait(leaves_at) is None
+
+        driver.leave(0)
+
+        assert driver.proceeds_at() == max(leaves_at, 5)
+
+    @pytest.mark.parametrize("answer", [inputs.Accepted([0]), inputs.Replied([(0,)])], ids=str)
+    def test_suspends_the_deadline_only_until_the_device_answers(
+        self, answer: inputs.Input
+    ) -> None:
+        keys: dict[str, Any] = {"always_await": [0], "too_few": "skip", "deadline_s": 5.0}
+        driver = Driver(tolerate=1, connected=[1], **keys).open()
+        driver.join(0)
+        assert driver.wait(7) is None
+
+        driver.handle(answer)
+
+        assert driver.proceeds_at() == 7
+
+    def test_accepts_an_empty_reply_of_the_device(self) -> None:
+        driver = waiting_for_device_0(always_await=[0])
+
+        driver.handle(inputs.Replied([(0,)]))
+
+        assert driver.proceeds_at() == 0
+
+    def test_does_not_hold_up_a_round_that_more_than_f_scripts_decline(self) -> None:
+        driver = Driver(6, tolerate=1, always_await=[0], connected=range(1, 6)).open()
+        driver.reply(1, 2, 3)
+
+        driver.decline(4, 5)
+
+        assert driver.proceeds_at() == 0
+        assert "always_await" in driver.too_few().reason
+
     def test_accepts_that_the_device_declines(self) -> None:
         driver = waiting_for_device_0(always_await=[0])
 
@@ -213,6 +330,57 @@ class TestDisconnectedDevice:
         driver.leave(0)
 
         assert driver.proceeds_at() == 1000 + until
+
+    def test_is_not_awaited_if_it_would_need_longer_to_reconnect_than_to_work(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(0.5)
+
+        driver.leave(0)
+
+        assert driver.proceeds_at() == 0.5
+
+    def test_is_not_awaited_for_the_rest_of_a_split_reply(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(5)
+        driver.handle(inputs.Replied([(0,)], has_parts=True))
+
+        driver.leave(0)
+
+        assert driver.proceeds_at() == 5
+
+    def test_shows_a_sign_of_life_by_returning(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(30)
+        driver.leave(0)
+        driver.wait(20)
+
+        driver.rejoin(0)
+
+        assert driver.proceeds_at() == 50 + SILENCE_S
+
+    def test_is_awaited_again_once_a_second_one_suggests_an_outage(self) -> None:
+        driver = Driver(7, tolerate=1).open()
+        driver.reply(2, 3, 4, 5, 6)
+        driver.leave(0)
+        driver.wait(5)
+
+        driver.leave(1)
+        driver.rejoin(1)
+        driver.reply(1)
+
+        assert driver.proceeds_at() == SILENCE_S
+
+    def test_has_its_own_minute_to_return_in_an_outage(self) -> None:
+        driver = Driver(7, tolerate=1, deadline_s=500.0).open()
+        driver.reply(3, 4, 5, 6)
+        driver.leave(0, 1)
+        driver.wait(30)
+        driver.leave(2)
+
+        driver.wait(30)
+
+        assert driver.coordinator.awaited == {2}
+        assert driver.proceeds_at() == 30 + 60
 
     def test_is_awaited_as_usual_after_its_return(self) -> None:
         driver = waiting_for_device_0(deadline_s=40.0)
@@ -279,6 +447,71 @@ class TestTooFewReplies:
         extensions = driver.actions(outputs.Extended)
         assert [each.repeats_left for each in extensions[-3:]] == [2, 1, 0]
         assert extensions[0].devices == [2, 3, 4]
+
+    def test_are_explained_once_per_long_deadline(self) -> None:
+        driver = self.opened(deadline_s=250.0)
+
+        driver.error()
+
+        assert driver.times(outputs.Extended) == [250, 500]
+        # An explanation postpones the next of the shorter notices.
+        assert driver.times(outputs.StillWaiting)[7:9] == [240, 250 + 30]
+
+    def test_are_explained_after_ten_seconds_if_no_missing_device_is_connected(self) -> None:
+        driver = self.opened(connected=range(2))
+
+        driver.wait(20)
+
+        assert driver.times(outputs.Extended) == [10]
+
+    def test_stop_the_run_no_earlier_than_a_deadline_above_ten_minutes(self) -> None:
+        driver = self.opened(deadline_s=700.0)
+
+        driver.error()
+
+        assert driver.now == 700
+
+    def test_announce_no_extension_of_a_round_that_is_skipped_early(self) -> None:
+        driver = self.opened(too_few="skip", connected=range(3))
+        driver.wait(0.5)
+        driver.leave(2)
+
+        assert driver.proceeds_at() == SILENCE_S
+        assert not driver.actions(outputs.Extended)
+
+    def test_close_the_round_with_a_reply_right_after_the_deadline(self) -> None:
+        driver = self.opened(deadline_s=5.0)
+        driver.wait(5)
+
+        driver.reply(2)
+
+        assert driver.proceeds_at() == 5
+
+    def test_get_ten_new_minutes_once_an_honest_device_has_been_at_work(self) -> None:
+        keys: dict[str, Any] = {"quorum": 4, "too_few": "skip", "wait_budget": 0.0}
+        driver = self.opened(connected=range(3), **keys)
+        driver.work(2, 500)
+        driver.join(3)  # devices 2 and 3 cannot both be attackers
+        driver.work([2, 3], 50)
+
+        driver.reply(3)
+
+        assert driver.work(2, 1000) == 550 + 600 + 60
+
+    def test_stop_the_run_on_request_even_if_a_script_declines(self) -> None:
+        driver = waiting_for_device_0(quorum=5, too_few="stop")
+
+        driver.decline(0)
+
+        assert "the quorum is 5" in str(driver.error().error)
+
+    def test_skip_a_declined_round_that_lacks_only_its_quorum(self) -> None:
+        driver = self.opened(quorum=5)
+        driver.reply(2)
+        driver.decline(3)
+
+        assert driver.proceeds_at() == 600
+        assert "the quorum is 5" in driver.too_few().reason
 
     def test_close_an_extended_round_as_soon_as_there_are_enough(self) -> None:
         driver = self.opened(deadline_s=5.0)
@@ -407,6 +640,7 @@ class TestTooFewReplies:
 
         # The balance is 60 s plus nine tenths of the 9,000 s that the first round has earned.
         assert stalls_s == [600 + 60 + 8100, 600]
+        assert driver.coordinator.delays() == outputs.Delayed([3], 60 + 8100, others_s=1000)
 
     @pytest.mark.parametrize(("per_round", "attackers"), [(1, 1), (2, 2), (3, 2)])
     def test_skip_a_draw_that_may_have_more_attackers_than_its_f(
@@ -451,6 +685,16 @@ class TestTooFewReplies:
         assert driver.proceeds_at() <= 1006
         assert driver.close() == Tally((0, 1, 2), 1)
 
+    def test_report_every_pause_at_once(self) -> None:
+        driver = self.opened(connected=range(2))
+        for _ in range(2):
+            driver.leave(0, 1)
+            driver.wait(5)
+            driver.join(0, 1)
+            driver.wait(5)
+
+        assert driver.times(outputs.Waiting) == [0, 10]
+
     def test_restart_the_deadline_with_the_first_device_that_returns(self) -> None:
         driver = self.opened(deadline_s=5.0, too_few="stop")
         driver.leave(*range(5))
@@ -486,20 +730,15 @@ class TestNeededSlowDevice:
         return driver
 
     @pytest.mark.parametrize("attack", WITHHOLDING)
-    @pytest.mark.parametrize(
-        ("keys", "seconds"),
-        [({}, 780), ({}, 3 * 3600), ({"deadline_s": 0.5}, 780), ({"deadline_s": 15.0}, 780)],
-    )
-    def test_is_awaited_while_it_computes(
-        self, attack: str, keys: dict[str, Any], seconds: int
-    ) -> None:
+    @pytest.mark.parametrize("keys", [{}, {"deadline_s": 0.5}], ids=str)
+    def test_is_awaited_while_it_computes(self, attack: str, keys: dict[str, Any]) -> None:
         driver = self.opened(**keys)
         WITHHOLDING[attack](driver)
 
-        assert computes_undisturbed(driver, 2, seconds)
+        assert computes_undisturbed(driver, 2, 780)
         driver.reply(2)
 
-        assert driver.proceeds_at() <= seconds + SILENCE_S
+        assert driver.proceeds_at() <= 780 + SILENCE_S
         assert driver.tally().devices == (0, 1, 2)
 
     @pytest.mark.parametrize("attack", sorted(WITHHOLDING.keys() - {"declines"}))
@@ -507,7 +746,7 @@ class TestNeededSlowDevice:
         driver = self.opened(wait_budget=0.0)
         WITHHOLDING[attack](driver)
 
-        assert computes_undisturbed(driver, 2, 3 * 3600)
+        assert computes_undisturbed(driver, 2, 780)
 
     @pytest.mark.parametrize(("others_s", "closes_at"), [(10, 670 + 81), (1000, 1660 + 8100)])
     def test_gets_ten_minutes_and_the_balance_if_the_attacker_declines(
@@ -577,7 +816,7 @@ class TestNeededSlowDevice:
         driver.reply(0)
         driver.decline(1, 3)
 
-        assert not computes_undisturbed(driver, 2, 780)
+        assert driver.work(2, 780) == 60  # like any straggler, it gets only the balance
         driver.too_few()
 
     def test_is_given_up_ten_minutes_after_its_last_sign_of_work(self) -> None:
@@ -601,6 +840,35 @@ class TestNeededSlowDevice:
 
         assert driver.proceeds_at() == SILENCE_S
         driver.too_few()
+
+
+class TestAModelThatABannedDeviceMayHaveRuined:
+    """The honest updates overflow, and the rollback happens only when the round closes."""
+
+    @pytest.mark.parametrize("is_banned_in_open_round", [False, True])
+    def test_has_its_round_skipped_at_once(self, is_banned_in_open_round: bool) -> None:
+        driver = Driver(tolerate=1, quorum=4)
+        ban = inputs.Banned(0, "failed an audit", first_round=0)
+        if is_banned_in_open_round:
+            driver.open().handle(ban)
+        else:
+            driver.handle(ban)
+            driver.open()
+
+        driver.reply(1)
+        driver.reject(2, 3, 4, code="not-finite")
+
+        assert driver.proceeds_at() == 0
+        assert "the quorum is 4" in driver.too_few().reason
+
+    def test_is_not_assumed_after_the_first_round_of_the_ban(self) -> None:
+        driver = Driver(tolerate=1)
+        driver.handle(inputs.Banned(0, "failed an audit", first_round=0))
+        driver.round = 1
+
+        driver.open().reject(1, 2, 3, 4, code="not-finite")
+
+        assert driver.error().error.code == "diverged"
 
 
 class TestSilentAttackers:

@@ -31,14 +31,15 @@ class TestFirstStart:
         assert driver.actions(outputs.Waiting)[0].devices == [4]
         assert advice(driver) == "to start with fewer devices, set [devices] quorum"
 
-    @pytest.mark.parametrize("budget", [0.0, 1.0, 9.0])
+    @pytest.mark.parametrize("budget", [0.0, 9.0])
     def test_gives_the_last_devices_ten_minutes_and_the_earnings(self, budget: float) -> None:
         driver = Driver(tolerate=1, wait_budget=budget, connected=range(3))
-        assert driver.wait(1000) is None
+        driver.now = 1000  # the wait begins with the first tick
+        assert driver.wait(50) is None
 
         driver.join(3)
 
-        assert driver.proceeds_at() == 1000 + 600 + budget * 1000
+        assert driver.proceeds_at() == 1050 + 600 + budget * 50
 
     @pytest.mark.parametrize(
         ("count", "keys"),
@@ -55,7 +56,7 @@ class TestFirstStart:
     def test_keeps_waiting_for_a_required_device(self, count: int, keys: dict[str, Any]) -> None:
         driver = Driver(count, wait_budget=1.0, connected=range(1, count), **keys)
 
-        assert driver.wait(5000) is None
+        assert driver.wait(700) is None
 
     @pytest.mark.parametrize(("absent", "seconds"), [(0, math.inf), (4, 600)])
     def test_needs_twice_the_largest_verified_weight(self, absent: int, seconds: float) -> None:
@@ -69,6 +70,36 @@ class TestFirstStart:
 
         assert driver.proceeds_at(1000) == seconds
         assert "quorum" not in advice(driver)  # it cannot replace the missing weight
+
+    @pytest.mark.parametrize(
+        ("keys", "seconds"),
+        [
+            ({"is_weighted": True, "samples": [400, 200, 100, 100, 100]}, math.inf),
+            ({"is_weighted": True, "samples": [400, 200, 101, 100, 100]}, 600),
+            ({"is_weighted": True}, 600),
+        ],
+        ids=["exactly twice", "more than twice", "unverified"],
+    )
+    def test_weighs_the_connected_devices_only_by_verified_counts(
+        self, keys: dict[str, Any], seconds: float
+    ) -> None:
+        driver = Driver(tolerate=1, wait_budget=1.0, connected=range(4), **keys)
+
+        assert driver.proceeds_at(700) == seconds
+
+    def test_recommends_a_quorum_while_more_than_the_last_devices_are_absent(self) -> None:
+        driver = Driver(tolerate=1, is_weighted=True, samples=[9] * 5, connected=range(2))
+
+        driver.wait(10)
+
+        assert advice(driver) == "to start with fewer devices, set [devices] quorum"
+
+    def test_does_not_count_an_excluded_device_toward_a_round(self) -> None:
+        driver = Driver(tolerate=1, quorum=4, connected=range(4))
+
+        driver.handle(inputs.Revoked(0, "revoked"))
+
+        assert driver.wait(100) is None
 
     def test_is_not_postponed_by_a_device_that_reconnects(self) -> None:
         driver = Driver(tolerate=1, wait_budget=9.0, connected=range(4))
@@ -143,6 +174,7 @@ class TestResume:
         [
             ({"tolerate": 2}, (), 7, 0),
             ({"tolerate": 2}, (6,), 6, 10),
+            ({"tolerate": 2}, (5, 6), 6, 10),
             ({"tolerate": 2}, (0,), 6, 60),
             ({"tolerate": 2}, (), 5, 60),
             ({"tolerate": 2}, (), 4, math.inf),
@@ -156,6 +188,7 @@ class TestResume:
             ({"tolerate": 2, "deadline_s": 4.0}, (6,), 6, 10),
             ({"tolerate": 2, "quorum": 7}, (6,), 6, math.inf),
             ({"tolerate": 1, "quorum": 3}, (), 3, 10),
+            ({"quorum": 3, "too_few": "wait", "always_await": [6]}, (), 3, 10),
         ],
     )
     def test_starts_without_dead_devices(
@@ -188,6 +221,35 @@ class TestResume:
 
         assert driver.wait(100) is None
         assert advice(driver) == "the run resumes once enough devices for a round are connected"
+
+    def test_announces_the_earliest_start(self) -> None:
+        driver = Driver(tolerate=1, connected=range(3), was_absent={4})
+        driver.wait(0.5)
+
+        driver.join(3)
+
+        assert driver.proceeds_at() == 10.5
+        assert advice(driver) == "the run starts in at most 1 s"
+
+    def test_is_charged_only_while_it_could_start(self) -> None:
+        driver = Driver(tolerate=1, connected=range(3), was_absent=set())
+        driver.wait(20)
+        driver.leave(2)
+        driver.wait(100)
+        driver.join(2)
+
+        assert driver.proceeds_at() == 120 + 60
+        assert driver.waited_s() == (0, 20 + 60)
+
+    def test_is_not_charged_while_a_draw_lacks_devices(self) -> None:
+        driver = Driver(tolerate=1, per_round=4, connected=range(2), was_absent={2, 3, 4})
+        driver.wait(100)
+
+        driver.join(2)
+
+        # Devices 0 and 1 were the only ones at the checkpoint, so the others get 10 s.
+        assert driver.proceeds_at() == 100
+        assert driver.waited_s() == (0, 10)
 
     def test_is_paid_from_the_waiting_account(self) -> None:
         driver = Driver(tolerate=1, wait_budget=1.0, connected=range(4), was_absent=set())

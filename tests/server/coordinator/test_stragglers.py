@@ -6,6 +6,7 @@ import pytest
 from support.coordinator_driver import Driver
 
 from comlad_server.coordinator import inputs, outputs
+from comlad_server.coordinator._stragglers import GracePeriod, ReplyTimes
 
 
 class TestGracePeriod:
@@ -52,11 +53,43 @@ class TestGracePeriod:
 
         assert [driver.play([2, 2, 2, 2, 50]) for _ in range(2)] == [3, 2]
 
+    def test_is_unknown_again_once_most_devices_are_new(self) -> None:
+        grace = GracePeriod(2.0)
+        grace.sent([0])
+        grace.replied([0], seconds=3)
+        assert grace.seconds == 6
+
+        grace.sent([1, 2])
+        grace.update()
+
+        assert grace.seconds == math.inf
+
+    def test_ignores_saved_reply_times_without_a_factor(self) -> None:
+        saved = GracePeriod(2.0)
+        saved.replied([0], seconds=3)
+        grace = GracePeriod(None)
+
+        grace.restore(saved.state())
+        grace.update()
+
+        assert grace.seconds == math.inf
+
     def test_is_unknown_without_a_factor(self) -> None:
         driver = Driver(tolerate=1)
         driver.play([1] * 5)
 
         assert not driver.coordinator.grace_is_known
+
+
+def test_expects_the_shorter_of_the_last_two_reply_times() -> None:
+    times = ReplyTimes()
+    expected_s = [times.expected_s(0)]
+
+    for seconds in (50, 2, 30, 40, 7):
+        times.replied([0], seconds)
+        expected_s.append(times.expected_s(0))
+
+    assert expected_s == [0, 50, 2, 2, 30, 7]
 
 
 class TestDelayReports:

@@ -1,5 +1,6 @@
 """Whether the updates of a round suffice, and with which f and weights."""
 
+import math
 from collections.abc import Iterable
 from itertools import product
 from typing import Any
@@ -9,7 +10,8 @@ from support.coordinator_driver import TRIM_ONE, Driver
 from support.samples import small
 
 from comlad.errors import ErrorCode, RoundError
-from comlad_server.coordinator import Tally, TallyPolicy, TooFew, inputs, outputs
+from comlad.rounds import Devices
+from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, TooFew, inputs, outputs
 
 
 def five(**devices: Any) -> Driver:
@@ -87,6 +89,21 @@ class TestF:
         assert replied(driver, 9).tally().f == 2
         assert not driver.cohort.rejected
 
+    def test_is_lowered_by_a_rejected_reply_and_by_a_ban_outside_the_draw(self) -> None:
+        driver = ten(per_round=9)
+        driver.handle(inputs.Banned(4, "failed an audit", 0))
+        driver.round = 1
+
+        assert replied(driver, 8, 1).tally().f == 1
+
+    def test_does_not_count_the_empty_places_of_banned_devices_as_missing(self) -> None:
+        driver = ten(missing="fault", per_round=9)
+        for device in (0, 1):
+            driver.handle(inputs.Banned(device, "failed an audit", 0))
+        driver.round = 1
+
+        assert replied(driver, 8).tally().f == 1
+
     def test_refers_to_the_participants_of_a_round(self) -> None:
         # A minority of five participants has at most two devices.
         assert replied(Driver(10, tolerate=3, per_round=5), 5).tally().f == 2
@@ -95,14 +112,35 @@ class TestF:
 
 @pytest.mark.parametrize("aggregator", ["mean", "median"])
 def test_the_model_steps_only_if_the_attackers_are_a_minority(aggregator: str) -> None:
+    driver = Driver(7, aggregator=aggregator, tolerate=3, too_few="stop", deadline_s=1.0)
     for accepted, rejected in product(range(8), range(4)):
         if accepted + rejected > 7:
             continue
-        driver = replied(Driver(7, aggregator=aggregator, tolerate=3), accepted, rejected)
+        driver.join(*range(7))  # ends the exchanges of the previous round
+        replied(driver, accepted, rejected)
         has_majority = accepted > 2 * (3 - rejected)
 
         assert (shortfall(driver) is None) == has_majority
         assert isinstance(driver.close(), Tally) == has_majority
+
+
+@pytest.mark.parametrize(
+    ("devices", "needs_attackers"),
+    [
+        ({"count": 4, "tolerate": 1}, False),
+        ({"count": 6, "tolerate": 2}, True),
+        ({"count": 5, "tolerate": 1, "quorum": 5}, True),
+        # This draw has f = 6. With one absent device, it would have f = 7, and need 15 updates.
+        ({"count": 118, "tolerate": 7, "per_round": 19}, False),
+    ],
+    ids=str,
+)
+def test_knows_whether_the_honest_devices_suffice(
+    devices: dict[str, Any], needs_attackers: bool
+) -> None:
+    policy = TallyPolicy(Devices(**devices), small().method.aggregator)
+
+    assert policy.needs_attackers == needs_attackers
 
 
 class TestShortfall:
@@ -232,6 +270,48 @@ class TestWeights:
 
         assert driver.coordinator.roster.samples == {0: 30, 1: 25, 2: 20, 3: 15, 4: 5}
 
+    def test_of_an_accepted_update_may_follow_it_if_none_is_known(self) -> None:
+        driver = replied(weighted(samples=()), 1)
+
+        driver.handle(inputs.Claimed({0: 7}))
+
+        assert driver.coordinator.roster.samples == {0: 7}
+
+    def test_that_the_server_has_counted_cannot_be_changed(self) -> None:
+        prepared = small()
+        policy = TallyPolicy(Devices(5), prepared.method.aggregator, prepared.experiment.weighting)
+        coordinator = Coordinator(policy, seed=0, samples={0: 30}, accepts_claims=False)
+
+        coordinator.handle(inputs.Claimed({0: 99, 1: 99}))
+
+        assert coordinator.roster.samples == {0: 30}
+
+    def test_do_not_follow_from_known_counts_in_an_unweighted_run(self) -> None:
+        policy = TallyPolicy(Devices(5), small().method.aggregator)
+
+        assert Coordinator(policy, seed=0, samples={0: 30}).weighting() is None
+
+    def test_are_not_copied_if_every_device_repeats_its_count(self) -> None:
+        driver = weighted()
+        samples = driver.coordinator.roster.samples
+
+        driver.handle(inputs.Claimed(dict(enumerate(SAMPLES))))
+
+        assert driver.coordinator.roster.samples is samples
+
+    def test_of_more_than_2f_known_devices_need_an_honest_majority_in_any_draw(self) -> None:
+        driver = replied(weighted((10, 10, 100), per_round=2, connected=[0, 1]), 2)
+
+        assert "device 2 has 83.3 % of the samples" in driver.too_few().reason
+
+    def test_that_a_draw_still_lacks_keep_it_open(self) -> None:
+        samples = (10, 10, 10, 25, 10)
+        driver = weighted(samples, per_round=4, wait_budget=0.0, connected=range(4)).open()
+
+        driver.reply(0, 1, 3)  # 25 of these 45 samples may be Byzantine
+
+        assert driver.work(2, 100) == math.inf
+
     def test_of_a_small_first_draw_suffice_for_a_step(self) -> None:
         driver = Driver(5, aggregator="median", is_weighted=True, tolerate=1, per_round=2)
         first, second = driver.open().cohort.devices
@@ -273,7 +353,7 @@ class TestWeights:
         assert driver.coordinator.weighting() is not first
 
     def test_are_ignored_in_an_unweighted_run(self) -> None:
-        driver = five()
+        driver = five(has_device_data=True)
         driver.handle(inputs.Claimed(dict(enumerate(SAMPLES))))
 
         assert f_and_weights(replied(driver, 5)) == (1, None)

@@ -8,6 +8,9 @@ import pytest
 from support.coordinator_driver import DAY_S, Driver
 
 from comlad_server.coordinator import inputs, outputs
+from comlad_server.coordinator._reminders import Reminders
+
+_HOUR_S = 3600
 
 NEEDS_DEVICE_2 = pytest.mark.parametrize(
     "settings",
@@ -37,17 +40,46 @@ def test_a_round_waits_for_days_and_then_counts_everybody(settings: dict[str, An
     assert driver.tally().devices == (0, 1, 2)
 
 
+def test_reminders_double_their_interval_up_to_an_hour() -> None:
+    reminders = Reminders()
+
+    def passing_minutes(notice: outputs.Notice, minutes: range) -> list[int]:
+        return [minute for minute in minutes if reminders.filter([notice], 60 * minute)]
+
+    assert passing_minutes(outputs.Waiting([1]), range(200)) == [0, 1, 3, 7, 15, 31, 63, 123, 183]
+    assert passing_minutes(outputs.Waiting([2]), range(200, 205)) == [200, 201, 203]
+    assert passing_minutes(outputs.Delivering([2]), range(205, 207)) == [205, 206]
+
+
+def test_a_round_is_paused_until_it_has_enough_updates() -> None:
+    driver = Driver(3, too_few="wait", quorum=3, connected=range(2))
+    pauses = [driver.coordinator.pause]
+    driver.now = 100
+    driver.open().reply(0, 1)
+    assert driver.wait(10) is None
+    pauses.append(driver.coordinator.pause)
+    assert driver.wait(1000) is None
+
+    driver.join(2)
+    driver.reply(2)
+    driver.wait(0)
+    pauses.append(driver.coordinator.pause)
+
+    reason = "2 of 3 devices replied, but the quorum is 3"
+    assert pauses == [None, outputs.Paused(0, [2], reason, seconds=10), None]
+
+
 @pytest.mark.parametrize("absent", [(), (0, 1)], ids=["others stay", "all leave"])
 def test_names_the_absent_device_about_once_an_hour(absent: tuple[int, ...]) -> None:
     driver = paused_round(quorum=3)
     driver.leave(*absent)
     first = len(driver.log)
 
-    driver.wait(DAY_S)
+    driver.wait(4 * _HOUR_S)
 
     notices = driver.log[first:]
     gaps_s = [later[0] - earlier[0] for earlier, later in pairwise(notices)]
-    assert len(notices) < 35
+    assert len(notices) < 15  # the first hour has seven
     assert max(gaps_s) <= 3660
     assert all(2 in getattr(notice, "devices", ()) for _, notice in notices)
 
@@ -56,7 +88,7 @@ def test_a_notice_follows_a_change_of_the_missing_devices() -> None:
     driver = Driver(3, too_few="wait", quorum=3).open()
     driver.reply(0)
     driver.leave(1, 2)
-    driver.wait(DAY_S)
+    driver.wait(_HOUR_S)
 
     driver.join(1)
     driver.reply(1)
@@ -71,7 +103,7 @@ def test_a_skip_at_one_device_does_not_use_up_the_round_of_an_absent_device() ->
     driver.reply(0)
     driver.decline(1)
 
-    assert driver.wait() is None
+    assert driver.wait(_HOUR_S) is None
     driver.join(2)
     driver.reply(2)
     driver.wait(0)
@@ -85,7 +117,7 @@ def test_waits_for_the_restart_of_a_script_whose_device_has_sent_an_empty_reply(
     driver.handle(inputs.Replied([(2,)]))
     driver.leave(2)
 
-    assert driver.wait() is None
+    assert driver.wait(_HOUR_S) is None
     driver.join(2)
     driver.reply(2)
     driver.wait(0)
@@ -118,11 +150,39 @@ def test_the_absence_of_an_awaited_device_does_not_change_the_draw() -> None:
 def test_a_first_start_waits_for_the_device(settings: dict[str, Any]) -> None:
     driver = Driver(3, connected=[0, 1], too_few="wait", **settings)
 
-    assert driver.wait() is None
-    assert 0 < len(driver.actions(outputs.Waiting)) < 35
+    assert driver.wait(_HOUR_S) is None
+    assert 0 < len(driver.actions(outputs.Waiting)) < 10
     driver.join(2)
 
-    assert driver.proceeds_at(0) == DAY_S
+    assert driver.proceeds_at(0) == _HOUR_S
+
+
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"quorum": 3}, "the run starts once 3 devices are connected"),
+        ({"quorum": 2, "always_await": [0]}, "the run starts once 2 devices are connected"),
+        ({"always_await": [2]}, "the run does not start without the devices in [devices] always"),
+    ],
+    ids=str,
+)
+def test_a_first_start_says_what_it_waits_for(settings: dict[str, Any], advice: str) -> None:
+    driver = Driver(3, connected=[0], too_few="wait", **settings)
+
+    driver.wait(10)
+
+    assert driver.actions(outputs.Waiting)[0].advice.startswith(advice)
+
+
+def test_a_first_start_needs_the_device_for_ten_seconds_without_interruption() -> None:
+    driver = Driver(3, connected=[2], too_few="wait", always_await=[2], quorum=1)
+    driver.wait(8)
+    driver.leave(2)
+    driver.wait(1)
+
+    driver.join(2)
+
+    assert driver.proceeds_at() == 9 + 10
 
 
 def test_the_devices_of_a_resumed_run_need_not_be_connected_together() -> None:
@@ -131,11 +191,11 @@ def test_the_devices_of_a_resumed_run_need_not_be_connected_together() -> None:
     assert driver.proceeds_at() == 0
     driver.open().reply(0)
     driver.leave(0)
-    assert driver.wait() is None
+    assert driver.wait(_HOUR_S) is None
     driver.join(1)
     driver.reply(1)
 
-    assert driver.proceeds_at(0) == DAY_S
+    assert driver.proceeds_at(0) == _HOUR_S
     assert driver.tally().devices == (0, 1)
 
 
@@ -152,11 +212,11 @@ def final_wait(**settings: Any) -> Driver:
 def test_the_final_model_waits_for_the_device(settings: dict[str, Any]) -> None:
     driver = final_wait(**settings)
 
-    assert driver.proceeds_at() == math.inf
-    assert len(driver.actions(outputs.Delivering)) < 35
+    assert driver.proceeds_at(_HOUR_S) == math.inf
+    assert len(driver.actions(outputs.Delivering)) < 10
     driver.handle(inputs.Confirmed((2,)))
 
-    assert driver.proceeds_at(0) == DAY_S
+    assert driver.proceeds_at(0) == _HOUR_S
 
 
 def test_the_final_model_does_not_wait_for_a_revoked_device() -> None:
