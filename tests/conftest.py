@@ -9,11 +9,13 @@ from collections.abc import Iterator
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
 from support.cached_lookups import (
+    cache_dataclass_methods,
     cache_entry_points,
     cache_protocol_members,
     cache_thread_pool_search,
@@ -82,34 +84,22 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def one_blas_thread() -> Iterator[None]:
-    """The number of BLAS threads changes the last bits of results, which tests compare."""
-    with threadpool_limits(1):
-        yield
+def process_settings() -> Iterator[None]:
+    """One fixture without arguments, because pytest resolves each of them again for every test."""
+    with (
+        threadpool_limits(1),  # BLAS threads change the last bits of results, which tests compare
+        TemporaryDirectory(ignore_cleanup_errors=True) as state_directory,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        # Devices must not save their states in the user's home directory.
+        patch.setenv("XDG_STATE_HOME", state_directory)
+        # Do not wait for the disk. `support.disk` tests the order of the flushes.
+        patch.setattr(os, "fsync", os.fstat)  # still fails for a closed file
 
-
-@pytest.fixture(scope="session", autouse=True)
-def cached_lookups() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
         cache_thread_pool_search(patch)
         cache_entry_points(patch)
+        cache_dataclass_methods(patch)
         cache_protocol_members(patch)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def no_disk_flushes() -> Iterator[None]:
-    """Do not wait for the disk in this process. `support.disk` tests the order of the flushes."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "fsync", os.fstat)  # still fails for a closed file
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def private_state_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Keep device processes from saving their states in the user's home directory."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         yield
 
 

@@ -1,5 +1,6 @@
 """Caches for library calls that cost little in one run, but add up over thousands of tests."""
 
+import dataclasses
 import importlib.metadata
 import sys
 import typing
@@ -42,6 +43,19 @@ def cache_entry_points(patch: pytest.MonkeyPatch) -> None:
         return cached(tuple(sys.path), **selection)
 
     patch.setattr(importlib.metadata, "entry_points", entry_points)
+
+
+def cache_dataclass_methods(patch: pytest.MonkeyPatch) -> None:
+    """Compile the source of a dataclass's generated methods only once.
+
+    Every copy of a plug-in executes its file again, which defines the same dataclasses again.
+    """
+    compiled = cache(compile)
+
+    def execute(source: str, *namespaces: dict[str, Any]) -> None:
+        exec(compiled(source, "<string>", "exec"), *namespaces)
+
+    patch.setattr(dataclasses, "exec", execute, raising=False)  # shadows the built-in function
 
 
 def cache_protocol_members(patch: pytest.MonkeyPatch) -> None:
