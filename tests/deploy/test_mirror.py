@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,17 @@ def project(tmp_path: Path) -> Path:
     write(project / "train.py", "first version")
     write(project / "runs/one/log.txt", "local\n")
     return project
+
+
+@pytest.fixture(autouse=True)
+def _without_other_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the thousands of directories of other tests, each of which would get a link."""
+    list_directory = Path.iterdir
+
+    def entries(directory: Path) -> Iterator[Path]:
+        return iter([]) if directory in tmp_path.parents else list_directory(directory)
+
+    monkeypatch.setattr(Path, "iterdir", entries)
 
 
 def write(path: Path, text: str = "", size: int | None = None) -> None:

@@ -18,7 +18,7 @@ pty = pytest.importorskip("pty")
 pytestmark = pytest.mark.integration
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "hanging_script.py"
-WARNING = "the round stays open for device 3"
+WARNING = "the round stays open for device 1"
 ERASE_LINE = "\x1b[2K"
 API_CALL = "import comlad; comlad.run('experiment.toml', engine='processes')"
 
@@ -67,9 +67,8 @@ def test_names_the_awaited_device_on_a_line_of_its_own(command: list[str], tmp_p
         "name": "experiment",
         "rounds": 3,
         "preset": "fedavg",
-        "devices": {"count": 4, "tolerate": 1, "deadline_s": 3, "command": script},
+        "devices": {"count": 2, "deadline_s": 3, "command": script},
         "problem": {"kind": "script", "initial": str(initial), "weights": "equal"},
-        "aggregator": {"kind": "trimmed-mean"},
     }
     write_experiment_file(tmp_path, tables)
     study = {"name": "hang", "engine": "processes", "seeds": 1, "experiment": tables}

@@ -104,9 +104,12 @@ def test_a_search_is_refused(search: dict[str, Any], capsys: Capture) -> None:
 class TestReplacements:
     """test_own_model_page.py runs the example with images."""
 
+    @pytest.mark.usefixtures("no_figures")
     def test_the_standard_attacks_replace_a_search(self) -> None:
+        # The worker would need a second to import scikit-learn for the iris dataset.
+        experiment = ATTACKED | {"rounds": 2, "problem": {"kind": "softmax-regression"}}
         _, settings = REMOVED["key", "search"].split(" set ")
-        lines = [*settings.split(" and "), tomli_w.dumps({"seeds": 1, "experiment": ATTACKED})]
+        lines = [*settings.split(" and "), tomli_w.dumps({"seeds": 1, "experiment": experiment})]
         Path("study.toml").write_text("\n".join(lines))
 
         run("comlad study study.toml --out out --jobs 1")

@@ -92,9 +92,16 @@ ENGINES = ["inprocess", pytest.param("processes", marks=pytest.mark.long)]
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(engine: str) -> None:
+def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(
+    engine: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     run(f"--engine={engine}")
+
     first = summary_in(Path("out"))["device_directories"]
+    printed = capsys.readouterr().out
+    assert f"files     {first['0']} and 1 more" in printed
+    assert printed.count("share one working directory") == 1
+
     pretrain(100)
     Path("starts.txt").unlink()
 
@@ -106,23 +113,13 @@ def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(engine:
     assert summary_in(Path("out"))["device_directories"] == first
     assert Path(first["1"], "rounds.txt").read_text() == "1:0 1:1 1:2 "
 
-    run(f"--engine={engine}", "--overwrite")
+    run(f"--engine={engine}", "--overwrite", "--set=devices.count=1")
 
     second = summary_in(Path("out"))["device_directories"]
     assert weight_in("out/initial.safetensors") == 100
     assert weight_in("out/model.safetensors") == 100 + 2
-    assert Path(second["1"], "rounds.txt").read_text() == "1:0 1:1 "
-    assert Path(first["1"], "rounds.txt").exists()
-
-
-def test_the_output_names_the_folders_and_the_shared_directory_once(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    run()
-
-    printed = capsys.readouterr().out
-    assert f"files     {summary_in(Path('out'))['device_directories']['0']} and 1 more" in printed
-    assert printed.count("share one working directory") == 1
+    assert Path(second["0"], "rounds.txt").read_text() == "0:0 0:1 "
+    assert Path(first["0"], "rounds.txt").exists()
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""In round 1, device 0 skips, and device 3 hangs until the file in the first argument exists."""
+"""In round 1, device 0 skips, and device 1 hangs until the file in the first argument exists."""
 
 import sys
 import time
@@ -15,6 +15,6 @@ with comlad.join(model, evaluate=lambda model: {"loss": 1 / (1 + float(model["w"
         if round.number == 1 and run.device == 0:
             round.skip()
             continue
-        while round.number == 1 and run.device == 3 and not Path(sys.argv[1]).exists():
+        while round.number == 1 and run.device == 1 and not Path(sys.argv[1]).exists():
             time.sleep(0.05)
         round.send()

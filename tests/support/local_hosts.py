@@ -18,6 +18,7 @@ class Laptop:
 
     directory: Path
     environment: dict[str, str]
+    hosts: str = "a,b,c"
 
     @property
     def out(self) -> Path:
@@ -28,7 +29,7 @@ class Laptop:
 
     def arguments(self, command: str, tables: dict[str, Any]) -> list[object]:
         file = write_experiment_file(self.directory, tables)
-        return [command, file, "--hosts=a,b,c", "--out", self.out]
+        return [command, file, f"--hosts={self.hosts}", "--out", self.out]
 
     def run(self, command: str, tables: dict[str, Any], *options: str) -> CompletedProcess[str]:
         return run_comlad(*self.arguments(command, tables), *options, env=self.environment)

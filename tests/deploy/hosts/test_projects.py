@@ -78,10 +78,13 @@ def notices(laptop: Laptop, code: str) -> list[dict[str, Any]]:
     return [notice for notice in summary_in(laptop.out)["notices"] if notice["code"] == code]
 
 
+@pytest.mark.usefixtures("shared_cache")
 def test_a_project_survives_a_crash_and_reports_its_warnings(
     laptop: Laptop, tables: dict[str, Any]
 ) -> None:
-    (laptop.directory / "config.json").write_text('{"crashes": 1, "idle": 2}')
+    laptop.hosts = "a,b"
+    tables["devices"] |= {"count": 2, "tolerate": 0, "quorum": 2}
+    (laptop.directory / "config.json").write_text('{"crashes": 1, "idle": 0}')
 
     done = laptop.run("run", tables)
 
@@ -89,8 +92,8 @@ def test_a_project_survives_a_crash_and_reports_its_warnings(
     assert not any(record.get("missing") for record in read_rounds(laptop.out))
     (crash,) = notices(laptop, "host-process-failed")
     assert crash["text"].startswith('b reports "device 1 failed: the script was killed by SIGKILL')
-    (idle,) = (each for each in notices(laptop, "host-device-warning") if 2 in each["devices"])
-    assert idle["text"].startswith("weights-unchanged: c reports")
+    (idle,) = (each for each in notices(laptop, "host-device-warning") if 0 in each["devices"])
+    assert idle["text"].startswith("weights-unchanged: a reports")
     assert (done.stdout + done.stderr).count("weights-unchanged") == 1
 
     # The unchanged copies are gone, so only the script's own files remain.
