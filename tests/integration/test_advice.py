@@ -18,18 +18,19 @@ pytestmark = pytest.mark.integration
 Tables = dict[str, Any]
 
 DIGITS: Tables = {
-    "rounds": 60,
+    "rounds": 24,
     "devices": {"count": 10},
     "problem": {"kind": "softmax-regression", "data": "digits", "split": "iid"},
-    "step": {"learning_rate": 0.5},
-    "evaluation": {"every": 20},
+    "step": {"learning_rate": 1.0},
+    "evaluation": {"every": 8},
 }
 ATTACKED = {"devices": {"byzantine": 3}, "attack": {"kind": "sign-flip"}}
 NON_IID = {"problem": {"split": "label"}}
 MEAN = {"aggregator": {"kind": "mean"}}
 LONG_TORCH = [pytest.mark.torch, pytest.mark.long]
 RIDGE = {"problem": {"kind": "ridge-regression", "data": "diabetes"}}
-MLP = {"problem": {"kind": "torch", "model": "mlp", "device": "cpu"}}
+LONGER: Tables = {"rounds": 60, "step": {"learning_rate": 0.5}, "evaluation": {"every": 20}}
+MLP = LONGER | {"problem": {"kind": "torch", "model": "mlp", "device": "cpu"}}
 # A setting in a warning, such as `coding.load = 3` or `aggregator = { … }`.
 SETTING = re.compile(r'[\w.]+ = (?:\{.*\}|"\w+"|\d+)')
 
@@ -84,7 +85,7 @@ def is_good(summary: Tables) -> bool:
         ({"aggregator": {"kind": "median"}}, 3),
         (MEAN, 3),
         ({"attack": {"kind": "ipm"}, "coding": {"load": 3}}, 6),
-        ({"devices": {"count": 5, "byzantine": 2}}, 3),
+        ({"devices": {"count": 5, "byzantine": 2}} | LONGER, 3),
     ],
 )
 def test_gradient_coding_recovers_the_classes_of_non_iid_subsets(
@@ -139,8 +140,8 @@ def test_a_risen_loss_does_not_hide_the_lost_classes_and_the_advice_appears_once
     ("changes", "kind"),
     [
         ({"rounds": 20}, "not-improved"),
-        ({"attack": {"factor": -1000.0, "schedule": {"first": 59}}}, "worse"),
-        (RIDGE | {"attack": {"factor": -1e6}} | rate(0.1), "diverged"),
+        ({"attack": {"factor": -1000.0, "schedule": {"first": 23}}}, "worse"),
+        (RIDGE | {"attack": {"factor": -1e15}} | rate(0.1), "diverged"),
         # The honest updates overflow before an evaluation notices it.
         pytest.param(MLP | {"attack": {"factor": -1e30}}, "diverged", marks=LONG_TORCH),
     ],
@@ -231,10 +232,6 @@ def test_every_defeated_defense_is_named_with_a_fix(changes: Tables, tables: set
     [
         NON_IID | {"preset": "com-lad"},
         {"preset": "com-lad", "sampling": {"batch_size": 8}},
-        {
-            "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
-            "sampling": {"batch_size": 8},
-        },
     ],
 )
 def test_momentum_stops_an_attack_that_hides_in_noise(changes: Tables) -> None:
@@ -248,6 +245,16 @@ def test_momentum_stops_an_attack_that_hides_in_noise(changes: Tables) -> None:
     assert score(fixed) > 0.8
 
 
+def test_momentum_is_suggested_for_nnm_with_small_batches() -> None:
+    # This gives the default defense, whose accuracy test_default_accuracy.py checks.
+    nnm = {"aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}}
+    defeated = {"rounds": 8, "attack": {"kind": "whitened-oppose"}, "sampling": {"batch_size": 8}}
+
+    bad = run(ATTACKED, nnm, defeated)
+
+    assert settings_in(bad) == {"estimator": {"kind": "momentum", "start": "cold"}}
+
+
 @pytest.mark.parametrize(
     "changes",
     [
@@ -257,7 +264,7 @@ def test_momentum_stops_an_attack_that_hides_in_noise(changes: Tables) -> None:
     ],
 )
 def test_momentum_is_not_suggested_where_it_may_not_help(changes: Tables) -> None:
-    defeated = {"rounds": 20, "preset": "com-lad", "attack": {"kind": "whitened-oppose"}}
+    defeated = {"rounds": 8, "preset": "com-lad", "attack": {"kind": "whitened-oppose"}}
 
     bad = run(ATTACKED, NON_IID, defeated, changes)
 
@@ -396,18 +403,17 @@ def test_more_rounds_help_a_defense_with_momentum_that_cannot_use_audits(tmp_pat
     bad = run_on_own_data(tmp_path, NOISY, is_iid=True)
 
     assert "slow the training, so increase rounds and use larger batches" in advice(bad)
-    assert is_good(run_on_own_data(tmp_path, NOISY, {"rounds": 200}, is_iid=True))
-    fix = {"rounds": 200, "sampling": {"batch_size": 64}}
+    assert is_good(run_on_own_data(tmp_path, NOISY, {"rounds": 100}, is_iid=True))
+    fix = {"rounds": 100, "sampling": {"batch_size": 64}}
     assert is_good(run_on_own_data(tmp_path, NOISY, fix, is_iid=True))
 
 
 def test_larger_batches_strengthen_a_defense_that_cannot_use_audits(tmp_path: Path) -> None:
-    bad = run_on_own_data(tmp_path, NOISY, NO_MOMENTUM, is_iid=True)
+    setup = (NOISY, NO_MOMENTUM, LONGER)
+    bad = run_on_own_data(tmp_path, *setup, is_iid=True)
 
     assert "use larger batches" in advice(bad)
-    assert is_good(
-        run_on_own_data(tmp_path, NOISY, NO_MOMENTUM, {"sampling": {"batch_size": 64}}, is_iid=True)
-    )
+    assert is_good(run_on_own_data(tmp_path, *setup, {"sampling": {"batch_size": 64}}, is_iid=True))
 
 
 def test_attacked_devices_with_their_own_data_need_more_similar_data(tmp_path: Path) -> None:

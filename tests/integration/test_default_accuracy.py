@@ -23,6 +23,7 @@ DIGITS: dict[str, Any] = {
     "evaluation": {"every": 100},
 }
 PLAIN_AVERAGING = {"devices.tolerate": 0}
+SHORT = {"rounds": 30, "step.learning_rate": 1.0}
 
 
 def accuracy(changes: dict[str, Any], experiment: Any = DIGITS) -> Any:
@@ -31,9 +32,9 @@ def accuracy(changes: dict[str, Any], experiment: Any = DIGITS) -> Any:
 
 def test_a_defense_costs_little_on_a_users_images() -> None:
     digits = load_digits()
-    images = {"problem.data": (digits.images / 16, digits.target)}
+    images = SHORT | {"problem.data": (digits.images / 16, digits.target)}
 
-    # Sorted by label, they lose about 30 points.
+    # Sorted by label, they lose about 24 points.
     assert accuracy(images) > accuracy(images | PLAIN_AVERAGING) - 0.03
 
 
@@ -46,11 +47,12 @@ def test_attackers_cannot_hide_in_the_noise_of_small_batches() -> None:
 
 
 def test_worker_momentum_defends_adam_and_costs_little() -> None:
-    adam = {"sampling.batch_size": 32, "step": {"kind": "adam", "learning_rate": 0.02}}
+    step = {"kind": "adam", "learning_rate": 0.02}
+    adam = {"rounds": 40, "sampling.batch_size": 32, "step": step}
     attacked = adam | {"devices.byzantine": 3, "attack.kind": "whitened-oppose"}
 
     assert accuracy(attacked) > accuracy(attacked | {"estimator.kind": "plain"}) + 0.1
-    # With a momentum of 0.9, Adam loses about 20 points.
+    # With a momentum of 0.9, Adam loses about 14 points.
     assert accuracy(adam) > accuracy(adam | PLAIN_AVERAGING) - 0.03
 
 
@@ -66,7 +68,7 @@ def test_the_default_defense_keeps_server_momentum_stable() -> None:
 
 
 def test_audited_com_lad_keeps_all_classes() -> None:
-    com_lad = {"preset": "com-lad", "problem.split": "label"}
+    com_lad = SHORT | {"preset": "com-lad", "problem.split": "label"}
 
     # With NNM and the trimmed mean, it loses a class, and about 8 points.
     assert accuracy(com_lad | {"audit.per_round": 1}) > accuracy(com_lad | PLAIN_AVERAGING) - 0.02

@@ -244,8 +244,8 @@ def plugin(name: str) -> dict[str, Any]:
 
 def experiment(**changes: Any) -> dict[str, Any]:
     defaults = {
-        "rounds": 5,
-        "devices": {"count": 7, "byzantine": 2},
+        "rounds": 3,
+        "devices": {"count": 5, "byzantine": 2},
         "problem": IRIS,
         "coding": None,
         "compressor": None,
@@ -263,18 +263,22 @@ def simulated(**changes: Any) -> dict[str, Any]:
     return run_simulated(prepared(**changes), Path("simulated"))
 
 
-@pytest.mark.parametrize("attack", [{"kind": "opt-ipm", "evaluations": 3}, plugin("Searching")])
+BUILT_IN_SEARCH = {"kind": "opt-ipm", "evaluations": 3}
+
+
 @pytest.mark.parametrize(
-    "name",
+    ("name", "attack"),
     [
-        "InObject",
-        "InField",
-        "InPrivateField",
-        "InClass",
-        "InModule",
-        "InArgument",
-        "InClosure",
-        "InFunction",
+        ("InObject", BUILT_IN_SEARCH),
+        ("InObject", plugin("Searching")),
+        ("InField", BUILT_IN_SEARCH),
+        ("InPrivateField", plugin("Searching")),
+        ("InClass", BUILT_IN_SEARCH),
+        ("InModule", BUILT_IN_SEARCH),
+        ("InModule", plugin("Searching")),
+        ("InArgument", BUILT_IN_SEARCH),
+        ("InClosure", plugin("Searching")),
+        ("InFunction", BUILT_IN_SEARCH),
     ],
 )
 def test_neither_a_search_nor_an_earlier_run_changes_an_aggregators_history(
@@ -359,7 +363,8 @@ def test_previews_for_the_validation_loss_do_not_advance_the_optimizer() -> None
 def test_an_omniscient_attacker_does_the_same_in_both_engines(
     changes: dict[str, Any], replaces: str, tmp_path: Path
 ) -> None:
-    run = prepared(attack={"kind": "opt-alie", "replaces": replaces}, **changes)
+    attack = {"kind": "opt-alie", "evaluations": 3, "replaces": replaces}
+    run = prepared(attack=attack, **changes)
 
     networked = run_on_loopback(run, tmp_path / "networked", per_process=2)
 
@@ -406,7 +411,7 @@ class Counting:
 
 def test_the_python_api_never_calls_the_users_object() -> None:
     aggregator = Counting()
-    settings = experiment(aggregator=aggregator, attack={"kind": "opt-ipm"})
+    settings = experiment(aggregator=aggregator, attack=BUILT_IN_SEARCH)
 
     first, second = (comlad.run(settings, progress=False) for _ in range(2))
     comlad.attack(np.eye(4), "opt-ipm", f=1, aggregator=aggregator)

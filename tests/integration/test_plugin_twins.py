@@ -22,30 +22,31 @@ from comlad_server.advice import before_run
 from comlad_server.audit import why_tolerance_is_unsafe
 from comlad_server.setup import prepare
 
+_AUDITED = {"audit": {"per_round": 2, "closing": 0}}
 _DIGITS = {"kind": "softmax-regression", "data": "digits"}
+_IRIS = {"kind": "softmax-regression", "data": "iris"}
 _LOCAL = {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}}
 _FRAGMENTS = {"compressor": {"kind": "round-robin", "keep": 2}}
 _COMMON_MASK = {"compressor": {"kind": "random-sparsification", "keep": 4, "index": "common"}}
-_WEIGHTED = {
-    "problem": {"kind": "softmax-regression", "data": "iris", "weights": "samples"},
-    "coding": None,
-}
+_WEIGHTED = {"problem": _IRIS | {"weights": "samples"}, "coding": None, "compressor": None}
 # The other settings under which each family is compared. The original may refuse all but one.
 _CONTEXTS: dict[str, list[dict[str, Any]]] = {
     "compressors": [
-        {"audit": {"per_round": 2}, "downlink": {"bits": 8}, "attack": {"kind": "lone"}},
+        _AUDITED | {"downlink": {"bits": 8}, "attack": {"kind": "lone"}},
         {"attack": {"kind": "quantizer-range"}, "local": _LOCAL},
         {"attack": {"kind": "model-negation"}},
         {"step": {"kind": "streaming-sgd", "learning_rate": 1e-4}},
     ],
-    "aggregators": [{}, {"audit": {"per_round": 2}}, _WEIGHTED],
-    "preaggregators": [{"audit": {"per_round": 2}}, _WEIGHTED],
-    "estimators": [_COMMON_MASK, _COMMON_MASK | {"audit": {"per_round": 2}}],
-    "codings": [{"compressor": None, "audit": {"per_round": 2}}],
-    "steps": [_FRAGMENTS | {"audit": {"per_round": 2}}, _FRAGMENTS | {"local": {"steps": 2}}],
+    "aggregators": [_AUDITED, _WEIGHTED],
+    "preaggregators": [_AUDITED, _WEIGHTED],
+    "estimators": [_COMMON_MASK, _COMMON_MASK | _AUDITED],
+    "codings": [_AUDITED | {"compressor": None}],
+    "steps": [_FRAGMENTS | _AUDITED, _FRAGMENTS | {"local": {"steps": 2}}],
     "attacks": [{"problem": _DIGITS}],
     "problems": [{"coding": None}],
 }
+# Bulyan needs 4f + 3 devices, and the repetition code needs a multiple of its load.
+_DEVICE_COUNTS = {"aggregators": 7, "preaggregators": 5, "codings": 6}
 _REQUIRED = {
     "keep": 2,
     "learning_rate": 1e-4,
@@ -77,7 +78,8 @@ def twin_of(family: str, kind: str, directory: Path) -> str:
 
 
 def experiment_with(family: str, table: dict[str, Any], context: dict[str, Any]) -> dict[str, Any]:
-    changes = {"devices": {"count": 9, "byzantine": 1}, **context}
+    devices = {"count": _DEVICE_COUNTS.get(family, 4), "byzantine": 1}
+    changes = {"rounds": 2, "devices": devices, **context}
     if family == "preaggregators":
         changes["aggregator"] = {"kind": "mean", "before": [table]}
     else:

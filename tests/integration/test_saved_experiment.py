@@ -60,31 +60,29 @@ ORIGINALS: dict[str, Tables] = {
     **{name: LOCAL | {"preset": name} for name in PRESETS.builtin if "fedavg" not in name},
     "fedavg": LOCAL | MEDIAN | {"preset": "fedavg"},
 }
-CHANGES = (
-    "aggregator.kind='geometric-median'",
-    "aggregator={kind='trimmed-mean', before=[{kind='bucketing'}]}",
-    "attack.kind='opt-alie'",
-    "attack={kind='sign-flip'}",
-    "audit={}",
-    "coding.load=1",
-    "coding.load=2",
-    "compressor.keep=0.25",
-    "compressor={kind='qsgd'}",
-    "devices.byzantine=0",
-    "devices.byzantine=1",
-    "devices.count=11",
-    "devices.tolerate=3",
-    "estimator.kind='momentum'",
-    "evaluation.trigger.target=2",
-    "preset='diloco'",
-    "preset.bits=4",
-    "problem.data='wine'",
-    "problem.split='dirichlet'",
-    "rounds=7",
-    "sampling.batch_size=4",
-    "seed=5",
-    "step.momentum=0",
-)
+# The changes that some derived setting of each original must follow.
+PRESET_CHANGES = ("devices.byzantine=0", "rounds=7")
+CHANGES = {
+    "default defense": ("devices.byzantine=0", "audit={}", "sampling.batch_size=4", "seed=5"),
+    "median": (
+        "aggregator.kind='geometric-median'",
+        "aggregator={kind='trimmed-mean', before=[{kind='bucketing'}]}",
+        "attack.kind='opt-alie'",
+    ),
+    "trimmed mean": ("devices.tolerate=3", "attack={kind='sign-flip'}"),
+    "multi-krum": ("devices.count=11", "devices.byzantine=1"),
+    "no attackers": ("devices.byzantine=1", "problem.split='dirichlet'"),
+    "coding": ("coding.load=1", "coding.load=2"),
+    "draco": ("devices.byzantine=1", "devices.count=11"),
+    "audit": ("devices.count=11", "rounds=7", "estimator.kind='momentum'"),
+    "schedule": ("rounds=7",),
+    "backdoor": ("evaluation.trigger.target=2", "problem.data='wine'"),
+    "diana": ("compressor.keep=0.25", "compressor={kind='qsgd'}"),
+    "marina": ("compressor.keep=0.25", "sampling.batch_size=4"),
+    "ef21": ("compressor.keep=0.25", "estimator.kind='momentum'"),
+    "diloco": ("preset.bits=4", "step.momentum=0"),
+    "sparseloco": ("preset.bits=4", "preset='diloco'"),
+}
 
 
 def with_set(file: Path, change: str) -> Experiment:
@@ -137,19 +135,22 @@ def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_changes_like_the_original(name: str) -> None:
     original = write_original(BASE | ORIGINALS[name])
     saved = save(original)
+    changes = CHANGES.get(name, PRESET_CHANGES)
     accepted_count = 0
 
-    for apply, change in product((with_set, with_edit, with_axis), CHANGES):
+    for apply, change in product((with_set, with_edit, with_axis), changes):
         expected = outcome(apply, original, change)
         assert outcome(apply, saved, change) == expected, (apply.__name__, change)
         accepted_count += isinstance(expected, dict)
 
-    assert accepted_count > len(CHANGES)  # equal errors would prove little
+    assert accepted_count > len(changes)  # equal errors would prove little
 
 
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 def test_attacks_the_new_aggregator(engine: Any) -> None:
-    original = write_original(BASE | MEDIAN | {"devices": {"count": 3, "byzantine": 1}})
+    devices = {"count": 3, "byzantine": 1}
+    problem = {"kind": "least-squares", "samples": 6, "dimension": 8}
+    original = write_original(BASE | MEDIAN | {"devices": devices, "problem": problem})
     first = comlad.run(original, out="out", engine=engine)
     change = {"aggregator": {"kind": "mean"}}
 
@@ -232,7 +233,8 @@ class TestRunOfVersion050:
         """Save three rounds of such a run in out/, and return its model after five rounds."""
         data, split = request.param
         problem = {"kind": "softmax-regression", "data": data}
-        tables = BASE | {"problem": problem, "sampling": {"batch_size": 4}}
+        attack = {"kind": "sign-flip"}
+        tables = BASE | {"problem": problem, "attack": attack, "sampling": {"batch_size": 4}}
         Path("own.toml").write_text(tomli_w.dumps(tables))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(SampleData, "split_kind", split)

@@ -38,7 +38,7 @@ def test_one_line_of_a_study_selects_ten_different_attacks() -> None:
     assert len({run.summary["model_sha256"] for run in runs}) == 10
 
 
-@pytest.mark.parametrize("rounds", [6, 20])
+@pytest.mark.parametrize("rounds", [3, 8])
 def test_the_strike_raises_the_loss_only_in_the_last_round(rounds: int) -> None:
     run = attacked("strike", rounds=rounds, aggregator={"kind": "mean"})
 

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -178,21 +178,26 @@ def view_of(
 
 def regression_view(task: int = 4, seed: int = 3, round: int = 2, model_seed: int = 2) -> View:
     """What one of two Byzantine devices of seven knows: a linear regression, d = 2, Q = 5."""
-    problem = LinearRegression(dimension=5)
-    objective = problem.objective(problem.load(7, 0))
-    for array in (objective.features, objective.labels):
-        array.flags.writeable = False
     return view_of(
         np.zeros((7, 5)),
         task,
         load=2,
         byzantine=(1, 4),
         model=fresh_rng(model_seed).normal(0, 1, 5),
-        objective=objective,
+        objective=_regression(),
         permutation=fresh_rng(1).permutation(7),
         round=round,
         seed=seed,
     )
+
+
+@cache
+def _regression() -> Objective:
+    problem = LinearRegression(dimension=5)
+    objective = problem.objective(problem.load(7, 0))
+    for array in (objective.features, objective.labels):
+        array.flags.writeable = False
+    return objective
 
 
 def view_after(attack: Attack, rounds: int = 2, task: int = 4) -> View:

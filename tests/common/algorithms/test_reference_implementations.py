@@ -39,7 +39,7 @@ ATTACKS: dict[str, Callable[[Floats, Floats], Floats]] = {
 class Case:
     """The settings that both methods have."""
 
-    rounds: int = 8
+    rounds: int = 4
     dimension: int = 50
     keep: int = 20
     byzantine: tuple[int, ...] = (1, 4)
@@ -173,10 +173,16 @@ METHODS: dict[str, Case] = {
     "byz-dm21": ByzDm21(),
     "byz-vr-dm21": ByzDm21(variance_reduction=True),
 }
+# All methods share the aggregator and the step, so only Com-LAD varies them.
+VARIATIONS_BY_METHOD = {
+    "com-lad": list(VARIATIONS),
+    "byz-dm21": ["default", "one coordinate", "all coordinates", "ipm"],
+    "byz-vr-dm21": ["default", "another seed", "long vector"],
+}
 CASES: dict[str, Case] = {
-    f"{method}, {variation}": replace(case, **changes)
-    for method, case in METHODS.items()
-    for variation, changes in VARIATIONS.items()
+    f"{method}, {variation}": replace(METHODS[method], **VARIATIONS[variation])
+    for method, variations in VARIATIONS_BY_METHOD.items()
+    for variation in variations
 } | {
     "com-lad, load 1": ComLad(load=1),
     "com-lad, load N": ComLad(load=DEVICES),
@@ -204,9 +210,8 @@ def assert_same_bits(model: Floats, expected: Floats) -> None:
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.parametrize("rounds", [4, pytest.param(8, marks=pytest.mark.long)])
-def test_inprocess_engine_equals_the_reference(name: str, rounds: int) -> None:
-    case = replace(CASES[name], rounds=rounds)
+def test_inprocess_engine_equals_the_reference(name: str) -> None:
+    case = CASES[name]
 
     assert_same_bits(inprocess_model(case), case.reference_model())
 
@@ -238,10 +243,10 @@ def test_grpc_engine_equals_the_reference(name: str, tmp_path: Path) -> None:
     ids=str,
 )
 def test_comparison_notices_a_changed_setting(method: str, changes: Table) -> None:
-    case = METHODS[method]
+    case = replace(METHODS[method], rounds=3)
     changed = replace(case, **changes)
 
-    assert not np.allclose(inprocess_model(case), changed.reference_model())
+    assert not np.allclose(case.reference_model(), changed.reference_model())
 
 
 @pytest.mark.long

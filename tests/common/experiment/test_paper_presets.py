@@ -61,7 +61,7 @@ def test_byz_dm21_never_moves_data_that_belongs_to_a_device(settings: str, tasks
 def test_the_default_rate_is_stable_in_a_regression(preset: str, data: str) -> None:
     problem = {"kind": "ridge-regression", "data": data}
 
-    run = comlad.run(TASK | {"preset": preset, "problem": problem}, progress=False)
+    run = comlad.run(TASK | {"rounds": 25, "preset": preset, "problem": problem}, progress=False)
 
     assert run.metrics["r2"] > 0  # better than predicting the mean
 

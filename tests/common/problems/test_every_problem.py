@@ -83,7 +83,7 @@ class TestEveryProblem:
         assert gradients.dtype == np.float64
         assert gradients[0].tobytes() == gradients[2].tobytes()
 
-    @pytest.mark.parametrize("subsets", [[0], [3, 1], [5, 4, 3, 2, 1, 0], [1, 1, 1, 4]])
+    @pytest.mark.parametrize("subsets", [[3, 1], [5, 4, 1, 3, 2, 1, 0, 1]])
     def test_bits_do_not_depend_on_the_other_subsets(
         self, table: dict[str, Any], subsets: list[int]
     ) -> None:

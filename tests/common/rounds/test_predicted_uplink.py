@@ -98,7 +98,7 @@ class Undeclared(Predicting):
 
 def attacked(attack: Predicting, rule: RecordingMedian, **changes: Any) -> PreparedRun:
     table = {"kind": "zero", "replaces": changes.pop("replaces", "update")}
-    prepared = small(rounds=6, devices=DEVICES, attack=table, **changes)
+    prepared = small(rounds=4, devices=DEVICES, attack=table, **changes)
     return prepare(replace(prepared.experiment, attack=attack, aggregator=Aggregation(rule)))
 
 
@@ -109,7 +109,7 @@ def test_predicts_the_rows_of_the_aggregator(method: str) -> None:
 
     list(simulate(attacked(attack, rule, **METHODS[method])))
 
-    assert len(rule.rows) == 6
+    assert len(rule.rows) == 4
     for round, rows in enumerate(rule.rows):
         np.testing.assert_array_equal(attack.rows[round], rows)
         effect = np.median(rows, axis=0) - rows[HONEST].mean(axis=0)

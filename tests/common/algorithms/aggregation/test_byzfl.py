@@ -1,6 +1,5 @@
 """The rules that hints suggest, against results of byzfl 0.0.11 (tests/tools/byzfl_values.py)."""
 
-import itertools
 import json
 from typing import Any
 
@@ -52,13 +51,12 @@ def test_has_results_recorded_for_these_vectors() -> None:
     }
 
 
-@pytest.mark.parametrize(
-    ("rule", "name"), [case for case in itertools.product(RULES, INPUTS) if case not in TIED]
-)
-def test_equals_byzfl(rule: str, name: str) -> None:
-    byzfl = np.array(VALUES[name][rule])
-
-    assert ours(rule, name) == pytest.approx(byzfl, rel=1e-10, abs=1e-10)
+@pytest.mark.parametrize("rule", RULES)
+def test_equals_byzfl(rule: str) -> None:
+    for name in INPUTS:
+        if (rule, name) not in TIED:
+            byzfl = np.array(VALUES[name][rule])
+            assert ours(rule, name) == pytest.approx(byzfl, rel=1e-10, abs=1e-10), name
 
 
 def test_meamed_differs_from_byzfl_only_on_ties() -> None:

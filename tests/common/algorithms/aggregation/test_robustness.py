@@ -58,7 +58,7 @@ def robust_rules(before: list[tuple[dict[str, Any], ...]], *sizes: tuple[int, in
 class TestBreakdown:
     """No aggregator that claims to be robust is moved far by f vectors, wherever they are."""
 
-    CASES = pytest.mark.parametrize(
+    @pytest.mark.parametrize(
         ("table", "n", "f"),
         [
             pytest.param(table, n, f, id=f"{name_of(table)}-{n}-{f}")
@@ -66,18 +66,11 @@ class TestBreakdown:
             if claims_robustness(table, n, f)
         ],
     )
+    def test_by_equal_or_random_vectors(self, table: dict[str, Any], n: int, f: int) -> None:
+        shapes = (np.ones((f, 5)), fresh_rng(1).normal(0, 1, (f, 5)))
 
-    @CASES
-    def test_by_equal_byzantine_vectors(self, table: dict[str, Any], n: int, f: int) -> None:
-        for far in (1e2, 1e6, 1e12, 1e100):
-            byzantine = np.full((f, 5), far)
-            assert self.moved(table, random_vectors(n - f), byzantine) <= MOST_MOVED
-
-    @CASES
-    def test_by_random_byzantine_vectors(self, table: dict[str, Any], n: int, f: int) -> None:
-        for far in (1e2, 1e6, 1e12, 1e100):
-            byzantine = far * fresh_rng(1).normal(0, 1, (f, 5))
-            assert self.moved(table, random_vectors(n - f), byzantine) <= MOST_MOVED
+        for far, shape in itertools.product((1e2, 1e6, 1e12, 1e100), shapes):
+            assert self.moved(table, random_vectors(n - f), far * shape) <= MOST_MOVED
 
     def moved(
         self, table: dict[str, Any], honest: NDArray[np.float64], byzantine: NDArray[np.float64]

@@ -175,15 +175,22 @@ def test_invalid_schedules_are_refused(key: str, value: Any) -> None:
         Schedule(**{key: value})
 
 
-@pytest.mark.parametrize("kind", DEFAULT_ATTACKS)
-def test_every_attack_is_honest_outside_its_schedule(kind: str) -> None:
-    changes: dict[str, Any] = {"rounds": 2}
-    if kind in BACKDOORS:
-        changes["problem"] = {"kind": "softmax-regression"}
-    honest = small(attack={"kind": "sign-flip", "factor": 1}, **changes)
-    scheduled = small(attack={"kind": kind, "schedule": {"first": 2}}, **changes)
+@pytest.mark.parametrize(
+    ("kinds", "changes"),
+    [
+        ([kind for kind in DEFAULT_ATTACKS if kind not in BACKDOORS], {}),
+        (sorted(BACKDOORS), {"problem": {"kind": "softmax-regression"}}),
+    ],
+    ids=["untargeted", "backdoors"],
+)
+def test_every_attack_is_honest_outside_its_schedule(
+    kinds: list[str], changes: dict[str, Any]
+) -> None:
+    honest = final_model(small(attack={"kind": "sign-flip", "factor": 1}, rounds=2, **changes))
 
-    assert final_model(scheduled) == final_model(honest)
+    for kind in kinds:
+        scheduled = small(attack={"kind": kind, "schedule": {"first": 2}}, rounds=2, **changes)
+        assert final_model(scheduled) == honest, kind
 
 
 def test_an_attack_keeps_its_state_while_it_waits() -> None:

@@ -60,6 +60,24 @@ def test_there_is_a_sample_of_every_kind() -> None:
     assert {table["kind"] for table in ATTACKS_TO_TRY} == ATTACKS.builtin.keys() - BACKDOORS
 
 
+def test_every_attack_can_be_written_and_read() -> None:
+    for attack in map(attack_of, ATTACKS_TO_TRY):
+        assert ATTACKS.read(ATTACKS.write(attack)) == attack
+
+
+def test_every_attack_documents_what_the_attacker_must_know() -> None:
+    for table in ATTACKS_TO_TRY:
+        assert "\nAttacker knowledge: " in cleandoc(ATTACKS.lookup(table["kind"]).__doc__ or "")
+
+
+def test_an_attack_with_a_factor_multiplies_the_own_vector() -> None:
+    view = regression_view()
+
+    for attack in map(attack_of, ATTACKS_TO_TRY):
+        if (factor := getattr(attack, "own_factor", None)) is not None:
+            assert bytes_of(attack(view)) == bytes_of(factor * view.honest), attack  # type: ignore[arg-type]
+
+
 @pytest.mark.parametrize("table", ATTACKS_TO_TRY, ids=name_of)
 class TestEveryAttack:
     def test_sends_a_vector_of_the_right_length_or_nothing(self, table: dict[str, Any]) -> None:
@@ -75,13 +93,6 @@ class TestEveryAttack:
             assert message.shape == (5,)
             assert message.dtype == np.float64
             assert np.isfinite(message).all() or table["kind"] in MAY_SEND_NAN
-
-    def test_multiplies_the_own_vector_if_it_has_a_factor(self, table: dict[str, Any]) -> None:
-        attack = attack_of(table)
-        view = regression_view()
-
-        if (factor := getattr(attack, "own_factor", None)) is not None:
-            assert bytes_of(attack(view)) == bytes_of(factor * view.honest)  # type: ignore[arg-type]
 
     def test_is_deterministic(self, table: dict[str, Any]) -> None:
         attack = attack_of(table)
@@ -104,22 +115,14 @@ class TestEveryAttack:
 
         assert (bytes_of(message) == view.honest.tobytes()) == (table in HONEST_AT_FIRST)
 
-    @pytest.mark.parametrize("row", [np.zeros(5), fresh_rng().normal(0, 1, 5)], ids=["0", "equal"])
-    def test_works_if_all_honest_vectors_are_equal(
-        self, row: NDArray[np.float64], table: dict[str, Any]
-    ) -> None:
-        message = sent(attack_of(table), view_of(np.tile(row, (7, 1))))
-
-        finite = message is None or np.isfinite(message).all()
-        assert finite or table["kind"] in MAY_SEND_NAN
-
-    def test_can_be_written_and_read(self, table: dict[str, Any]) -> None:
+    def test_works_if_all_honest_vectors_are_equal(self, table: dict[str, Any]) -> None:
         attack = attack_of(table)
 
-        assert ATTACKS.read(ATTACKS.write(attack)) == attack
+        for row in (np.zeros(5), fresh_rng().normal(0, 1, 5)):
+            message = sent(attack, view_of(np.tile(row, (7, 1))))
 
-    def test_documents_what_the_attacker_must_know(self, table: dict[str, Any]) -> None:
-        assert "\nAttacker knowledge: " in cleandoc(ATTACKS.lookup(table["kind"]).__doc__ or "")
+            finite = message is None or np.isfinite(message).all()
+            assert finite or table["kind"] in MAY_SEND_NAN
 
     def test_uses_honest_vectors_only_if_it_says_so(self, table: dict[str, Any]) -> None:
         attack = attack_of(table)

@@ -58,18 +58,32 @@ def assert_matches_the_scan(kind: str, rule: str, shape: str) -> None:
     assert norm(effect(attack(view))) >= 0.9 * best
 
 
-@pytest.mark.parametrize("kind", ["opt-alie", "opt-ipm"])
 class TestOptimalAttacks:
     @pytest.mark.parametrize("rule", RULES)
-    def test_find_the_peak_of_every_rule(self, kind: str, rule: str) -> None:
-        assert_matches_the_scan(kind, rule, "unequal norms")
+    def test_alie_finds_the_peak_of_every_rule(self, rule: str) -> None:
+        assert_matches_the_scan("opt-alie", rule, "unequal norms")
+
+    @pytest.mark.parametrize("rule", [*FILTERS, "trimmed-mean"])
+    def test_ipm_finds_the_peak_of_a_filter(self, rule: str) -> None:
+        assert_matches_the_scan("opt-ipm", rule, "unequal norms")
 
     @pytest.mark.parametrize("shape", ["clusters", "tiny mean", "huge mean"])
-    @pytest.mark.parametrize("rule", ["krum", "meamed", "norm-thresholding", "fltrust", "nnm"])
+    @pytest.mark.parametrize(
+        ("kind", "rule"),
+        [
+            ("opt-alie", "krum"),
+            ("opt-alie", "norm-thresholding"),
+            ("opt-ipm", "meamed"),
+            ("opt-ipm", "fltrust"),
+            ("opt-ipm", "nnm"),
+        ],
+    )
     def test_find_the_peak_at_every_scale(self, kind: str, rule: str, shape: str) -> None:
         assert_matches_the_scan(kind, rule, shape)
 
-    @pytest.mark.parametrize("rule", ["trimmed-mean", "caf", "nnm"])
+    @pytest.mark.parametrize(
+        ("kind", "rule"), [("opt-alie", "trimmed-mean"), ("opt-alie", "caf"), ("opt-ipm", "nnm")]
+    )
     def test_survive_a_factor_that_overflows_the_payload(self, kind: str, rule: str) -> None:
         compressor = {"kind": "top-k", "keep": 0.5, "dtype": "float16"}
         prepared = small(

@@ -271,6 +271,14 @@ def test_a_model_that_always_predicts_the_target_has_no_backdoor() -> None:
     assert "backdoor" not in str(judgment)
 
 
+EXTREMES = [-1e308, 0.1, 1, 1e308, math.nan]
+# A Latin square: any two of the three rounds have every pair of values.
+LIES = [
+    (EXTREMES[first], EXTREMES[second], EXTREMES[(first + second) % 5])
+    for first, second in itertools.product(range(5), repeat=2)
+]
+
+
 @pytest.mark.parametrize(("honest_count", "f"), [(2, 1), (3, 1), (3, 2)])
 @pytest.mark.parametrize(
     ("honest", "kind"),
@@ -281,7 +289,7 @@ def test_attackers_can_neither_invent_nor_hide_a_peak_or_chance_level(
 ) -> None:
     expected = codes(on_devices([honest]))
 
-    for lie in itertools.product([-1e308, 0.1, 1, 1e308, math.nan], repeat=3):
+    for lie in LIES:
         attacker: Curves = {
             "accuracy": lie,
             "loss": lie[::-1],
