@@ -14,8 +14,9 @@ rise is *severe* and the round is correct, the server therefore also recomputes 
 
 The audits of false alarms are paid from a budget, which only severe alarms may overdraw. A noisy
 run can exhaust that overdraft too, so the audits of one more round are reserved for a rise that far
-exceeds all false alarms. In T rounds with n updates each, false alarms cause at most 7 n + T / 4
-audits, plus one for each unpaid alarm.
+exceeds the median of the recent false alarms. To raise that median, attackers must cause more than
+half of these alarms, each of which audits at least one update. In T rounds with n updates each,
+false alarms cause at most 7 n + T / 4 audits, plus one for each unpaid alarm.
 """
 
 import math
@@ -45,8 +46,9 @@ _BUDGET_PER_ROUND = 0.25
 # An alarm is severe if the loss has risen by this fraction. It reaches back this many rounds.
 _SEVERE_RISE = 0.25
 _EARLIER_ROUNDS = 3
-# The reserve is for a severe rise that exceeds those of all false alarms by this factor.
-_RESERVE_FACTOR = 2
+# The reserve is for a severe rise that exceeds the median of this many false alarms by this factor.
+_RECENT_ALARMS = 10
+_RESERVE_FACTOR = 4
 
 
 class SampleLoss(NamedTuple):
@@ -91,7 +93,7 @@ class LossAlarm(RoundHook):
         self._latest: float = values.get("latest", math.inf)
         self._lowest: float = values.get("lowest", math.inf)
         self._discarded: int | None = values.get("discarded")  # as of the last measured step
-        self._largest_false_rise: float = values.get("largest_false_rise", 0.0)
+        self._false_rises = deque[float](values.get("false_rises", ()), maxlen=_RECENT_ALARMS)
         self._participants = participants
         self._rise = 0.0
         self._is_severe = False
@@ -135,13 +137,14 @@ class LossAlarm(RoundHook):
             count += 1
         self._budget -= min(count, affordable)
         if math.isfinite(self._rise):
-            self._largest_false_rise = max(self._largest_false_rise, self._rise)
+            self._false_rises.append(self._rise)
 
     def _affordable_audits(self, audit: RoundAudit) -> int:
         available = self._budget
         if self._is_severe:
             available += (1 + _EARLIER_ROUNDS) * self._participants
-        if self._is_severe and self._rise > _RESERVE_FACTOR * self._largest_false_rise:
+        usual_rise = median_low(self._false_rises or [0.0])
+        if self._is_severe and self._rise > _RESERVE_FACTOR * usual_rise:
             # The reserve does not pay for earlier rounds.
             with_reserve = min(available + self._participants, len(audit.unaudited))
             available = max(available, with_reserve)
@@ -169,7 +172,7 @@ class LossAlarm(RoundHook):
         values = {
             "seed": self._seed,
             "budget": self._budget,
-            "largest_false_rise": self._largest_false_rise,
+            "false_rises": list(self._false_rises),
             "changes": list(self._changes),
             "discarded": self._discarded,
         }
