@@ -12,8 +12,8 @@ whole wait. Otherwise the round leaves the device out at once, and the account s
 A round with too few updates waits while a missing device shows signs of life, and then follows
 [devices] too_few. It is not skipped at once, because attackers could otherwise use up all rounds
 with invalid replies. One exception is a round that the devices' training scripts have declined.
-The other is a model that a newly banned device may have ruined, because its rollback happens only
-when the round closes.
+The other is a model that a caught attacker may have ruined, because a pending rollback happens only
+when a round closes.
 
 A shortfall is *ambiguous* if it may end in a skip, and all live devices may be attackers, as when
 one script declines while another claims to work. After ten minutes, this wait is optional.

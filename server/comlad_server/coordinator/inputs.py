@@ -169,6 +169,13 @@ class Cleared:
 
 
 @dataclass(frozen=True, slots=True)
+class RollbackPending:
+    """Whether a rollback may discard the current model. This holds until the next such input."""
+
+    is_pending: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Revoked:
     """A device is excluded from the next round on, until it joins with a valid certificate."""
 
@@ -223,6 +230,7 @@ Input = (
     | Excluded
     | Banned
     | Cleared
+    | RollbackPending
     | Revoked
     | MembershipChanged
     | Planned

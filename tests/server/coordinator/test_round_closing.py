@@ -845,14 +845,15 @@ class TestNeededSlowDevice:
 class TestAModelThatABannedDeviceMayHaveRuined:
     """The honest updates overflow, and the rollback happens only when the round closes."""
 
-    @pytest.mark.parametrize("is_banned_in_open_round", [False, True])
-    def test_has_its_round_skipped_at_once(self, is_banned_in_open_round: bool) -> None:
+    @pytest.mark.parametrize("is_told_in_open_round", [False, True])
+    def test_has_its_round_skipped_at_once(self, is_told_in_open_round: bool) -> None:
         driver = Driver(tolerate=1, quorum=4)
-        ban = inputs.Banned(0, "failed an audit", first_round=0)
-        if is_banned_in_open_round:
-            driver.open().handle(ban)
+        driver.handle(inputs.Banned(0, "failed an audit", first_round=0))
+        pending = inputs.RollbackPending(is_pending=True)
+        if is_told_in_open_round:
+            driver.open().handle(pending)
         else:
-            driver.handle(ban)
+            driver.handle(pending)
             driver.open()
 
         driver.reply(1)
@@ -861,12 +862,18 @@ class TestAModelThatABannedDeviceMayHaveRuined:
         assert driver.proceeds_at() == 0
         assert "the quorum is 4" in driver.too_few().reason
 
-    def test_is_not_assumed_after_the_first_round_of_the_ban(self) -> None:
+    @pytest.mark.parametrize("has_rolled_back", [False, True])
+    def test_is_not_assumed_without_a_pending_rollback(self, has_rolled_back: bool) -> None:
         driver = Driver(tolerate=1)
-        driver.handle(inputs.Banned(0, "failed an audit", first_round=0))
+        driver.handle(inputs.Banned(0, "failed an audit", first_round=1))
         driver.round = 1
+        if has_rolled_back:  # a server learns that only after it has opened the next round
+            driver.handle(inputs.RollbackPending(is_pending=True))
+            driver.open().handle(inputs.RollbackPending(is_pending=False))
+        else:
+            driver.open()
 
-        driver.open().reject(1, 2, 3, 4, code="not-finite")
+        driver.reject(1, 2, 3, 4, code="not-finite")
 
         assert driver.error().error.code == "diverged"
 

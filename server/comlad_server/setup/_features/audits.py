@@ -98,7 +98,9 @@ class Audits(Feature):
 
         if self.settings.rollback:
             conditions = repr((__version__, describe_build(), self.experiment))
-            yield Rollback(auditor, conditions, context.saved.get(Rollback.name))
+            yield Rollback(
+                auditor, context.coordinator, conditions, context.saved.get(Rollback.name)
+            )
 
     def _sample_loss(self, seed: int) -> SampleLoss:
         """Draw the training samples of the loss alarm, which cost at most as much as one audit."""
