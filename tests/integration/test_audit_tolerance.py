@@ -101,7 +101,7 @@ def test_a_refused_host_can_join_without_audits(
     tables = {
         "rounds": 2,
         "devices": {"count": 3},
-        "problem": {"kind": "softmax-regression", "data": "iris"},
+        "problem": {"kind": "softmax-regression", "split": "iid"},
         "aggregator": {"kind": "majority-vote"},
         "step": {"learning_rate": 0.01},
     }

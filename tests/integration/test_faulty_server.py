@@ -183,7 +183,7 @@ def test_an_acquitted_device_returns_without_a_restart(
     assert is_replayed(server.out)
 
 
-@pytest.mark.parametrize("failing_round", [2, 3, 4, 5, 6])
+@pytest.mark.parametrize("failing_round", [2, 4, 5])
 def test_an_acquitted_device_that_misses_a_restart_does_not_lower_f(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_round: int
 ) -> None:

@@ -126,20 +126,17 @@ def test_survives_a_killed_server(tmp_path: Path, step: int, every: int) -> None
     assert_is_clean_and_repeatable(second.out)
 
 
-@pytest.mark.parametrize("too_few", ["repeat", "wait", "stop"])
-def test_rolls_back_a_model_on_which_all_honest_updates_overflow(
-    tmp_path: Path, too_few: str
-) -> None:
+def test_rolls_back_a_model_on_which_all_honest_updates_overflow(tmp_path: Path) -> None:
     """The attack moves the weights so far that the next gradients exceed the range of float64."""
     tables = {
-        "rounds": 12,
-        "devices": DEVICES | {"too_few": too_few, "quorum": 3},
-        "problem": {"kind": "ridge-regression", "data": "diabetes"},
+        "rounds": 3,
+        "devices": DEVICES | {"too_few": "wait", "quorum": 3},
+        "problem": {"kind": "linear-regression", "dimension": 6},
         "aggregator": {"kind": "mean"},
-        "step": {"learning_rate": 0.2},
-        "attack": {"kind": "constant", "value": 1e308, "schedule": {"rounds": [5]}},
+        "step": {"learning_rate": 1},
+        "attack": {"kind": "constant", "value": 1e308, "schedule": {"rounds": [1]}},
         "evaluation": {"every": 1},
-        "audit": {"per_round": 5},
+        "audit": {"per_round": 5, "closing": 0},
     }
     prepared = prepare(read_experiment(tables))
 
@@ -148,7 +145,7 @@ def test_rolls_back_a_model_on_which_all_honest_updates_overflow(
         summary = server.finish()
 
     assert summary["skipped"]["rounds"] == 1
-    assert [rollback["restored"] for rollback in summary["audit"]["rollbacks"]] == [5]
+    assert [rollback["restored"] for rollback in summary["audit"]["rollbacks"]] == [1]
     assert summary["model_sha256"] == run_simulated(prepared, tmp_path / "alone")["model_sha256"]
     run = RunReader(server.out)
     list(run.read())

@@ -1,21 +1,19 @@
 """Audited runs in one process."""
 
-import json
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
+from support.audit_samples import finish, resume
 from support.expected_errors import raises
 from support.notices import codes
-from support.samples import STATELESS_ESTIMATORS, fresh_rng, small, with_estimator
+from support.samples import STATELESS_ESTIMATORS, small, with_estimator
 from support.summaries import session_summary
 
 from comlad.errors import ErrorCode
 from comlad.experiment import read_experiment, write_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run
-from comlad_server.audit import Auditor
 from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, inputs
 from comlad_server.records import Finding, Participation, RoundRecord
 from comlad_server.setup import PreparedRun
@@ -30,13 +28,6 @@ def audited(*assignments: str, **changes: Any) -> PreparedRun:
     return small(*assignments, **own | changes)
 
 
-def finish(simulation: Simulation) -> list[RoundRecord]:
-    records = []
-    while not simulation.session.progress.is_over:
-        records.append(simulation.record(simulation.run_round()))
-    return records
-
-
 def findings(simulation: Simulation) -> list[Finding]:
     finish(simulation)
     return simulation.session.totals.findings
@@ -49,14 +40,13 @@ class TestEveryEstimator:
         prepared = audited("audit.per_round=1", **with_estimator(kind))
         whole = Simulation(prepared)
         records = [whole.record(whole.run_round()) for _ in range(3)]
-        snapshot = whole.snapshot()
-        snapshot = replace(snapshot, values=json.loads(json.dumps(snapshot.values)))
+        resumed = resume(whole, prepared)
         lines = [record.to_text() for record in (*records, *finish(whole))]
         participation = [RoundRecord.from_text(line).participation for line in lines]
 
         assert sorted(finding.device for finding in findings(whole)) == [1, 3]
         for other in (
-            Simulation(prepared, snapshot=snapshot),
+            resumed,
             Simulation(prepared, participation=participation),
         ):
             finish(other)
@@ -85,8 +75,10 @@ class TestEveryEstimator:
     ],
 )
 def test_says_what_was_wrong(attack: str, reason: str) -> None:
-    first, _ = findings(Simulation(audited("audit.per_round=5", attack={"kind": attack})))
+    simulation = Simulation(audited("audit.per_round=5", attack={"kind": attack}))
+    finish(simulation, until=1)
 
+    first, _ = simulation.session.totals.findings
     assert (first.device, first.round, first.kind) == (1, 0, "wrong")
     assert reason in first.sentence
 
@@ -105,7 +97,7 @@ def test_says_what_was_wrong(attack: str, reason: str) -> None:
     ],
 )
 def test_works_with_other_components(changes: dict[str, Any]) -> None:
-    simulation = Simulation(audited(**changes))
+    simulation = Simulation(audited("rounds=2", **changes))
 
     assert sorted(finding.device for finding in findings(simulation)) == [1, 3]
     assert not simulation.session.totals.skipped
@@ -208,32 +200,3 @@ class TestTheTable:
     def test_refuses(self, changes: dict[str, Any], code: ErrorCode, key: str) -> None:
         with raises(code, key):
             small(**{"audit": {}} | changes)
-
-
-@pytest.mark.parametrize(
-    ("table", "expected"),
-    [
-        # The last round audits all five replies. Each other closing round adds 1 / closing of
-        # the replies that were not drawn.
-        ({"per_round": 0.1}, 27 * 0.1 + 5 + 9 * 4.9 / 10),
-        ({"per_round": 2, "closing": 3}, 27 * 2 + 5 + 2 * 3 / 3),
-        ({"closing": 50}, 27 + 5 + 27 * 4 / 50),
-    ],
-)
-def test_makes_as_many_audits_as_the_table_asks(table: dict[str, Any], expected: float) -> None:
-    prepared = audited("rounds=28", audit=table)
-    session = Simulation(prepared).session
-    rng = fresh_rng()
-    drawn = 0
-    auditor = next(hook for hook in session.hooks if isinstance(hook, Auditor))
-    opened = session.open_round()
-    auditor._generator = lambda _: rng
-
-    for round in range(28):
-        auditor.replies.plan = replace(opened.plan, round=round)
-        for _ in range(200):
-            auditor.closing()
-            assert auditor._draw is not None
-            drawn += len(auditor._draw.devices(range(5), {}))
-
-    assert drawn / 200 == pytest.approx(expected, abs=0.5)

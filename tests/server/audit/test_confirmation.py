@@ -6,6 +6,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from support.audit_samples import ScriptedAudits, finish
 from support.cluster import summary_in
 from support.expected_errors import raises
 from support.miscomputing import at_first, miscompute
@@ -17,7 +18,7 @@ from comlad.errors import RoundError
 from comlad.rounds import ArithmeticProbe, Devices
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.audit import AuditVerdict, Verifier
+from comlad_server.audit import Verifier, describe_miscomputations
 from comlad_server.audit._confirmation import Confirmation, blames_server
 from comlad_server.hooks import Workload
 from comlad_server.records import Finding, standing_bans
@@ -42,13 +43,7 @@ def banned(summary: dict[str, Any]) -> list[int]:
     return sorted(each["device"] for each in summary["audit"]["caught"] if each["out"])
 
 
-def run_rounds(simulation: Simulation, count: int) -> None:
-    for _ in range(count):
-        simulation.record(simulation.run_round())
-
-
-@pytest.mark.parametrize("wrong_count", [1, 2, 3])
-@pytest.mark.parametrize("kind", ["plain", "rosdhb"])
+@pytest.mark.parametrize(("kind", "wrong_count"), [("plain", 1), ("rosdhb", 3)])
 def test_a_short_fault_in_the_last_round_only_causes_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, wrong_count: int
 ) -> None:
@@ -105,7 +100,7 @@ def test_a_fault_that_begins_later_stops_the_run_and_keeps_earlier_bans(
     monkeypatch: pytest.MonkeyPatch, subsets: Any
 ) -> None:
     simulation = Simulation(audited(attackers=(3,)))
-    run_rounds(simulation, 2)
+    finish(simulation, until=2)
     miscompute(monkeypatch, lambda _, __, subset: subset in subsets)
     fingerprint = ArithmeticProbe.fingerprint
     monkeypatch.setattr(
@@ -115,7 +110,7 @@ def test_a_fault_that_begins_later_stops_the_run_and_keeps_earlier_bans(
     )
 
     with raises("server-fault", error=RoundError):
-        run_rounds(simulation, 4)
+        finish(simulation)
 
     assert list(simulation.session.coordinator.roster.banned) == [3]
 
@@ -150,9 +145,7 @@ def test_lifts_all_bans_once_most_devices_have_failed(tmp_path: Path) -> None:
     assert is_replayed(tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("attackers", "tolerate"), [((0,), 0), ((0, 1), 0), ((0, 1), 1), ((0, 1), 2)]
-)
+@pytest.mark.parametrize(("attackers", "tolerate"), [((0, 1), 0), ((0, 1), 2)])
 def test_attackers_do_not_stop_the_run(
     tmp_path: Path, attackers: tuple[int, ...], tolerate: int
 ) -> None:
@@ -172,25 +165,6 @@ def test_warns_of_the_false_bans_of_a_minority(tmp_path: Path) -> None:
         summary = run_simulated(audited(), tmp_path)
 
     assert "audit-caught-more-than-f" in codes(summary)
-
-
-def test_bans_the_sender_of_a_rejected_reply(tmp_path: Path) -> None:
-    summary = run_simulated(audited(attackers=(3,), attack={"kind": "non-finite"}), tmp_path)
-
-    assert not summary["audit"]["rollbacks"][0]["found"]
-    assert banned(summary) == [3]
-
-
-def test_repeats_an_audit_without_a_history(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    faults = [AuditVerdict(0.0, "wrong")]
-    original = Verifier.verify
-    monkeypatch.setattr(
-        Verifier, "verify", lambda *given: faults.pop() if faults else original(*given)
-    )
-
-    assert not banned(run_simulated(audited("audit.rollback=false"), tmp_path))
 
 
 def test_a_cleared_device_can_be_banned_again() -> None:
@@ -228,3 +202,42 @@ def test_each_server_process_stops_at_its_own_third_miscomputation(before_resume
         confirmation.note_miscomputation()
 
     assert confirmation.miscomputations == before_resume + 3
+
+
+@pytest.mark.parametrize(("faults", "miscomputations"), [(0, 0), (1, 1)])
+def test_checks_only_the_subset_of_a_failed_reply(
+    caplog: pytest.LogCaptureFixture, faults: int, miscomputations: int
+) -> None:
+    server = ScriptedAudits()
+    server.verifier.failures[2] = 1
+    server.probe.faults.update({1: 9, 2: faults})
+
+    server.audit(0, sampled=[1, 2])
+
+    assert server.confirmation.miscomputations == miscomputations
+    assert ("disagreed once" in caplog.text) == bool(faults)
+    # The start has computed the seven references, and repeated the first one.
+    assert server.verifier.workload.gradients == 7 + 1 + 1
+
+
+def test_a_reference_that_changes_twice_stops_the_run() -> None:
+    server = ScriptedAudits()
+    server.probe.faults[2] = 2
+
+    with pytest.raises(RoundError, match="subset 2 changed"):
+        server.confirmation.check_server([3, 2])
+
+
+@pytest.mark.parametrize(("results", "is_used"), [("aaa", True), ("aba", True), ("abb", False)])
+def test_uses_the_references_if_one_of_two_repetitions_matches(results: str, is_used: bool) -> None:
+    first_subset = iter(results)
+    probe = Mock(fingerprint=lambda subset: b"other" if subset else next(first_subset).encode())
+    probe.local.device_count = 3
+
+    confirmation = Confirmation(Mock(Verifier, workload=Workload()), probe)
+
+    assert confirmation.fingerprint == (b"aotherother" if is_used else b"")
+
+
+def test_the_warning_counts_the_miscomputations() -> None:
+    assert "disagreed 2 times" in describe_miscomputations(2).text

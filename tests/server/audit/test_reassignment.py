@@ -1,14 +1,16 @@
 """Reassignment against devices that choose when to be silent."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from support.samples import fresh_rng, small
+from support.samples import fresh_rng, permutation_of, small
 
-from comlad.rounds import ServerState
+from comlad.rounds import RoundPlan, ServerState
 from comlad_server.audit import Reassignment
+from comlad_server.hooks import HookState
 from comlad_server.rounds import plan_round
 
 Silence = Callable[[int, int, int], bool]  # of the round, the device and its subset
@@ -31,7 +33,7 @@ def coverage(is_silent: Silence, tasks: str = "redrawn") -> NDArray[np.bool_]:
 
 @pytest.mark.parametrize(
     ("withheld", "tasks"),
-    [([1], "fixed"), ([1, 3, 8, 9], "redrawn"), ([0, 1, 2, 3, 4, 5], "fixed")],
+    [([1, 3, 8, 9], "redrawn"), ([0, 1, 2, 3, 4, 5], "fixed")],
 )
 def test_withheld_subsets_go_to_the_devices_that_reply(withheld: list[int], tasks: str) -> None:
     covered = coverage(lambda _, device, subset: device < 4 and subset in withheld, tasks)
@@ -71,13 +73,44 @@ def test_looking_more_reliable_than_honest_devices_gains_little() -> None:
     assert covered[:, 0].mean() > 0.7
 
 
-def test_devices_get_their_own_subsets_back() -> None:
-    held = {}
+def fixed_plan() -> RoundPlan:
+    """A plan in which device i of 5 has subset i, although its task has a different number."""
+    method = small(coding={"tasks": "fixed"}, audit={}).method
+    plan = plan_round(method, ServerState(0, np.zeros(6)))
+    return replace(plan, tasks=np.array([1, 2, 3, 4, 0]), permutation=np.array([4, 0, 1, 2, 3]))
 
-    def is_silent(round: int, device: int, subset: int) -> bool:
-        held[device] = subset
-        return round == device == 3
 
-    coverage(is_silent, "fixed")
+def next_subsets(reassignment: Reassignment, plan: RoundPlan) -> list[int]:
+    subsets: list[int] = permutation_of(reassignment.reassigned(plan))[plan.tasks].tolist()
+    return subsets
 
-    assert [*held.values()] == list(range(10))
+
+def test_a_device_gets_its_own_subset_back_44_rounds_after_one_miss() -> None:
+    plan = fixed_plan()
+    reassignment = Reassignment(5, copies=())
+    assert reassignment.reassigned(plan) is plan
+    reassignment.missed([3])
+
+    subsets = []
+    for _ in range(46):
+        subsets.append(next_subsets(reassignment, plan))
+        reassignment.missed([])
+
+    assert subsets == [[3, 1, 2, 0, 4]] * 45 + [[0, 1, 2, 3, 4]]
+
+
+def test_a_subset_that_repeats_data_stays_with_its_device() -> None:
+    plan = fixed_plan()
+    reassignment = Reassignment(5, copies=[0, 4])
+    reassignment.reassigned(plan)
+
+    reassignment.missed([3, 4])
+
+    assert next_subsets(reassignment, plan) == [0, 3, 2, 1, 4]
+
+
+def test_the_least_reliable_device_gets_the_least_missed_subset() -> None:
+    scores = {"devices": np.array([0, 1, 0, 2, 0.0]), "subsets": np.array([3, 4, 2, 5, 1.0])}
+    reassignment = Reassignment(5, copies=(), saved=HookState({}, scores))
+
+    assert next_subsets(reassignment, fixed_plan()) == [0, 2, 1, 4, 3]

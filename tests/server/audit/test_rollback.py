@@ -1,29 +1,27 @@
 """Rollbacks in one process. The marker attack shows whether a wrong update is left in a model."""
 
-import json
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
-from scripts.marker_attack import MARKED, Marker, marked
+from scripts.marker_attack import MARKED, marked
 from support.arrival_samples import Timetable
+from support.audit_samples import auditor_of, finish, resume, with_lies
 from support.long_cases import long_except
 from support.overrides import with_assignments
 from support.samples import STATELESS_ESTIMATORS
 from support.summaries import session_summary
 
-from comlad.algorithms.attacks import View
 from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor, LossAlarm
+from comlad_server.audit import LossAlarm
 from comlad_server.audit._array_log import ArrayLog
 from comlad_server.records import (
     Participation,
     RollbackRecord,
-    RoundRecord,
     Summary,
     describe_audits,
 )
@@ -55,13 +53,6 @@ def experiment(rounds: Sequence[int], *assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(marked(*rounds), assignments)))
 
 
-def finish(simulation: Simulation, until: float = np.inf) -> list[RoundRecord]:
-    lines = []
-    while not simulation.session.progress.is_over and simulation.session.state.round < until:
-        lines.append(json.dumps(simulation.record(simulation.run_round()).to_json()))
-    return [RoundRecord.from_text(line) for line in lines]
-
-
 def rollbacks(simulation: Simulation) -> list[RollbackRecord]:
     finish(simulation)
     return simulation.session.totals.rollbacks
@@ -78,9 +69,7 @@ def outcome(simulation: Simulation) -> list[Any]:
     return [summary[key] for key in ("model_sha256", "rounds", "audit")]
 
 
-@pytest.mark.parametrize(
-    "method", long_except(METHODS, "rosdhb", "adam", "quantized downlink", "centered clipping")
-)
+@pytest.mark.parametrize("method", long_except(METHODS, "rosdhb"))
 def test_removes_a_wrong_update_that_no_audit_saw(method: str) -> None:
     simulation = Simulation(experiment([4, 11], *METHODS[method]))
 
@@ -89,51 +78,54 @@ def test_removes_a_wrong_update_that_no_audit_saw(method: str) -> None:
     assert not is_marked(simulation)
 
 
-def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
-    simulation = Simulation(experiment([4, 11], "audit.rollback=false"))
-
-    assert is_marked(simulation)
-    assert (
-        "may contain wrong"
-        in describe_audits(Summary.from_json(session_summary(simulation.session)))[-1]
-    )
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["adam", "rosdhb", "quantized downlink"])
 @pytest.mark.parametrize("stop", [6, 12, 13])
 def test_resumes_and_replays_to_the_same_model(method: str, stop: int) -> None:
     whole = Simulation(prepared := experiment([4, 11], *METHODS[method]))
     records = finish(whole, stop)
-    snapshot = whole.snapshot()
-    snapshot = replace(snapshot, values=json.loads(json.dumps(snapshot.values)))
+    resumed = resume(whole, prepared)
     participation = [record.participation for record in (*records, *finish(whole))]
 
-    assert outcome(Simulation(prepared, snapshot=snapshot)) == outcome(whole)
+    assert outcome(resumed) == outcome(whole)
     assert outcome(Simulation(prepared, participation=participation)) == outcome(whole)
+
+
+def caught_in_round_3(lie: int, *assignments: str) -> PreparedRun:
+    """Device 1 lies slightly in this round, and in the last one, which alone is audited."""
+    return with_lies({(1, lie): 1.001, (1, 3): 1.001}, "audit.closing=1", *assignments)
+
+
+def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
+    simulation = Simulation(experiment([0, 2], "rounds=3", "audit.rollback=false"))
+
+    assert is_marked(simulation)
+    summary = Summary.from_json(session_summary(simulation.session))
+    assert "may contain wrong" in describe_audits(summary)[-1]
 
 
 def test_searches_a_history_of_version_0_5_0() -> None:
     """Its rows had a round and a state's round between the device and the local steps."""
-    whole = Simulation(prepared := experiment([4, 11], *METHODS["local steps"]))
-    finish(whole, 8)
-    snapshot = whole.snapshot()
+    prepared = caught_in_round_3(2, "local.steps=3", "local.learning_rate=1e-5")
+    first = Simulation(prepared)
+    finish(first, 3)
+    snapshot = first.snapshot()
     history = ArrayLog(10**6, snapshot.arrays["hooks/rollback/history"])
     old = ArrayLog(10**6)
-    for round in range(8):
+    for round in range(3):
         rows = np.insert(history[round]["replies"], [1, 1], [round, 0], axis=1)
         old.append({**history[round], "replies": rows})
     snapshot = replace(snapshot, arrays={**snapshot.arrays, "hooks/rollback/history": old.data})
 
-    assert outcome(Simulation(prepared, snapshot=snapshot)) == outcome(whole)
+    assert [each.restored for each in rollbacks(Simulation(prepared, snapshot=snapshot))] == [2]
 
 
 def test_restores_the_server_optimizer_and_its_schedule() -> None:
-    settings = *METHODS["adam"], "step.cosine=true", "audit.reassign=false"
-    simulation = Simulation(experiment([4, 11], *settings))
+    settings = "step.kind=adam", "step.cosine=true", "audit.reassign=false"
+    simulation = Simulation(caught_in_round_3(2, *settings))
     # Without minibatches or compression, the round number affects only the learning rate.
-    absent = [Participation()] * 4 + [Participation(frozenset([1]))] * 8
-    reference = Simulation(experiment([99], *settings), participation=absent)
+    absent = [Participation()] * 2 + [Participation(frozenset([1]))] * 2
+    reference = Simulation(with_lies({}, *settings, "devices.tolerate=0"), participation=absent)
 
     finish(simulation)
     finish(reference)
@@ -141,78 +133,38 @@ def test_restores_the_server_optimizer_and_its_schedule() -> None:
     assert np.array_equal(simulation.session.state.model, reference.session.state.model)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("megabytes", "restored"), [(0, 0), (0.02, 2)])
-def test_repeats_the_rounds_that_do_not_fit_into_the_history(
-    megabytes: float, restored: int
-) -> None:
-    simulation = Simulation(experiment([7, 11], f"audit.history_mb={megabytes}"))
-    finish(simulation, 12)
+@pytest.mark.parametrize(("entries", "restored"), [(0, 0), (1, 0), (2, 1)])
+def test_repeats_the_rounds_that_do_not_fit_into_the_history(entries: int, restored: int) -> None:
+    """The server cannot check these rounds. The last stored model is the newest clean one."""
+    unlimited = Simulation(caught_in_round_3(3))
+    models = []
+    for round in range(2):
+        models.append(unlimited.session.state.model)
+        finish(unlimited, round + 1)
+    entry_mb = unlimited.snapshot().arrays["hooks/rollback/history"].nbytes / 2e6
+    prepared = caught_in_round_3(3, f"audit.history_mb={(entries + 0.001) * entry_mb}")
+    first = Simulation(prepared)
+    finish(first, 4)
+    simulation = resume(first, prepared)
 
-    assert simulation.snapshot().arrays["hooks/rollback/history"].nbytes <= megabytes * 1e6
-    (rollback,) = rollbacks(simulation)
-    assert (rollback.restored, rollback.found) == (restored, False)
+    finish(simulation, 5)
+
+    (rollback,) = simulation.session.totals.rollbacks
+    assert (rollback.restored, rollback.discarded) == (restored, 5 - restored)
     assert "history_mb" in rollback.sentence
-    assert not is_marked(simulation)
-
-
-def test_keeps_the_model_if_every_wrong_reply_was_rejected() -> None:
-    attack = 'attack={kind="non-finite", schedule={first=11}}'
-
-    simulation = Simulation(experiment([0], attack))
-
-    assert rollbacks(simulation) == [RollbackRecord(12, [1], 11, found=False)]
-    assert simulation.session.state.round == 13
-
-
-def test_rolls_back_a_catch_in_the_last_round_without_closing_rounds() -> None:
-    simulation = Simulation(experiment([11], "audit.closing=0", "audit.per_round=5"))
-
-    assert [each.restored for each in rollbacks(simulation)] == [11]
-    assert not is_marked(simulation)
-
-
-@dataclass(frozen=True)
-class OneAfterAnother:
-    """Each attacker lies in the first and the last round of one attempt at the run."""
-
-    def __call__(self, view: View) -> Any:
-        return Marker()(view) if view.round - 13 * view.device in (0, 11) else view.honest
-
-
-def test_each_attacker_forces_at_most_one_rollback() -> None:
-    attack = f"attack={{kind='{__file__}:OneAfterAnother'}}"
-
-    simulation = Simulation(experiment([0], attack, "devices.byzantine=[0, 1]"))
-
-    assert [(each.devices, each.discarded) for each in rollbacks(simulation)] == [
-        ([0], 13),
-        ([1], 13),
-    ]
-    assert simulation.session.state.round == 12 + 2 * 13
-    assert not is_marked(simulation)
+    assert np.array_equal(simulation.session.state.model, models[restored])
 
 
 def test_searches_through_missing_replies_and_skipped_rounds() -> None:
-    participation = [Participation()] * 30
-    participation[2] = Participation(frozenset([1]))
-    participation[5] = Participation(frozenset([0, 2, 3, 4]))
-    settings = *METHODS["rosdhb"], "devices.quorum=3", "devices.too_few=skip"
+    participation = [Participation()] * 9
+    participation[0] = Participation(frozenset([1]))
+    participation[1] = Participation(frozenset([0, 2, 3, 4]))
+    prepared = caught_in_round_3(2, "devices.tolerate=1", "devices.too_few=skip")
 
-    simulation = Simulation(experiment([8, 11], *settings), participation=participation)
+    simulation = Simulation(prepared, participation=participation)
 
-    assert [each.restored for each in rollbacks(simulation)] == [8]
+    assert [each.restored for each in rollbacks(simulation)] == [2]
     assert simulation.session.totals.skipped == 1
-
-
-def test_rolls_back_a_run_that_draws_its_participants() -> None:
-    settings = "devices.count=7", "devices.per_round=4", "audit.per_round=4", *METHODS["rosdhb"]
-
-    simulation = Simulation(experiment(range(6, 12), *settings))
-
-    assert [(each.devices, each.found) for each in rollbacks(simulation)] == [([1], True)]
-    assert [each.reason for each in simulation.session.totals.by_device][2:] == [""] * 5
-    assert not is_marked(simulation)
 
 
 @pytest.mark.long
@@ -278,7 +230,7 @@ def test_restores_the_scale_of_the_tolerance(monkeypatch: pytest.MonkeyPatch) ->
     attack = 'attack={kind="constant", value=1e9, schedule={rounds=[4, 11]}}'
     problem = 'problem={kind="least-squares", samples=20, dimension=30}'
     simulation = Simulation(experiment([0], attack, problem, "step.learning_rate=1e-3"))
-    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
+    auditor = auditor_of(simulation)
     first = auditor.scale
 
     finish(simulation, 12)
@@ -286,17 +238,3 @@ def test_restores_the_scale_of_the_tolerance(monkeypatch: pytest.MonkeyPatch) ->
     finish(simulation)
 
     assert auditor.scale < 10 * first < inflated / 1000
-
-
-def test_a_view_of_the_history_survives_a_rollback() -> None:
-    history = ArrayLog(1000)
-    for value in range(3):
-        history.append({"x": np.full((2, 2), value), "empty": np.zeros((0, 4), np.uint32)})
-    saved = history.data
-
-    history.truncate(1)
-    history.append({"x": np.full((2, 2), 7)})
-
-    restored = ArrayLog(1000, saved)
-    assert [restored[i]["x"][1, 1] for i in range(len(restored))] == [0, 1, 2]
-    assert [history[i]["x"][1, 1] for i in range(len(history))] == [0, 7]

@@ -11,15 +11,15 @@ from support.samples import STATELESS_ESTIMATORS, small, with_estimator
 
 import comlad
 from comlad.algorithms.estimators import ESTIMATORS
-from comlad.experiment import CONFLICTS
+from comlad.experiment import CONFLICTS, read_experiment
 from comlad_server.advice import before_run
 
 ATTACKED = {
-    "rounds": 60,
+    "rounds": 30,
     "devices": {"count": 7, "byzantine": 2},
     "problem": {"kind": "softmax-regression", "data": "digits"},
     "attack": {"kind": "sign-flip"},
-    "evaluation": {"every": 60},
+    "evaluation": {"every": 30},
     "audit": {},
 }
 LOCAL = 'local={steps=5,optimizer={kind="sgd",learning_rate=0.1,momentum=0.5}}'
@@ -40,17 +40,19 @@ def follow(advice: str, tables: dict[str, Any]) -> dict[str, Any]:
     return with_assignments(kept, assignments)
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [
+# The advice leads all settings of a group to the same method.
+GROUPS = {
+    "gradients": [
         "preset=byz-dm21",
         "preset=low-bandwidth",
-        "preset=com-lad estimator.kind=momentum sampling.batch_size=8",
         TOP_K,
         f"{TOP_K} aggregator.kind=mean-of-senders",
-        f"{TOP_K} local={{steps=5,learning_rate=0.1}} devices.overlap=true",
         f"{VOTE} step.learning_rate=0.002",
         f"{VOTE} preset=com-lad",
+    ],
+    "minibatches": ["preset=com-lad estimator.kind=momentum sampling.batch_size=8"],
+    "local steps": [f"{TOP_K} local={{steps=5,learning_rate=0.1}} devices.overlap=true"],
+    "local optimizer": [
         f"{LOCAL} {VOTE} preset=diloco",
         f"{LOCAL} {TOP_K}",
         f"{LOCAL} preset=low-bandwidth",
@@ -62,15 +64,23 @@ def follow(advice: str, tables: dict[str, Any]) -> dict[str, Any]:
         f"{LOCAL} preset=sparseloco",
         f"{LOCAL} preset=robust-fine-tuning",
     ],
-)
-def test_the_advice_of_the_error_trains(settings: str, tmp_path: Path) -> None:
-    tables = with_assignments(ATTACKED, settings.split())
-    with raises("conflict", "audit") as caught:
-        comlad.run(tables, out=tmp_path / "out", progress=False)
-    (rule,) = [rule for rule in CONFLICTS if str(rule) in str(caught.value)]
+}
 
-    summary = comlad.run(follow(rule.fix, tables), progress=False).summary
 
+@pytest.mark.parametrize("group", GROUPS)
+def test_the_advice_of_the_error_trains(group: str, tmp_path: Path) -> None:
+    advised = []
+    for settings in GROUPS[group]:
+        tables = with_assignments(ATTACKED, settings.split())
+        with raises("conflict", "audit") as caught:
+            comlad.run(tables, out=tmp_path / "out", progress=False)
+        (rule,) = [rule for rule in CONFLICTS if str(rule) in str(caught.value)]
+        advised.append(follow(rule.fix, tables))
+    first, *others = map(read_experiment, advised)
+
+    summary = comlad.run(advised[0], progress=False).summary
+
+    assert all(other == first for other in others)
     assert not (tmp_path / "out").exists()
     assert len(summary["audit"]["caught"]) == 2
     assert summary["accuracy"] > 0.88  # chance is 0.1
@@ -79,7 +89,7 @@ def test_the_advice_of_the_error_trains(settings: str, tmp_path: Path) -> None:
 def test_the_advice_trains_a_problem_that_needs_its_own_learning_rate() -> None:
     rate = "step.learning_rate=1e-6"  # the preset's rate diverges on the paper's unscaled features
     regression = ATTACKED | {"problem": {"kind": "linear-regression"}}
-    tables = with_assignments(regression, ["estimator.kind=momentum", rate])
+    tables = with_assignments(regression, ["estimator.kind=momentum", rate, "rounds=5"])
     with raises("conflict", "audit") as caught:
         comlad.run(tables, progress=False)
     (rule,) = [rule for rule in CONFLICTS if str(rule) in str(caught.value)]

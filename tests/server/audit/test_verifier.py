@@ -3,20 +3,24 @@
 import os
 import platform
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Container
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pytest
+from support.audit_samples import auditor_of, finish
 from support.expected_errors import raises
 from support.samples import fresh_rng, small
 from tools.audit_trials import audit_different_host
 
+from comlad.algorithms.compression import encode_indices
 from comlad.errors import MessageError
+from comlad.rounds import ServerState
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor, Case, SentReply, Verifier, why_tolerance_is_unsafe
+from comlad_server.audit import AuditVerdict, Case, SentReply, Verifier, why_tolerance_is_unsafe
+from comlad_server.rounds import plan_round
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun
 
@@ -24,6 +28,11 @@ on_x86 = pytest.mark.skipif(
     platform.machine() != "x86_64",
     reason="NOT APPLICABLE: other CPU types are simulated on x86-64 only",
 )
+
+MODEL = np.arange(1.0, 7)
+GRADIENT = np.array([1, -4, 2, 0.5, -1, 0])
+TOP_2 = {"kind": "top-k", "keep": 2}
+BIASED = {"kind": "plain", "biased": True}
 
 
 def honest(**changes: Any) -> PreparedRun:
@@ -33,18 +42,12 @@ def honest(**changes: Any) -> PreparedRun:
     )
 
 
-def replies(prepared: PreparedRun, rounds: int) -> Iterator[Case]:
-    """The audited reply of device 0 in each round."""
-    simulation = Simulation(prepared)
-    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
-    for _ in range(rounds):
-        simulation.run_round()
-        yield auditor.audit.verdicts[0][0]
-
-
 def second_reply(prepared: PreparedRun) -> Case:
-    _, second = replies(prepared, 2)
-    return second
+    """The audited reply of device 0 in round 1."""
+    simulation = Simulation(prepared)
+    finish(simulation, until=2)
+    case, _ = auditor_of(simulation).audit.verdicts[0]
+    return case
 
 
 def with_vector(case: Case, vector: Any) -> Case:
@@ -157,3 +160,198 @@ def test_keeps_the_dropout_of_a_reply_while_it_measures_rounding(tmp_path: Path)
 
     assert Verifier(prepared.method).verify(changed, 0).reason
     assert why_tolerance_is_unsafe(prepared.method)
+
+
+class GivenGradient:
+    """Verifies the dense replies of a problem whose gradient is any function of the model."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.prepared = honest()
+        self.rounding = self.prepared.method.local.rounding
+        self.gradient: Callable[[Any], Any] = lambda _: GRADIENT
+        self.models: list[Any] = []  # of all recomputations
+        patch.setattr(type(self.prepared.objective), "gradients", self._gradients)
+
+    def verify(
+        self,
+        sent: Any,
+        scale: float = 0,
+        heterogeneous: Container[int] | None = None,
+        model: Any = MODEL,
+    ) -> AuditVerdict:
+        method = self.prepared.method
+        assignment = plan_round(method, ServerState(0, model)).assignment_for([1])
+        case = Case(1, assignment, SentReply(np.asarray(sent, float).tobytes(), b""))
+        return Verifier(method, heterogeneous).verify(case, scale)
+
+    def first_scale(self, model: Any = MODEL) -> float:
+        return Verifier(self.prepared.method).first_scale(ServerState(0, model))
+
+    def _gradients(self, model: Any, _: object) -> Any:
+        self.models.append(model.copy())
+        return np.array([self.gradient(model)], float)
+
+
+@pytest.fixture
+def given(monkeypatch: pytest.MonkeyPatch) -> GivenGradient:
+    return GivenGradient(monkeypatch)
+
+
+def when_moved(gradient: Any) -> Callable[[Any], Any]:
+    """`GRADIENT` at `MODEL`, and this gradient at any other model."""
+    return lambda model: GRADIENT if np.array_equal(model, MODEL) else gradient
+
+
+@pytest.mark.parametrize(("scale", "new_scale"), [(1, 4), (50, 50)])
+def test_allows_twice_the_rounding_bound_of_the_largest_gradient_so_far(
+    given: GivenGradient, scale: float, new_scale: float
+) -> None:
+    tolerance = 2 * given.rounding * new_scale
+    direction = np.array([0, 0, 0, 0, 0, tolerance])
+
+    exact, near, far = (given.verify(GRADIENT + size * direction, scale) for size in (0, 0.9, 1.1))
+
+    assert exact == AuditVerdict(new_scale, is_exact=True)
+    assert near == AuditVerdict(new_scale, tolerance=tolerance)
+    assert (far.scale, far.tolerance, far.is_exact) == (new_scale, tolerance, False)
+    assert far.reason
+    assert np.array_equal(cast("Any", far.expected), GRADIENT)
+    assert given.verify(GRADIENT + 0.1 * direction, heterogeneous={0, 2}).reason
+
+
+@pytest.mark.parametrize(("units", "is_wrong"), [(7.5, False), (12, True)])
+def test_allows_a_few_roundings_of_each_coordinate_too(
+    given: GivenGradient, units: float, is_wrong: bool
+) -> None:
+    sent = GRADIENT.copy()
+    sent[1] += 4 * (2 * given.rounding + units * np.finfo(float).eps)
+
+    assert bool(given.verify(sent).reason) == is_wrong
+
+
+@pytest.mark.parametrize(("jump", "tolerance"), [(0.25, 1), (-0.25, 1), (100, 16)])
+def test_allows_four_times_the_effect_of_a_perturbation_up_to_the_scale(
+    given: GivenGradient, jump: float, tolerance: float
+) -> None:
+    given.gradient = when_moved(GRADIENT + jump * np.eye(6)[0])
+
+    assert not given.verify(GRADIENT + 0.99 * tolerance).reason
+    assert given.verify(GRADIENT + 1.01 * tolerance).reason
+
+
+@pytest.mark.parametrize(
+    "model", [[1, -2, 3, 4, 5, 6], [0, 1e-40, 1e40, 1, -2, 3], [0, 0, 0, 0, 0, -2]], ids=str
+)
+def test_perturbs_the_model_in_four_directions_and_their_opposites(
+    given: GivenGradient, model: list[float]
+) -> None:
+    original = np.array(model, float)
+    movable = (abs(original) >= 1) & (abs(original) <= 6)
+
+    given.verify(-GRADIENT, model=original)
+
+    shifts = np.array(given.models[1:]).view(np.int64) - original.view(np.int64)
+    assert len(shifts) == 8
+    assert np.array_equal(shifts[::2], -shifts[1::2])
+    assert not shifts[:, ~movable].any()
+    # As many parameters move up as down, unless only one can move.
+    half = movable.sum() // 2
+    expected = [-256] * half + [256] * max(half, 1)
+    assert all(sorted(shift[shift != 0]) == expected for shift in shifts[::2])
+
+
+@pytest.mark.parametrize("huge", [1e30, np.inf, np.nan])
+def test_a_diverged_gradient_sets_no_scale_and_accuses_only_exact_hosts(
+    given: GivenGradient, huge: float
+) -> None:
+    diverged = np.full(6, huge)
+    given.gradient = lambda _: diverged
+    assert given.verify(GRADIENT, scale=2) == AuditVerdict(2)
+    assert given.verify(GRADIENT, scale=2, heterogeneous=()).reason
+    assert given.first_scale() == 0
+
+    given.gradient = when_moved(diverged)
+    assert given.verify(-GRADIENT) == AuditVerdict(4)
+
+
+@pytest.mark.parametrize(
+    ("true", "sent", "reason"),
+    [
+        ([3, 4], [0, 0], "its reply is all zeros, but the honest one is not"),
+        ([0, 0], [0, 1], "the honest reply is all zeros, but its reply is not"),
+        ([3, 4], [-6, -8.001], "its reply is -2 times the honest one"),
+        ([3, 4], [3.06, 4.08], "its reply is 1.02 times the honest one"),
+        ([3, 4], [3.015, 4.02], "its reply differs from the honest one by 0.5% in norm"),
+        ([5, 0], [10, 0.02], "its reply differs from the honest one by 100% in norm"),
+        ([5, 0], [5, 45], "its reply differs from the honest one by 900% in norm"),
+        ([5, 0], [0, 45], "its reply has 9 times the norm of the honest one"),
+        ([5, 0], [0, 5e300], "its reply has 1e+300 times the norm of the honest one"),
+        ([5, 0], [5, -0.0], "its reply has the honest values, but not the honest bytes"),
+        ([5, 0], [5, np.nan], "its reply is invalid: "),
+    ],
+)
+def test_describes_the_difference(
+    given: GivenGradient, true: list[float], sent: list[float], reason: str
+) -> None:
+    given.gradient = lambda _: true * 3
+
+    assert given.verify(sent * 3, heterogeneous=()).reason.startswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_stable"),
+    [([0.039] * 4, True), ([1, 1, 1, 0], True), ([-0.041] * 4 + [0], False)],
+)
+def test_starts_if_one_of_four_perturbations_changes_the_reply_by_at_most_1_percent(
+    given: GivenGradient, changes: list[float], is_stable: bool
+) -> None:
+    sequence = iter([0, 0, *changes])  # the reply itself is computed twice
+    given.gradient = lambda _: GRADIENT + next(sequence) * np.eye(6)[0]
+
+    if is_stable:
+        assert given.first_scale() == 4
+    else:
+        with raises("conflict", "audit"):
+            given.first_scale()
+
+
+def test_measures_the_stability_at_a_copy_of_the_model_without_zeros(given: GivenGradient) -> None:
+    model = np.array([0, 0, 1, 2, 3, 4.0])
+
+    given.first_scale(model)
+
+    measured, _, perturbed = given.models
+    assert model.tolist() == [0, 0, 1, 2, 3, 4]
+    assert measured == pytest.approx(model, abs=1e-6)
+    assert set(abs(perturbed.view(np.int64) - measured.view(np.int64))) == {1024}
+
+
+def test_counts_the_gradients_of_the_steps_that_a_device_has_made() -> None:
+    local = {"steps": 3, "learning_rate": 1e-5}
+    case = second_reply(prepared := honest(coding={"load": 2}, local=local))
+    verifier = Verifier(prepared.method, heterogeneous=())
+
+    assert verifier.verify(case, 0).is_exact
+    assert verifier.workload.gradients == 3 * 2
+    assert verifier.verify(replace(case, assignment=case.assignment.with_steps([1], 3)), 0).reason
+    assert verifier.workload.gradients == (3 + 1) * 2
+
+
+def test_a_local_optimizer_allows_no_tolerance() -> None:
+    local = {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 1e-5, "stateless": True}}
+    case = second_reply(prepared := honest(local=local))
+    rounded = with_vector(case, np.nextafter(np.frombuffer(case.sent.values), 0))
+    verifier = Verifier(prepared.method)
+
+    assert verifier.verify(rounded, 0).reason
+    assert verifier.first_scale(ServerState(0, MODEL)) == 0
+
+
+def test_the_honest_values_at_different_indices_are_wrong() -> None:
+    case = second_reply(prepared := honest(compressor=TOP_2, estimator=BIASED))
+    first, second = (encode_indices(np.array(kept), 6) for kept in ([0, 1], [0, 2]))
+    indices = second if case.sent.indices == first else first
+
+    moved = replace(case, sent=SentReply(case.sent.values, indices))
+
+    assert Verifier(prepared.method, heterogeneous=()).verify(moved, 0).reason

@@ -2,21 +2,29 @@
 
 import json
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from support.connection_parts import parts_of
+from support.audit_samples import auditor_of
 from support.disk import Disk
+from support.expected_errors import raises
 from support.miscomputing import at_first, miscompute
 from support.samples import small
 
+from comlad.errors import MessageError
+from comlad.rounds import Arithmetic, describe_build
 from comlad.system.tls import PeerIdentity
+from comlad.wire import ReadyClaims
 from comlad_deploy.keys._authority import make_keys
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor, Verifier
 from comlad_server.audit._confirmation import _REPETITIONS
-from comlad_server.event_loop._audits import AuditEnforcement
+from comlad_server.connections.lifecycle import StreamLifecycle
+from comlad_server.event_loop._audits import AuditEnforcement, server_hooks
 from comlad_server.event_loop.training_run import TrainingRun
+from comlad_server.events import Event
+from comlad_server.events.defense import AuditFailed
 from comlad_server.records import Finding, standing_bans, to_json_values
 from comlad_server.security.admission import Call, Peers
 from comlad_server.security.key_files import read_audit_revocations
@@ -44,14 +52,16 @@ class Server:
             make_keys(self._keys.parent, 1)
 
         session = self._simulation.session
-        (self.auditor,) = (hook for hook in session.hooks if isinstance(hook, Auditor))
+        self.auditor = auditor_of(self._simulation)
+        self.lifecycle = Mock(StreamLifecycle)
+        self.events: list[Event] = []
         self.enforcement = AuditEnforcement(
             self.auditor,
             directory,
             first_round=session.state.round,
-            lifecycle=parts_of(session).lifecycle,
+            lifecycle=self.lifecycle,
             peers=Peers(self._keys),
-            observe=lambda _: None,
+            observe=self.events.append,
         )
 
     def join(self, *certified: int) -> None:
@@ -212,3 +222,93 @@ def test_an_acquittal_does_not_excuse_a_lie_in_a_repeated_round(
 
     assert restarted.banned() == {0}
     assert Server(tmp_path).banned() == {0}
+
+
+def test_announces_a_finding_at_once_and_drops_the_device_once_its_ban_is_final(
+    tmp_path: Path,
+) -> None:
+    server = Server(tmp_path)
+    server.enforcement.joined([0], Call(identity=None))  # without TLS
+    dropped = server.lifecycle.drop_if_banned
+
+    server.run_round()
+    assert server.events == [AuditFailed.of(*read_findings(tmp_path))]
+    dropped.assert_not_called()
+    server.run_until_ban_is_final()
+
+    dropped.assert_called_once_with(0)
+    assert len(server.events) == 1
+    assert not server.revoked()
+
+
+def test_does_not_revoke_the_other_certificate_of_a_device_that_is_banned_with_an_attacker(
+    tmp_path: Path,
+) -> None:
+    server = Server(tmp_path)
+    server.join(0, 4)
+    server.enforcement.joined([4], Call(PeerIdentity.of_devices([4]), SERIAL + 1))
+
+    server.run_until_ban_is_final()
+
+    assert (server.banned(), server.revoked()) == ({0, 4}, {SERIAL})
+    assert Server(tmp_path).revoked() == {SERIAL}
+
+
+def test_a_running_server_lifts_only_the_revocations_of_lifted_bans(tmp_path: Path) -> None:
+    server = Server(tmp_path, "devices.byzantine=[0, 1]", "attack.schedule.last=0", "rounds=9")
+    server.join(0)
+    server.enforcement.joined([1], Call(PeerIdentity.of_devices([1]), SERIAL + 1))
+    server.run_until_ban_is_final()
+    server.run_until_ban_is_final()
+    assert server.revoked() == {SERIAL, SERIAL + 1}
+
+    cleared = Finding(0, round=8, kind="cleared", reason="", out=False)
+    server.auditor.sanctions.apply_findings([cleared])
+    server.run_round()
+
+    assert server.revoked() == {SERIAL + 1}
+
+
+def test_a_restart_grants_no_tolerance_to_a_device_that_had_none(tmp_path: Path) -> None:
+    Server(tmp_path).run_round()
+
+    assert not Server(tmp_path).auditor.heterogeneous_ids
+
+
+def test_only_an_audited_run_has_the_hook(tmp_path: Path) -> None:
+    def hook_count(**changes: Any) -> int:
+        session = Session(small(**changes), entropy=lambda _: 1)
+        return len(server_hooks(session, tmp_path, lifecycle=Mock(), peers=Peers(), observe=Mock()))
+
+    assert (hook_count(), hook_count(audit={})) == (0, 1)
+
+
+class TestAdmission:
+    def admit(self, server: Server, *devices: int, is_same: bool = False) -> None:
+        claims = ReadyClaims(arithmetic=Arithmetic(b"digest", describe_build()), audited=True)
+        server.enforcement.admit(devices, claims, fingerprint_matches=is_same)
+
+    def test_requires_support_for_audits(self, tmp_path: Path) -> None:
+        with raises("missing", "audited", MessageError):
+            Server(tmp_path).enforcement.admit([1], ReadyClaims(), fingerprint_matches=True)
+
+    def test_grants_a_negligible_tolerance_only_to_a_different_host(self, tmp_path: Path) -> None:
+        server = Server(tmp_path)
+
+        self.admit(server, 1, is_same=True)
+        self.admit(server, 2, 3)
+
+        assert server.auditor.heterogeneous_ids == {2, 3}
+
+    def test_follows_the_list_of_the_operator(self, tmp_path: Path) -> None:
+        server = Server(tmp_path, "audit.heterogeneous=[1, 4]")
+
+        self.admit(server, 1)
+        with pytest.raises(MessageError, match=r"audit.heterogeneous = \[1, 2, 4\]"):
+            self.admit(server, 1, 2)
+
+        assert server.auditor.heterogeneous_ids == {1, 4}
+
+    def test_suggests_no_unsafe_tolerance(self, tmp_path: Path) -> None:
+        with pytest.raises(MessageError, match="A tolerance is unsafe, because a server optimizer"):
+            self.admit(Server(tmp_path, "step.kind=adam"), 1)
