@@ -208,6 +208,11 @@ def test_reserves_one_round_for_four_times_the_usual_rise(loss: float, count: in
     assert Run(n=100).spikes([2, 2, loss]) == [400, 201, count]
 
 
+def test_an_overflow_leaves_the_reserve_open_to_any_severe_rise() -> None:
+    """It has no size that could become the usual rise."""
+    assert Run(n=100).spikes([math.inf, math.inf, 2]) == [400, 201, 100]
+
+
 def test_the_reserve_is_not_for_mild_alarms() -> None:
     assert Run(n=100).spikes([1.03, 1.03, 1.2]) == [100, 100, 3]
 

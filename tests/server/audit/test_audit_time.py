@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.audit_samples import finish, with_lies
+from support.audit_samples import auditor_of, finish, with_lies
 from support.samples import small
 
 from comlad_lab.engines.inprocess import Simulation
@@ -81,6 +81,21 @@ def test_confirmations_replace_audits_only_once_f_devices_are_banned(
     counts = [len(audit.audited) for audit in audits(records[caught_in + 1 :])]
     confirmations = 3 * attackers
     assert counts[: confirmations + 1] == [audits_per_round] * confirmations + [1]
+
+
+def test_confirmations_take_the_idle_time_that_one_audit_leaves() -> None:
+    """Three recomputations fit into a round, and a ban needs three."""
+    attack = "devices.byzantine=[2]", "attack.kind=ipm", "audit.closing=0"
+    simulation = audited(*attack, "rounds=20", "network.server.compute_s=0.15")
+    while not auditor_of(simulation).sanctions.findings:
+        simulation.run_round()
+
+    counts = []
+    for _ in range(3):
+        simulation.run_round()
+        counts.append(len(auditor_of(simulation).audit.verdicts))
+
+    assert counts == [1, 2, 3]
 
 
 def test_confirmations_delay_no_round_of_a_server_with_idle_time() -> None:

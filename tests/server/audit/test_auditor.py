@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.audit_samples import finish, resume
+from support.audit_samples import auditor_of, finish, resume, with_lies
 from support.expected_errors import raises
 from support.notices import codes
 from support.samples import STATELESS_ESTIMATORS, small, with_estimator
@@ -12,10 +12,12 @@ from support.summaries import session_summary
 
 from comlad.errors import ErrorCode
 from comlad.experiment import read_experiment, write_experiment
+from comlad.rounds.stages import model_checksum
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run
 from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, inputs
-from comlad_server.records import Finding, Participation, RoundRecord
+from comlad_server.hooks import Compute, HookFacts
+from comlad_server.records import AuditRecord, Finding, Participation, RoundRecord
 from comlad_server.setup import PreparedRun
 
 FIXED = {"tasks": "fixed"}
@@ -137,6 +139,104 @@ def test_draws_participants_among_the_others() -> None:
     last = finish(simulation)[-1]
 
     assert (last.participation.participants, last.skipped) == ((0, 2, 4), None)
+
+
+def test_a_restart_keeps_the_tolerances_and_the_mistakes_of_the_server() -> None:
+    prepared = with_lies({}, "audit.heterogeneous=[1]")
+    first = Simulation(prepared)
+    auditor_of(first).heterogeneous_ids.add(3)
+    auditor_of(first).confirmation.note_miscomputation()
+    finish(first, until=1)
+
+    auditor = auditor_of(resume(first, prepared))
+
+    assert auditor.heterogeneous_ids == {1, 3}
+    assert auditor.add_facts(HookFacts()).miscomputations == 1
+
+
+def test_a_device_that_shares_a_certificate_does_not_count_as_caught() -> None:
+    auditor = auditor_of(Simulation(with_lies({})))
+
+    auditor.sanctions.apply_findings([Finding(3, 0, "earlier", ""), Finding(1, 0, "key", "")])
+
+    assert auditor.add_facts(HookFacts()).caught == (3,)
+
+
+@pytest.mark.parametrize("downlink", [None, {"bits": 4}])
+def test_devices_can_verify_a_compressed_model(downlink: Any) -> None:
+    plan = Simulation(with_lies({}, downlink=downlink)).session.open_round().plan
+
+    assert plan.checksum == (model_checksum(plan.model) if downlink else None)
+
+
+@pytest.mark.parametrize(("per_round", "is_needed"), [(1e-9, False), (5, True), ("idle", True)])
+def test_asks_for_distances_only_if_it_may_use_them(per_round: Any, is_needed: bool) -> None:
+    simulation = Simulation(with_lies({}, f"audit.per_round={per_round}"))
+    auditor = auditor_of(simulation)
+    answers = set()
+    for _ in range(4):
+        simulation.run_round()
+        answers.add(auditor.closing())
+
+    assert answers == {is_needed}
+
+
+@pytest.mark.parametrize(
+    ("per_round", "epsilon", "caught"), [(1, 0.1, 1), ("idle", 0.1, 2), (1, 1e5, 2)]
+)
+def test_follows_up_on_a_failure_only_in_idle_time_or_after_an_alarm(
+    per_round: Any, epsilon: float, caught: int
+) -> None:
+    settings = f"audit.per_round={per_round}", "devices.byzantine=[3, 4]", "rounds=20"
+    simulation = Simulation(with_lies({}, *settings, attack={"kind": "ipm", "epsilon": epsilon}))
+    findings = auditor_of(simulation).sanctions.findings
+
+    while not findings:
+        simulation.run_round()
+
+    assert len(findings) == caught
+
+
+def test_a_fixed_number_of_audits_confirms_a_ban_in_three_further_rounds() -> None:
+    simulation = Simulation(with_lies({(1, 0): 1.001}, "audit.per_round=5"))
+    queue = auditor_of(simulation).sanctions.queue
+
+    repetitions_left = []
+    for _ in range(4):
+        simulation.run_round()
+        repetitions_left.append(queue.repetitions_left)
+
+    assert repetitions_left == [3, 2, 1, 0]
+
+
+def test_asks_witnesses_in_a_long_computation_if_all_audits_fail() -> None:
+    simulation = Simulation(with_lies({}, "audit.per_round=1"))
+    simulation.run_round()
+    auditor = auditor_of(simulation)
+    audit = auditor.audit
+    ((device, (case, verdict)),) = audit.verdicts.items()
+    audit.verdicts[device] = case, verdict._replace(reason="its reply is wrong")
+    audit.sampled = []
+
+    work = next(auditor.work_after_close())
+
+    assert isinstance(work, Compute)
+    assert work.is_long
+
+
+def test_a_replay_repeats_the_recorded_audits_and_makes_no_finding_of_its_own() -> None:
+    """The lie would raise the alarm, and fails its audit. Device 4 has not replied."""
+    recorded = AuditRecord(audited=(1, 2, 4), findings=())
+    participation = [Participation(missing=frozenset([4]), audit=recorded)]
+    prepared = with_lies({(1, 0): -1e6}, "devices.tolerate=1")
+    simulation = Simulation(prepared, participation=participation)
+
+    (record,) = finish(simulation, until=1)
+
+    auditor = auditor_of(simulation)
+    assert (list(auditor.audit.verdicts), auditor.audit.failed) == ([1, 2], [1])
+    assert (record.participation.audit, record.hooks) == (recorded, {})
+    assert not auditor.sanctions.findings
 
 
 class TestAnExcludedDevice:

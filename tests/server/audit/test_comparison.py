@@ -136,3 +136,11 @@ def test_compares_fingerprints_and_in_float64_the_builds_too(dtype: Any) -> None
     assert is_same("numpy 1.26, x86_64", matches=True) == (dtype is np.float32)
     # A float64 problem does not use PyTorch.
     assert is_same("numpy 2.1, x86_64", matches=None) == (dtype is np.float64)
+
+
+def test_every_stage_of_a_chain_must_tolerate_rounding() -> None:
+    method = small(compressor=[{"kind": "top-k", "keep": 4}, {"kind": "scaled-sign"}]).method
+    undeclared = replace(method, compressor=cast("Any", object()))
+
+    assert "the compressor can amplify" in (why_tolerance_is_unsafe(method) or "")
+    assert "lacks checks_intervals" in (why_tolerance_is_unsafe(undeclared) or "")

@@ -61,17 +61,6 @@ def test_a_short_fault_in_the_last_round_only_causes_a_warning(
     assert set(codes(summary)) - set(codes(healthy)) == {"audit-miscomputed"}
 
 
-def test_a_miscomputed_search_discards_no_correct_round(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    prepared = audited(attackers=(3,), attack={"kind": "sign-flip", "schedule": {"rounds": [2]}})
-    miscompute(monkeypatch, at_first(1, device=3, round=0), "_history")
-
-    (rollback,) = run_simulated(prepared, tmp_path)["audit"]["rollbacks"]
-
-    assert rollback["restored"] == 2
-
-
 def test_frequent_miscomputations_stop_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -63,7 +63,7 @@ def test_draws_the_requested_number_of_different_replies(
         ({0: 1e200, 1: 1e-200, 2: 2e200}, [1, 0, 4]),
         ({0: 0.1, 1: nan, 2: 0}, [1, 1, 0]),
         ({0: 0, 1: 0, 2: 0}, [1, 1, 1]),
-        ({0: 0, 1: 3}, [0, 1, 1]),
+        ({0: 2, 1: 4}, [1, 4, 4]),
     ],
 )
 def test_half_of_the_draws_follow_the_squared_distance(

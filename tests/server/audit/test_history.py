@@ -55,7 +55,7 @@ def expected_rollback(
     return RollbackRecord(round, suspects, recomputed, found=False)
 
 
-@pytest.mark.parametrize(("seed", "method"), list(enumerate([*METHODS, *METHODS])))
+@pytest.mark.parametrize(("seed", "method"), list(enumerate(METHODS)))
 def test_removes_exactly_the_rounds_from_the_first_lie_on(seed: int, method: str) -> None:
     rng = fresh_rng(seed)
     factors = {

@@ -101,7 +101,7 @@ def test_a_device_gets_its_own_subset_back_44_rounds_after_one_miss() -> None:
 
 def test_a_subset_that_repeats_data_stays_with_its_device() -> None:
     plan = fixed_plan()
-    reassignment = Reassignment(5, copies=[0, 4])
+    reassignment = Reassignment(5, copies={0, 4})
     reassignment.reassigned(plan)
 
     reassignment.missed([3, 4])
@@ -114,3 +114,16 @@ def test_the_least_reliable_device_gets_the_least_missed_subset() -> None:
     reassignment = Reassignment(5, copies=(), saved=HookState({}, scores))
 
     assert next_subsets(reassignment, fixed_plan()) == [0, 2, 1, 4, 3]
+
+
+def test_a_score_is_the_discounted_number_of_misses() -> None:
+    plan = fixed_plan()
+    reassignment = Reassignment(5, copies=())
+    for _ in range(2):
+        reassignment.reassigned(plan)
+        reassignment.missed([3])
+
+    scores = reassignment.state().arrays
+
+    assert scores["devices"].tolist() == [0, 0, 0, 1.9, 0]
+    assert scores["subsets"].tolist() == [1, 0, 0, 0.9, 0]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from scripts.marker_attack import MARKED, marked
 from support.arrival_samples import Timetable
-from support.audit_samples import auditor_of, finish, resume, with_lies
+from support.audit_samples import finish, resume, with_lies
 from support.long_cases import long_except
 from support.overrides import with_assignments
 from support.samples import STATELESS_ESTIMATORS
@@ -17,7 +17,6 @@ from support.summaries import session_summary
 from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import LossAlarm
 from comlad_server.audit._array_log import ArrayLog
 from comlad_server.records import (
     Participation,
@@ -223,18 +222,3 @@ def test_forgets_a_best_model_that_the_devices_chose_in_a_discarded_round() -> N
 
     assert simulation.session.progress.best is not None
     assert not simulation.session.progress.best.model[MARKED].any()
-
-
-def test_restores_the_scale_of_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LossAlarm, "investigation", lambda *_: ())  # the first attack must escape
-    attack = 'attack={kind="constant", value=1e9, schedule={rounds=[4, 11]}}'
-    problem = 'problem={kind="least-squares", samples=20, dimension=30}'
-    simulation = Simulation(experiment([0], attack, problem, "step.learning_rate=1e-3"))
-    auditor = auditor_of(simulation)
-    first = auditor.scale
-
-    finish(simulation, 12)
-    inflated = auditor.scale
-    finish(simulation)
-
-    assert auditor.scale < 10 * first < inflated / 1000

@@ -10,6 +10,7 @@ from support.audit_samples import ScriptedAudits, perform
 
 from comlad_server.audit import Case, SentReply
 from comlad_server.coordinator import inputs
+from comlad_server.hooks import Compute
 
 
 def failing(*devices: int) -> ScriptedAudits:
@@ -52,8 +53,10 @@ def test_only_a_wrong_update_in_the_model_ends_an_investigation() -> None:
     assert not audit.has_found_wrong_update
     assert audit.unaudited == {0, 2, 4, 5, 6}
 
-    perform(audit.earlier_audit(4, check=lambda: 0))
+    (work,) = audit.earlier_audit(4, check=lambda: 0)
+    perform([work])
 
+    assert cast("Compute", work).is_long  # it may repeat the check three times
     assert audit.first_wrong_round == {4: 0}
     assert audit.has_found_wrong_update
     assert server.audit(6, sampled=[2]).has_found_wrong_update

@@ -16,6 +16,7 @@ from support.samples import fresh_rng, small
 from tools.audit_trials import audit_different_host
 
 from comlad.algorithms.compression import encode_indices
+from comlad.algorithms.compression._intervals import ROUNDING_ULPS
 from comlad.errors import MessageError
 from comlad.rounds import ServerState
 from comlad_lab.engines.inprocess import Simulation
@@ -219,12 +220,13 @@ def test_allows_twice_the_rounding_bound_of_the_largest_gradient_so_far(
     assert given.verify(GRADIENT + 0.1 * direction, heterogeneous={0, 2}).reason
 
 
-@pytest.mark.parametrize(("units", "is_wrong"), [(7.5, False), (12, True)])
+@pytest.mark.parametrize(("units", "is_wrong"), [(7.5, False), (8.75, True)])
 def test_allows_a_few_roundings_of_each_coordinate_too(
     given: GivenGradient, units: float, is_wrong: bool
 ) -> None:
     sent = GRADIENT.copy()
-    sent[1] += 4 * (2 * given.rounding + units * np.finfo(float).eps)
+    # The compressor's own check adds `ROUNDING_ULPS`.
+    sent[1] += 4 * (2 * given.rounding + (ROUNDING_ULPS + units) * np.finfo(float).eps)
 
     assert bool(given.verify(sent).reason) == is_wrong
 

@@ -312,3 +312,16 @@ class TestAdmission:
     def test_suggests_no_unsafe_tolerance(self, tmp_path: Path) -> None:
         with pytest.raises(MessageError, match="A tolerance is unsafe, because a server optimizer"):
             self.admit(Server(tmp_path, "step.kind=adam"), 1)
+
+
+def test_the_mistakes_in_the_files_of_an_earlier_server_do_not_stop_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = HONEST, "devices.count=7", "devices.tolerate=3", "audit.per_round=7"
+    server = Server(tmp_path, *settings)
+    with monkeypatch.context() as patch:
+        miscompute(patch, lambda device, *_: device < 3)
+        server.run_round()
+    assert server.banned() == {0, 1, 2}
+
+    assert not Server(tmp_path, *settings).banned()
