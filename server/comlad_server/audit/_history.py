@@ -154,7 +154,7 @@ class History:
             round=int(entry["round"][0]),
             model=entry["model"],
             step_state=step_state,
-            scale=float(entry["scale"][0]) if "scale" in entry else 0.0,
+            scale=float(entry["scale"][0]),
         )
 
     def discard_from(self, position: int) -> None:

@@ -110,7 +110,6 @@ class LossAlarm(RoundHook):
         assert before is not None
         self._before = None
 
-        self._measurements = []
         if before.discarded != self._discarded:  # the run has just started or rolled back
             self._forget_discarded_steps(before.discarded)
             self._measurements.append(Compute(partial(self._start_from, before.model)))

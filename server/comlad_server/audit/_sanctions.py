@@ -259,12 +259,6 @@ class Sanctions:
         if self._first_ban_round(device) > round:
             self._ban_for_earlier_reply(device, round, wrong_round=round)
             return
-
-        # A round that is repeated after a restart must not get a second finding.
-        for finding in self.findings:
-            if (finding.device, finding.round, finding.kind) == (device, round, "wrong"):
-                self.queue.pending.pop(device, None)
-                return
         self.apply_findings([Finding(device, round, kind="wrong", reason=reason + self._hint)])
 
     def _ban_for_earlier_reply(self, device: int, round: int, wrong_round: int) -> None:
