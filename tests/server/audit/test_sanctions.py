@@ -385,3 +385,12 @@ class TestFindingsAfterTheCheckpoint:
         assert server.findings[2:] == [ban, ("wrong", 2, round)]
         # A postdated ban has no evidence file, so it must be confirmed at once.
         assert server.bans[1] == ("final" if ban[0] == "earlier" else "provisional")
+
+
+def test_an_accusation_without_a_ban_lifts_no_ban() -> None:
+    server = Server()
+    accusation = Finding(1, round=1, kind="wrong", reason="", out=False)
+
+    server.sanctions.apply_findings([finding("earlier", 1, round=0), accusation])
+
+    assert server.bans == {1: "final"}

@@ -141,7 +141,7 @@ def test_recomputes_a_reply_that_has_passed_only_with_a_tolerance() -> None:
 def test_recomputes_the_steps_that_a_device_has_made_at_the_model_that_it_was_sent() -> None:
     participation = [Participation(), Participation(steps={1: 2}), Participation()]
     settings = "local.steps=3", "local.learning_rate=1e-5", "downlink.bits=4"
-    run = Run({}, *settings, "local.time_budget_s=9", participation=participation)
+    run = Run({}, *settings, "local.budget_s=9", participation=participation)
     run.play(2)
     run.find(1)
 

@@ -18,7 +18,7 @@ from tools.audit_trials import audit_different_host
 from comlad.algorithms.compression import encode_indices
 from comlad.algorithms.compression._intervals import ROUNDING_ULPS
 from comlad.errors import MessageError
-from comlad.rounds import ServerState
+from comlad.rounds import ServerState, run_devices
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import AuditVerdict, Case, SentReply, Verifier, why_tolerance_is_unsafe
 from comlad_server.rounds import plan_round
@@ -242,13 +242,15 @@ def test_allows_four_times_the_effect_of_a_perturbation_up_to_the_scale(
 
 
 @pytest.mark.parametrize(
-    "model", [[1, -2, 3, 4, 5, 6], [0, 1e-40, 1e40, 1, -2, 3], [0, 0, 0, 0, 0, -2]], ids=str
+    "model",
+    [[1, -2, 3, 4, 5, 1.5e-30], [0, 1 / 1e30, 1e30, 1, -2, 3], [0, 0, 0, 0, 0, -2]],
+    ids=str,
 )
 def test_perturbs_the_model_in_four_directions_and_their_opposites(
     given: GivenGradient, model: list[float]
 ) -> None:
     original = np.array(model, float)
-    movable = (abs(original) >= 1) & (abs(original) <= 6)
+    movable = (abs(original) > 1.1e-30) & (abs(original) <= 6)
 
     given.verify(-GRADIENT, model=original)
 
@@ -272,6 +274,8 @@ def test_a_diverged_gradient_sets_no_scale_and_accuses_only_exact_hosts(
     assert given.verify(GRADIENT, scale=2, heterogeneous=()).reason
     assert given.first_scale() == 0
 
+    given.gradient = lambda model: diverged if np.array_equal(model, MODEL) else GRADIENT
+    assert given.verify(GRADIENT, scale=2) == AuditVerdict(2)
     given.gradient = when_moved(diverged)
     assert given.verify(-GRADIENT) == AuditVerdict(4)
 
@@ -317,15 +321,19 @@ def test_starts_if_one_of_four_perturbations_changes_the_reply_by_at_most_1_perc
             given.first_scale()
 
 
-def test_measures_the_stability_at_a_copy_of_the_model_without_zeros(given: GivenGradient) -> None:
-    model = np.array([0, 0, 1, 2, 3, 4.0])
+@pytest.mark.parametrize(("dtype", "shift"), [(np.float64, 1024), (np.float32, 4)])
+def test_measures_the_stability_at_a_copy_of_the_model_without_zeros(
+    given: GivenGradient, dtype: Any, shift: int
+) -> None:
+    model = np.array([0, 0, 1, 2, 3, 4], dtype)
 
     given.first_scale(model)
 
     measured, _, perturbed = given.models
     assert model.tolist() == [0, 0, 1, 2, 3, 4]
     assert measured == pytest.approx(model, abs=1e-6)
-    assert set(abs(perturbed.view(np.int64) - measured.view(np.int64))) == {1024}
+    bits = f"i{model.itemsize}"
+    assert set(abs(perturbed.view(bits) - measured.view(bits))) == {shift}
 
 
 def test_counts_the_gradients_of_the_steps_that_a_device_has_made() -> None:
@@ -357,3 +365,45 @@ def test_the_honest_values_at_different_indices_are_wrong() -> None:
     moved = replace(case, sent=SentReply(case.sent.values, indices))
 
     assert Verifier(prepared.method, heterogeneous=()).verify(moved, 0).reason
+
+
+def with_huge_update(patch: pytest.MonkeyPatch, value: float) -> None:
+    """Let an estimator turn the ordinary gradients into this value in all coordinates."""
+
+    def run(*arguments: Any) -> Any:
+        return run_devices(*arguments)._replace(residuals=[np.full(6, value)])
+
+    patch.setattr("comlad_server.audit._verifier.run_devices", run)
+
+
+@pytest.mark.parametrize(("update", "is_wrong"), [(9e29, True), (1e30, False)])
+def test_excuses_an_invalid_reply_if_the_update_may_have_overflowed(
+    given: GivenGradient, monkeypatch: pytest.MonkeyPatch, update: float, is_wrong: bool
+) -> None:
+    with_huge_update(monkeypatch, update)
+
+    assert bool(given.verify(np.full(6, np.inf)).reason) == is_wrong
+
+
+@pytest.mark.parametrize(("error", "is_wrong"), [(0.03, False), (0.055, True)])
+def test_a_huge_update_widens_the_tolerance_by_at_most_1_percent_of_the_scale(
+    given: GivenGradient, monkeypatch: pytest.MonkeyPatch, error: float, is_wrong: bool
+) -> None:
+    """Eight roundings of this update would be 0.0625, and the scale is 4."""
+    update = 2.0**45
+    with_huge_update(monkeypatch, update)
+    sent = update + ROUNDING_ULPS * np.finfo(float).eps * update + error
+
+    assert bool(given.verify(np.full(6, sent)).reason) == is_wrong
+
+
+def test_reads_the_largest_finite_value_at_the_coordinates_of_the_device() -> None:
+    compressor = {"kind": "random-sparsification", "keep": 2, "index": "seed", "dtype": "float64"}
+    case = second_reply(prepared := honest(compressor=compressor))
+    verifier = Verifier(prepared.method)
+    largest = np.full(2, np.finfo(float).max)
+
+    saved = Case.join(0, *case.split(prepared.method.coding))
+
+    assert verifier.verify(saved, 0).is_exact
+    assert np.array_equal(verifier.read(with_vector(case, largest)).values, largest)

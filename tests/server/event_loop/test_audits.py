@@ -263,10 +263,27 @@ def test_a_running_server_lifts_only_the_revocations_of_lifted_bans(tmp_path: Pa
     assert server.revoked() == {SERIAL, SERIAL + 1}
 
     cleared = Finding(0, round=8, kind="cleared", reason="", out=False)
-    server.auditor.sanctions.apply_findings([cleared])
+    server.auditor.sanctions.apply_findings([cleared, Finding(3, 8, "earlier", reason="")])
     server.run_round()
 
     assert server.revoked() == {SERIAL + 1}
+
+
+def test_a_ban_in_the_checkpoint_needs_no_files(tmp_path: Path) -> None:
+    server = Server(tmp_path)
+    server.run_until_ban_is_final()
+    lifecycle = Mock(StreamLifecycle)
+
+    AuditEnforcement(
+        server.auditor,
+        tmp_path / "elsewhere",
+        first_round=4,
+        lifecycle=lifecycle,
+        peers=Peers(),
+        observe=Mock(),
+    )
+
+    lifecycle.drop_if_banned.assert_called_once_with(0)
 
 
 def test_a_restart_grants_no_tolerance_to_a_device_that_had_none(tmp_path: Path) -> None:
