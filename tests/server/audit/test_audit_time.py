@@ -56,7 +56,7 @@ def test_fills_half_of_the_idle_time_but_always_audits_once(setting: str, count:
 
 
 def test_catches_accomplices_with_one_rollback_and_replays_that() -> None:
-    settings = "rounds=6", "devices.byzantine=[2, 5, 8]", "attack.kind=alie", "audit.closing=0"
+    settings = "rounds=10", "devices.byzantine=[2, 5, 8]", "attack.kind=alie", "audit.closing=0"
     simulation = audited(*settings)
 
     records = finish(simulation)

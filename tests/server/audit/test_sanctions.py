@@ -24,7 +24,7 @@ class Server(ScriptedAudits):
         super().__init__(*assignments)
         state = saved.sanctions.queue.state(self.method.coding) if saved else HookState({}, {})
         state = state._replace(values=json.loads(json.dumps(state.values)))
-        self.sanctions = Sanctions(
+        self.sanctions: Sanctions = Sanctions(
             self.coordinator,
             self.confirmation,
             queue=ConfirmationQueue(self.confirmation, state),

@@ -95,6 +95,7 @@ def test_a_second_search_sees_the_repeated_rounds_in_place_of_the_discarded_ones
     run.find(1)
     assert run.play() == RollbackRecord(2, [1], 2, True, restored=1, discarded=2)
     assert run.unchecked_replies() == []
+    assert not run.simulation.session.state.step_state  # plain SGD has none
     run.play(2)
     run.find(3)
 
@@ -327,10 +328,17 @@ def test_restores_the_scale_of_the_tolerance(history_mb: int) -> None:
     finish(simulation, until=1)
     measured_scale = auditor.scale
 
-    (discarded,) = finish(simulation, until=2)
+    finish(simulation, until=2)
 
     assert auditor.audit.scale > 100 * measured_scale
     assert auditor.scale == (first_scale if history_mb else 0)
-    assert not discarded.hooks  # its step raises no alarm
     finish(simulation, until=3)
     assert auditor.scale == auditor.audit.scale > 0
+
+
+def test_a_discarded_step_raises_no_alarm() -> None:
+    simulation = Simulation(with_lies({(1, 0): LIE, (3, 1): -1e6}, "audit.per_round=5"))
+
+    _, discarded = finish(simulation, until=2)
+
+    assert not discarded.hooks

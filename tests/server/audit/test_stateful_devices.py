@@ -101,18 +101,21 @@ def test_the_advice_trains_a_problem_that_needs_its_own_learning_rate() -> None:
     assert summary["loss"]["final"] < summary["loss"]["initial"]
 
 
-@pytest.mark.parametrize("compressor", ['{kind="top-k",keep=0.1}', '{kind="scaled-sign"}'])
-def test_the_error_about_a_biased_compressor_names_no_device_state(compressor: str) -> None:
-    tables = with_assignments(ATTACKED, [f"compressor={compressor}", "step.learning_rate=0.5"])
-    with raises("conflict") as caught:
-        comlad.run(tables, progress=False)
-    unbiased = re.findall(r"compressor = {.*}", str(caught.value))
+def test_the_error_about_a_biased_compressor_names_no_device_state() -> None:
+    advised = []
+    for compressor in ('{kind="top-k",keep=0.1}', '{kind="scaled-sign"}'):
+        tables = with_assignments(ATTACKED, [f"compressor={compressor}", "step.learning_rate=0.5"])
+        with raises("conflict") as caught:
+            comlad.run(tables, progress=False)
+        assert "ef21" not in str(caught.value)
+        small(f"compressor={compressor}", "estimator.biased=true", audit={})  # the second remedy
+        unbiased = re.findall(r"compressor = {.*}", str(caught.value))
+        advised.append(with_assignments(tables, unbiased))
 
-    summary = comlad.run(with_assignments(tables, unbiased), progress=False).summary
+    summary = comlad.run(advised[0], progress=False).summary
 
-    assert "ef21" not in str(caught.value)
+    assert advised[0] == advised[1]
     assert summary["accuracy"] > 0.88  # chance is 0.1
-    small(f"compressor={compressor}", "estimator.biased=true", audit={})  # the second remedy
 
 
 @pytest.mark.parametrize("kind", sorted(ESTIMATORS.builtin.keys() - STATELESS_ESTIMATORS))

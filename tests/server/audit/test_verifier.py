@@ -336,6 +336,18 @@ def test_measures_the_stability_at_a_copy_of_the_model_without_zeros(
     assert set(abs(perturbed.view(bits) - measured.view(bits))) == {shift}
 
 
+def test_starts_at_a_gradient_of_zero(given: GivenGradient) -> None:
+    given.gradient = lambda _: np.zeros(6)
+
+    assert given.first_scale() == 0
+
+
+def test_starts_with_a_single_device() -> None:
+    method = honest(devices={"count": 1}, audit={}).method
+
+    assert Verifier(method).first_scale(ServerState(0, MODEL)) > 0
+
+
 def test_counts_the_gradients_of_the_steps_that_a_device_has_made() -> None:
     local = {"steps": 3, "learning_rate": 1e-5}
     case = second_reply(prepared := honest(coding={"load": 2}, local=local))
@@ -398,8 +410,8 @@ def test_a_huge_update_widens_the_tolerance_by_at_most_1_percent_of_the_scale(
 
 
 def test_reads_the_largest_finite_value_at_the_coordinates_of_the_device() -> None:
-    compressor = {"kind": "random-sparsification", "keep": 2, "index": "seed", "dtype": "float64"}
-    case = second_reply(prepared := honest(compressor=compressor))
+    sparse = {"kind": "random-sparsification", "keep": 2, "index": "seeded", "dtype": "float64"}
+    case = second_reply(prepared := honest(compressor=sparse))
     verifier = Verifier(prepared.method)
     largest = np.full(2, np.finfo(float).max)
 
