@@ -44,7 +44,7 @@ class Evaluation(Validated):
         distances: The number of rounds between measurements of each update's latency, norm,
             influence and distance from the aggregate (default: `every` if set, otherwise 10). The
             first 20 rounds are all measured, up to 100 devices and 2^24 parameters. The influence
-            is also measured in as many random rounds, which devices cannot predict.
+            is also measured in random rounds, which devices cannot predict.
         minimize: Keep the model with the lowest value of this metric. The metric can come from the
             server, such as "held_out_loss", or from the devices, such as "site_loss".
         maximize: Keep the model with the highest value of this metric.

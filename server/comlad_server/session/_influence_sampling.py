@@ -1,8 +1,8 @@
 """Choose secret rounds in which the server measures each device's influence.
 
-Attackers can avoid the rounds that `evaluation.distances` schedules. Every other round is therefore
-measured with probability 1 / `distances`, and then counts `distances` times (Horvitz and Thompson,
-JASA 1952). The draws are independent, so noticing a measurement tells nothing about the next one.
+Attackers can avoid the rounds that `evaluation.distances` schedules. Each remaining round is
+therefore measured with a probability p, and then counts 1 / p times (Horvitz and Thompson, JASA
+1952). The draws are independent, so noticing a measurement tells nothing about the next one.
 """
 
 from hashlib import blake2b
@@ -10,12 +10,15 @@ from hashlib import blake2b
 from comlad.rng import RandomStream, server_key
 from comlad_server.hooks import Entropy
 
+# However sparse its schedule is, a run gets this many draws on average, or one in ten rounds.
+_MIN_DRAWS = 20
+
 
 class InfluenceSampling:
-    """Draws one in `interval` rounds on average. Without `entropy`, the seed determines them."""
+    """Draws at least one in `distances` rounds. Without `entropy`, the seed determines them."""
 
-    def __init__(self, interval: int, seed: int, entropy: Entropy | None) -> None:
-        self._interval = interval
+    def __init__(self, distances: int, rounds: int, seed: int, entropy: Entropy | None) -> None:
+        self._interval = min(distances, max(rounds // _MIN_DRAWS, 10))
         secret = seed if entropy is None else entropy(128)
         self._key = server_key(secret, RandomStream.INFLUENCE)
 

@@ -152,8 +152,7 @@ def _measure_sample(
     sample: _Sample | None = None,
 ) -> Measures:
     """Measure everything except the distances. `aggregate_at` returns some columns of g."""
-    if not np.isfinite(row_norms).all():
-        return Measures(norms=np.minimum(row_norms, _MAX_NORM).tolist())
+    row_norms = np.minimum(row_norms, _MAX_NORM)
     columns, block, _ = sample or _sample_columns(vectors, context)
     aggregate = aggregate_at(columns).astype(np.float64, copy=False)
 

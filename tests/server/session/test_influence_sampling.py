@@ -34,7 +34,7 @@ def run(attacked: list[int], **evaluation: int) -> tuple[dict[str, Any], list[Ro
 
 
 def drawn_rounds(seed: int, entropy: Entropy | None, rounds: int = 200) -> list[int]:
-    sampling = InfluenceSampling(10, seed, entropy)
+    sampling = InfluenceSampling(10, rounds, seed, entropy)
     return [round for round in range(rounds) if sampling.weight(round)]
 
 
@@ -76,6 +76,16 @@ def test_the_seed_does_not_reveal_the_rounds_of_a_server() -> None:
     assert drawn_rounds(seed=1, entropy=None) != drawn_rounds(seed=2, entropy=None)
     assert drawn_rounds(seed=1, entropy=lambda _: 5) == drawn_rounds(seed=2, entropy=lambda _: 5)
     assert drawn_rounds(seed=1, entropy=lambda _: 5) != drawn_rounds(seed=1, entropy=lambda _: 6)
+
+
+@pytest.mark.parametrize(
+    ("distances", "rounds", "interval"),
+    [(3, 100, 3), (100, 100, 10), (1000, 2000, 100), (50, 2000, 50)],
+)
+def test_a_sparse_schedule_leaves_enough_draws(distances: int, rounds: int, interval: int) -> None:
+    sampling = InfluenceSampling(distances, rounds, seed=0, entropy=None)
+
+    assert {sampling.weight(round) for round in range(rounds)} == {0, interval}
 
 
 def test_a_draw_tells_nothing_about_the_next_round() -> None:

@@ -60,6 +60,31 @@ def test_equal_those_of_a_matrix(  # noqa: PLR0917
     assert found["influence"] == pytest.approx(expected["influence"], abs=tolerance)
 
 
+@pytest.mark.parametrize(
+    "aggregator",
+    [
+        {"kind": "median"},
+        {"kind": "krum"},
+        {"kind": "geometric-median"},
+        {"kind": "centered-clipping"},
+        {"kind": "mean", **CLIPPED},
+        NNM,
+        {"kind": "trimmed-mean", "before": [{"kind": "arc"}, {"kind": "nnm"}]},
+    ],
+    ids=str,
+)
+def test_an_overflowing_norm_does_not_hide_the_influences(aggregator: Any) -> None:
+    attack = {"kind": "constant", "value": 1e308}
+    float64 = {"kind": "identity", "dtype": "float64"}
+
+    found = first_measures(
+        experiment(300, aggregator=aggregator, attack=attack, compressor=float64)
+    )
+
+    assert sum(found["influence"]) == pytest.approx(1)
+    assert max(found["norm"]) > 1e307
+
+
 def test_do_not_change_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad.rounds._evaluation.EARLY_ROUNDS", 0)
 
