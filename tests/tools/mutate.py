@@ -40,7 +40,7 @@ import hypothesis
 import pytest
 from _pytest.runner import runtestprotocol
 
-from tools.mutations import Mutant, mutants_of
+from tools.mutations import Function, Mutant, mutants_of
 
 SERVER = "server/comlad_server"
 DEVICE = "device/comlad_device"
@@ -160,7 +160,7 @@ class Trials:
         self._files = {mutant.file for mutant in mutants}
         self._functions = functions_in(self._files)
         self._items: dict[str, pytest.Item] = {}
-        self._catchers: dict[object, set[str]] = defaultdict(set)
+        self._catchers: dict[Function, set[str]] = defaultdict(set)
 
     def pytest_configure(self) -> None:
         phases = [hypothesis.Phase.explicit, hypothesis.Phase.generate]  # no shrinking
@@ -214,15 +214,13 @@ class Trials:
             return False
 
         while catcher := self._first_failure(tests, recording, mutant):
-            is_known = catcher in self._catchers[mutant.file]
-            if is_known or not self._first_failure([catcher], recording, mutant=None):
-                self._catchers[mutant.file].add(catcher)
+            # A test may also have failed by chance, or because of the tests before it.
+            fails_again = self._first_failure([catcher], recording, mutant)
+            if fails_again and not self._first_failure([catcher], recording, mutant=None):
                 self._catchers[mutant.function].add(catcher)
                 print("caught", mutant, "| by", catcher, flush=True)
                 return True
-            print(f"{catcher} also fails without a mutant, and is ignored")
             tests.remove(catcher)
-            del recording.seconds[catcher]
 
         print("SURVIVED", mutant, flush=True)
         return False
