@@ -11,7 +11,7 @@ from comlad.algorithms.attacks import runs_program
 from comlad.config import install_advice
 from comlad.errors import ConfigError
 from comlad.experiment import ExternalAttack
-from comlad.system.paths import is_path
+from comlad.system.paths import expand_home, is_path
 from comlad.system.programs import find_program
 from comlad_lab.cluster._plan import Plan
 
@@ -68,7 +68,7 @@ def check_attack(plan: Plan) -> None:
 
 def _obstacle(command: Sequence[str], directory: Path) -> str | None:
     """The reason why a command cannot start in `directory`; None if the checks find nothing."""
-    name = command[0]
+    name = expand_home(command)[0]
     path = str(directory / name) if is_path(name) else find_program(name, directory)
     if path is None:
         return f"{name} is not on its PATH"
