@@ -629,6 +629,16 @@ def test_only_attackers_get_the_files_of_a_filter(tmp_path: Path) -> None:
 
 
 @needs_posix("filter programs")
+def test_a_filter_in_the_home_directory_comes_from_the_image(tmp_path: Path) -> None:
+    attack = parse_overrides(["attack={kind='filter', command=['~/flip']}"])
+
+    write_manifests(Deployment(sized_experiment(None, 10, 2, attack)), tmp_path)
+
+    tables = tomllib.loads((tmp_path / "files/experiment.toml").read_text("utf-8"))
+    assert tables["attack"]["command"] == ["~/flip"]
+
+
+@needs_posix("filter programs")
 def test_refuses_a_filter_that_has_not_been_built(tmp_path: Path) -> None:
     experiment = sized_experiment(
         None, 10, 2, parse_overrides(["attack={kind='filter', command=['./flip']}"])

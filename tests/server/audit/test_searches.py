@@ -15,6 +15,7 @@ from comlad.rounds import ArithmeticProbe
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Rollback
 from comlad_server.audit._history import History, _SettledReplies
+from comlad_server.coordinator import inputs
 from comlad_server.events.defense import SearchStarted
 from comlad_server.hooks import Announce, Compute
 from comlad_server.records import AuditRecord, Finding, Participation, RollbackRecord
@@ -185,6 +186,19 @@ def test_a_finding_waits_for_its_round_and_a_clearing_needs_no_search() -> None:
     assert run.play() is None
     assert run.play() == RollbackRecord(1, [1], 0, found=False)
     assert not run.hook.may_roll_back
+
+
+def test_a_ban_that_a_restarted_server_restores_announces_its_rollback() -> None:
+    run = Run({1: 0})
+    run.play(2)
+    run.restart()
+    run.find(1)  # as from the findings file, after the hooks were created
+    session = run.simulation.session
+
+    opened = session.open_round()
+    session.coordinator.handle(inputs.Rejected(0, "its gradient has overflowed"))
+
+    assert opened.cohort.may_be_poisoned
 
 
 class TestAFaultyServer:
