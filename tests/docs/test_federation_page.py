@@ -1,5 +1,6 @@
 """The commands of the federation guide work on its example, and print the output that it shows."""
 
+import re
 import tomllib
 from pathlib import Path
 
@@ -16,12 +17,12 @@ PAGE = read_page("docs/guides/federation.md")
 DEVICE_TABLE = """\
                          rounds     last  claimed            script             relative  relative
 device  name            counted  counted  samples  weight   version  influence      norm  distance
-     0  Lyon                 60       59      100      6%  443baed1         3%       0.7       1.0
-     1  Oslo                 60       59      200     11%  443baed1         9%       0.9       1.0
-     2  Kyoto  retired       40       39      300          443baed1        16%       1.5       1.7
-     3  Porto                60       59      400     22%  443baed1        21%       1.0       0.7
-     4  Quito                60       59      500     28%  443baed1        38%       1.5       1.3
-     5  Accra                20       59      600     33%  443baed1        14%       1.6       1.2
+     0  Lyon                 60       59      100      6%  443baed1          ?       0.7       1.0
+     1  Oslo                 60       59      200     11%  443baed1          ?       0.9       1.0
+     2  Kyoto  retired       40       39      300          443baed1          ?       1.5       1.7
+     3  Porto                60       59      400     22%  443baed1          ?       1.0       0.7
+     4  Quito                60       59      500     28%  443baed1          ?       1.5       1.3
+     5  Accra                20       59      600     33%  443baed1          ?       1.6       1.2
 """
 
 
@@ -55,7 +56,8 @@ def test_the_commands_run_the_example(tmp_path: Path) -> None:
 
     assert process.returncode == 0, log
     assert block_with("text", "retired device 2") in log
-    assert DEVICE_TABLE in output
+    # The influence is estimated from secretly drawn rounds.
+    assert DEVICE_TABLE in re.sub(r"(?<=443baed1) +\d+%", "          ?", output)
     assert "accuracy 0.9" in output.partition("federation: evaluation only")[2].splitlines()[2]
     assert len(list((example / "out/rates/runs").rglob("summary.json"))) == 2
     history = summary_in(example / "out/first")["script_history"]

@@ -20,6 +20,7 @@ _NETWORK_KEYS = {
     *("engine", "overhead", "transport", "tcp", "link", "joined"),
     *("seconds", "wall_seconds", "run_id", "phases", "framing", "utilization"),
     "absent_at_end",
+    "influence_sample",  # a server draws these rounds in secret
     "build",  # names PyTorch if an earlier test of this process has imported it
 }
 
@@ -42,8 +43,12 @@ def run_simulated(prepared: PreparedRun, out: Path, per_process: int = 1) -> dic
 
 def assert_same_run(networked: Path, simulated: Path) -> None:
     """Assert that two result directories have the same model, records and message bytes."""
+    records = b"".join((out / "rounds.jsonl").read_bytes() for out in (networked, simulated))
     for file in ("summary.json", "rounds.jsonl"):
         ours, theirs = (_comparable_lines(out / file) for out in (networked, simulated))
+        if file == "summary.json" and b'"influence_sample"' in records:
+            _remove_estimated_influence(ours[0])
+            _remove_estimated_influence(theirs[0])
         if file == "summary.json" and "wait_budget" not in theirs[0]["experiment"]["devices"]:
             # Only a server for remote devices fills in one of the two defaults.
             assert ours[0]["experiment"]["devices"].pop("wait_budget", None) in (None, 1, 9)
@@ -70,6 +75,18 @@ def _comparable_lines(file: Path) -> list[Any]:
             document.pop("replies", None)
         _remove_tcp_only_entries(document)
     return comparable
+
+
+def _remove_estimated_influence(summary: dict[str, Any]) -> None:
+    """Remove the results of the secret rounds. The records still have the scheduled influences."""
+    for row in summary["site_table"]:
+        row.pop("influence", None)
+        if row.get("concern") in (None, "ignored"):
+            row.pop("concern", None)
+
+    notices = summary.get("notices", [])
+    summary["notices"] = [notice for notice in notices if notice["code"] != "devices-ignored"]
+    summary["warnings"] = [notice["text"] for notice in summary["notices"]]
 
 
 def _remove_tcp_only_entries(document: dict[str, Any]) -> None:

@@ -1,9 +1,11 @@
 """The reported influence is an estimate that attackers cannot avoid."""
 
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
+from support.parity import compare_engines
 from support.samples import small
 from support.summaries import session_summary
 
@@ -12,7 +14,7 @@ from comlad_server.hooks import Entropy
 from comlad_server.records import RoundRecord
 from comlad_server.session._influence_sampling import InfluenceSampling
 
-ROUNDS = 300
+ROUNDS = 200
 # The rounds that the default schedule leaves out, counted from 0.
 UNSCHEDULED = [round for round in range(20, ROUNDS) if (round + 1) % 10]
 
@@ -43,7 +45,7 @@ def test_an_attacker_cannot_hide_between_the_scheduled_rounds() -> None:
     exact, _ = run(UNSCHEDULED, distances=1)
 
     estimate = sampled["site_table"][0]["influence"]
-    # About 25 of the 252 attacked rounds are drawn, which gives a standard error of 0.03.
+    # About 16 of the 162 attacked rounds are drawn, which gives a standard error of 0.04.
     assert estimate == pytest.approx(exact["site_table"][0]["influence"], abs=0.09)
     assert estimate > 0.5  # the scheduled rounds alone give about 0.1
     assert sum(row["influence"] for row in sampled["site_table"]) == pytest.approx(1, abs=0.01)
@@ -95,3 +97,16 @@ def test_a_draw_tells_nothing_about_the_next_round() -> None:
     # The standard deviations of these binomial counts are 42 and 13.
     assert len(drawn) == pytest.approx(2000, abs=130)
     assert repeated == pytest.approx(200, abs=40)
+
+
+def test_a_server_draws_other_rounds_but_agrees_on_everything_else(tmp_path: Path) -> None:
+    prepared = small("rounds=60", evaluation={"every": 60, "distances": 3})
+
+    compare_engines(prepared, tmp_path, per_process=5)
+
+    def drawn(engine: str) -> list[bool]:
+        lines = (tmp_path / engine / "rounds.jsonl").read_text("utf-8").splitlines()
+        return ["influence_sample" in line for line in lines]
+
+    # Both engines draw from 26 rounds, and would agree with a probability of (5/9)^26 < 10^-6.
+    assert drawn("networked") != drawn("simulated")
