@@ -134,8 +134,10 @@ def start_in_kubernetes(volumes: Volumes, data: str, device: int) -> Started:
 
 
 @pytest.mark.parametrize("start", [start_locally, start_in_compose, start_in_kubernetes])
-@pytest.mark.parametrize("device", [1, 2], ids=["byzantine", "honest"])
-@pytest.mark.parametrize("name", EXPERIMENTS)
+@pytest.mark.parametrize(
+    ("name", "device"),
+    [("filter", 1), ("script", 1), ("script", 2), ("device data", 1), ("device data", 2)],
+)
 def test_a_device_gets_its_program_attack_and_variables(
     start: Launcher, device: int, name: str, tmp_path: Path
 ) -> None:
@@ -150,6 +152,9 @@ def test_a_device_gets_its_program_attack_and_variables(
     assert started.variables["COMLAD_DEVICE_COUNT"] == "3"
     assert started.variables["COMLAD_SERVER"] == started.option("--server")
     assert started.variables["COMLAD_KEYS"] == started.option("--keys")
+    if start is not start_locally:  # a container keeps its state on its volume
+        assert started.variables["XDG_STATE_HOME"] == "/state"
+        assert started.variables["COMLAD_CACHE"] == "/state/datasets"
     assert Path(started.option("--data") or "").name == data
     assert (tuple(started.command[-3:]) == SCRIPT) == (name == "script")
 
@@ -179,15 +184,6 @@ def test_an_attackers_own_image_gets_the_variables_of_the_start_script(tmp_path:
 
     assert launch.variables.items() <= start_in_compose(volumes, "", 1).variables.items()
     assert launch.variables["COMLAD_DEVICE"] == "1"
-
-
-def test_a_container_keeps_its_state_on_its_volume(tmp_path: Path) -> None:
-    volumes = write_files(tmp_path, EXPERIMENTS["built-in"])
-
-    for start in (start_in_compose, start_in_kubernetes):
-        variables = start(volumes, "", 0).variables
-        assert variables["XDG_STATE_HOME"] == "/state"
-        assert variables["COMLAD_CACHE"] == "/state/datasets"
 
 
 def test_a_process_with_several_devices_gets_all_their_ids(tmp_path: Path) -> None:

@@ -54,32 +54,41 @@ def test_a_device_gets_room_for_its_arrays() -> None:
     assert not limits.warnings
 
 
-def test_a_device_requests_disk_space_for_its_temporary_files(tmp_path: Path) -> None:
-    problem = {"kind": "quadratic", "dimension": 8 * DIMENSION}
-    tables = {"rounds": 2, "preset": "low-bandwidth", "devices": {"count": 4}, "problem": problem}
-
-    write_manifests(Deployment(read_experiment(tables)), tmp_path)
-
-    [job] = yaml.safe_load_all((tmp_path / "devices.yaml").read_text())
-    resources = job["spec"]["template"]["spec"]["containers"][0]["resources"]
-    request = mebibytes(resources["requests"]["memory"])
-    assert resources["requests"]["ephemeral-storage"] == f"{7 * 64}Mi"  # seven momenta
-    assert request < mebibytes(resources["limits"]["memory"]) < 1.1 * request
-
-
-@pytest.mark.parametrize(("attack", "states"), [("sign-flip", 1), ("alie", 1 + 4)])
-def test_an_attacker_requests_disk_space_for_simulated_states(attack: str, states: int) -> None:
+def test_a_device_requests_disk_space_for_its_states_and_those_that_it_simulates(
+    tmp_path: Path,
+) -> None:
     tables = {
         "rounds": 2,
         "preset": "low-bandwidth",
         "devices": {"count": 4, "byzantine": 1},
         "problem": {"kind": "quadratic", "dimension": 8 * DIMENSION},
-        "attack": {"kind": attack},
+        "attack": {"kind": "alie"},
+    }
+
+    write_manifests(Deployment(read_experiment(tables)), tmp_path)
+
+    jobs = yaml.safe_load_all((tmp_path / "devices.yaml").read_text())
+    honest, attacker = (
+        job["spec"]["template"]["spec"]["containers"][0]["resources"] for job in jobs
+    )
+    request = mebibytes(honest["requests"]["memory"])
+    assert request < mebibytes(honest["limits"]["memory"]) < 1.1 * request
+    assert honest["requests"]["ephemeral-storage"] == f"{7 * 64}Mi"  # seven momenta
+    assert attacker["requests"]["ephemeral-storage"] == f"{(1 + 4) * 7 * 64}Mi"
+
+
+def test_an_attacker_that_simulates_no_device_requests_no_further_disk_space() -> None:
+    tables = {
+        "rounds": 2,
+        "preset": "low-bandwidth",
+        "devices": {"count": 4, "byzantine": 1},
+        "problem": {"kind": "quadratic", "dimension": 8 * DIMENSION},
+        "attack": {"kind": "sign-flip"},
     }
 
     disk = pod_limits(read_experiment(tables), {}, None).disk
 
-    assert mebibytes(disk["byzantine"]) == states * mebibytes(disk["device"])
+    assert disk["byzantine"] == disk["device"]
 
 
 def test_a_custom_problem_gets_room_for_arrays_that_it_does_not_declare() -> None:
@@ -92,12 +101,15 @@ def test_a_custom_problem_gets_room_for_arrays_that_it_does_not_declare() -> Non
     assert mebibytes(device.limit) == pytest.approx(128 + 2 * arrays, abs=2)
 
 
-def test_the_server_gets_room_for_the_model_that_an_attacker_keeps_downloading() -> None:
-    server = pod_limits(quadratic(dimension=20 * DIMENSION), {}, None).memory["server"]
+def test_the_server_gets_room_for_checkpoints_and_a_model_that_an_attacker_downloads() -> None:
+    limits = pod_limits(quadratic(dimension=20 * DIMENSION), {}, None)
 
     # The request is 256 MiB plus the arrays. The limit adds a tenth of them, and one model.
+    server = limits.memory["server"]
     arrays = mebibytes(server.request) - 256
     assert mebibytes(server.limit) == pytest.approx(256 + 1.1 * arrays + 160, abs=2)
+    # Three checkpoints of 160 MiB do not fit into 1 GiB next to the records.
+    assert limits.results == "2Gi"
 
 
 def test_an_omniscient_attacker_gets_room_for_all_devices() -> None:
@@ -123,13 +135,11 @@ def test_an_omniscient_attacker_gets_room_for_the_states_that_stay_in_memory() -
     assert extra == 4 * (2 + 2 + 7)
 
 
-def test_a_large_model_raises_the_volume_and_the_limits_of_compose() -> None:
-    experiment = quadratic(dimension=10 * DIMENSION)
+def test_a_large_model_raises_the_limits_of_compose() -> None:
+    prepared = prepare(quadratic(dimension=10 * DIMENSION))
 
-    text = compose_file(5, memory=MemoryLimits.for_run(prepare(experiment)))
+    text = compose_file(5, memory=MemoryLimits.for_run(prepared))
 
-    # Three checkpoints of 80 MiB do not fit into 1 GiB next to the records.
-    assert pod_limits(experiment, {}, None).results == "2Gi"
     device = yaml.safe_load(text)["services"]["device-0"]
     assert device["mem_limit"] == f"${{DEVICE_MEMORY:-{128 + 2 * 480 + 1}m}}"
 

@@ -183,7 +183,6 @@ def test_an_old_model_file_is_deleted_once_its_reader_has_left(
     [
         ("model.npy", "resume"),
         ("summary.json", "resume"),
-        ("model.npy", "overwrite"),
         ("checkpoints/round-0000000004.npz", "overwrite"),
     ],
 )

@@ -6,8 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).parents[2]
 TESTS = """
 import pytest
@@ -23,14 +21,7 @@ def test_cpu():
 """
 
 
-@pytest.mark.parametrize(
-    ("value", "outcomes"),
-    [("1", ["ERROR", "FAILED", "SKIPPED"]), ("", ["SKIPPED", "SKIPPED", "SKIPPED"])],
-    ids=["CI", "developer"],
-)
-def test_only_ci_fails_a_test_whose_tool_is_missing(
-    value: str, outcomes: list[str], tmp_path: Path
-) -> None:
+def test_ci_fails_a_test_whose_tool_is_missing(tmp_path: Path) -> None:
     (tmp_path / "test_tools.py").write_text(TESTS)
     (tmp_path / "test_module.py").write_text(
         "import pytest\npytest.importorskip('no_such_package')"
@@ -39,9 +30,10 @@ def test_only_ci_fails_a_test_whose_tool_is_missing(
     options += [f"--config-file={ROOT / 'pyproject.toml'}", f"--confcutdir={tmp_path}"]
     options.append("--continue-on-collection-errors")
     command = [sys.executable, "-m", "pytest", *options, str(tmp_path)]
-    variables = os.environ | {"COMLAD_TEST_STRICT": value, "PYTEST_ADDOPTS": ""}
+    variables = os.environ | {"COMLAD_TEST_STRICT": "1", "PYTEST_ADDOPTS": ""}
 
     done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
-    assert re.findall(r"::test_\w+ .*?(ERROR|FAILED|SKIPPED)", done.stdout) == outcomes
-    assert ("ERROR collecting" in done.stdout) == bool(value)
+    outcomes = re.findall(r"::test_\w+ .*?(ERROR|FAILED|SKIPPED)", done.stdout)
+    assert outcomes == ["ERROR", "FAILED", "SKIPPED"]
+    assert "ERROR collecting" in done.stdout

@@ -22,6 +22,9 @@ def reply(kind: str, **fields: Any) -> None:
 
 
 def before_any_reply(mode: str) -> None:
+    if mode == "unreachable":
+        sys.stderr.write("Connection refused\n")
+        sys.exit(255)
     if mode == "escapes":
         print(ESCAPES)
         sys.exit(ESCAPES)
@@ -60,5 +63,5 @@ def main(mode: str) -> None:
     signal.pause()  # it also ignores the end of its input
 
 
-if __name__ == "__main__" and "-G" not in sys.argv:
+if __name__ == "__main__":
     main(mode=sys.argv[sys.argv.index("--") + 1])

@@ -50,9 +50,3 @@ def bed(tmp_path: Path, caches: Path) -> Iterator[Bed]:
 @pytest.fixture
 def laptop(tmp_path: Path) -> Laptop:
     return new_laptop(tmp_path)
-
-
-@pytest.fixture
-def shared_cache(laptop: Laptop, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """The hosts of `laptop` keep their cache between tests, so they compile comlad only once."""
-    laptop.environment["XDG_CACHE_HOME"] = str(tmp_path_factory.getbasetemp() / "hosts-cache")

@@ -8,10 +8,12 @@ from unittest.mock import AsyncMock
 
 import psutil
 import pytest
+from support.cluster import SMALL
+from support.expected_errors import raises
 from support.ssh_runs import SIX_DEVICES
 
 from comlad.experiment import read_experiment
-from comlad_deploy.hosts import _connection, _host
+from comlad_deploy.hosts import _connection, _host, run_on_hosts
 from comlad_deploy.hosts._authority import RunAuthority
 from comlad_deploy.hosts._bundles import FileBundle, Packer
 from comlad_deploy.hosts._connection import HostError
@@ -30,12 +32,13 @@ SCRIPT = Path(__file__).parents[2] / "scripts/hostile_host.py"
 @pytest.fixture(autouse=True)
 def fake_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ssh = tmp_path / "ssh"
-    ssh.write_text(f'#!/bin/sh\nexec "{sys.executable}" -I -S "{SCRIPT}" "$@"\n')
+    host = f'exec "{sys.executable}" -I -S "{SCRIPT}" "$@"'
+    ssh.write_text(f'#!/bin/sh\n[ "$1" = -G ] || {host}\n')  # -G prints ssh's configuration
     ssh.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(Packer, "dependencies", AsyncMock(return_value=[]))
-    monkeypatch.setattr(Packer, "comlad", FileBundle("comlad", {"large": os.urandom(2**20)}))
+    monkeypatch.setattr(Packer, "comlad", FileBundle("comlad", {"small": b""}))
     monkeypatch.setattr(_host, "_IDLE_STOP_S", 0)
 
 
@@ -112,9 +115,22 @@ def test_gives_up_on_a_host_that_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, reason: str
 ) -> None:
     monkeypatch.setattr(_connection, "SILENCE_S", 1)
+    monkeypatch.setattr(Packer, "comlad", FileBundle("comlad", {"large": os.urandom(2**20)}))
 
     with pytest.raises(HostError, match=reason):
         connect(mode, tmp_path)
+
+
+def test_without_a_quorum_an_unreachable_host_is_an_error(tmp_path: Path) -> None:
+    # The first host gets two devices, as in the script's replies.
+    prepared = prepare(read_experiment(SMALL | {"devices": {"count": 3, "tolerate": 0}}))
+
+    with raises("unavailable", "--hosts") as caught:
+        asyncio.run(run_on_hosts(prepared, tmp_path / "out", ["obedient", "unreachable"]))
+
+    assert "\n  unreachable: Connection refused" in str(caught.value)
+    assert "set devices.quorum = 2" in str(caught.value)
+    assert not (tmp_path / "out").exists()
 
 
 def test_a_log_is_sanitized_and_limited(tmp_path: Path) -> None:

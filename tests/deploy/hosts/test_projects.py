@@ -37,7 +37,7 @@ with comlad.join(model, state=state) as run:
             crashes.write_text("x" * (count + 1))
             os.kill(os.getpid(), signal.SIGKILL)
         state["momentum"] = 0.9 * state["momentum"] + 1 + run.device - model["w"]
-        if run.device != config.get("idle"):
+        if round.number != config.get("idle_round"):
             model["w"] += rate * state["momentum"]
         round.send()
 """
@@ -78,28 +78,31 @@ def notices(laptop: Laptop, code: str) -> list[dict[str, Any]]:
     return [notice for notice in summary_in(laptop.out)["notices"] if notice["code"] == code]
 
 
-@pytest.mark.usefixtures("shared_cache")
-def test_a_project_survives_a_crash_and_reports_its_warnings(
+def test_a_project_survives_a_crash_and_a_stalled_host_and_reports_its_warnings(
     laptop: Laptop, tables: dict[str, Any]
 ) -> None:
-    laptop.hosts = "a,b"
-    tables["devices"] |= {"count": 2, "tolerate": 0, "quorum": 2}
-    (laptop.directory / "config.json").write_text('{"crashes": 1, "idle": 0}')
+    laptop.hosts = "c,a"  # host a runs device 1
+    laptop.set_fault("c", "stalled")
+    tables["devices"] |= {"count": 2, "tolerate": 0, "quorum": 1}
+    (laptop.directory / "config.json").write_text('{"crashes": 1, "idle_round": 1}')
 
     done = laptop.run("run", tables)
 
     assert done.returncode == 0, done.stderr
-    assert not any(record.get("missing") for record in read_rounds(laptop.out))
+    assert [record["missing"] for record in read_rounds(laptop.out)] == [[0]] * 4
+    # The launcher has not waited for the login to time out, which would be a different warning.
+    assert "the run ended before c with device 0 was set up" in done.stderr
+
     (crash,) = notices(laptop, "host-process-failed")
-    assert crash["text"].startswith('b reports "device 1 failed: the script was killed by SIGKILL')
-    (idle,) = (each for each in notices(laptop, "host-device-warning") if 0 in each["devices"])
+    assert crash["text"].startswith('a reports "device 1 failed: the script was killed by SIGKILL')
+    (idle,) = (each for each in notices(laptop, "host-device-warning") if 1 in each["devices"])
     assert idle["text"].startswith("weights-unchanged: a reports")
     assert (done.stdout + done.stderr).count("weights-unchanged") == 1
 
     # The unchanged copies are gone, so only the script's own files remain.
     directory = output_directory(laptop, "a")
     assert f'a: the script\'s own output files stay in "{directory}"' in done.stderr
-    assert sorted(os.listdir(directory)) == ["base.bin", "found.json"]
+    assert sorted(os.listdir(directory)) == ["base.bin", "crashes", "found.json"]
 
 
 @pytest.mark.long

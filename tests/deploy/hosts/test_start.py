@@ -26,33 +26,6 @@ QUORUM = ALL_NEEDED | {
 }
 
 
-@pytest.mark.usefixtures("shared_cache")
-def test_a_quorum_starts_and_ends_without_a_stalled_host(laptop: Laptop) -> None:
-    laptop.hosts = "a,c"
-    laptop.set_fault("c", "stalled")
-    devices = {"count": 3, "tolerate": 0, "quorum": 2, "deadline_s": SAFE_DEADLINE_S}
-
-    done = laptop.run("run", QUORUM | {"devices": devices})
-
-    assert done.returncode == 0, done.stderr
-    assert [record["missing"] for record in read_rounds(laptop.out)] == [[2], [2]]
-    # The launcher has not waited for the login to time out, which would be a different warning.
-    assert "the run ended before c with device 2 was set up" in done.stderr
-
-
-@pytest.mark.usefixtures("shared_cache")
-def test_without_a_quorum_an_unreachable_host_is_an_error(laptop: Laptop) -> None:
-    laptop.hosts = "a,c"
-    laptop.set_fault("c", "refused")
-
-    done = laptop.run("run", ALL_NEEDED | {"devices": {"count": 3, "tolerate": 0}})
-
-    assert done.returncode == 2
-    assert "\n  c: connect to host c port 22: Connection refused" in done.stderr
-    assert "set devices.quorum = 2" in done.stderr
-    assert not laptop.out.exists()
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("fault", ["stalled", "refused"])
 def test_a_late_host_joins_the_running_run(laptop: Laptop, fault: str) -> None:

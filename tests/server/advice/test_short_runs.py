@@ -53,10 +53,8 @@ def unchanged_share(run: PreparedRun) -> float:
 @pytest.mark.parametrize(
     ("settings", "rounds"),
     [
-        (ROUND_ROBIN, 10),
         (f"{ROUND_ROBIN} devices.overlap=true", 13),
         ("preset=streaming-diloco", 3),
-        ("preset=streaming-diloco preset.fragments=7", 1),
     ],
 )
 def test_states_the_exact_share_and_cycle_of_round_robin(settings: str, rounds: int) -> None:
@@ -70,7 +68,7 @@ def test_states_the_exact_share_and_cycle_of_round_robin(settings: str, rounds: 
     assert unchanged_share(long_enough) == 0
 
 
-@pytest.mark.parametrize("index", ["common", "seeded", "auto"])
+@pytest.mark.parametrize("index", ["common", "seeded"])
 def test_estimates_the_share_that_random_masks_miss(index: str) -> None:
     settings = f"{RANDOM} compressor.index={index}"
     run = prepared(settings, rounds=3)

@@ -1,7 +1,6 @@
 """Audits refuse device state with one error, and its advice gives a method that trains."""
 
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ import comlad
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import CONFLICTS, read_experiment
 from comlad_server.advice import before_run
+from comlad_server.setup import prepare
 
 ATTACKED = {
     "rounds": 30,
@@ -67,21 +67,26 @@ GROUPS = {
 }
 
 
+def advised(settings: str) -> dict[str, Any]:
+    """The tables after following the error's advice."""
+    tables = with_assignments(ATTACKED, settings.split())
+    with raises("conflict", "audit") as caught:
+        read_experiment(tables)
+    (rule,) = [rule for rule in CONFLICTS if str(rule) in str(caught.value)]
+    return follow(rule.fix, tables)
+
+
 @pytest.mark.parametrize("group", GROUPS)
-def test_the_advice_of_the_error_trains(group: str, tmp_path: Path) -> None:
-    advised = []
-    for settings in GROUPS[group]:
-        tables = with_assignments(ATTACKED, settings.split())
-        with raises("conflict", "audit") as caught:
-            comlad.run(tables, out=tmp_path / "out", progress=False)
-        (rule,) = [rule for rule in CONFLICTS if str(rule) in str(caught.value)]
-        advised.append(follow(rule.fix, tables))
-    first, *others = map(read_experiment, advised)
+def test_the_advice_of_the_error_gives_a_valid_experiment(group: str) -> None:
+    first, *others = (read_experiment(advised(settings)) for settings in GROUPS[group])
 
-    summary = comlad.run(advised[0], progress=False).summary
-
+    assert prepare(first).experiment.audit is not None
     assert all(other == first for other in others)
-    assert not (tmp_path / "out").exists()
+
+
+def test_the_advice_of_the_error_trains() -> None:
+    summary = comlad.run(advised("preset=low-bandwidth"), progress=False).summary
+
     assert len(summary["audit"]["caught"]) == 2
     assert summary["accuracy"] > 0.88  # chance is 0.1
 
@@ -101,21 +106,18 @@ def test_the_advice_trains_a_problem_that_needs_its_own_learning_rate() -> None:
     assert summary["loss"]["final"] < summary["loss"]["initial"]
 
 
-def test_the_error_about_a_biased_compressor_names_no_device_state() -> None:
-    advised = []
-    for compressor in ('{kind="top-k",keep=0.1}', '{kind="scaled-sign"}'):
-        tables = with_assignments(ATTACKED, [f"compressor={compressor}", "step.learning_rate=0.5"])
-        with raises("conflict") as caught:
-            comlad.run(tables, progress=False)
-        assert "ef21" not in str(caught.value)
-        small(f"compressor={compressor}", "estimator.biased=true", audit={})  # the second remedy
-        unbiased = re.findall(r"compressor = {.*}", str(caught.value))
-        advised.append(with_assignments(tables, unbiased))
+@pytest.mark.parametrize("compressor", ['{kind="top-k",keep=0.1}', '{kind="scaled-sign"}'])
+def test_the_error_about_a_biased_compressor_names_no_device_state(compressor: str) -> None:
+    tables = with_assignments(ATTACKED, [f"compressor={compressor}", "step.learning_rate=0.5"])
 
-    summary = comlad.run(advised[0], progress=False).summary
+    with raises("conflict") as caught:
+        comlad.run(tables, progress=False)
 
-    assert advised[0] == advised[1]
-    assert summary["accuracy"] > 0.88  # chance is 0.1
+    assert "ef21" not in str(caught.value)
+    # Both remedies give a valid experiment.
+    (unbiased,) = re.findall(r"compressor = {.*}", str(caught.value))
+    prepare(read_experiment(with_assignments(tables, [unbiased])))
+    small(f"compressor={compressor}", "estimator.biased=true", audit={})
 
 
 @pytest.mark.parametrize("kind", sorted(ESTIMATORS.builtin.keys() - STATELESS_ESTIMATORS))

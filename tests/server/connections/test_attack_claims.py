@@ -88,8 +88,8 @@ def machine(directory: Path, **files: str) -> Path:
         (["attack.schedule.last=1"], "attack.schedule={}", ["attack.schedule.last"]),
         # Only the last of many rounds differs.
         (
-            [f"attack.schedule.rounds={[*range(5000)]}"],
-            f"attack.schedule.rounds={[*range(4999), 5001]}",
+            [f"attack.schedule.rounds={[*range(500)]}"],
+            f"attack.schedule.rounds={[*range(499), 501]}",
             ["attack.schedule.rounds"],
         ),
         ([DIGITS, "attack.kind=backdoor"], "attack.trigger.target=3", ["attack.trigger.target"]),

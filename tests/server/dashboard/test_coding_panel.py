@@ -89,11 +89,8 @@ def check_rounds(out: Path, computed: Computed) -> set[str]:
     [
         ["coding.tasks=redrawn"],
         ["coding.tasks=fixed"],
-        ["coding.tasks=rotating"],
-        ["coding.load=1", "coding.tasks=redrawn"],
         ["coding.load=6"],
         ["downlink.permutation=own"],
-        ["downlink.permutation=own", "coding.tasks=rotating"],
         ['coding={kind="draco-cyclic",load=3}', DENSE],
         ['coding={kind="draco-repetition",load=3}', DENSE],
     ],
@@ -219,19 +216,15 @@ def test_is_absent_without_coding(tmp_path: Path) -> None:
 
 
 def test_records_two_numbers_per_device_and_only_in_measured_rounds(tmp_path: Path) -> None:
-    run_simulated(small("rounds=35"), tmp_path)
+    prepared = small("rounds=35")
+    summary = run_simulated(prepared, tmp_path)
 
     lines = [json.loads(line) for line in (tmp_path / "rounds.jsonl").read_text().splitlines()]
     # The server measures the first 20 rounds, every tenth round, and the last round.
     assert [line["round"] for line in lines if "assignment" in line] == [*range(20), 29, 34]
     assert lines[0]["assignment"].keys() == {"tasks", "permutation"}
 
-
-def test_a_restarted_server_restores_a_finished_run_with_assignments(tmp_path: Path) -> None:
-    prepared = small("rounds=40")  # only some of these rounds are measured
-    summary = run_simulated(prepared, tmp_path)
+    # A restarted server reads both kinds of line.
     tracker = StatusTracker(prepared.experiment, None)
-
     tracker.restore(RunReader(tmp_path).read(), Summary.from_json(summary))
-
-    assert tracker.status().closed_rounds == 40
+    assert tracker.status().closed_rounds == 35

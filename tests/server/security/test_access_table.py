@@ -166,20 +166,26 @@ def status_of(channel: grpc.Channel, rpc: str, request: Any) -> grpc.StatusCode:
     return OK
 
 
-@pytest.mark.parametrize("rpc", PATHS)
-def test_admits_only_the_allowed_certificates(federation: Federation, rpc: str) -> None:
+def expected_statuses(rpc: str) -> dict[str, grpc.StatusCode]:
     # No round is open, which only a caller that may fetch the state gets to know.
     admitted = grpc.StatusCode.FAILED_PRECONDITION if rpc == "FetchEstimatorState" else OK
     expected = dict.fromkeys(WITHOUT_HANDSHAKE, NO_HANDSHAKE)
     expected |= dict.fromkeys(WITH_HANDSHAKE, DENIED)
-    expected |= dict.fromkeys(ALLOWED[rpc], admitted)
-    request = request_for(rpc, federation.welcome)
+    return expected | dict.fromkeys(ALLOWED[rpc], admitted)
 
-    statuses = {
-        holder: status_of(federation.channels[holder], rpc, request) for holder in sorted(expected)
-    }
 
-    assert statuses == expected
+def test_admits_only_the_allowed_certificates(federation: Federation) -> None:
+    # A new stream invalidates the token that the other requests contain, so it comes last.
+    for rpc in sorted(PATHS, key=lambda rpc: rpc == "Train"):
+        expected = expected_statuses(rpc)
+        request = request_for(rpc, federation.welcome)
+
+        statuses = {
+            holder: status_of(federation.channels[holder], rpc, request)
+            for holder in sorted(expected)
+        }
+
+        assert statuses == expected, rpc
 
 
 def test_a_retired_device_can_neither_join_nor_report(federation: Federation) -> None:

@@ -19,20 +19,26 @@ ROUNDS = 200
 UNSCHEDULED = [round for round in range(20, ROUNDS) if (round + 1) % 10]
 
 
-def run(attacked: list[int], **evaluation: int) -> tuple[dict[str, Any], list[RoundRecord]]:
+def run(attacked: list[int]) -> tuple[dict[str, Any], list[RoundRecord]]:
     """One device dominates the plain mean in these rounds, and is honest in the others."""
-    attack = {"kind": "constant", "value": 1000, "schedule": {"rounds": attacked}}
+    attack = {"kind": "constant", "value": 1e9, "schedule": {"rounds": attacked}}
     prepared = small(
         f"rounds={ROUNDS}",
         "devices.byzantine=[0]",
         "step.learning_rate=1e-12",
         aggregator={"kind": "mean"},
         attack=attack,
-        evaluation={"every": ROUNDS, "distances": 10} | evaluation,
+        evaluation={"every": ROUNDS, "distances": 10},
     )
     simulation = Simulation(prepared)
     records = [simulation.record(simulation.run_round()) for _ in range(ROUNDS)]
     return session_summary(simulation.session), records
+
+
+def exact_influence(attacked: list[int]) -> float:
+    """The attacker has all influence in the attacked rounds, and about a fifth in the others."""
+    share = len(attacked) / ROUNDS
+    return share + (1 - share) / 5
 
 
 def drawn_rounds(seed: int, entropy: Entropy | None, rounds: int = 200) -> list[int]:
@@ -42,14 +48,11 @@ def drawn_rounds(seed: int, entropy: Entropy | None, rounds: int = 200) -> list[
 
 def test_an_attacker_cannot_hide_between_the_scheduled_rounds() -> None:
     sampled, records = run(UNSCHEDULED)
-    exact, _ = run(UNSCHEDULED, distances=1)
 
     estimate = sampled["site_table"][0]["influence"]
     # About 16 of the 162 attacked rounds are drawn, which gives a standard error of 0.04.
-    assert estimate == pytest.approx(exact["site_table"][0]["influence"], abs=0.09)
-    assert estimate > 0.5  # the scheduled rounds alone give about 0.1
+    assert estimate == pytest.approx(exact_influence(UNSCHEDULED), abs=0.09)
     assert sum(row["influence"] for row in sampled["site_table"]) == pytest.approx(1, abs=0.01)
-    assert sampled["model_sha256"] == exact["model_sha256"]
     assert not any(record.replies and record.influence_sample for record in records)
 
 
@@ -57,20 +60,30 @@ def test_a_scheduled_round_does_not_stand_for_the_rounds_before_it() -> None:
     attacked = list(range(29, ROUNDS, 10))
 
     sampled, _ = run(attacked)
-    exact, _ = run(attacked, distances=1)
 
-    expected = exact["site_table"][0]["influence"]
+    expected = exact_influence(attacked)
     assert sampled["site_table"][0]["influence"] == pytest.approx(expected, abs=0.09)
 
 
 def test_a_drawn_round_gives_the_audits_no_distances() -> None:
-    simulation = Simulation(small("rounds=60", evaluation={"distances": 3}))
+    simulation = Simulation(small("rounds=40", evaluation={"distances": 3}))
 
-    closed = [simulation.run_round() for _ in range(60)]
+    closed = [simulation.run_round() for _ in range(40)]
 
     drawn = [each.outcome for each in closed if each.opened.sample_weight]
     assert drawn
     assert all(outcome.influences and not outcome.distances for outcome in drawn)
+
+
+def test_measuring_does_not_change_the_model() -> None:
+    models = []
+    for distances in (1, 3):
+        simulation = Simulation(small("rounds=30", evaluation={"distances": distances}))
+        for _ in range(30):
+            simulation.run_round()
+        models.append(simulation.session.state.model.tobytes())
+
+    assert models[0] == models[1]
 
 
 def test_the_seed_does_not_reveal_the_rounds_of_a_server() -> None:

@@ -5,17 +5,20 @@ from pathlib import Path
 
 import pytest
 from support.parity import compare_engines
+from support.summaries import session_summary
 from tools.recorded_runs import (
     RECORDING,
     TOLERANCE,
+    NoResult,
     Result,
     Tables,
-    run,
     single_runs,
     write_inputs,
 )
 
+from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
+from comlad_lab.engines.inprocess import Simulation
 from comlad_server.setup import prepare
 
 RECORDED = json.loads(RECORDING.read_text("utf-8"))
@@ -34,13 +37,30 @@ def work_next_to_inputs(inputs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(inputs)
 
 
+def result_of(tables: Tables, inputs: Path) -> Result | NoResult:
+    """Like `tools.recorded_runs.run`, but without result files, which take half of its time."""
+    try:
+        prepared = prepare(read_experiment(tables, inputs))
+    except ConfigError:
+        return "refused"
+
+    simulation = Simulation(prepared)
+    session = simulation.session
+    while not session.progress.is_over:
+        simulation.record(simulation.run_round())
+
+    sent = session_summary(session)["bytes"]
+    totals = [sent[way][layer] for way in ("up", "down") for layer in ("payload", "message")]
+    return Result(session.state.model, totals)
+
+
 def test_records_exactly_the_runs_that_are_tested() -> None:
     assert list(RECORDED) == list(SINGLE_RUNS)
 
 
 @pytest.mark.parametrize("name", SINGLE_RUNS)
-def test_gives_the_recorded_result(name: str) -> None:
-    result = run(SINGLE_RUNS[name])
+def test_gives_the_recorded_result(name: str, inputs: Path) -> None:
+    result = result_of(SINGLE_RUNS[name], inputs)
 
     if not isinstance(result, Result):
         assert result == RECORDED[name]

@@ -53,12 +53,6 @@ def run(
 
 EXPERIMENTS: dict[str, dict[str, Any]] = {
     "regression": {"aggregator": ROBUST},
-    "images": {
-        "problem": {"kind": "softmax-regression"},
-        "compressor": {"kind": "random-sparsification", "keep": 0.3},
-        "aggregator": ROBUST,
-        "step": {"learning_rate": 0.1},
-    },
     "redrawn Byzantine devices": {"devices": {"count": 9, "byzantine": 4, "redraw": True}},
     "a chain under a common mask": {
         "compressor": [

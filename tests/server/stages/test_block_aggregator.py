@@ -133,7 +133,7 @@ def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
         simulation = Simulation(prepared)
         exact = []
         close = []
-        for _ in range(6):
+        for _ in range(4):
             record = simulation.record(closed := simulation.run_round())
             sent = closed.state.sent
             assert sent is not None

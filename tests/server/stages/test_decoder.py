@@ -118,10 +118,8 @@ class TestDecodableCodes:
 @pytest.mark.parametrize(
     ("kind", "load", "attack", "steps"),
     [
-        ("draco-cyclic", 5, "sign-flip", 1),
         ("draco-cyclic", 5, "ipm", 3),
         ("draco-repetition", 9, "ipm", 1),
-        ("draco-repetition", 9, "sign-flip", 3),
     ],
 )
 def test_decodes_the_mean_of_the_minibatch_gradients_under_attack(

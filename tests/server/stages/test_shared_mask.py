@@ -84,10 +84,13 @@ MIXED = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 CLIPPED = {"kind": "mean-of-senders", "before": [{"kind": "clipping", "limit": "median"}]}
 
 
-@pytest.mark.parametrize("momentum", [0, 0.5])
 @pytest.mark.parametrize(
-    ("compressor", "rule"),
-    [(ROUND_ROBIN, MIXED), (ROUND_ROBIN, {"kind": "geometric-median"}), (TOP_K, CLIPPED)],
+    ("compressor", "rule", "momentum"),
+    [
+        (ROUND_ROBIN, MIXED, 0),
+        (ROUND_ROBIN, {"kind": "geometric-median"}, 0.5),
+        (TOP_K, CLIPPED, 0.5),
+    ],
 )
 def test_aggregating_the_sent_values_equals_aggregating_the_matrix(
     compressor: Any, rule: Any, momentum: float

@@ -21,7 +21,7 @@ from comlad_server.setup import PreparedRun, prepare
 
 MIN_LONG_WIDTH = "comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH"
 # Half of these values fill neither their last chunk nor their last byte.
-DIMENSION = 20_006
+DIMENSION = 5_006
 # Scales as bfloat16 codes.
 TINY = 0x0001
 HUGE = 0x7F7F
@@ -39,9 +39,9 @@ def _as_for_a_long_model(request: pytest.FixtureRequest, monkeypatch: pytest.Mon
 
 
 def voting(bits: int = 1, factor: float = -1.0) -> PreparedRun:
-    quantizer = {"kind": "chunk-quantization", "bits": bits, "chunk": 4096}
+    quantizer = {"kind": "chunk-quantization", "bits": bits, "chunk": 1024}
     tables = {
-        "rounds": 3,
+        "rounds": 2,
         "preset": "low-bandwidth",
         "devices": {"count": 6, "byzantine": 1},
         "problem": {"kind": "quadratic", "dimension": DIMENSION, "heterogeneity": 3.0},

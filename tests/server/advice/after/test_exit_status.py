@@ -15,21 +15,22 @@ from comlad.errors import Notice, RoundError
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import after_run
 from comlad_server.records import EngineFacts, Grade, RunAdvice, StorageFacts, Verdict
-from comlad_server.records._verdict import GradeKind, VerdictKind
+from comlad_server.records._verdict import VerdictKind
 
 
-@pytest.mark.parametrize("grade", get_args(VerdictKind))  # including those that are no grades
 @pytest.mark.parametrize("kind", get_args(VerdictKind))
-def test_no_advice_changes_the_exit_status(kind: VerdictKind, grade: GradeKind) -> None:
+def test_no_advice_changes_the_exit_status(kind: VerdictKind) -> None:
     summary = replace(summary_with(), verdict=Verdict.of(kind, "a reason"))
-    advice = RunAdvice(grade=Grade(grade, "a grade"), fix="a fix", notices=[Notice("any", "text")])
+    notices = [Notice("any", "text")]
 
-    advised = summary.with_advice(advice)
+    for grade in get_args(VerdictKind):  # including those that are no grades
+        advice = RunAdvice(grade=Grade(grade, "a grade"), fix="a fix", notices=notices)
+        advised = summary.with_advice(advice)
 
-    assert advised.verdict.exit_status == summary.verdict.exit_status
-    assert (advised.error() is None) == (summary.error() is None)
-    assert advised.verdict.kind == (grade if kind == "unchecked" else kind)
-    assert advised.stopped is None
+        assert advised.verdict.exit_status == summary.verdict.exit_status
+        assert (advised.error() is None) == (summary.error() is None)
+        assert advised.verdict.kind == (grade if kind == "unchecked" else kind)
+        assert advised.stopped is None
 
 
 # With float64, the server's loss overflows. With float32, the coordinator rejects the updates.

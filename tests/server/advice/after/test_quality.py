@@ -279,13 +279,12 @@ LIES = [
 ]
 
 
-@pytest.mark.parametrize(("honest_count", "f"), [(2, 1), (3, 1), (3, 2)])
 @pytest.mark.parametrize(
     ("honest", "kind"),
     [(LEARNING, "trained"), (COLLAPSING, "worse"), (RUINED, "worse"), (GUESSING, "not-improved")],
 )
 def test_attackers_can_neither_invent_nor_hide_a_peak_or_chance_level(
-    honest_count: int, f: int, honest: Curves, kind: str
+    honest: Curves, kind: str
 ) -> None:
     expected = codes(on_devices([honest]))
 
@@ -296,7 +295,7 @@ def test_attackers_can_neither_invent_nor_hide_a_peak_or_chance_level(
             "auc": lie,
             "attack_success_rate": [1] * 3,
         }
-        judgment = on_devices([attacker] * f + [honest] * honest_count, f)
+        judgment = on_devices([attacker] * 2 + [honest] * 3, f=2)
 
         assert judgment.verdict.kind == kind, lie
         assert [code for code in codes(judgment) if code != "device-loss-not-finite"] == expected

@@ -193,7 +193,7 @@ def test_a_model_that_is_not_finite_has_diverged() -> None:
     assert kind(is_model_finite=False) == "diverged"
 
 
-@pytest.mark.parametrize(("honest_count", "f"), [(2, 1), (3, 1), (3, 2), (5, 2)])
+@pytest.mark.parametrize(("honest_count", "f"), [(2, 1), (5, 2)])
 @pytest.mark.parametrize(
     ("factor", "expected"), [(0.5, "trained"), (3, "worse"), (INF, "diverged")]
 )

@@ -85,7 +85,6 @@ def test_warns_about_exactly_the_coordinate_wise_aggregators(kind: str) -> None:
     assert all(f"so {kind} discards" in warning.text for warning in warnings)
 
 
-@pytest.mark.parametrize("rule", ["median", "trimmed-mean"])
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [
@@ -102,12 +101,12 @@ def test_warns_about_exactly_the_coordinate_wise_aggregators(kind: str) -> None:
         ({"compressor": Threshold()}, "Threshold"),
     ],
 )
-def test_names_the_cause_and_suggests_nnm(rule: str, changes: dict[str, Any], cause: str) -> None:
-    (warning,) = warnings_of(aggregator={"kind": rule}, **changes)
+def test_names_the_cause_and_suggests_nnm(changes: dict[str, Any], cause: str) -> None:
+    (warning,) = warnings_of(aggregator={"kind": "trimmed-mean"}, **changes)
 
     assert f"{cause}, most values are zero" in warning.text
     assert 'add { kind = "nnm" } to aggregator.before' in warning.text
-    assert not warnings_of(aggregator={"kind": rule, "before": [NNM]}, **changes)
+    assert not warnings_of(aggregator={"kind": "trimmed-mean", "before": [NNM]}, **changes)
 
 
 @pytest.mark.parametrize(
@@ -146,6 +145,12 @@ def test_does_not_warn_if_little_is_discarded(changes: dict[str, Any]) -> None:
     assert not warnings_of(**changes)
 
 
+def test_a_run_gets_the_warning() -> None:
+    prepared = prepare(read_experiment(DIGITS | {"compressor": RANDOM}))
+
+    assert codes(before_run(prepared)) == ["sparse-updates-discarded"]
+
+
 def test_warns_about_training_scripts() -> None:
     tables = {key: DIGITS[key] for key in ("rounds", "devices", "compressor", "aggregator", "step")}
     problem = {"kind": "script", "initial": "initial.safetensors"}
@@ -156,14 +161,8 @@ def test_warns_about_training_scripts() -> None:
     assert "qsgd" in warning.text
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"compressor": RANDOM},
-        pytest.param({}, marks=pytest.mark.long),
-        pytest.param({"compressor": TOP_K, "estimator": {"kind": "ef14"}}, marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.long
+@pytest.mark.parametrize("changes", [{}, {"compressor": TOP_K, "estimator": {"kind": "ef14"}}])
 @pytest.mark.parametrize("before", [[], [NNM]])
 def test_training_stalls_exactly_if_it_warns(changes: dict[str, Any], before: list[Any]) -> None:
     aggregator = {"kind": "median", "before": before}

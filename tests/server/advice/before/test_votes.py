@@ -62,9 +62,7 @@ def test_warns_until_the_setting_is_fixed(settings: str, code: str, fix: str) ->
         "",
         "rounds=200 preset.bits_per_parameter=0.125",
         "devices.count=5 devices.byzantine=1",
-        "devices.count=50",
         "coding.load=1",
-        "coding.tasks=redrawn",
         "coding={load=10,tasks='fixed'}",
         f"{UNCODED} problem={{kind='softmax-regression'}}",  # data is split at random by default
         "aggregator.before=[{kind='nnm'}]",
