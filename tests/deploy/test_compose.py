@@ -24,7 +24,7 @@ EXPERIMENT = "${EXPERIMENT_ROOT:-.}:/experiment:ro"
 
 
 def read_compose(count: int, own_data: bool = False) -> dict[str, Any]:
-    compose: dict[str, Any] = yaml.safe_load(compose_file(count, own_data))
+    compose: dict[str, Any] = yaml.load(compose_file(count, own_data), yaml.CSafeLoader)
     return compose
 
 
@@ -76,7 +76,8 @@ DEVICES = ["device-0", "device-1", "device-2"]
 @cache
 def services_of(attackers: str, own_data: bool) -> dict[str, Any]:
     """The services for three devices, of which device 1 may be an attacker."""
-    return dict(yaml.safe_load(compose_file(3, own_data, ATTACKERS[attackers]))["services"])
+    text = compose_file(3, own_data, ATTACKERS[attackers])
+    return dict(yaml.load(text, yaml.CSafeLoader)["services"])
 
 
 def setting(services: dict[str, Any], key: str) -> dict[str, Any]:

@@ -45,7 +45,7 @@ def objects_of(deployment: Deployment) -> dict[tuple[str, str], dict[str, Any]]:
         return {
             (thing["kind"], thing.get("metadata", {}).get("name", "")): thing
             for file in sorted(Path(directory).glob("*.yaml"))
-            for thing in yaml.safe_load_all(file.read_text("utf-8"))
+            for thing in yaml.load_all(file.read_text("utf-8"), yaml.CSafeLoader)
         }
 
 

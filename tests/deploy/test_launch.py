@@ -117,7 +117,7 @@ def start_in_kubernetes(volumes: Volumes, data: str, device: int) -> Started:
     root = volumes.root
     experiment = read_experiment_file(volumes.experiment / "experiment.toml")
     write_manifests(Deployment(experiment, data=data or None), root / "out")
-    honest, byzantine = yaml.safe_load_all((root / "out/devices.yaml").read_text())
+    honest, byzantine = yaml.load_all((root / "out/devices.yaml").read_text(), yaml.CSafeLoader)
     job, index = {0: (honest, 0), 1: (byzantine, 0), 2: (honest, 1)}[device]
     pod = job["spec"]["template"]["spec"]
     (init,) = pod["initContainers"]

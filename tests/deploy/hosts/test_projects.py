@@ -12,6 +12,7 @@ from support.cluster import read_rounds, run_comlad, summary_in
 from support.local_hosts import Laptop
 
 import comlad
+from comlad_deploy.hosts._bundles import Packer
 
 pytestmark = pytest.mark.integration
 
@@ -78,9 +79,25 @@ def notices(laptop: Laptop, code: str) -> list[dict[str, Any]]:
     return [notice for notice in summary_in(laptop.out)["notices"] if notice["code"] == code]
 
 
+def preinstall_comlad(laptop: Laptop) -> None:
+    """Link this checkout into the hosts' cache. Compiling a copy would take several seconds."""
+    bundle = Packer().comlad
+    directory = laptop.directory / "comlad/bundles" / bundle.name
+    (directory / "bin").mkdir(parents=True)
+    for name, file in bundle.files.items():
+        package, _, path = name.partition("/")
+        if isinstance(file, bytes):  # a wrapper of the host's Python
+            (directory / name).write_bytes(file)
+            (directory / name).chmod(0o755)
+        elif path == "__init__.py":
+            (directory / package).symlink_to(file.parent)
+
+
 def test_a_project_survives_a_crash_and_a_stalled_host_and_reports_its_warnings(
-    laptop: Laptop, tables: dict[str, Any]
+    laptop: Laptop, tables: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(laptop.directory))
+    preinstall_comlad(laptop)
     laptop.hosts = "c,a"  # host a runs device 1
     laptop.set_fault("c", "stalled")
     tables["devices"] |= {"count": 2, "tolerate": 0, "quorum": 1}
