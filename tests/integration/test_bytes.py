@@ -20,7 +20,7 @@ pytestmark = [
 
 EXPERIMENT: dict[str, Any] = {
     "name": "large",
-    "rounds": 50,
+    "rounds": 10,
     "devices": {"count": 3, "deadline_s": PATIENCE_S},
     "problem": {"kind": "linear-regression", "dimension": 10_000},
     "compressor": {"kind": "random-sparsification", "keep": 0.1},

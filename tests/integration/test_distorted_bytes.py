@@ -47,7 +47,7 @@ def _without_retransmissions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run_with(tactic: str, directory: Path, **devices: Any) -> dict[str, Any]:
-    """Run three honest devices and a wasteful one, and return the ledger."""
+    """Run three honest devices and a wasteful one, check the figures, and return the ledger."""
     tables = TABLES | {"devices": TABLES["devices"] | devices}
     if "byzantine" in devices:
         tables["attack"] = {"command": ["unused"]}
@@ -57,13 +57,13 @@ def run_with(tactic: str, directory: Path, **devices: Any) -> dict[str, Any]:
         WastefulDevice(server.address, ATTACKER) as attacker,
     ):
         attacker.run([tactic], WASTEFUL_ROUNDS)
-        return dict(server.finish()["traffic"])
+        traffic = dict(server.finish()["traffic"])
+
+    assert_figures_are_in_the_honest_range(traffic)
+    return traffic
 
 
-@pytest.mark.parametrize("tactic", TACTICS)
-def test_the_figures_stay_in_the_range_of_the_honest_devices(tactic: str, tmp_path: Path) -> None:
-    traffic = run_with(tactic, tmp_path)
-
+def assert_figures_are_in_the_honest_range(traffic: dict[str, Any]) -> None:
     purposes = traffic["purposes"]
     for direction in ("up", "down"):
         assert traffic["per_round"][direction]["payload"]["median"] == MODEL_BYTES

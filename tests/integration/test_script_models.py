@@ -88,14 +88,23 @@ def weight_in(file: str) -> float:
     return float(load_file(file)["pretrained"][0])
 
 
-ENGINES = ["inprocess", pytest.param("processes", marks=pytest.mark.long)]
+def test_a_resume_keeps_the_model_that_the_script_had_at_the_start() -> None:
+    run("--set=devices.count=1")
+    pretrain(100)
+
+    run("--set=devices.count=1", "--resume", "--set=rounds=3")
+
+    (folder,) = summary_in(Path("out"))["device_directories"].values()
+    assert weight_in("out/initial.safetensors") == 10
+    assert weight_in("out/model.safetensors") == 10 + 3
+    assert Path(folder, "rounds.txt").read_text() == "0:0 0:1 0:2 "
 
 
-@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.long
 def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(
-    engine: str, capsys: pytest.CaptureFixture[str]
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    run(f"--engine={engine}")
+    run("--engine=processes")
 
     first = summary_in(Path("out"))["device_directories"]
     printed = capsys.readouterr().out
@@ -105,7 +114,7 @@ def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(
     pretrain(100)
     Path("starts.txt").unlink()
 
-    run(f"--engine={engine}", "--resume", "--set=rounds=3")
+    run("--engine=processes", "--resume", "--set=rounds=3")
 
     assert sorted(Path("starts.txt").read_text()) == ["0", "1"]  # only as devices
     assert weight_in("out/initial.safetensors") == 10
@@ -113,7 +122,7 @@ def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(
     assert summary_in(Path("out"))["device_directories"] == first
     assert Path(first["1"], "rounds.txt").read_text() == "1:0 1:1 1:2 "
 
-    run(f"--engine={engine}", "--overwrite", "--set=devices.count=1")
+    run("--engine=processes", "--overwrite", "--set=devices.count=1")
 
     second = summary_in(Path("out"))["device_directories"]
     assert weight_in("out/initial.safetensors") == 100
