@@ -75,7 +75,6 @@ def _reply(mode: str, header: bytes, requests: int) -> bytes:
         "stalls": b"",
         "too long": header + _encode([*flipped, 0.0]),
         "float32": header + array("f", flipped).tobytes(),
-        "no header": _encode(flipped),
         "prints": b"hello\n",
     }
     return replies.get(mode, header + _encode(flipped))

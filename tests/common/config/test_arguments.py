@@ -1,8 +1,7 @@
 import tracemalloc
+from itertools import combinations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from support.expected_errors import raises
 
 from comlad.config import check_address, format_ids, is_loopback, parse_ids
@@ -55,9 +54,10 @@ def test_writes_ids_as_ranges(ids: list[int], text: str) -> None:
     assert format_ids(ids) == text
 
 
-@given(st.sets(st.integers(0, 50), min_size=1))
-def test_reads_back_the_ids_that_were_written(ids: set[int]) -> None:
-    assert parse_ids("--device", format_ids(ids)) == tuple(sorted(ids))
+def test_reads_back_the_ids_that_were_written() -> None:
+    for count in range(1, 7):
+        for ids in combinations(range(7, 13), count):
+            assert parse_ids("--device", format_ids(set(ids))) == ids
 
 
 @pytest.mark.parametrize(

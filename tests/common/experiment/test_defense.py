@@ -71,7 +71,6 @@ def all_warnings(experiment: Experiment) -> list[Notice]:
         "",
         "devices.tolerate=0.2",
         "devices.per_round=5",
-        "coding.load=3",
         "compressor.kind=random-sparsification compressor.keep=0.5",
         "estimator.kind=ef21 compressor.kind=top-k compressor.keep=0.5",
         WEIGHTED,

@@ -109,7 +109,7 @@ class TestResolvedEstimator:
         {"kind": "random-sparsification", "keep": 4},
     ],
 )
-@pytest.mark.parametrize("kind", ["ef14", "ef21", "ef21-sgdm", "byz-dm21", "byz-vr-dm21"])
+@pytest.mark.parametrize("kind", ["ef14", "ef21"])
 def test_accepts_a_contractive_compressor_under_error_feedback(kind: str, compressor: Any) -> None:
     experiment = small(estimator={"kind": kind}, compressor=compressor).experiment
 

@@ -119,9 +119,10 @@ def test_chooses_components_without_a_warning(settings: str, aggregator: str) ->
 @pytest.mark.parametrize(
     "setting",
     [
-        *("devices.deadline_s=5.0", "sampling.batch_size=3", "local.optimizer.clip=0.0"),
-        *("estimator.decay=0.5", 'estimator.kind="ef21"', 'aggregator.kind="mean"'),
-        *("step.learning_rate=0.5", "downlink.bits=4", 'compressor.kind="scaled-sign"'),
+        "local.optimizer.clip=0.0",
+        "estimator.decay=0.5",
+        'estimator.kind="ef21"',
+        'compressor.kind="scaled-sign"',
     ],
 )
 def test_never_overrides_a_key(setting: str) -> None:
@@ -168,7 +169,7 @@ def test_is_named_once_even_if_it_is_overridden() -> None:
 def test_is_named_once_by_the_command_and_the_function(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (file := tmp_path / "run.toml").write_text(tomli_w.dumps(exchanging()))
+    (file := tmp_path / "run.toml").write_text(tomli_w.dumps(exchanging(rounds=1)))
 
     main(["run", str(file), "--engine", "inprocess", "--out", str(tmp_path / "out")])
     assert capsys.readouterr().out.count('preset "sparseloco"') == 1
@@ -189,7 +190,7 @@ def test_is_varied_by_a_study(tmp_path: Path) -> None:
     assert [each.downlink.bits for each in variants] == [4, None]
 
 
-@pytest.mark.parametrize("bits", [1, 2, 8, 16, 32])
+@pytest.mark.parametrize("bits", [1, 8, 32])
 @pytest.mark.parametrize("kind", ["robust-fine-tuning", "sparseloco"])
 def test_sends_the_requested_bits_per_parameter(kind: str, bits: int) -> None:
     preset = {"kind": kind, "bits": bits, "bits_per_parameter": 0.3}

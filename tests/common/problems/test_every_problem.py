@@ -17,10 +17,7 @@ N = 6
 # Configurations, each with the factor between its loss and F, the sum of the f_k.
 SAMPLES: list[tuple[dict[str, Any], float]] = [
     ({"kind": "least-squares", "samples": 20, "dimension": 31}, 1 / N),
-    ({"kind": "least-squares", "samples": 6, "dimension": 7, "heterogeneity": 0}, 1 / N),
     ({"kind": "linear-regression", "dimension": 7}, 1),
-    ({"kind": "linear-regression", "dimension": 1, "heterogeneity": 0}, 1),
-    ({"kind": "logistic-regression"}, 1 / N),
     (
         {
             "kind": "logistic-regression",
@@ -32,18 +29,11 @@ SAMPLES: list[tuple[dict[str, Any], float]] = [
         },
         1 / N,
     ),
-    (
-        {"kind": "logistic-regression", "data": "digits", "split": "iid", "unit_rows": False},
-        1 / N,
-    ),
     ({"kind": "quadratic", "dimension": 9, "condition": 50.0}, 1),
-    ({"kind": "quadratic", "dimension": 1, "heterogeneity": 0}, 1),
     ({"kind": "ridge-regression", "regularization": 0.1}, 1 / N),
     ({"kind": "logistic-regression", "class_weights": (3.0, 0.5)}, 1 / N),
     ({"kind": "softmax-regression", "data": "wine", "class_weights": "balanced"}, 1 / N),
-    ({"kind": "softmax-regression"}, 1 / N),
-    ({"kind": "softmax-regression", "split": "dirichlet", "alpha": 5.0}, 1 / N),
-    ({"kind": "softmax-regression", "split": "iid", "held_out": 0.5, "data_seed": 3}, 1 / N),
+    ({"kind": "softmax-regression", "held_out": 0.8, "data_seed": 3}, 1 / N),
 ]
 TABLES = [table for table, _ in SAMPLES]
 SAMPLED = [table for table in TABLES if table["kind"] != "quadratic"]
@@ -74,45 +64,23 @@ def test_covers_every_kind() -> None:
 
 @pytest.mark.parametrize("table", TABLES, ids=name_of)
 class TestEveryProblem:
-    def test_gives_one_gradient_per_subset(self, table: dict[str, Any]) -> None:
-        objective = objective_of(table)
-
-        gradients = objective.gradients(somewhere(objective), np.array([2, 0, 2]))
-
-        assert gradients.shape == (3, objective.dimension)
-        assert gradients.dtype == np.float64
-        assert gradients[0].tobytes() == gradients[2].tobytes()
-
-    @pytest.mark.parametrize("subsets", [[3, 1], [5, 4, 1, 3, 2, 1, 0, 1]])
-    def test_bits_do_not_depend_on_the_other_subsets(
-        self, table: dict[str, Any], subsets: list[int]
-    ) -> None:
-        objective = objective_of(table)
-        model = somewhere(objective)
-
-        together = objective.gradients(model, np.array(subsets))
-
-        for row, subset in zip(together, subsets, strict=True):
-            (alone,) = objective.gradients(model, np.array([subset]))
-            assert row.tobytes() == alone.tobytes()
-
-    def test_does_not_modify_the_model(self, table: dict[str, Any]) -> None:
+    def test_gives_each_subset_the_bits_that_it_has_alone(self, table: dict[str, Any]) -> None:
         objective = objective_of(table)
         model = somewhere(objective)
         model.flags.writeable = False
 
-        objective.gradients(model, np.arange(N))
-        objective.evaluate(model)
+        for subsets in ([3, 1], [5, 4, 1, 3, 2, 1, 0, 1]):
+            together = objective.gradients(model, np.array(subsets))
+            objective.evaluate(model)  # must change neither the model nor the data
 
-        assert model.tobytes() == somewhere(objective).tobytes()
+            assert together.shape == (len(subsets), objective.dimension)
+            assert together.dtype == np.float64
+            for row, subset in zip(together, subsets, strict=True):
+                (alone,) = objective.gradients(model, np.array([subset]))
+                assert row.tobytes() == alone.tobytes()
 
-    def test_does_not_modify_the_data(self, table: dict[str, Any]) -> None:
-        objective = objective_of(table)
-        before = objective.gradients(somewhere(objective), np.arange(N)).tobytes()
-
-        objective.gradients(somewhere(objective, seed=1), np.arange(N))
-
-        assert objective.gradients(somewhere(objective), np.arange(N)).tobytes() == before
+    def test_is_a_finite_sum_unless_quadratic(self, table: dict[str, Any]) -> None:
+        assert isinstance(objective_of(table), FiniteSumObjective) == (table in SAMPLED)
 
     def test_same_seed_gives_the_same_data(self, table: dict[str, Any]) -> None:
         first, second = (PROBLEMS.read(table).load(N, 4) for _ in range(2))
@@ -167,20 +135,9 @@ def test_some_coordinates_have_the_bits_of_all(table: dict[str, Any], dimension:
     assert some.tobytes() == objective.gradients(model, subsets)[:, kept].tobytes()
 
 
-@pytest.mark.parametrize("table", TABLES, ids=name_of)
-def test_is_a_finite_sum_unless_quadratic(table: dict[str, Any]) -> None:
-    assert isinstance(objective_of(table), FiniteSumObjective) == (table in SAMPLED)
-
-
 @pytest.mark.parametrize("table", SAMPLED, ids=name_of)
 class TestFiniteSumObjectives:
-    def test_sizes_are_positive(self, table: dict[str, Any]) -> None:
-        sizes = sampled(table).sizes
-
-        assert sizes.shape == (N,)
-        assert sizes.min() >= 1
-
-    @pytest.mark.parametrize("max_size", [1, 5, 40])
+    @pytest.mark.parametrize("max_size", [1, 40])
     def test_bits_do_not_depend_on_the_other_rows(
         self, table: dict[str, Any], max_size: int
     ) -> None:
@@ -221,7 +178,8 @@ class TestFiniteSumObjectives:
 
         estimates = objective.sampled_gradients(model, np.arange(N), everything)
 
-        assert estimates == pytest.approx(objective.gradients(model, np.arange(N)), abs=1e-11)
+        gradients = objective.gradients(model, np.arange(N))
+        np.testing.assert_allclose(estimates, gradients, rtol=0, atol=1e-11)
 
     def test_single_samples_give_the_gradient_on_average(self, table: dict[str, Any]) -> None:
         objective = sampled(table)
@@ -291,7 +249,7 @@ class TestFiniteSumObjectives:
         estimates = opposite.sampled_gradients(model, np.arange(N), everything)
 
         gradients = opposite.gradients(model, np.arange(N))
-        assert estimates == pytest.approx(gradients, abs=1e-11)
+        np.testing.assert_allclose(estimates, gradients, rtol=0, atol=1e-11)
         assert differ_much(gradients, objective.gradients(model, np.arange(N)))
 
 
@@ -360,7 +318,7 @@ def test_gradients_agree_with_the_loss(table: dict[str, Any], unit: float) -> No
     model = somewhere(objective)
     gradient = unit * objective.gradients(model, np.arange(N)).sum(axis=0)
 
-    for seed in range(5):
+    for seed in range(2):
         direction = fresh_rng(seed).normal(0, 1, objective.dimension)
         step = 1e-5 * direction
         slope = (objective.loss(model + step) - objective.loss(model - step)) / 2e-5

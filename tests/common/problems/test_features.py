@@ -19,7 +19,7 @@ def test_bytes_are_scaled_to_1(bias: bool) -> None:
     assert features[10:20].tobytes() == expected[10:20].tobytes()
     assert features[[3, 4999]].tobytes() == expected[[3, 4999]].tobytes()
     model = fresh_rng().normal(size=(features.shape[1], 3))
-    assert features @ model == pytest.approx(expected @ model)
+    np.testing.assert_allclose(features @ model, expected @ model, rtol=1e-6)
 
 
 @pytest.mark.parametrize("problem", [SoftmaxRegression(), LogisticRegression()])

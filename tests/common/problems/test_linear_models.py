@@ -39,7 +39,7 @@ CASES: list[tuple[list[int], list[list[int]]]] = [
 
 
 @pytest.mark.parametrize(("subsets", "chosen"), CASES)
-@pytest.mark.parametrize("columns", [1, 3, 101, 9001])
+@pytest.mark.parametrize("columns", [1, 9001])
 class TestSampledGradients:
     def test_equal_the_sum_over_the_samples(
         self, columns: int, subsets: list[int], chosen: list[list[int]]

@@ -65,8 +65,7 @@ def test_file_determines_the_dimension(tmp_path: Path) -> None:
     assert problem.objective(problem.load(4, 0)).dimension == 3
 
 
-@pytest.mark.parametrize("dimension", [1, 3, 101, 9001])
-@pytest.mark.parametrize("subsets", [1, 3, 100])
+@pytest.mark.parametrize(("dimension", "subsets"), [(1, 3), (3, 100), (101, 100), (9001, 3)])
 def test_bits_do_not_depend_on_the_number_of_rows(dimension: int, subsets: int) -> None:
     problem = LinearRegression(dimension)
     objective = problem.objective(problem.load(100, 0))

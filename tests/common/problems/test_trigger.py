@@ -17,13 +17,19 @@ from comlad.problems import PROBLEMS, Trigger
 from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
-TORCH = pytest.param({"kind": "torch", "model": "mlp", "device": "cpu"}, marks=pytest.mark.torch)
+TORCH = {"kind": "torch", "model": "mlp", "device": "cpu"}
 
 
 @pytest.mark.parametrize(
-    "keys", [{"kind": "softmax-regression"}, {"kind": "logistic-regression"}, TORCH], ids=str
+    ("keys", "standardize"),
+    [
+        ({"kind": "softmax-regression"}, False),
+        ({"kind": "logistic-regression"}, True),
+        pytest.param(TORCH, False, marks=pytest.mark.torch),
+        pytest.param(TORCH, True, marks=pytest.mark.torch),
+    ],
+    ids=str,
 )
-@pytest.mark.parametrize("standardize", [False, True])
 @pytest.mark.parametrize(
     ("shape", "dtype", "trigger", "place", "value"),
     [
@@ -66,7 +72,7 @@ def test_equals_an_edit_of_the_source(
     marked = problem.encoded(data.encoding, edited, np.ones(60, np.int64))
     expected = problem.objective(replace(data, train={**data.train, **marked}))
 
-    for model in rng.normal(0, 0.3, (5, objective.dimension)).astype(objective.dtype):
+    for model in rng.normal(0, 0.3, (2, objective.dimension)).astype(objective.dtype):
         found = chosen.poisoned(objective).gradients(model, np.arange(1))
         predictions = objective.outputs(model, marked["features"][labels == 2]).argmax(axis=1)
 

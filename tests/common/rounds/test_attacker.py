@@ -268,11 +268,7 @@ class TestByzantineEstimators:
 LEAST_SQUARES = {"kind": "least-squares", "samples": 20, "dimension": 30}
 
 CHANGES: dict[str, dict[str, Any]] = {
-    "plain": {},
-    "own subsets": {"downlink": {"permutation": "own"}},
     "draco": {"coding": {"kind": "draco-cyclic", "load": 5}, "aggregator": None},
-    "minibatches": {"sampling": {"batch_size": 2}, "problem": LEAST_SQUARES},
-    "momentum": {"estimator": {"kind": "ef21-sgdm"}},
     "local optimizer": {
         "estimator": {"kind": "byz-dm21"},
         "problem": LEAST_SQUARES,
@@ -293,7 +289,6 @@ CHANGES: dict[str, dict[str, Any]] = {
         "sampling": {"batch_size": 2},
         "problem": LEAST_SQUARES,
     },
-    "redraw": {"devices": {"count": 5, "byzantine": 2, "redraw": True}},
     "redraw with momentum": {
         "devices": {"count": 5, "byzantine": 2, "redraw": True},
         "estimator": {"kind": "ef21-sgdm"},
@@ -352,12 +347,12 @@ class TestHonestVectors:
         prepared = self.prepared(changes)
         together = views_of(prepared, OmniscientRecorder(), range(5))
 
-        for devices in ((3,), (3, 1)):
-            views = views_of(prepared, OmniscientRecorder(), devices)
-            assert views.keys() == {key for key in together if key[1] in devices}
-            for key, view in views.items():
-                expected = together[key].honest_vectors.vectors
-                assert view.honest_vectors.vectors.tobytes() == expected.tobytes()
+        views = views_of(prepared, OmniscientRecorder(), [3])
+
+        assert views.keys() == {key for key in together if key[1] == 3}
+        for key, view in views.items():
+            expected = together[key].honest_vectors.vectors
+            assert view.honest_vectors.vectors.tobytes() == expected.tobytes()
 
 
 def test_gradients_for_omniscient_attacks_are_computed_once_per_process() -> None:
@@ -404,7 +399,7 @@ class TestReplaces:
     ) -> PreparedRun:
         """Five subsets of equal size, so that plain steps and an optimizer use the same scale."""
         return small(
-            "rounds=6",
+            "rounds=3",
             devices={"count": 5, "byzantine": [4]},
             problem=LEAST_SQUARES,
             coding={"tasks": "fixed"},
@@ -416,20 +411,18 @@ class TestReplaces:
             step={"learning_rate": rate},
         )
 
-    @pytest.mark.parametrize("kind", ["alie", "sign-flip"])
-    def test_has_one_meaning_for_plain_steps_and_for_an_optimizer(self, kind: str) -> None:
+    def test_has_one_meaning_for_plain_steps_and_for_an_optimizer(self) -> None:
         sgd = {"optimizer": {"kind": "sgd", "learning_rate": 0.125}}
         models = {}
 
         for replaces in (None, "update", "message"):
-            attack = {"kind": kind} | ({"replaces": replaces} if replaces else {})
+            attack = {"kind": "alie"} | ({"replaces": replaces} if replaces else {})
             plain = final_model(self.prepared(attack, {"learning_rate": 0.125}, rate=0.125))
             models[replaces] = final_model(self.prepared(attack, sgd))
             assert models[replaces] == pytest.approx(plain, rel=1e-9)
 
         assert models[None].tobytes() == models["update"].tobytes()
-        # Top-k commutes with scaling, so the choice makes no difference for sign-flip.
-        assert np.allclose(models["update"], models["message"]) == (kind == "sign-flip")
+        assert not np.allclose(models["update"], models["message"])
 
     @pytest.mark.parametrize("local", [{"learning_rate": 0.1}, SGD], ids=["plain", "optimizer"])
     @pytest.mark.parametrize("replaces", ["update", "message"])

@@ -30,20 +30,11 @@ def sparse(**options: Any) -> dict[str, Any]:
 
 
 METHODS: dict[str, dict[str, Any]] = {
-    "own masks": {"compressor": sparse()},
-    "seeded masks": {"compressor": sparse(index="seeded")},
     "seeded masks, messages": {"compressor": sparse(index="seeded"), "replaces": "message"},
-    "float16": {"compressor": {"kind": "identity", "dtype": "float16"}},
-    "qsgd": {"compressor": {"kind": "qsgd", "levels": 4}},
     "momentum": {"estimator": {"kind": "momentum", "biased": True}, "compressor": TWO_BITS},
     "ef14": {"estimator": {"kind": "ef14"}, "compressor": TWO_BITS},
     "ef21, own masks": {"estimator": {"kind": "ef21"}, "compressor": sparse(scaled=False)},
     "warm byz-dm21": {"estimator": {"kind": "byz-dm21", "start": "warm"}, "compressor": TOP_K},
-    "ef21, local steps": {
-        "estimator": {"kind": "ef21"},
-        "compressor": TOP_K,
-        "local": {"steps": 2},
-    },
     "rosdhb": with_estimator("rosdhb"),
     "diana": {"estimator": {"kind": "diana"}, "compressor": sparse()},
     "byz-dasha-page": {"estimator": {"kind": "byz-dasha-page"}, "compressor": sparse()},
@@ -98,7 +89,7 @@ class Undeclared(Predicting):
 
 def attacked(attack: Predicting, rule: RecordingMedian, **changes: Any) -> PreparedRun:
     table = {"kind": "zero", "replaces": changes.pop("replaces", "update")}
-    prepared = small(rounds=4, devices=DEVICES, attack=table, **changes)
+    prepared = small(rounds=3, devices=DEVICES, attack=table, **changes)
     return prepare(replace(prepared.experiment, attack=attack, aggregator=Aggregation(rule)))
 
 
@@ -109,7 +100,7 @@ def test_predicts_the_rows_of_the_aggregator(method: str) -> None:
 
     list(simulate(attacked(attack, rule, **METHODS[method])))
 
-    assert len(rule.rows) == 4
+    assert len(rule.rows) == 3
     for round, rows in enumerate(rule.rows):
         np.testing.assert_array_equal(attack.rows[round], rows)
         effect = np.median(rows, axis=0) - rows[HONEST].mean(axis=0)

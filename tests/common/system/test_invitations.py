@@ -1,6 +1,7 @@
 """The invitation file: it survives mail programs, and its reader trusts nothing."""
 
 import quopri
+import shutil
 import textwrap
 from collections.abc import Callable
 from dataclasses import replace
@@ -26,9 +27,14 @@ MANGLINGS: dict[str, Callable[[str], bytes]] = {
 }
 
 
+@pytest.fixture(scope="module")
+def issued(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return invite(tmp_path_factory.mktemp("run") / "keys", "0-6", "server.example.org:5757").file
+
+
 @pytest.fixture
-def file(tmp_path: Path) -> Path:
-    return invite(tmp_path / "keys", "0-6", "server.example.org:5757").file
+def file(issued: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copy(issued, tmp_path))
 
 
 @pytest.mark.parametrize("mangling", MANGLINGS)
@@ -62,9 +68,8 @@ def test_refuses_a_change_to_the_address(file: Path) -> None:
 
 
 def test_does_not_choose_between_two_invitations(file: Path) -> None:
-    older = file.read_text()
-    invite(file.parent, "0-6", "server.example.org:5757", replace=True)
-    file.write_text(file.read_text() + older)
+    newer = invite(file.parent / "keys", "0-6", "server.example.org:5757").file
+    file.write_text(newer.read_text() + file.read_text())
 
     with raises("conflict", "--invitation"):
         read_invitation(file)

@@ -32,22 +32,22 @@ def test_computes_every_column_once(dimension: int) -> None:
     assert (weighted_sum(np.ones(10), vectors) == sums).all()
 
 
+def test_results_do_not_depend_on_the_number_of_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+    vectors = fresh_rng().random((10, _MIN_VALUES_FOR_THREADS // 10 + 1), dtype=np.float32)
+    # NNM sums over the blocks, and the trimmed mean concatenates them.
+    rule = Aggregation.from_table({"kind": "trimmed-mean", "before": [NNM]})
+    results = set()
+
+    for cores in (1, 5):
+        affinity = set(range(cores))
+        monkeypatch.setattr(os, "sched_getaffinity", lambda _, a=affinity: a, raising=False)
+        results.add(apply(rule, vectors, 2).tobytes())
+
+    assert len(results) == 1
+
+
 @pytest.mark.parametrize("table", MAIN_RULES, ids=str)
 class TestLargeVectors:
-    def test_do_not_depend_on_the_number_of_cores(
-        self, table: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        vectors = fresh_rng().random((10, _MIN_VALUES_FOR_THREADS // 10 + 1), dtype=np.float32)
-        rule = Aggregation.from_table(table)
-        results = set()
-
-        for cores in (1, 5):
-            affinity = set(range(cores))
-            monkeypatch.setattr(os, "sched_getaffinity", lambda _, a=affinity: a, raising=False)
-            results.add(apply(rule, vectors, 2).tobytes())
-
-        assert len(results) == 1
-
     @pytest.mark.long
     def test_are_not_copied_to_float64(self, table: dict[str, Any]) -> None:
         vectors = fresh_rng().standard_normal((40, 200_000), dtype=np.float32)

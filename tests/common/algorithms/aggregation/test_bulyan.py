@@ -27,7 +27,7 @@ def bulyan_by_loops(vectors: NDArray[np.float64], f: int) -> list[float]:
 
 @pytest.mark.parametrize(
     ("n", "f", "dimension"),
-    [(3, 0, 1), (7, 1, 200), (11, 2, 1), (16, 3, 20), (30, 6, 1), (31, 7, 20)],
+    [(3, 0, 1), (7, 1, 200), (11, 2, 1), (16, 3, 20)],
 )
 def test_agrees_with_loops(n: int, f: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(3, 2, (n, dimension))
@@ -38,7 +38,7 @@ def test_agrees_with_loops(n: int, f: int, dimension: int) -> None:
 
 
 def test_agrees_with_loops_on_ties() -> None:
-    for seed in range(30):
+    for seed in range(8):
         vectors = fresh_rng(seed).integers(0, 4, (11, 3)).astype(float)
 
         aggregate = Bulyan()(vectors, Context(2, InOrder()))

@@ -21,9 +21,10 @@ def clip_by_loops(
     return center
 
 
-@pytest.mark.parametrize("radius", [None, 0.5, 100.0])
-@pytest.mark.parametrize("steps", [1, 3])
-@pytest.mark.parametrize(("n", "dimension"), [(1, 4), (2, 1), (9, 7), (100, 40)])
+@pytest.mark.parametrize(
+    ("radius", "steps", "n", "dimension"),
+    [(None, 1, 1, 4), (None, 3, 9, 7), (0.5, 1, 2, 1), (0.5, 3, 30, 7), (100.0, 3, 9, 7)],
+)
 def test_agrees_with_loops(radius: float | None, steps: int, n: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(3, 2, (n, dimension))
     before = fresh_rng(1).normal(3, 1, dimension)

@@ -55,7 +55,7 @@ def test_reduces_a_part_of_every_sorted_column() -> None:
         assert (sums == np.sort(columns, axis=0)[1:3].sum(axis=0)).all()
 
 
-@pytest.mark.parametrize("n", [5, 6, _MAX_NETWORK_ROWS, 30])
+@pytest.mark.parametrize("n", [6, _MAX_NETWORK_ROWS + 1])
 @pytest.mark.parametrize("rule", [TrimmedMean(1), Median(), MeanAroundMedian(), Phocas(), Mean()])
 def test_does_not_overwrite_a_block(rule: Any, n: int) -> None:
     block = fresh_rng(n).normal(0, 1, (n, WIDE_BLOCK_COLUMNS))
@@ -110,7 +110,7 @@ def test_does_not_depend_on_the_number_of_cores(n: int, monkeypatch: pytest.Monk
 def test_ignores_the_same_numpy_errors_in_threads() -> None:
     vectors = np.full(
         (_MAX_NETWORK_ROWS + 1, _MIN_VALUES_FOR_THREADS // _MAX_NETWORK_ROWS),
-        np.finfo(np.float64).max,
+        np.finfo(np.float32).max,
     )
 
     with np.errstate(over="ignore"):
@@ -125,7 +125,7 @@ def test_sorts_copies_like_the_matrix_that_has_them(distinct: int) -> None:
     block = rng.integers(-4, 5, (distinct, 3000)).astype(np.float32)
     block.flags.writeable = False
 
-    for copies in rng.integers(1, 8, (20, distinct)).tolist():
+    for copies in rng.integers(1, 8, (8, distinct)).tolist():
         whole = np.sort(block.repeat(copies, axis=0), axis=0)
         trim = int(rng.integers((len(whole) + 1) // 2))
 

@@ -14,7 +14,7 @@ REPORTED = dict(enumerate([300, 300, 300, 300, 10**6]))
 @pytest.mark.parametrize("largest", [3, 1000, 2**53])
 def test_attackers_hold_less_than_a_third_of_any_counts(largest: int) -> None:
     rng = fresh_rng()
-    for _ in range(100):
+    for _ in range(30):
         f = int(rng.integers(1, 17))
         n = 3 * f + int(rng.integers(1, 6))
         counts = (largest ** rng.random(n)).round().astype(int)

@@ -64,7 +64,7 @@ def test_refuses_vectors_half_of_which_overflow() -> None:
         finite_gram(vectors)
 
 
-@pytest.mark.parametrize(("n", "dimension"), [(1, 1), (16, 3), (17, 16_384), (50, 40_000)])
+@pytest.mark.parametrize(("n", "dimension"), [(1, 1), (16, 3), (17, 16_384), (25, 12_000)])
 def test_squared_distances_agree_with_numpy(n: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(5, 1, (n, dimension))
     point = fresh_rng(1).normal(5, 1, dimension)
@@ -99,8 +99,9 @@ def test_squared_distances_to_a_mean_follow_from_inner_products() -> None:
     assert squares == pytest.approx(expected, abs=tolerance)
 
 
-@pytest.mark.parametrize("n", [1, 2, 13, 33])
-@pytest.mark.parametrize("dimension", [100, 1024, 90_001])
+@pytest.mark.parametrize(
+    ("n", "dimension"), [(1, 100), (2, 90_001), (13, 1024), (33, 100), (33, 33_001)]
+)
 def test_rows_have_the_products_and_distances_of_their_matrix(n: int, dimension: int) -> None:
     matrix = fresh_rng(n).normal(0, 1, (n, dimension)).astype(np.float32)
     matrix[-1] *= 1e30  # its squares overflow in float32

@@ -12,6 +12,7 @@ from support.rule_tables import PREAGGREGATIONS, RULES
 from support.samples import context, fresh_rng, name_of
 
 from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS, Aggregation, Context
+from comlad.algorithms.aggregation._blocks import WIDE_BLOCK_COLUMNS
 
 # Values of n and f that a component does not support.
 IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
@@ -52,6 +53,9 @@ IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
 
 # Rules that compare each vector with several others.
 COMPARING = {"krum", "multi-krum", "bulyan"}
+
+TWO_BLOCKS = random_vectors(dimension=2 * WIDE_BLOCK_COLUMNS + 3)
+TWO_BLOCKS.flags.writeable = False
 
 
 def as_counted(table: dict[str, Any], values: Any) -> Any:
@@ -109,62 +113,43 @@ def test_needs_exactly_its_smallest_n(kind: str) -> None:
 
 @pytest.mark.parametrize("table", RULES, ids=name_of)
 class TestEveryAggregator:
-    @pytest.mark.parametrize("dimension", [1, 5000])
-    def test_returns_the_common_vector_if_all_are_equal(
-        self, table: dict[str, Any], dimension: int
+    def test_returns_the_common_vector_if_all_are_equal(self, table: dict[str, Any]) -> None:
+        for dimension in (1, 50):
+            vector = fresh_rng().normal(0, 10, dimension)
+
+            aggregate = apply(AGGREGATORS.read(table), np.tile(vector, (11, 1)), 2)
+
+            assert_allclose(aggregate, as_counted(table, vector), rtol=1e-15)
+            assert aggregate.dtype == np.float64
+
+    def test_repeats_a_result_within_the_range_of_the_vectors_in_any_order(
+        self, table: dict[str, Any]
     ) -> None:
-        vector = fresh_rng().normal(0, 10, dimension)
-
-        aggregate = apply(AGGREGATORS.read(table), np.tile(vector, (11, 1)), 2)
-
-        assert_allclose(aggregate, as_counted(table, vector), rtol=1e-15)
-        assert aggregate.dtype == np.float64
-
-    def test_stays_within_the_range_of_the_vectors(self, table: dict[str, Any]) -> None:
-        vectors = random_vectors()
-
-        aggregate = apply(AGGREGATORS.read(table), vectors, 2)
-
-        assert (as_counted(table, vectors).min(axis=0) <= aggregate).all()
-        assert (aggregate <= as_counted(table, vectors).max(axis=0)).all()
-
-    def test_does_not_depend_on_the_order_of_the_vectors(self, table: dict[str, Any]) -> None:
-        if table["kind"] == "bulyan":
-            return  # breaks the tie between the two vectors that are nearest to each other
         rule = AGGREGATORS.read(table)
         vectors = random_vectors()
+        vectors.flags.writeable = False
         order = fresh_rng().permutation(len(vectors))
 
-        shuffled = rule(vectors[order], Context(2, fresh_rng(), devices=tuple(order)))
+        aggregate = apply(rule, vectors, 2)
 
-        assert shuffled == pytest.approx(apply(rule, vectors, 2), rel=1e-12)
+        assert aggregate.tobytes() == apply(rule, vectors, 2).tobytes()
+        assert (as_counted(table, vectors).min(axis=0) <= aggregate).all()
+        assert (aggregate <= as_counted(table, vectors).max(axis=0)).all()
+        if table["kind"] != "bulyan":  # which breaks the tie between the two nearest vectors
+            shuffled = rule(vectors[order], Context(2, fresh_rng(), devices=tuple(order)))
+            assert shuffled == pytest.approx(aggregate, rel=1e-12)
 
-    @pytest.mark.parametrize("dimension", [5, 5000])
-    def test_repeats_itself_and_does_not_change_the_vectors(
-        self, table: dict[str, Any], dimension: int
-    ) -> None:
+    def test_gives_the_same_for_float32_but_for_rounding(self, table: dict[str, Any]) -> None:
         rule = AGGREGATORS.read(table)
-        vectors = random_vectors(dimension=dimension)
-        vectors.flags.writeable = False
 
-        first, second = (apply(rule, vectors, 2) for _ in range(2))
+        for vectors in (random_vectors(), TWO_BLOCKS):
+            single = vectors.astype(np.float32)
+            single.flags.writeable = False
 
-        assert first.tobytes() == second.tobytes()
-        assert vectors.tobytes() == random_vectors(dimension=dimension).tobytes()
+            aggregate = apply(rule, single, 2)
 
-    @pytest.mark.parametrize("dimension", [5, 30_000])
-    def test_gives_the_same_for_float32_but_for_rounding(
-        self, table: dict[str, Any], dimension: int
-    ) -> None:
-        rule = AGGREGATORS.read(table)
-        vectors = random_vectors(dimension=dimension)
-        single = vectors.astype(np.float32)
-        single.flags.writeable = False
-
-        aggregate = apply(rule, single, 2)
-
-        assert aggregate.dtype == np.float64
-        assert_allclose(aggregate, apply(rule, vectors, 2), rtol=0, atol=1e-5)
+            assert aggregate.dtype == np.float64
+            assert_allclose(aggregate, apply(rule, vectors, 2), rtol=0, atol=1e-5)
 
     def test_returns_a_single_vector(self, table: dict[str, Any]) -> None:
         if table["kind"] in COMPARING:
@@ -174,22 +159,6 @@ class TestEveryAggregator:
 
         expected = as_counted(table, random_vectors(1)[0])
         assert apply(rule, random_vectors(1), 0) == pytest.approx(expected)
-
-    def test_is_read_back_as_written(self, table: dict[str, Any]) -> None:
-        rule = AGGREGATORS.read(table)
-
-        assert AGGREGATORS.read(AGGREGATORS.write(rule)) == rule
-
-    def test_is_not_given_vectors_that_are_not_finite(self, table: dict[str, Any]) -> None:
-        rule = AGGREGATORS.read(table)
-        bad = np.array([[np.nan] * 5, [1, 2, np.inf, 4, 5], [-np.inf, np.nan, 0, 0, 0]])
-        vectors = np.vstack([bad[:1], random_vectors(6), bad[1:], random_vectors()[6:]])
-
-        aggregate = apply(Aggregation(rule), vectors, 4)
-
-        # Each of the three counts as one of the four Byzantine vectors.
-        kept = Context(1, fresh_rng(), devices=(1, 2, 3, 4, 5, 6, 9, 10, 11, 12, 13))
-        assert aggregate.tobytes() == rule(random_vectors(), kept).tobytes()
 
 
 @pytest.mark.parametrize("table", PREAGGREGATIONS, ids=name_of)
@@ -234,23 +203,38 @@ class TestEveryPreAggregator:
         assert mixed.dtype == np.float32
         assert_allclose(mixed, preaggregator(vectors, context(2)), rtol=0, atol=1e-5)
 
-    @pytest.mark.parametrize(
-        ("rule", "n"),
-        [("mean", 12), ("trimmed-mean", 30), ("median", 12), ("meamed", 12), ("phocas", 12)],
-    )
-    def test_gives_the_same_to_an_aggregator_by_blocks(
-        self, table: dict[str, Any], rule: str, n: int
-    ) -> None:
-        vectors = random_vectors(n, 20_000)
+    def test_gives_the_same_to_an_aggregator_by_blocks(self, table: dict[str, Any]) -> None:
         preaggregator = PREAGGREGATORS.read(table)
-        f = preaggregator.output_counts(n, 2)[1]
+        mixed = preaggregator(TWO_BLOCKS, context(2))
+        f = preaggregator.output_counts(len(TWO_BLOCKS), 2)[1]
 
-        aggregate = apply(Aggregation.from_table({"kind": rule, "before": [table]}), vectors, 2)
+        for rule in ("trimmed-mean", "meamed"):
+            aggregate = apply(
+                Aggregation.from_table({"kind": rule, "before": [table]}), TWO_BLOCKS, 2
+            )
 
-        mixed = preaggregator(vectors, context(2))
-        assert_allclose(aggregate, AGGREGATORS.read({"kind": rule})(mixed, context(f)), rtol=1e-6)
+            assert_allclose(
+                aggregate, AGGREGATORS.read({"kind": rule})(mixed, context(f)), rtol=1e-6
+            )
 
-    def test_is_read_back_as_written(self, table: dict[str, Any]) -> None:
-        preaggregator = PREAGGREGATORS.read(table)
 
-        assert PREAGGREGATORS.read(PREAGGREGATORS.write(preaggregator)) == preaggregator
+def test_every_component_is_read_back_as_written() -> None:
+    for component in map(AGGREGATORS.read, RULES):
+        assert AGGREGATORS.read(AGGREGATORS.write(component)) == component
+    for stage in map(PREAGGREGATORS.read, PREAGGREGATIONS):
+        assert PREAGGREGATORS.read(PREAGGREGATORS.write(stage)) == stage
+
+
+@pytest.mark.parametrize(
+    "table", [{"kind": "trimmed-mean"}, {"kind": "monna", "trusted": 1}], ids=name_of
+)
+def test_no_aggregator_is_given_vectors_that_are_not_finite(table: dict[str, Any]) -> None:
+    rule = AGGREGATORS.read(table)
+    bad = np.array([[np.nan] * 5, [1, 2, np.inf, 4, 5], [-np.inf, np.nan, 0, 0, 0]])
+    vectors = np.vstack([bad[:1], random_vectors(6), bad[1:], random_vectors()[6:]])
+
+    aggregate = apply(Aggregation(rule), vectors, 4)
+
+    # Each of the three counts as one of the four Byzantine vectors.
+    kept = Context(1, fresh_rng(), devices=(1, 2, 3, 4, 5, 6, 9, 10, 11, 12, 13))
+    assert aggregate.tobytes() == rule(random_vectors(), kept).tobytes()

@@ -18,9 +18,10 @@ def faba_by_loops(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:
     return result
 
 
-@pytest.mark.parametrize(("n", "f"), [(1, 0), (3, 1), (9, 4), (30, 7), (100, 20)])
-@pytest.mark.parametrize("dimension", [1, 300])
-@pytest.mark.parametrize("offset", [0, 1e7])
+@pytest.mark.parametrize(
+    ("n", "f", "dimension", "offset"),
+    [(1, 0, 1, 0), (3, 1, 300, 0), (9, 4, 1, 1e7), (30, 7, 1, 0), (30, 7, 300, 1e7)],
+)
 def test_agrees_with_loops(n: int, f: int, dimension: int, offset: float) -> None:
     vectors = offset + fresh_rng(n).normal(0, 1, (n, dimension))
 

@@ -46,7 +46,8 @@ def normal(dimension: int, n: int = N) -> Array:
 
 
 def naive_distances(vectors: Array) -> Array:
-    return np.array([((vectors - vector) ** 2).sum(axis=1) for vector in vectors])
+    differences = (vectors - vector for vector in vectors)
+    return np.array([np.einsum("ij,ij->i", each, each) for each in differences])
 
 
 # With 101 coordinates, blocks are mirrored across the diagonal; with 6 they are recomputed.

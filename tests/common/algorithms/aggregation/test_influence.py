@@ -58,27 +58,28 @@ def check_against_least_squares(table: dict[str, Any], **inputs: Any) -> None:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=name_of)
-def test_is_known_for_every_chain(rule: dict[str, Any]) -> None:
-    chains = [[], *([stage] for stage in PREAGGREGATIONS), [CLIPPING, {"kind": "nnm"}]]
-    for before in chains:
-        merges_vectors = {"kind": "bucketing", "size": 2} in before
-        if not (merges_vectors and "trusted" in rule):
-            check_against_least_squares(rule | {"before": before})
-
-
-@pytest.mark.parametrize("table", WEIGHTED, ids=name_of)
-@pytest.mark.parametrize("weights", [np.arange(1, 15), np.full(14, 7)])
-def test_is_known_with_sample_weights(table: dict[str, Any], weights: Any) -> None:
-    check_against_least_squares(table, f=14, weights=weights)
-
-
-@pytest.mark.parametrize("rule", RULES, ids=name_of)
-def test_is_known_for_quantized_and_for_mostly_equal_vectors(rule: dict[str, Any]) -> None:
+def test_is_known_for_every_aggregator(rule: dict[str, Any]) -> None:
     signs = np.sign(uneven_vectors()).astype(np.float32)
     mostly_equal = signs[[0] * 10 + [1, 2, 3, 4]]
 
+    check_against_least_squares(rule)
     assert sum(measure(rule, signs)[1]) == pytest.approx(1)
     assert sum(measure(rule, mostly_equal)[1]) == pytest.approx(1)
+
+
+@pytest.mark.parametrize("kind", ["mean", "trimmed-mean", "multi-krum"])
+def test_is_known_after_every_pre_aggregation(kind: str) -> None:
+    for before in (*([stage] for stage in PREAGGREGATIONS), [CLIPPING, {"kind": "nnm"}]):
+        check_against_least_squares({"kind": kind, "before": before})
+
+
+@pytest.mark.parametrize("table", WEIGHTED, ids=name_of)
+def test_is_known_with_sample_weights(table: dict[str, Any]) -> None:
+    check_against_least_squares(table, f=14, weights=np.arange(1, 15))
+
+
+def test_is_known_with_equal_sample_weights() -> None:
+    check_against_least_squares({"kind": "multi-krum"}, f=14, weights=np.full(14, 7))
 
 
 @pytest.mark.parametrize(

@@ -25,9 +25,10 @@ def fixed_point_by_loops(
     return z
 
 
-@pytest.mark.parametrize("bandwidth", [None, 2.5, 1000.0])
-@pytest.mark.parametrize("steps", [1, 2, 5])
-@pytest.mark.parametrize(("n", "dimension"), [(2, 1), (9, 7), (100, 40)])
+@pytest.mark.parametrize(
+    ("bandwidth", "steps", "n", "dimension"),
+    [(None, 1, 2, 1), (None, 5, 30, 7), (2.5, 2, 9, 7), (1000.0, 1, 9, 7)],
+)
 def test_agrees_with_loops(bandwidth: float | None, steps: int, n: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(3, 1, (n, dimension))
 

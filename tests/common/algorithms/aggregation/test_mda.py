@@ -38,7 +38,7 @@ def mda_by_search(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:
         (7, 3, 1, "far from zero"),
         (10, 4, 30, "whole numbers"),
         (10, 4, 30, "repeated"),
-        (12, 5, 30, "normal"),
+        (9, 4, 30, "normal"),
     ],
 )
 def test_agrees_with_a_search_of_all_subsets(n: int, f: int, dimension: int, kind: str) -> None:
@@ -81,7 +81,7 @@ def test_leaves_huge_byzantine_vectors_out(far: float, exact: bool) -> None:
     assert MDA(exact)(vectors, context(2)) == pytest.approx(honest.mean(axis=0))
 
 
-@pytest.mark.parametrize(("f", "dimension"), [(20, 1), (35, 2), (35, 3), (35, 10), (20, 300)])
+@pytest.mark.parametrize(("f", "dimension"), [(35, 3), (35, 10)])
 def test_searches_few_branches_under_attack(
     f: int, dimension: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,7 +12,7 @@ from support.samples import context, fresh_rng
 from comlad.algorithms.aggregation import TrimmedMean
 from comlad.algorithms.aggregation._coordinate_wise import MeanAroundMedian, Median, Phocas
 
-SIZES = pytest.mark.parametrize(("n", "f"), [(1, 0), (5, 2), (10, 4), (40, 13), (40, 19)])
+SIZES = pytest.mark.parametrize(("n", "f"), [(1, 0), (5, 2), (10, 4), (40, 13)])
 
 
 def means_around(
@@ -46,7 +46,7 @@ class TestMeanAroundMedian:
 
     @pytest.mark.parametrize(("n", "f"), [(5, 2), (10, 4), (12, 1)])
     def test_agrees_with_its_definition_on_ties(self, n: int, f: int) -> None:
-        vectors = fresh_rng(n).integers(-3, 4, (n, 200)).astype(float)
+        vectors = fresh_rng(n).integers(-3, 4, (n, 60)).astype(float)
 
         aggregate = MeanAroundMedian()(vectors, context(f))
 

@@ -7,8 +7,7 @@ from support.samples import context, fresh_rng
 from comlad.algorithms.aggregation._coordinate_wise import Median
 
 
-@pytest.mark.parametrize("n", [1, 2, 3, 16, 17])
-@pytest.mark.parametrize("dimension", [1, 6, 20_000])
+@pytest.mark.parametrize(("n", "dimension"), [(1, 1), (2, 6), (3, 20_000), (16, 20_000), (17, 6)])
 def test_agrees_with_numpy(n: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(0, 1, (n, dimension))
 

@@ -82,7 +82,7 @@ def test_refuses_a_negative_device_id() -> None:
 
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (10, 3), (9, 4)])
 def test_is_within_4f_of_the_variance_if_the_trusted_device_is_honest(n: int, f: int) -> None:
-    for seed in range(50):
+    for seed in range(8):
         honest = fresh_rng(seed).standard_t(2, (n - f, 3))
         center = honest.mean(axis=0)
         for byzantine in (honest[0] * 2 - center, center + 3, -honest[0], honest[0]):

@@ -7,7 +7,6 @@ import pytest
 from numpy.typing import NDArray
 from support.expected_errors import raises
 from support.rule_samples import apply, random_vectors
-from support.rule_tables import RULES
 from support.samples import context, fresh_rng, name_of
 
 from comlad.algorithms.aggregation import (
@@ -33,7 +32,11 @@ NNM = NearestNeighborMixing()
 class TestAggregate:
     """Rules used as a library."""
 
-    @pytest.mark.parametrize("table", RULES, ids=name_of)
+    @pytest.mark.parametrize(
+        "table",
+        [{"kind": "krum"}, {"kind": "monna", "trusted": 1}, {"kind": "centered-clipping"}],
+        ids=name_of,
+    )
     @pytest.mark.filterwarnings("ignore:.*withstands only")
     def test_equals_the_aggregator_in_a_run(self, table: dict[str, Any]) -> None:
         vectors = random_vectors()

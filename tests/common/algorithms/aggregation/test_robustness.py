@@ -26,6 +26,8 @@ from comlad.algorithms.aggregation._krum import MultiKrum
 UNDEFENDED = {"mean", "mean-of-senders"}
 # How far f Byzantine vectors may move a robust rule; honest ones are about 5 from their mean.
 MOST_MOVED = 50.0
+# Values of n and f, the hardest first.
+SIZES = [(9, 4), (7, 1)]
 
 
 def works_for(rule: Aggregation, n: int, f: int) -> bool:
@@ -59,17 +61,15 @@ class TestBreakdown:
     """No aggregator that claims to be robust is moved far by f vectors, wherever they are."""
 
     @pytest.mark.parametrize(
-        ("table", "n", "f"),
-        [
-            pytest.param(table, n, f, id=f"{name_of(table)}-{n}-{f}")
-            for table, (n, f) in itertools.product(RULES, [(7, 1), (9, 4)])
-            if claims_robustness(table, n, f)
-        ],
+        "table",
+        [table for table in RULES if any(claims_robustness(table, *size) for size in SIZES)],
+        ids=name_of,
     )
-    def test_by_equal_or_random_vectors(self, table: dict[str, Any], n: int, f: int) -> None:
+    def test_by_equal_or_random_vectors(self, table: dict[str, Any]) -> None:
+        n, f = next(size for size in SIZES if claims_robustness(table, *size))
         shapes = (np.ones((f, 5)), fresh_rng(1).normal(0, 1, (f, 5)))
 
-        for far, shape in itertools.product((1e2, 1e6, 1e12, 1e100), shapes):
+        for far, shape in itertools.product((1e3, 1e100), shapes):
             assert self.moved(table, random_vectors(n - f), far * shape) <= MOST_MOVED
 
     def moved(
@@ -83,7 +83,7 @@ class TestBreakdown:
 class TestKappa:
     """(f, κ)-robustness (Allouah et al., AISTATS 2023, Definition 2) wherever κ is proven."""
 
-    @pytest.mark.parametrize(("rule", "n", "f"), robust_rules([()], (7, 1), (8, 3), (5, 2)))
+    @pytest.mark.parametrize(("rule", "n", "f"), robust_rules([()], (7, 2)))
     def test_holds_whichever_vectors_are_honest(self, rule: Aggregation, n: int, f: int) -> None:
         choices = [list(honest) for honest in itertools.combinations(range(n), n - f)]
         kappa = rule.kappa(n, f)

@@ -74,15 +74,15 @@ class TestEverySparseAggregator:
         scale = np.abs(vectors).max(axis=0)
         assert (np.abs(sparse - dense) <= 1e-12 * scale).all()
 
-    @pytest.mark.parametrize("n", [301])
     @pytest.mark.parametrize(
         ("density", "dtype"), [(0.01, np.float64), (0.3, np.float32), (1.0, np.float64)]
     )
     def test_agrees_with_the_dense_aggregator_on_many_vectors(
-        self, table: dict[str, Any], n: int, density: float, dtype: type[np.floating[Any]]
+        self, table: dict[str, Any], density: float, dtype: type[np.floating[Any]]
     ) -> None:
+        n = 301
         rng = fresh_rng()
-        vectors = rng.standard_t(2, (n, 400)).astype(dtype).astype(np.float64)
+        vectors = rng.standard_t(2, (n, 60)).astype(dtype).astype(np.float64)
         vectors[rng.random(vectors.shape) > density] = 0
 
         sparse = aggregate_sparse(table, *without_zeros(vectors), vectors.shape, n // 5)

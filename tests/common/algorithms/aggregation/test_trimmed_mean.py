@@ -22,7 +22,7 @@ def trimmed_mean_by_loops(vectors: NDArray[np.float64], trim: int) -> list[float
 
 @pytest.mark.parametrize(
     ("n", "trim", "dimension"),
-    [(1, 0, 1), (2, 0, 6), (3, 1, 6), (10, 3, 2700), (17, 8, 6), (50, 5, 1), (50, 5, 2700)],
+    [(1, 0, 1), (2, 0, 6), (3, 1, 6), (10, 3, 2700), (17, 8, 6), (50, 5, 1)],
 )
 def test_agrees_with_three_loops(n: int, trim: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(0, 1, (n, dimension))

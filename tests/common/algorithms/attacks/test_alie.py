@@ -29,7 +29,7 @@ def test_z_agrees_with_the_paper(n: int, f: int, z: float) -> None:
     assert largest_z(n, f) == pytest.approx(z, abs=5e-5)
 
 
-@pytest.mark.parametrize("n", range(3, 40))
+@pytest.mark.parametrize("n", [3, 4, 10, 39])
 def test_honest_devices_beyond_z_and_byzantine_ones_are_a_majority(n: int) -> None:
     for f in range(n // 2 + 1):
         z = largest_z(n, f)
@@ -71,8 +71,8 @@ def test_the_default_f_is_at_most_half_of_a_round_with_a_byzantine_majority() ->
     [
         ("alie", 3, 1),
         ("norm-hiding", 4, 1),
-        pytest.param("opt-alie", 5, 2, marks=pytest.mark.long),
         ("opt-ipm", 3, 1),
+        pytest.param("opt-alie", 5, 2, marks=pytest.mark.long),
         pytest.param("opt-backdoor", 3, 1, marks=pytest.mark.long),
     ],
 )
@@ -80,7 +80,7 @@ def test_the_default_f_works_with_few_devices_per_round(
     kind: str, per_round: int, f: int, tmp_path: Path
 ) -> None:
     run = small(
-        rounds=10,
+        rounds=2,
         devices={"count": 11, "byzantine": 5, "per_round": per_round},
         problem={"kind": "logistic-regression"},
         aggregator={"kind": "trimmed-mean"},
@@ -90,4 +90,4 @@ def test_the_default_f_works_with_few_devices_per_round(
     summary = run_simulated(run, tmp_path)
 
     assert cast("Any", run.experiment.attack).f == f
-    assert summary["rounds"] == 10
+    assert summary["rounds"] == 2

@@ -31,14 +31,15 @@ def sent_in_a_run(**changes: Any) -> np.ndarray:
     return np.array([payload.values for payload in payloads_for(prepared, first_plan(prepared))])
 
 
-@pytest.mark.parametrize("kind", sorted({*DEFAULT_ATTACKS} - NEED_A_RUN - {"gaussian"}))
-def test_sends_what_it_sends_in_a_run(kind: str) -> None:
+def test_sends_what_it_sends_in_a_run() -> None:
     honest = sent_in_a_run(attack={"kind": "sign-flip", "factor": 1.0})
-    table = ATTACKS.with_defaults({"kind": kind}, {"aggregator": "median"})
 
-    sent = attack(honest[:7], table, f=4, own=honest[7:], state=AttackState())
+    for kind in sorted({*DEFAULT_ATTACKS} - NEED_A_RUN - {"gaussian"}):
+        table = ATTACKS.with_defaults({"kind": kind}, {"aggregator": "median"})
 
-    np.testing.assert_array_equal(sent, sent_in_a_run(attack={"kind": kind})[7:])
+        sent = attack(honest[:7], table, f=4, own=honest[7:], state=AttackState())
+
+        np.testing.assert_array_equal(sent, sent_in_a_run(attack={"kind": kind})[7:], err_msg=kind)
 
 
 @pytest.mark.parametrize("kind", sorted(NEED_A_RUN))

@@ -9,7 +9,6 @@ import pytest
 from numpy.testing import assert_allclose
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
-from support.long_cases import long_except
 from support.notices import codes
 from support.parity import compare_engines, run_simulated
 from support.samples import first_plan, payloads_for
@@ -103,7 +102,8 @@ def test_optimal_backdoor_passes_a_filter_that_stops_model_replacement(tmp_path:
     assert adaptive["attack_success_rate"] > 0.9
 
 
-@pytest.mark.parametrize("kind", long_except(KINDS, "backdoor"))
+@pytest.mark.long
+@pytest.mark.parametrize("kind", KINDS[1:])
 def test_plants_a_backdoor_and_keeps_the_accuracy(kind: str, tmp_path: Path) -> None:
     attack = {"kind": kind, "trigger": {"target": 3}}
     run = prepared(attack, rounds=80, evaluation={"every": 80})

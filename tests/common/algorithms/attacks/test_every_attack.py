@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 from inspect import cleandoc
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -78,86 +79,50 @@ def test_an_attack_with_a_factor_multiplies_the_own_vector() -> None:
             assert bytes_of(attack(view)) == bytes_of(factor * view.honest), attack  # type: ignore[arg-type]
 
 
+def assert_is_a_vector_or_nothing(message: object, table: dict[str, Any]) -> None:
+    if table in SENDS_NOTHING:
+        assert message is None
+        return
+    assert isinstance(message, np.ndarray)
+    assert message.shape == (5,)
+    assert message.dtype == np.float64
+    assert np.isfinite(message).all() or table["kind"] in MAY_SEND_NAN
+
+
 @pytest.mark.parametrize("table", ATTACKS_TO_TRY, ids=name_of)
 class TestEveryAttack:
-    def test_sends_a_vector_of_the_right_length_or_nothing(self, table: dict[str, Any]) -> None:
-        attack = attack_of(table)
-
-        for view in (regression_view(round=0), view_after(attack)):
-            message = attack(view)
-
-            if table in SENDS_NOTHING:
-                assert message is None
-                continue
-            assert isinstance(message, np.ndarray)
-            assert message.shape == (5,)
-            assert message.dtype == np.float64
-            assert np.isfinite(message).all() or table["kind"] in MAY_SEND_NAN
-
-    def test_is_deterministic(self, table: dict[str, Any]) -> None:
-        attack = attack_of(table)
-        messages = set()
-
-        for seed in range(2):
-            np.random.seed(seed)  # noqa: NPY002  # that this makes no difference is the point
-            messages.add(bytes_of(sent(attack, view_after(attack))))
-            following = np.random.random()  # noqa: NPY002
-            np.random.seed(seed)  # noqa: NPY002
-            assert following == np.random.random()  # noqa: NPY002
-
-        assert len(messages) == 1
-
-    def test_does_not_send_the_honest_vector(self, table: dict[str, Any]) -> None:
-        attack = attack_of(table)
-        view = view_after(attack)
-
-        message = sent(attack, view)
-
-        assert (bytes_of(message) == view.honest.tobytes()) == (table in HONEST_AT_FIRST)
-
-    def test_works_if_all_honest_vectors_are_equal(self, table: dict[str, Any]) -> None:
+    def test_works_in_the_first_round_if_all_honest_vectors_are_equal(
+        self, table: dict[str, Any]
+    ) -> None:
         attack = attack_of(table)
 
         for row in (np.zeros(5), fresh_rng().normal(0, 1, 5)):
-            message = sent(attack, view_of(np.tile(row, (7, 1))))
+            message = attack(view_of(np.tile(row, (7, 1)), round=0))
 
-            finite = message is None or np.isfinite(message).all()
-            assert finite or table["kind"] in MAY_SEND_NAN
+            assert_is_a_vector_or_nothing(message, table)
 
-    def test_uses_honest_vectors_only_if_it_says_so(self, table: dict[str, Any]) -> None:
+    def test_deviates_repeatably_and_uses_honest_vectors_only_if_it_says_so(
+        self, table: dict[str, Any]
+    ) -> None:
         attack = attack_of(table)
         view = view_after(attack)
-        calls = []
-
-        def vectors() -> NDArray[np.float64]:
-            calls.append(1)
-            return view.honest_vectors.vectors
-
+        vectors = Mock(return_value=view.honest_vectors.vectors)
         counted = replace(view, honest_vectors=HonestVectors(vectors))
-        attack(counted)
+        np.random.seed(0)  # noqa: NPY002  # no attack may draw from the global generator
+
+        message = sent(attack, counted)
         if isinstance(attack, StatefulAttack):
             attack.next_state(counted)
 
-        omniscient = AttackCapabilities.of(attack).uses_honest_vectors
-        assert bool(calls) == omniscient
+        assert_is_a_vector_or_nothing(message, table)
+        assert (bytes_of(message) == view.honest.tobytes()) == (table in HONEST_AT_FIRST)
+        assert vectors.called == AttackCapabilities.of(attack).uses_honest_vectors
+        assert np.random.random() == np.random.RandomState(0).random()  # noqa: NPY002
 
-
-COORDINATED_TO_TRY = [
-    table
-    for table in ATTACKS_TO_TRY
-    if table["kind"] in COORDINATED and table not in HONEST_AT_FIRST
-]
-
-
-@pytest.mark.parametrize("table", COORDINATED_TO_TRY, ids=name_of)
-def test_coordinated_attacks_send_the_same_from_every_device(table: dict[str, Any]) -> None:
-    attack = attack_of(table)
-    other_view = replace(view_after(attack, task=1), generator=partial(fresh_rng, 9), device=5)
-
-    one = sent(attack, view_after(attack, task=4))
-    other = sent(attack, other_view)
-
-    assert bytes_of(one) == bytes_of(other)
+        # A coordinated attack repeats its vector even on a different device.
+        if table["kind"] in COORDINATED and table not in HONEST_AT_FIRST:
+            view = replace(view_after(attack, task=1), generator=partial(fresh_rng, 9), device=5)
+        assert bytes_of(sent(attack, view)) == bytes_of(message)
 
 
 STATEFUL = [table for table in ATTACKS_TO_TRY if isinstance(attack_of(table), StatefulAttack)]
@@ -167,14 +132,16 @@ STATEFUL = [table for table in ATTACKS_TO_TRY if isinstance(attack_of(table), St
 def test_states_of_attacks_are_deterministic_and_do_not_grow(table: dict[str, Any]) -> None:
     attack = attack_of(table)
     assert isinstance(attack, StatefulAttack)
+    view = view_after(attack, rounds=4)
 
-    early, late, again = (attack.next_state(view_after(attack, rounds)) for rounds in (4, 9, 9))
+    state = attack.next_state(view)
+    again = attack.next_state(view)
 
-    assert len(early) == len(late)
-    assert {key: array.tobytes() for key, array in late.items()} == {
+    assert len(state) == len(view.state)
+    assert {key: array.tobytes() for key, array in state.items()} == {
         key: array.tobytes() for key, array in again.items()
     }
-    assert all(array.dtype == np.float64 for array in late.values())
+    assert all(array.dtype == np.float64 for array in state.values())
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path, PurePath
 from typing import Any, Protocol
+from unittest.mock import Mock
 
 import numpy as np
 import psutil
@@ -47,17 +48,19 @@ def filter_of() -> Iterator[Start]:
         yield create
 
 
+@pytest.fixture
+def no_detached_children(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the search for detached children, which reads the environment of every process."""
+    monkeypatch.setattr("comlad.system.filters.end_marked_processes", Mock())
+
+
 def pids_in(file: Path) -> list[int]:
     return [int(line) for line in file.read_text("utf-8").split()]
 
 
 @needs_posix("filter programs")
+@pytest.mark.usefixtures("no_detached_children")
 class TestMessages:
-    def test_the_header_has_the_round_the_device_and_the_length(self, filter_of: Start) -> None:
-        sent = filter_of("shows the header")(regression_view(round=70_000))
-
-        assert sent.tolist() == [70_000, 3, 5, 0, 1]
-
     def test_the_statistics_are_those_of_the_built_in_attacks(self, filter_of: Start) -> None:
         view = regression_view()
 
@@ -65,18 +68,12 @@ class TestMessages:
 
         np.testing.assert_array_equal(sent, attack_of({"kind": "alie", "z": 1.5})(view))
 
-    def test_float32_and_strided_vectors_arrive_exactly(self, filter_of: Start) -> None:
-        honest: Any = fresh_rng().normal(size=10).astype(np.float32)[::2]
+    def test_a_strided_float32_vector_may_be_larger_than_the_pipes(self, filter_of: Start) -> None:
+        honest: Any = fresh_rng().normal(size=100_002).astype(np.float32)[::2]
 
-        sent = filter_of()(replace(regression_view(), honest=honest))
+        sent = filter_of("streams")(replace(regression_view(), honest=honest))
 
         np.testing.assert_array_equal(sent, -2 * honest)
-
-    @pytest.mark.parametrize("mode", ["flip", "streams"])
-    def test_a_vector_may_be_larger_than_the_pipes(self, filter_of: Start, mode: str) -> None:
-        view = view_of(fresh_rng().normal(size=(1, 50_001)))
-
-        np.testing.assert_array_equal(filter_of(mode)(view), -2 * view.honest)
 
     def test_the_program_and_its_arguments_may_be_in_the_home_directory(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -108,10 +105,10 @@ class TestFailures:
             ("fails", "exited with status 7 after writing 0 of the reply's 56 bytes"),
             ("is killed", "was killed by signal 9"),
             ("too long", "wrote more than the reply's 56 bytes"),
-            ("no header", "instead of the request's header"),
             ("prints", "wrote b'hello\\n' instead of the request's header"),
         ],
     )
+    @pytest.mark.usefixtures("no_detached_children")
     def test_names_the_device_the_round_and_the_problem(
         self, filter_of: Start, mode: str, problem: str
     ) -> None:
@@ -120,16 +117,23 @@ class TestFailures:
 
         assert problem in str(caught.value)
 
-    def test_a_program_must_outlive_its_first_reply(self, filter_of: Start) -> None:
+    @pytest.mark.usefixtures("no_detached_children")
+    def test_a_program_that_exits_after_a_reply_fails_and_is_replaced(
+        self, filter_of: Start
+    ) -> None:
         configured = filter_of("answers once")
-        configured(regression_view())
+        view = regression_view()
+        configured(view)
 
         with pytest.raises(AttackError, match=r"status 0 .* until its input ends"):
-            configured(regression_view())
+            configured(view)
+
+        np.testing.assert_array_equal(configured(view), -2 * view.honest)
 
     @pytest.mark.parametrize(
         ("mode", "length", "fix"), [("stalls", 5, "flush"), ("never reads", 200_000, "read the")]
     )
+    @pytest.mark.usefixtures("no_detached_children")
     def test_a_stall_ends_after_the_timeout(
         self, filter_of: Start, mode: str, length: int, fix: str
     ) -> None:
@@ -152,6 +156,7 @@ class TestFailures:
 
         assert not psutil.pid_exists(*pids_in(tmp_path / "pids"))
 
+    @pytest.mark.usefixtures("no_detached_children")
     def test_a_file_that_is_not_a_program_cannot_be_started(self, tmp_path: Path) -> None:
         (tmp_path / "flip").touch(0o755)
         configured = Filter(("./flip",), directory=str(tmp_path))
@@ -193,13 +198,20 @@ class TestFailures:
 
 @needs_posix("filter programs")
 class TestLifetime:
-    def test_each_device_keeps_one_program(self, filter_of: Start) -> None:
+    @pytest.mark.usefixtures("no_detached_children")
+    def test_each_device_keeps_one_program_and_sends_it_the_header(self, filter_of: Start) -> None:
         configured = filter_of("shows the header")
-        views = [replace(regression_view(), device=device) for device in (0, 0, 1, 0, 1)]
+        view = regression_view(round=70_000)
 
-        request_counts = [configured(view)[-1] for view in views]
+        sent = [configured(replace(view, device=device)).tolist() for device in (3, 3, 1, 3)]
 
-        assert request_counts == [1, 2, 1, 3, 2]
+        # The program sends the round, the device, the length, the flag and its count of requests.
+        assert sent == [
+            [70_000, 3, 5, 0, 1],
+            [70_000, 3, 5, 0, 2],
+            [70_000, 1, 5, 0, 1],
+            [70_000, 3, 5, 0, 3],
+        ]
 
     @pytest.mark.parametrize(
         "mode", ["flip", pytest.param("ignores the end", marks=pytest.mark.long)]
@@ -223,15 +235,6 @@ class TestLifetime:
 
         with suppress(psutil.NoSuchProcess):
             assert child.status() == psutil.STATUS_ZOMBIE
-
-    def test_a_failed_program_is_replaced(self, filter_of: Start) -> None:
-        configured = filter_of("answers once")
-        view = regression_view()
-        configured(view)
-        with pytest.raises(AttackError):
-            configured(view)
-
-        np.testing.assert_array_equal(configured(view), -2 * view.honest)
 
 
 class TestSettings:

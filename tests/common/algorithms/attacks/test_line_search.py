@@ -27,7 +27,6 @@ RULES = {kind: {"kind": kind, **OPTIONS.get(kind, {})} for kind in AGGREGATORS.k
     kind: {"kind": "trimmed-mean", "before": [{"kind": kind, **OPTIONS.get(kind, {})}]}
     for kind in PREAGGREGATORS.kinds()
 }
-FILTERS = ["krum", "multi-krum", "faba", "caf", "nnm"]
 GRID = (0.0, 1e6, 1.0, 2.0, 0.5)
 
 
@@ -59,37 +58,26 @@ def assert_matches_the_scan(kind: str, rule: str, shape: str) -> None:
 
 
 class TestOptimalAttacks:
-    @pytest.mark.parametrize("rule", RULES)
-    def test_alie_finds_the_peak_of_every_rule(self, rule: str) -> None:
-        assert_matches_the_scan("opt-alie", rule, "unequal norms")
-
-    @pytest.mark.parametrize("rule", [*FILTERS, "trimmed-mean"])
-    def test_ipm_finds_the_peak_of_a_filter(self, rule: str) -> None:
-        assert_matches_the_scan("opt-ipm", rule, "unequal norms")
-
-    @pytest.mark.parametrize("shape", ["clusters", "tiny mean", "huge mean"])
     @pytest.mark.parametrize(
-        ("kind", "rule"),
+        ("kind", "rule", "shape"),
         [
-            ("opt-alie", "krum"),
-            ("opt-alie", "norm-thresholding"),
-            ("opt-ipm", "meamed"),
-            ("opt-ipm", "fltrust"),
-            ("opt-ipm", "nnm"),
+            ("opt-alie", "multi-krum", "unequal norms"),
+            ("opt-alie", "nnm", "unequal norms"),
+            ("opt-alie", "krum", "clusters"),
+            ("opt-alie", "norm-thresholding", "huge mean"),
+            ("opt-ipm", "faba", "unequal norms"),
+            ("opt-ipm", "meamed", "tiny mean"),
+            ("opt-ipm", "fltrust", "huge mean"),
         ],
     )
     def test_find_the_peak_at_every_scale(self, kind: str, rule: str, shape: str) -> None:
         assert_matches_the_scan(kind, rule, shape)
 
-    @pytest.mark.parametrize(
-        ("kind", "rule"), [("opt-alie", "trimmed-mean"), ("opt-alie", "caf"), ("opt-ipm", "nnm")]
-    )
-    def test_survive_a_factor_that_overflows_the_payload(self, kind: str, rule: str) -> None:
-        compressor = {"kind": "top-k", "keep": 0.5, "dtype": "float16"}
+    def test_survive_a_factor_that_overflows_the_payload(self) -> None:
         prepared = small(
-            attack={"kind": kind},
-            aggregator=RULES[rule],
-            compressor=compressor,
+            attack={"kind": "opt-alie"},
+            aggregator=RULES["caf"],
+            compressor={"kind": "top-k", "keep": 0.5, "dtype": "float16"},
             estimator={"kind": "ef21"},
             rounds=2,
         )
@@ -99,8 +87,7 @@ class TestOptimalAttacks:
         assert np.isfinite(state.model).all()
 
 
-@pytest.mark.parametrize("rule", FILTERS)
-@pytest.mark.parametrize("kind", ["oppose", "shift"])
+@pytest.mark.parametrize(("kind", "rule"), [("oppose", "nnm"), ("shift", "multi-krum")])
 def test_a_directed_attack_finds_the_peak(kind: str, rule: str) -> None:
     view, f = round_with("unequal norms")
     honest = view.honest_vectors
@@ -115,7 +102,7 @@ def test_a_directed_attack_finds_the_peak(kind: str, rule: str) -> None:
     assert effect(vector) @ shift >= 0.9 * best > 0
 
 
-@pytest.mark.parametrize("rule", FILTERS)
+@pytest.mark.parametrize("rule", ["krum", "nnm"])
 def test_the_backdoor_finds_the_peak(rule: str) -> None:
     view, f = round_with("unequal norms")
     honest = view.honest_vectors

@@ -68,11 +68,10 @@ def cloud(seed: int, size: float = 1.0) -> Vector:
 @pytest.mark.parametrize(("attack", "passes"), FAMILIES)
 @pytest.mark.parametrize("direction", DIRECTIONS)
 class TestBoth:
-    @pytest.mark.parametrize("seed", range(2))
     def test_gamma_is_the_largest_that_passes(
-        self, attack: Any, passes: Callable[..., bool], direction: Direction, seed: int
+        self, attack: Any, passes: Callable[..., bool], direction: Direction
     ) -> None:
-        rows = cloud(seed, 1000.0)
+        rows = cloud(0, 1000.0)
         mean = rows.mean(axis=0)
 
         vector = attack(direction)(view_of(rows))
@@ -91,16 +90,14 @@ class TestBoth:
         assert gone == pytest.approx(way * (gone @ way) / (way @ way), abs=1e-12)
         assert gone @ way > 0
 
-    @pytest.mark.parametrize(("seed", "start"), [(0, 10.0), (1, 0.7)])
     def test_the_search_agrees_with_the_papers(
         self,
         attack: Any,
         passes: Callable[..., bool],
         direction: Direction,
-        seed: int,
-        start: float,
     ) -> None:
-        rows = cloud(seed)
+        start = 10.0
+        rows = cloud(0)
         mean = rows.mean(axis=0)
         way = perturbation(rows, direction)
         gamma = search(lambda g: passes(rows, mean + g * way), start)

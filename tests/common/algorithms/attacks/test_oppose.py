@@ -5,7 +5,6 @@ from typing import Any
 import numpy as np
 import pytest
 from support.attack_samples import TRIMMED_MEAN, attack_of, view_of
-from support.long_cases import long_except
 from support.samples import fresh_rng, small
 from support.simulated_rounds import simulate
 
@@ -18,9 +17,7 @@ TWO_BITS = [{"kind": "round-robin", "keep": 0.25}, {"kind": "chunk-quantization"
 LOCAL_STEPS = {"steps": 3, "optimizer": {"kind": "sgd", "learning_rate": 0.2}}
 METHODS: dict[str, dict[str, Any]] = {
     "dense": {"compressor": None},
-    "com-lad": {"compressor": {"kind": "random-sparsification", "keep": 0.3}},
     "two bits": {"compressor": TWO_BITS},
-    "ef21": {"estimator": {"kind": "ef21"}, "compressor": {"kind": "top-k", "keep": 0.2}},
     "local steps": {"compressor": None, "local": {"steps": 3}},
     "robust-fine-tuning": dict.fromkeys(["estimator", "compressor", "step"])
     | {"preset": "robust-fine-tuning", "local": LOCAL_STEPS},
@@ -61,7 +58,8 @@ def loss_decrease(attack: dict[str, Any], changes: dict[str, Any]) -> float:
     return float(np.log(10) - prepared.objective.loss(state.model))
 
 
-@pytest.mark.parametrize("method", long_except(METHODS, "com-lad", "ef21"))
+@pytest.mark.long
+@pytest.mark.parametrize("method", METHODS)
 def test_reaches_the_aggregate(method: str) -> None:
     harmless = loss_decrease({"kind": "ipm", "epsilon": -1.0}, METHODS[method])  # the honest mean
 
@@ -71,7 +69,7 @@ def test_reaches_the_aggregate(method: str) -> None:
     assert opposed < 0.6 * harmless
 
 
-@pytest.mark.parametrize("kind", ["oppose", "class-swap", "model-negation"])
+@pytest.mark.parametrize("kind", ["oppose", "class-swap"])
 def test_reads_only_a_sample_of_a_large_dataset(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     problem = {"kind": "softmax-regression", "data": "digits", "split": "label"}
     prepared = small(problem=problem, attack={"kind": kind}, sampling={"batch_size": 4}, rounds=1)

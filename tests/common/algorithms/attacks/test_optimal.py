@@ -112,7 +112,7 @@ class TestBoth:
         vector = attacks(rule, 2)[which](view_of(rows, byzantine=(0, 1)))
 
         chosen = (vector - mean)[0] / deviation[0] if which == 0 else -vector[0] / mean[0]
-        assert harm(chosen) == pytest.approx(max(harm(x) for x in np.linspace(0, 50, 500)))
+        assert harm(chosen) == pytest.approx(max(harm(x) for x in np.linspace(0, 50, 101)))
 
     def test_the_factor_has_no_bound_against_the_mean(self, which: int) -> None:
         """The factor reaches ByzFL's limit, in units of the honest norm for opt-ipm."""

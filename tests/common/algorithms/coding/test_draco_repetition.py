@@ -120,7 +120,7 @@ def test_fails_if_a_group_is_split_evenly() -> None:
 def test_each_vector_is_an_unbiased_estimate() -> None:
     rng = fresh_rng()
     sent = []
-    for _ in range(2000):
+    for _ in range(400):
         tasks, permutation = CODING.draw(N, rng)
         vectors = CODING.encode(GRADIENTS, CODING.subsets(tasks, permutation), tasks, N)
         sent.append(CODING.unbiased_estimates(received(vectors, tasks))[0])

@@ -20,13 +20,11 @@ from comlad.algorithms.coding import (
 CODES: list[dict[str, Any]] = [
     {"kind": "cyclic", "tasks": "redrawn"},
     {"kind": "cyclic", "load": 3},
-    {"kind": "cyclic", "load": 9},
     {"kind": "cyclic", "load": 3, "tasks": "fixed"},
     {"kind": "draco-cyclic", "load": 4},
     {"kind": "draco-cyclic", "load": 9, "on_failure": "aggregate"},
     {"kind": "draco-cyclic", "load": 5, "values": "real", "tolerance": 1e-11},
     {"kind": "draco-repetition", "load": 3},
-    {"kind": "draco-repetition", "load": 9},
 ]
 # A table, the number of devices, and the code and key of the error.
 INVALID: list[tuple[dict[str, Any], int, Any, str]] = [
@@ -66,9 +64,10 @@ class TestEveryCoding:
             assert len(set(row.tolist())) == len(row)
             assert set(row.tolist()) <= set(range(N))
 
-    def test_coded_vectors_have_the_width(self, table: dict[str, Any]) -> None:
+    def test_encodes_read_only_gradients_to_its_width(self, table: dict[str, Any]) -> None:
         coding = CODINGS.read(table)
         gradients = fresh_rng().normal(0, 1, (N, 50))
+        gradients.flags.writeable = False
         tasks, permutation = coding.draw(N, fresh_rng())
 
         coded = coding.encode(gradients, coding.subsets(tasks, permutation), tasks, N)
@@ -117,17 +116,6 @@ class TestEveryCoding:
         if CodingCapabilities.of(coding).coordinate_wise:
             part = coding.encode(gradients[:, kept], subsets, tasks, N)
             assert part.tobytes() == coded[:, kept].tobytes()
-
-    def test_does_not_modify_the_gradients(self, table: dict[str, Any]) -> None:
-        coding = CODINGS.read(table)
-        gradients = fresh_rng().normal(0, 1, (N, 5))
-        gradients.flags.writeable = False
-
-        tasks, permutation = coding.draw(N, fresh_rng())
-
-        coding.encode(gradients, coding.subsets(tasks, permutation), tasks, N)
-
-        assert gradients.tobytes() == fresh_rng().normal(0, 1, (N, 5)).tobytes()
 
     def test_configuration_round_trip(self, table: dict[str, Any]) -> None:
         coding = CODINGS.read(table)

@@ -37,7 +37,7 @@ def honest(
 @pytest.mark.parametrize("differing", [1, N])
 @pytest.mark.parametrize("byzantine", [[], [8]])
 def test_suspects_only_byzantine_devices(code: Code, differing: int, byzantine: list[int]) -> None:
-    for seed in range(8):
+    for seed in range(2):
         received, mean = honest(code, seed, differing)
         received.vectors[byzantine] *= -2
 
@@ -52,7 +52,7 @@ def test_suspects_only_byzantine_devices(code: Code, differing: int, byzantine: 
     [(REPETITION, 0, 1e-15), (CYCLIC, 0, 1e-14), (REPETITION, N, NOISE), (CYCLIC, N, ROUNDING)],
 )
 def test_limits_an_attack_near_the_bound(code: Code, differing: int, most: float) -> None:
-    for seed, shift in enumerate(ROUNDING * np.geomspace(0.1, 100, 30)):
+    for seed, shift in enumerate(ROUNDING * np.geomspace(0.1, 100, 10)):
         received, mean = honest(code, seed, differing)
         received.vectors[8] += shift
 

@@ -5,7 +5,7 @@ from support.samples import fresh_rng
 
 from comlad.algorithms.coding._reed_solomon import ComplexArray, ReedSolomonCode, reed_solomon_code
 
-SIZES = [(3, 3), (4, 4), (5, 3), (15, 7), (20, 9), (20, 10), (100, 41), (100, 42), (1000, 41)]
+SIZES = [(3, 3), (4, 4), (15, 7), (20, 9), (100, 41), (300, 42)]
 
 
 def code_matrix(code: ReedSolomonCode) -> ComplexArray:

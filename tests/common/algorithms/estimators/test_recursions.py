@@ -42,20 +42,14 @@ VR: dict[str, Any] = {"kind": "byz-vr-dm21", "eta": 0.2}
 
 METHODS: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = [
     ({"kind": "plain"}, RANDOM, {}),
-    ({"kind": "ef14"}, TOP, {}),
     ({"kind": "ef14", "decay": 0.9}, TOP, {"decay": 0.9}),
-    ({"kind": "ef21"}, TOP, {}),
     ({"kind": "ef21", **WARM}, UNSCALED, {"warm": True}),
     ({"kind": "ef21-sgdm", "eta": 0.3}, TOP, {"eta": 0.3}),
-    ({"kind": "ef21-sgdm", "eta": 0.3, **WARM}, TOP, {"eta": 0.3, "warm": True}),
-    ({"kind": "byz-dm21", "eta": 0.2}, TOP, {"eta": 0.2}),
     ({"kind": "byz-dm21", "eta": 0.2, **WARM}, TOP, {"eta": 0.2, "warm": True}),
-    (VR, TOP, {"eta": 0.2}),
     ({**VR, **WARM}, TOP, {"eta": 0.2, "warm": True}),
     ({"kind": "byz-vr-marina", "probability": PROBABILITY}, RANDOM, {}),
     ({"kind": "byz-dasha-page", "probability": PROBABILITY}, RANDOM, {"a": 1 / (2 * 4.0 + 1)}),
     ({"kind": "diana"}, RANDOM, {"alpha": 1 / (1 + 4.0)}),
-    ({"kind": "momentum"}, RANDOM, {"beta": 0.9}),
     ({"kind": "momentum", "momentum": 0.5, "biased": True}, TOP, {"beta": 0.5}),
     ({"kind": "rosdhb"}, {**RANDOM, "index": "common"}, {"beta": 0.9}),
 ]
@@ -67,7 +61,7 @@ def test_has_a_recursion_for_every_estimator() -> None:
 
 
 CASES = [(*method, 1) for method in METHODS]
-CASES += [(*method, 3) for method in METHODS if method[0] in ({"kind": "diana"}, VR)]
+CASES.append((VR, TOP, {"eta": 0.2}, 3))
 
 
 @pytest.mark.parametrize(

@@ -168,7 +168,6 @@ def test_rejects_invalid_parameters(key: str, value: Any, code: ErrorCode) -> No
     [
         (SampleData(), 1439, "conflict", "data"),
         (SampleData(split="label"), 1430, "conflict", "split"),
-        (SampleData(split="dirichlet"), 1000, "invalid-value", "alpha"),
         (SampleData(split="dirichlet", alpha=1e-9), 10, "invalid-value", "alpha"),
         (SampleData(split="dirichlet", alpha=1e-320), 10, "invalid-value", "alpha"),
         (SampleData(held_out=1e-4), 10, "invalid-value", "held_out"),

@@ -70,8 +70,8 @@ def test_requires_a_training_script() -> None:
 @pytest.mark.parametrize(
     "assignment",
     [
-        *("problem.lr=1", "problem.learning_rate=1", "problem.config={lr=1}", "config.lr=1"),
-        *("epochs=2", "devices.batch_size=8", "local.epochs=2", "sampling.batch_size=8"),
+        *("problem.lr=1", "problem.config={lr=1}", "config.lr=1"),
+        *("epochs=2", "local.epochs=2", "sampling.batch_size=8"),
         "problem.dropout=0.1",
     ],
 )

@@ -84,9 +84,12 @@ def test_refuses_a_budget_that_cannot_apply(steps: int, budget: float, code: Any
         experiment(f"local.steps={steps}", f"local.budget_s={budget}")
 
 
-@pytest.mark.parametrize("name", long_except(CASES, "several-minibatches", "omniscient-and-late"))
+@pytest.mark.parametrize(
+    "name",
+    long_except([name for name in CASES if name != "omniscient-and-late"], "several-minibatches"),
+)
 def test_a_budget_that_never_binds_changes_no_record(name: str) -> None:
-    settings = *CASES[name], "local.steps=4", SPEEDS
+    settings = *CASES[name], "local.steps=4", SPEEDS, "rounds=2"
 
     generous = records(Simulation(experiment(*settings, "local.budget_s=99")))
 
@@ -148,14 +151,14 @@ def test_warmup_follows_the_steps_that_were_taken() -> None:
 
 
 def test_rounds_last_as_long_as_the_budget_or_the_slowest_step(tmp_path: Path) -> None:
-    summary = run_simulated(experiment(*OPTIMIZER, *BUDGET, SPEEDS), tmp_path)
+    summary = run_simulated(experiment(*OPTIMIZER, *BUDGET, SPEEDS, "rounds=2"), tmp_path)
 
-    assert summary["simulated_seconds"] == pytest.approx(6 * 1.0)
+    assert summary["simulated_seconds"] == pytest.approx(2 * 1.0)
     assert summary["claimed"] == {
-        str(device): {"cut_short": 6, "mean_steps": steps}
+        str(device): {"cut_short": 2, "mean_steps": steps}
         for device, steps in {0: 1, 1: 3, 4: 2}.items()
     }
-    assert "device 1 stopped early in 6 replies, after 3.0 of 4" in describe_outcome(
+    assert "device 1 stopped early in 2 replies, after 3.0 of 4" in describe_outcome(
         Summary.from_json(summary)
     )
 
@@ -166,7 +169,7 @@ def test_rounds_last_as_long_as_the_budget_or_the_slowest_step(tmp_path: Path) -
 )
 def test_audits_catch_only_the_attacker(settings: list[str], tmp_path: Path) -> None:
     audit = "audit={per_round=9, closing=0}"
-    prepared = experiment(*settings, *BUDGET, SPEEDS, audit, "rounds=3")
+    prepared = experiment(*settings, *BUDGET, SPEEDS, audit, "rounds=2")
 
     summary = run_simulated(prepared, tmp_path)
 
