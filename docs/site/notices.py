@@ -35,6 +35,7 @@ class Entry:
     definition: _Definition
 
 
+@cache
 def entries() -> list[Entry]:
     """The entries of all Warns sections, sorted by code."""
     found: list[Entry] = []

@@ -16,14 +16,14 @@ SOURCE_ROOTS = ("common", "server", "device", "deploy", "lab", "tests")
 def test_names_only_existing_targets_modules_and_lists() -> None:
     makefile = (ROOT / "Makefile").read_text("utf-8")
     sources = [path for top in SOURCE_ROOTS for path in (ROOT / top).rglob("*.py")]
-    code = "".join(path.read_text("utf-8") for path in sources)
+    code = makefile + "".join(path.read_text("utf-8") for path in sources)
 
     for target in re.findall(r"(?:`|^)make (?!results-)([a-z-]+)", PAGE, re.MULTILINE):
         assert f"\n{target}:" in makefile, target
     for file in re.findall(r"`([\w/.]+\.py)`", PAGE):
-        assert any(path.match(file) for path in sources), file
+        assert any(path.as_posix().endswith(f"/{file}") for path in sources), file
     for name in re.findall(r"`([A-Z_]+)`", PAGE):
-        assert name in code + makefile, name
+        assert name in code, name
 
 
 @pytest.mark.long

@@ -1,23 +1,27 @@
 """The report on the defaults shows its raw results."""
 
 import re
-import shutil
-import subprocess
+import runpy
 import sys
 from pathlib import Path
 
+import pytest
 from support.document_text import read_page
 
 STUDY = Path(__file__).parents[2] / "lab/studies/presets"
 
 
-def test_shows_the_tables_of_the_raw_results(tmp_path: Path) -> None:
-    ignored = shutil.ignore_patterns("runs", "tables.md")
-    copy = shutil.copytree(STUDY, tmp_path / "presets", ignore=ignored)
+def test_shows_the_tables_of_the_raw_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(STUDY)
+    for file in STUDY.glob("*.py"):  # other tests have modules with the same names
+        monkeypatch.delitem(sys.modules, file.stem, raising=False)
 
-    subprocess.run([sys.executable, copy / "report.py"], check=True)
+    try:
+        tables = runpy.run_path(str(STUDY / "report.py"))["text"]()
+    finally:
+        for file in STUDY.glob("*.py"):
+            sys.modules.pop(file.stem, None)
 
-    tables = read_page(copy / "tables.md")
     assert tables == read_page(STUDY / "tables.md")
     overview, candidates, loads, _ = re.findall(r"(?:\|.*\n)+", tables)
     for table in (overview, candidates, loads):

@@ -21,12 +21,13 @@ def _in_the_digits_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.chdir(copy_examples(tmp_path) / "digits")
 
 
-def run_command(page: str, ending: str) -> dict[str, Any]:
+def run_command(page: str, ending: str, *options: str) -> dict[str, Any]:
     """Run the page's only command with this ending in one process, and return its summary."""
     lines = "".join(code_blocks(page, "sh")).splitlines()
     [command] = (line for line in lines if line.endswith(ending))
 
-    main([*shlex.split(command)[1:], "--engine", "inprocess"])
+    # The pages quote only the final model, which is always evaluated.
+    main([*shlex.split(command)[1:], "--engine=inprocess", "--set=evaluation.every=1000", *options])
 
     [out] = Path("out").glob("*/")
     return summary_in(out)
@@ -40,7 +41,9 @@ def test_com_lad_reaches_the_accuracy_of_its_load(load: int) -> None:
 
 
 def test_byz_dm21_trains() -> None:
-    assert run_command(METHODS, "out/byz-dm21")["accuracy"] > 0.5  # chance is 0.1
+    summary = run_command(METHODS, "out/byz-dm21", "--set=rounds=20")
+
+    assert summary["accuracy"] > 0.5  # chance is 0.1
 
 
 @pytest.mark.parametrize(

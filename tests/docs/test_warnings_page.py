@@ -49,7 +49,7 @@ def created() -> list[tuple[str, str]]:
 def codes_created_in(tree: ast.AST) -> Iterator[str]:
     """A code that is not a literal is returned as an expression, which no entry can describe."""
     for node in ast.walk(tree):
-        if not isinstance(node, ast.Call) or ast.unparse(node.func) != "Notice":
+        if not isinstance(node, ast.Call) or getattr(node.func, "id", None) != "Notice":
             continue
         named = [keyword.value for keyword in node.keywords if keyword.arg == "code"]
         code = ast.unparse([*node.args, *named][0])

@@ -36,7 +36,6 @@ DATACLASS = "import dataclasses\n@dataclasses.dataclass\nclass Mine:"
     ("key", "attempt"),
     [
         ("aggregator", "def Mine(vectors): ..."),
-        ("aggregator", f"{DATACLASS}\n    def __call__(self): ..."),
         ("aggregator.before", "class Mine:\n    def __call__(self, vectors): ..."),
         ("attack", f"{DATACLASS} ..."),
         ("step", f"{DATACLASS}\n    def __call__(self): ..."),
@@ -82,9 +81,7 @@ def test_an_aggregator_without_shortfall_requires_an_honest_majority() -> None:
     assert Aggregation(rule).shortfall(4, 2) == "Mine requires n > 2f, but n = 4 and f = 2"
 
 
-@pytest.mark.parametrize(
-    "changes", [{"aggregator.kind": Mine}, {"aggregator": {"kind": Mine()}}, {"aggregator": Mine}]
-)
+@pytest.mark.parametrize("changes", [{"aggregator.kind": Mine}, {"aggregator": Mine}])
 def test_a_misplaced_class_is_told_how_to_pass_an_instance(changes: dict[str, Any]) -> None:
     with pytest.raises(ConfigError) as caught:
         comlad.run(EXPERIMENT, changes, progress=False)

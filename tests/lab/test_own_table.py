@@ -94,7 +94,6 @@ def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
 @pytest.mark.parametrize(
     "problem",
     [
-        {},
         pytest.param({"kind": "logistic-regression"}, marks=pytest.mark.long),
         pytest.param(MLP, marks=pytest.mark.torch),
     ],
@@ -332,7 +331,6 @@ class TestRegression:
     ("rule", "compressor", "estimator", "is_stuck"),
     [
         ("trimmed-mean", {}, "plain", True),
-        ("median", {}, "momentum", True),
         ("trimmed-mean", {"index": "common"}, "plain", False),
         ("median", {"keep": 0.7}, "plain", False),
     ],

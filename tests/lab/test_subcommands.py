@@ -54,7 +54,7 @@ def test_a_log_message_begins_with_the_package_that_has_logged_it() -> None:
     program = """if True:
         import logging
         from comlad_lab.cli import main
-        main(["list", "attacks"])
+        main(["completion", "bash"])
         for name in ("comlad_server.console", "matplotlib.font_manager", "uv.cache"):
             logging.getLogger(name).warning("a note")
     """

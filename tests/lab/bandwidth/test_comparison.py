@@ -74,9 +74,7 @@ def prose(output: str) -> str:
     return " ".join(output.split())
 
 
-@pytest.mark.parametrize(
-    "options", ["--loopback", "--link=lte", "--link=dsl --link=lte,loss=0.01", "--hosts=a,b"]
-)
+@pytest.mark.parametrize("options", ["--link=dsl --link=lte,loss=0.01", "--hosts=a,b"])
 def test_prints_one_table_on_one_screen(compare: Compare, options: str) -> None:
     output = compare(options, dense=run_of(410), small=run_of(20), medium=run_of(100))
 

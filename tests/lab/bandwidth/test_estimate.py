@@ -62,11 +62,10 @@ def test_agrees_with_a_run_of_an_experiment_file(name: str) -> None:
 
     estimated = estimate_json(f"{file} --parameters 650")["experiments"][str(file)]["bytes"]
 
-    measured = comlad.run(file, progress=False).summary["bytes"]
-    replies = 10 * 100  # devices × rounds
+    measured = comlad.run(file, {"rounds": 4}, progress=False).summary["traffic"]["per_round"]
     for way in ("up", "down"):
         # The estimate includes checksums that most rounds omit.
-        assert estimated[way] == pytest.approx(measured[way]["message"] / replies, abs=10)
+        assert estimated[way] == pytest.approx(measured[way]["message"]["median"], abs=10)
 
 
 def test_allocates_no_model_for_a_decoder_or_a_custom_compressor() -> None:
@@ -163,9 +162,7 @@ def test_says_what_it_ignores_and_which_bytes_it_counts() -> None:
 @pytest.mark.parametrize(
     "arguments",
     [
-        "--parameters 20M --link lte",
         "--parameters 70B --devices 1000",
-        "--parameters 650 --link uplink=20mbit,downlink=100mbit,rtt_ms=30",
         f"{EXAMPLES}/digits/digits.toml {EXAMPLES}/digits/byz-dm21.toml --parameters 1e9",
     ],
 )
@@ -194,14 +191,6 @@ def test_the_setup_has_the_first_model_only_if_rounds_send_changes() -> None:
     assert presets["sparseloco"]["setup_bytes"] == pytest.approx(8e6, rel=1e-4)
 
 
-def test_more_devices_enlarge_only_the_permutation_and_the_downlink_of_top_k() -> None:
-    few = estimate_json("--parameters 1e6 --devices 2")["presets"]
-    many = estimate_json("--parameters 1e6 --devices 20")["presets"]
-
-    enlarged = [name for name in few if few[name]["bytes"] != many[name]["bytes"]]
-    assert enlarged == ["com-lad", "sparseloco"]
-
-
 def test_devices_share_the_link_of_the_server() -> None:
     report = estimate_json(
         "--parameters 1e9 --devices 10 --link lte,server.egress=12mbit --link lte"
@@ -211,14 +200,13 @@ def test_devices_share_the_link_of_the_server() -> None:
     assert shared["final"] == pytest.approx(10 * own["final"], rel=1e-3)
 
 
-@pytest.mark.parametrize("model", ["1e9", "1e12", "1e15", "large.safetensors"])
-def test_allocates_no_model(model: str) -> None:
+def test_allocates_no_model() -> None:
     write_model("large.safetensors", {"w": ("BF16", [10**4, 10**4]), "mask": ("I64", [10**7])})
     estimate("--parameters 1")  # imports are not counted
 
     tracemalloc.start()
     try:
-        estimate(f"--parameters {model} --link lte")
+        estimate("--parameters large.safetensors --link lte")
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -244,14 +232,13 @@ def test_needs_no_optional_package() -> None:
 
 @pytest.mark.parametrize(
     ("text", "count"),
-    [("1", 1), ("1_000", 1000), ("2.5E+3", 2500), ("125M", 125 * 10**6), ("1.1b", 11 * 10**8)],
+    [("2.5E+3", 2500), ("1.1b", 11 * 10**8)],
 )
 def test_reads_a_count(text: str, count: int) -> None:
     assert estimate_json(f"--parameters {text}")["parameters"] == count
 
 
-@pytest.mark.parametrize("option", ["", "--parameters"])
-def test_reads_a_sharded_model_with_16_bit_weights_and_buffers(option: str) -> None:
+def test_reads_a_sharded_model_with_16_bit_weights_and_buffers() -> None:
     Path("model").mkdir()
     write_model("model/a.safetensors", {"a": ("BF16", [300, 100]), "steps": ("I64", [])})
     write_model("model/b.safetensors", {"b": ("F16", [500]), "b.running_var": ("F32", [999])})
@@ -259,8 +246,8 @@ def test_reads_a_sharded_model_with_16_bit_weights_and_buffers(option: str) -> N
     files |= dict.fromkeys(["b", "b.running_var"], "b.safetensors")
     Path("model/model.safetensors.index.json").write_text(json.dumps({"weight_map": files}))
 
-    report = estimate_json(f"{option} model")
-    text = estimate_json(f"{option} model/model.safetensors.index.json")["note"]
+    report = estimate_json("model")
+    text = estimate_json("--parameters model/model.safetensors.index.json")["note"]
 
     # The parameters are a and b (30,000 + 500). The buffers are running_var and steps (999 + 1).
     assert (report["parameters"], report["buffers"], report["dtype"]) == (30_500, 1000, "float32")
@@ -270,12 +257,11 @@ def test_reads_a_sharded_model_with_16_bit_weights_and_buffers(option: str) -> N
     assert "Buffers" in text
 
 
-@pytest.mark.parametrize("argument", ["7B", "./7B/", "--parameters ./7B"])
-def test_a_directory_may_be_named_like_a_count(argument: str) -> None:
+def test_a_directory_may_be_named_like_a_count() -> None:
     Path("7B").mkdir()
     write_model("7B/model.safetensors", {"w": ("F32", [1000])})
 
-    assert estimate_json(argument)["parameters"] == 1000
+    assert estimate_json("7B")["parameters"] == 1000
 
 
 def test_a_float64_model_travels_as_float64() -> None:

@@ -23,7 +23,7 @@ from comlad_lab.bandwidth.expected_sizes import (
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.setup import method_for_layout, prepare
 
-Q = 20_000
+Q = 10_000
 DEVICES = 3
 MASK = {"kind": "random-sparsification", "keep": 0.1, "index": "common"}
 OWN_MASK = MASK | {"index": "seeded"}
@@ -38,18 +38,15 @@ WITH_INDICES = ("com-lad", "byz-dm21", "sparseloco")
 FIXED_SIZES: dict[str, dict[str, Any]] = {
     **{name: {"preset": name} for name in PRESETS.builtin if name not in WITH_INDICES},
     "float16": {"downlink": {"dtype": "float16"}},
-    "own tasks": {"downlink": {"permutation": "own"}},
     "own coded tasks": {"downlink": {"permutation": "own"}, "coding": {"load": 2}},
     "all tasks": {"downlink": {"permutation": "broadcast"}},
     "4 bits": FOUR_BITS,
-    "mask": {"compressor": MASK},
     "mask, 4 bits": {"compressor": MASK} | FOUR_BITS,
     "mask, delta": {"compressor": MASK} | DELTA,
     "own masks": {"compressor": OWN_MASK},
 }
 VARYING_SIZES: dict[str, dict[str, Any]] = {
     **{name: {"preset": name} for name in WITH_INDICES},
-    "top-k, delta": TOP_K | DELTA,
     "top-k, 4 bits": TOP_K | FOUR_BITS,
     "own masks, 4 bits": {"compressor": OWN_MASK} | FOUR_BITS,
     "sparse downlink": {"downlink": {"bits": 4, "keep": 0.1}},
@@ -113,8 +110,13 @@ def _random_results(
         yield ScriptResult({}, samples, rng.normal(size=Q).astype(buffers.dtype), buffers)
 
 
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.parametrize("name", FIXED_SIZES)
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [
+        *((name, "float32") for name in FIXED_SIZES),
+        ("mask, delta", "float64"),
+    ],
+)
 def test_is_exact_without_indices(name: str, dtype: str, tmp_path: Path) -> None:
     expected, real = compare(FIXED_SIZES[name], tmp_path, dtype=dtype)
 

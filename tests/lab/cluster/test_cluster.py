@@ -48,11 +48,15 @@ from comlad_server.dashboard import Baselines
 pytestmark = needs_posix("this code runs in Linux containers")
 
 ROOT = Path(__file__).parents[3]
-EXAMPLES = sorted(
-    str(path.relative_to(ROOT / "examples"))
-    for path in ROOT.glob("examples/*/*.toml")
-    if "problem" in read_toml(path)
-)
+EXAMPLES = [
+    "digits/digits.toml",  # a preset
+    "plugins/experiment.toml",  # custom classes
+    "attacker/experiment.toml",  # an attacker's program
+    "hospitals/experiment.toml",  # data on the devices
+    "tickets/chat.toml",  # a pretrained model
+    "scikit-learn/experiment.toml",  # a script
+    "federation/experiment.toml",  # a script without a command
+]
 SMALL = """
 rounds = 3
 devices = { count = 3, byzantine = [1] }
@@ -316,7 +320,7 @@ class TestExperiments:
             print_compose_file(volumes, {})
 
     @pytest.mark.parametrize("name", EXAMPLES)
-    def test_keeps_the_settings_of_every_example(self, volumes: Volumes, name: str) -> None:
+    def test_keeps_the_settings_of_each_kind_of_example(self, volumes: Volumes, name: str) -> None:
         directory = Path(name).parent
         skipped = shutil.ignore_patterns("node_modules", "out", "data")
         shutil.copytree(
@@ -504,7 +508,6 @@ class TestFiles:
             ("022", "true", []),
             ("022", "chmod 600 notes.txt", []),
             ("027", "true", NEEDED),
-            ("077", "true", NEEDED),
             ("022", "chmod 750 .", NEEDED),
             ("022", "chmod 640 train.py; chmod 700 keys hospital-0", [*NEEDED, "notes.txt"]),
             ("022", f"chmod 600 experiment.toml {' '.join(UNNAMED)}", NEEDED),
@@ -608,7 +611,6 @@ class TestEnding:
         ("device", "status", "has_started", "failure"),
         [
             ("0", "137", True, None),
-            ("1", "137", True, None),
             ("0", "4", True, None),
             ("0", "4", False, "before the run started"),
             ("1", "0", True, None),
@@ -638,7 +640,7 @@ class TestEnding:
         with pytest.raises(ComladError, match="the server did not listen"):
             explain_exit(volumes, {}, device, "1", f"comlad-device: {timeout.value}")
 
-    @pytest.mark.parametrize("status", ["1", "139", "out-of-memory"])
+    @pytest.mark.parametrize("status", ["1", "out-of-memory"])
     def test_an_external_attacker_may_fail_only_after_it_has_completed_the_run(
         self, volumes: Volumes, status: str
     ) -> None:

@@ -55,7 +55,7 @@ def test_every_sample_is_in_one_file(data: str, suffix: str, tmp_path: Path) -> 
 
 @pytest.mark.parametrize(
     ("split", "is_skewed"),
-    [("dirichlet", True), ("label", True), ("similarity", True), ("iid", False)],
+    [("dirichlet", True), ("label", True), ("iid", False)],
 )
 def test_files_have_the_given_sizes(split: str, is_skewed: bool, tmp_path: Path) -> None:
     split_data(

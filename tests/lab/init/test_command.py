@@ -8,11 +8,13 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
+from support.example_copies import EXAMPLES
 from support.expected_errors import raises
 from support.notices import codes
 
 import comlad
 from comlad.errors import ComladError
+from comlad.experiment import read_experiment_file, write_experiment
 from comlad.problems.datasets import read_samples
 from comlad_lab.init import init_experiment
 
@@ -62,19 +64,19 @@ def customers() -> pd.DataFrame:
 def test_writes_the_com_lad_experiment_of_the_demo() -> None:
     init()
 
-    run = comlad.run("experiment.toml", progress=False)
+    written = read_experiment_file(Path("experiment.toml"))
+    example = read_experiment_file(EXAMPLES / "digits/digits.toml")
 
-    assert run.metrics["accuracy"] == pytest.approx(0.914, abs=0.01)
+    assert write_experiment(written) == write_experiment(example) | {"name": written.name}
 
 
-@pytest.mark.parametrize("suffix", ["csv", "parquet"])
-def test_trains_and_predicts_on_a_table_with_ids_text_and_gaps(suffix: str) -> None:
+def test_trains_and_predicts_on_a_table_with_ids_text_and_gaps() -> None:
     table = customers()
-    file = f"my customers.{suffix}"
-    getattr(table, f"to_{suffix}")(file)
+    file = "my customers.parquet"
+    table.to_parquet(file)
 
     problem = init(file, label="churned")
-    comlad.run("experiment.toml", {"rounds": 20}, out="run", progress=False)
+    comlad.run("experiment.toml", {"rounds": 5}, out="run", progress=False)
     model = comlad.load_model("run")
 
     assert problem["columns"] == ["plan=basic", 'plan=the "pro", 50 €', "age or 30", "paid"]

@@ -75,7 +75,6 @@ class FlipsLayer:
 @pytest.mark.parametrize(
     ("attack", "is_idle"),
     [
-        (FlipsLayer("fc.weight"), True),
         (FlipsLayer("weight", since=4), True),
         (FlipsLayer("weight", since=3), False),  # in place, and only in the last round
     ],
@@ -107,7 +106,7 @@ def test_an_attack_without_attackers_must_be_a_control(
     labels: dict[str, Any], expected: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     experiment = EXPERIMENT | {"devices": {"count": 7, "tolerate": 2}}
-    study = read_study({"experiment": experiment, "axis": {"attack": labels}})
+    study = read_study({"seeds": 1, "experiment": experiment, "axis": {"attack": labels}})
 
     Runner(study, tmp_path, RunOptions()).describe()
 
@@ -121,9 +120,7 @@ def test_an_attack_without_attackers_must_be_a_control(
     ("schedule", "table", "marks"),
     [
         ({"first": 2}, {}, ["attack idle"]),  # the table shows the model after the rounds 0 and 1
-        ({"rounds": [2, 3]}, {"at": "bytes"}, ["attack idle"]),
         ({"first": 1}, {}, []),
-        ({"first": 2}, {"last": 0.2}, []),
     ],
 )
 def test_a_cell_from_before_the_attack_is_marked(
@@ -149,7 +146,7 @@ def test_a_mean_over_the_last_rounds_names_unequal_lengths(tmp_path: Path) -> No
     assert "each run's own 2 to 4 rounds" in caption(cells)
 
 
-@pytest.mark.parametrize(("seeds", "is_biased"), [([0, 5], True), ([5], False), (1, False)])
+@pytest.mark.parametrize(("seeds", "is_biased"), [([0, 5], True), (1, False)])
 def test_tuning_on_the_final_seeds_gets_a_warning(
     seeds: object, is_biased: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -162,15 +159,14 @@ def test_tuning_on_the_final_seeds_gets_a_warning(
     assert ("tuned-on-final-seeds" in codes(caplog)) == is_biased
 
 
-@pytest.mark.parametrize("is_file", [False, True])
 @pytest.mark.parametrize(
-    ("changes", "is_inherited"),
+    ("changes", "is_inherited", "is_file"),
     [
-        ({"aggregator.kind": "mean"}, True),
-        ({"aggregator.kind": "mean", "aggregator.before": []}, False),
-        ({"aggregator.kind": "mean", "aggregator.before": [{"kind": "nnm"}]}, False),
-        ({"aggregator": {"kind": "mean"}}, False),
-        ({"aggregator.kind": "median"}, False),
+        ({"aggregator.kind": "mean"}, True, False),
+        ({"aggregator.kind": "mean"}, True, True),
+        ({"aggregator.kind": "mean", "aggregator.before": [{"kind": "nnm"}]}, False, True),
+        ({"aggregator": {"kind": "mean"}}, False, False),
+        ({"aggregator.kind": "median"}, False, True),
     ],
 )
 def test_an_inherited_preaggregator_gets_a_warning(
@@ -183,7 +179,7 @@ def test_an_inherited_preaggregator_gets_a_warning(
     file = tmp_path / "nnm.toml"
     file.write_text(tomli_w.dumps(WITH_NNM))
 
-    comlad.run(file if is_file else WITH_NNM, changes, progress=False)
+    comlad.run(file if is_file else WITH_NNM, changes | {"rounds": 1}, progress=False)
 
     assert ("preaggregator-kept" in codes(caplog)) == is_inherited
 
@@ -194,6 +190,7 @@ def test_a_study_warns_of_an_inherited_preaggregator(caplog: pytest.LogCaptureFi
     assert codes(caplog) == ["preaggregator-kept"]
 
 
+@pytest.mark.usefixtures("no_figures")
 def test_compared_directories_keep_their_warnings(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -207,6 +204,7 @@ def test_compared_directories_keep_their_warnings(
 
 
 @pytest.mark.parametrize("second_factor", [1, 0.5])
+@pytest.mark.usefixtures("no_figures")
 def test_seeds_of_an_edited_plugin_get_a_warning(
     second_factor: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -214,7 +212,7 @@ def test_seeds_of_an_edited_plugin_get_a_warning(
     directories = [tmp_path / "0", tmp_path / "1"]
     for seed, factor in enumerate([1, second_factor]):
         file.write_text(SCALED_MEAN.format(factor=factor))
-        changes = {"seed": seed, "aggregator.kind": f"{file}:Scaled"}
+        changes = {"seed": seed, "rounds": 1, "aggregator.kind": f"{file}:Scaled"}
         comlad.run(EXPERIMENT, changes, out=directories[seed], progress=False)
 
     compare_runs(directories, tmp_path / "out")

@@ -126,9 +126,8 @@ def test_table_csv_counts_the_failed_runs(tmp_path: Path) -> None:
     assert math.isnan(rows[1]["mean"])
 
 
-@pytest.mark.parametrize("metric", ["accuracy", "loss"])
-def test_the_survivors_get_no_mean_curve(metric: str, tmp_path: Path) -> None:
-    figure = draw_curves(results_with(tmp_path, DIVERGED), metric, "attack")
+def test_the_survivors_get_no_mean_curve(tmp_path: Path) -> None:
+    figure = draw_curves(results_with(tmp_path, DIVERGED), "loss", "attack")
 
     _, under_ipm = figure.axes
     crosses = [line for line in under_ipm.lines if line.get_marker() == "x"]

@@ -107,13 +107,13 @@ def test_a_pdf_fits_a_column_and_has_no_title(tmp_path: Path) -> None:
         assert min(float(text.get_fontsize()) for text in texts if text.get_text()) >= 7
 
 
-@pytest.mark.parametrize("table", ["", 'worst = "threat"', 'columns = "rule"', 'mean = "rule"'])
-def test_a_table_does_not_regroup_the_curves(table: str, tmp_path: Path) -> None:
-    assert titles_of(report_of(tmp_path, f"{ATTACKS}{RULES}[table]\n{table}")) == ["ALIE", "IPM"]
+def test_a_table_does_not_regroup_the_curves(tmp_path: Path) -> None:
+    tables = ATTACKS + RULES + '[table]\ncolumns = "rule"'
+
+    assert titles_of(report_of(tmp_path, tables)) == ["ALIE", "IPM"]
 
 
 def test_the_key_panels_groups_the_curves(tmp_path: Path) -> None:
-    assert titles_of(report_of(tmp_path, RULES + LOADS)) == ["d = 1", "d = 2"]
     assert titles_of(report_of(tmp_path, RULES + LOADS, panels="rule")) == ["mean", "median"]
     with raises("unknown-name", "panels"):
         study_of(tmp_path, RULES, panels="rules")

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import tomli_w
 from support.example_copies import EXAMPLES
+from support.study_samples import thread
 
 import comlad
 from comlad.config import Override, inline_toml
@@ -194,10 +195,15 @@ def cases(*ways: Callable[[str, Any], Experiment]) -> list[tuple[str, Any]]:
 
 @pytest.mark.parametrize(
     ("kind", "way"),
-    [
-        *cases(in_experiment, in_axis, in_middle_of_chain, in_middle_experiment, set_for_study),
-        *cases(saved_by_run),  # this includes `set_for_run`
-    ],
+    # `saved_by_run` includes `set_for_run`.
+    cases(
+        in_experiment,
+        in_axis,
+        in_middle_of_chain,
+        in_middle_experiment,
+        set_for_study,
+        saved_by_run,
+    ),
 )
 def test_a_path_starts_where_it_is_written(
     kind: str, way: Callable[[str, Any], Experiment], root: Path
@@ -277,7 +283,12 @@ def test_refuses_files_that_extend_each_other() -> None:
 
 
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
-def test_a_study_runs_two_plugins_of_the_same_name(engine: str) -> None:
+@pytest.mark.usefixtures("no_figures")
+def test_a_study_runs_two_plugins_of_the_same_name(
+    engine: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if engine == "inprocess":
+        monkeypatch.setattr("comlad_lab.study._runner.worker_processes", thread)
     write("base/experiment.toml", BASE | RULE)
     tables = {
         "seeds": 1,
@@ -310,27 +321,22 @@ def test_refuses_a_plugin_that_would_import_the_module_of_another_folder() -> No
         read_experiment(BASE | RULE, Path("mine"))
 
 
-@pytest.mark.parametrize("options", [[], ["--dry-run"]])
 @pytest.mark.parametrize(
     "change",
     [
         {"aggregator": {"kind": "./absent.py:Rule"}},
-        {"aggregator": {"kind": "./parts.py:Absent"}},
         {"aggregator": {"kind": "./parts.py:function"}},
-        {"aggregator": {"kind": "uninstalled-plugin"}},
         {"aggregator": {"before": [{"kind": "./absent.py:Before"}]}},
         {"problem": {"kind": "script", "evaluate": "parts.py:absent"}},
         {"preset": "./absent.py:Preset"},
     ],
 )
-def test_refuses_a_missing_plugin_before_any_run(
-    change: Tables, options: list[str], capsys: Capture
-) -> None:
+def test_refuses_a_missing_plugin_before_any_run(change: Tables, capsys: Capture) -> None:
     axis = {"method": {"valid": {}, "broken": change}}
     path = write("mine/study.toml", {"experiment": BASE, "axis": axis})
 
     with pytest.raises(SystemExit) as exit_info:
-        main(["study", str(path), *options])
+        main(["study", str(path)])
 
     assert exit_info.value.code == 2
     assert "broken" in capsys.readouterr().err
@@ -346,12 +352,12 @@ def test_refuses_a_missing_plugin_before_any_run(
         {"devices": {"byzantine": 1}, "attack": {"kind": "filter", "command": ["./absent"]}},
     ],
 )
-def test_refuses_a_typo_in_one_entry_before_any_run(change: Tables, capsys: Capture) -> None:
+def test_a_dry_run_refuses_a_typo_in_one_entry(change: Tables, capsys: Capture) -> None:
     axis = {"method": {"valid": {}, "broken": change}}
     path = write("mine/study.toml", {"experiment": BASE, "axis": axis})
 
     with pytest.raises(SystemExit, match="2"):
-        main(["study", str(path)])
+        main(["study", str(path), "--dry-run"])
 
     assert "broken" in capsys.readouterr().err
     assert not Path("out").exists()

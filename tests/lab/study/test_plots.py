@@ -163,3 +163,12 @@ def test_names_its_metric_and_conditions_above_the_panels(
 )
 def test_conditions_follow_the_axes(labels: str, expected: str, tmp_path: Path) -> None:
     assert conditions(study_of(tmp_path, f"[axis.case]\n{labels}")) == expected
+
+
+def test_runs_that_start_at_different_losses_are_drawn_relative_to_them(tmp_path: Path) -> None:
+    results = made_up(study_of(tmp_path), lambda seed: result(loss=[4 + 4 * seed, 1 + seed]))
+
+    axes = draw_curves(results, "loss", None).axes[0]
+
+    # Both seeds end at a quarter of their initial loss.
+    assert np.asarray(axes.lines[0].get_ydata()).tolist() == [1, 0.25]

@@ -55,7 +55,7 @@ def test_accepts_a_key_that_a_baseline_does_not_have(
         "trimming": {"one": {"aggregator": aggregator}},
         "rule": {"trimmed": {}, "median": {"aggregator": {"kind": "median"}}},
     }
-    study = read_study({"experiment": experiment, "axis": axes})
+    study = read_study({"seeds": 1, "experiment": experiment, "axis": axes})
 
     assert bool(confounds(study, study.variants())) is warns
 
@@ -92,7 +92,7 @@ def test_warns_if_only_some_variants_get_the_default_defense(
     }
     attacked = {"devices": {"byzantine": 1}, "attack": {"kind": "sign-flip"}}
     axes = {"attack": {"none": {}, "flip": attacked}}
-    study = read_study({"name": "attacks", "experiment": experiment, "axis": axes})
+    study = read_study({"name": "attacks", "seeds": 1, "experiment": experiment, "axis": axes})
 
     Runner(study, tmp_path, RunOptions()).describe()
 
@@ -142,7 +142,7 @@ def test_checks_read_the_resolved_experiments(
         "problem": {"kind": "softmax-regression"},
         "step": {"learning_rate": 0.1},
     }
-    study = read_study({"experiment": experiment, "axis": axes})
+    study = read_study({"seeds": 1, "experiment": experiment, "axis": axes})
 
     runner = Runner(study, tmp_path, RunOptions())
     runner.describe()

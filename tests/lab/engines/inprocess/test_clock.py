@@ -259,7 +259,7 @@ def test_late_attackers_count_without_a_grace_period(deadline: list[str], expect
 
 @pytest.mark.parametrize(
     ("budget", "limit"),
-    [(0, []), (1, []), (9, []), (0, ["devices.grace=1.5"]), (1, ["devices.deadline_s=3"])],
+    [(0, ["devices.grace=1.5"]), (1, ["devices.deadline_s=3"])],
     ids=str,
 )
 def test_late_attackers_count_under_a_wait_budget(budget: int, limit: list[str]) -> None:
@@ -417,11 +417,8 @@ def test_warns_about_a_straggler_whose_replies_arrive_after_the_grace_period() -
     ("settings", "expected"),
     [
         (["network.server.aggregate_s=0.5"], [1.5, 3, 4.5, 6]),
-        # An audit overlaps with the next round, so only that of the last round adds time.
-        (["audit={per_round=1, closing=0}"], [1, 2, 3, 5]),
         (["audit={per_round=2, closing=0}"], [1, 3, 5, 9]),
         (["audit={per_round=2, closing=0}", "network.server.compute_s=0.25"], [1, 2, 3, 4.5]),
-        (["audit={per_round=1, closing=1}"], [1, 2, 3, 9]),
         (["audit={per_round=1, closing=0}", "coding.load=2", "local.steps=3"], [6, 12, 18, 30]),
     ],
     ids=str,

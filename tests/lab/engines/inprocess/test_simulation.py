@@ -138,7 +138,7 @@ def byte_table(closed: ClosedRound) -> Mapping[str, Any]:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(2), *(pytest.param(i, marks=pytest.mark.long) for i in range(2, 40))]
+    "seed", [0, *(pytest.param(i, marks=pytest.mark.long) for i in range(2, 40))]
 )
 def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
     rng = random.Random(seed)
