@@ -160,6 +160,23 @@ def test_all_hosts_get_the_contents_that_were_frozen_first(packer: Packer, tmp_p
         assert unpacked(archive) == {"train.py": (b"first", 0o644)}
 
 
+def test_bundles_with_the_same_names_keep_their_own_contents(
+    packer: Packer, tmp_path: Path
+) -> None:
+    async def pack(folder: str) -> Path:
+        file = tmp_path / folder / "data.csv"
+        file.parent.mkdir()
+        file.write_text(folder)
+        return await packer.archive(await packer.freeze(FileBundle("files", {"data.csv": file})))
+
+    async def pack_both() -> list[Path]:
+        return [await pack("train"), await pack("test")]
+
+    contents = [unpacked(archive)["data.csv"][0] for archive in asyncio.run(pack_both())]
+
+    assert contents == [b"train", b"test"]
+
+
 def test_reading_a_bundle_does_not_block_the_connections_to_other_hosts(
     packer: Packer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -101,6 +101,18 @@ def test_an_honest_host_gets_only_the_plugins_that_run_on_devices(project: Path)
     assert code == [f"<comlad-run>/{folder}" for folder in folders]
 
 
+@pytest.mark.usefixtures("project")
+def test_an_honest_host_gets_no_server_file_that_equals_one_of_its_own() -> None:
+    create("parts/device_notes.py", "parts/server_notes.py")
+    for part, notes in (("compressor", "device_notes"), ("aggregator", "server_notes")):
+        create(f"parts/own_{part}.py", text=f"import {notes}{PLUGIN_HEADER}{PLUGINS[part]}")
+    tables = {part: {"kind": f"parts/own_{part}.py:Part"} for part in ("compressor", "aggregator")}
+
+    honest = select_files(prepared_with(**tables), attackers=[])
+
+    assert sent(honest) == {"parts/own_compressor.py", "parts/device_notes.py"}
+
+
 def test_only_the_attackers_host_gets_an_external_attack(project: Path) -> None:
     create("tools/attack.py", text="import external_helper")
     create("tools/external_helper.py", "private.csv")

@@ -301,6 +301,14 @@ class TestAFullHistory:
         assert run.play() == RollbackRecord(3, [1], 1, True, restored=0, discarded=4)
         assert run.history.is_complete
 
+    def test_remembers_an_unstored_reply_while_its_device_is_absent(self) -> None:
+        run = self.run({1: 2})
+        coordinator = run.simulation.session.coordinator
+        coordinator.handle(inputs.Revoked(1, "so that it misses the next round"))
+        run.play()
+
+        assert run.history.lacks_replies_of([1])
+
     def test_gets_no_gap_from_a_restart_with_more_memory(self) -> None:
         run = self.run({1: 2})
         run.restart("audit.history_mb=1")

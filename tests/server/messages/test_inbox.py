@@ -56,6 +56,22 @@ def test_ignores_the_retired_commitment_of_a_reply(dimension: int) -> None:
     assert inbox.replies.cohort.accepted == {3}
 
 
+def test_an_unknown_slot_does_not_shift_the_blame_for_a_later_part() -> None:
+    prepared = shared_run()
+    inbox, plan, _ = open_inbox(prepared)
+    parts = pb.TrainRequest.FromString(reply_of(prepared, plan, (2, 3))).reply.parts
+    parts[1].values = b"?"
+    request = pb.TrainRequest.FromString(reply_of(prepared, plan, (2,)))
+    request.reply.parts[0].slot = 9
+    request.reply.parts[0].values = b""
+    request.reply.parts.extend(parts)
+
+    inbox.receive((2, 3), request.SerializeToString())
+
+    assert inbox.replies.cohort.accepted == {2}
+    assert inbox.replies.cohort.rejected.keys() == {3}
+
+
 def test_rejects_a_retired_state_chunk_like_any_unknown_message() -> None:
     inbox, _, _ = open_inbox(shared_run())
     state_chunk = b"".join(as_field(6, [pb.Reply(round=3).SerializeToString()]))

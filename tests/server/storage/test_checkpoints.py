@@ -454,6 +454,7 @@ class TestUnsuitableCheckpoint:
                 ["moves with"],
             ),
             ("seed=1", "attack.schedule.first=2", "attack.schedule", ["may change only"]),
+            ("devices.per_round=4", "seed=1", "devices.per_round", ["unset"]),  # a removed key
             (DECAY + "20}", DECAY + "40}", "local.optimizer", ["beyond rounds = 20"]),
             (DECAY + "1}", DECAY + "40}", "local.optimizer", ["beyond rounds = 1,"]),
             (DECAY + "40}", DECAY + "50}", "local.optimizer", ["may change only"]),
