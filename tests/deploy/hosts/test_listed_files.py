@@ -45,6 +45,7 @@ def test_leaves_out_the_hidden_entries_of_a_folder_unless_they_are_listed(projec
         ("src/notes.txt", "../secret.txt", "src"),
         ("src/up", "..", "src"),
         ("src/settings", ".env", "src"),  # a link must not reveal a hidden file either
+        ("src/settings", ".git/config", "src"),
         ("notes.txt", "secret.txt", "notes.txt"),
         ("code", "src", "code/net.py"),
     ],

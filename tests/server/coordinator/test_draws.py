@@ -208,12 +208,13 @@ class TestADeviceWhoseProcessHasReplied:
         driver = Driver(7, tolerate=2, quorum=quorum)
         regroup(driver, replied=5, unasked=6)
         assert driver.cohort.status(6) is ReplyStatus.DECLINED
-        driver.reply(0, 1, 2, 3, 4)
-        driver.close()
 
-        regroup(driver, replied=5, unasked=6)
+        for _ in range(2):
+            driver.reply(0, 1, 2, 3, 4)
+            driver.close()
+            regroup(driver, replied=5, unasked=6)
 
-        assert driver.cohort.status(6) is ReplyStatus[status]
+            assert driver.cohort.status(6) is ReplyStatus[status]
 
     def test_does_not_use_up_the_excuse_of_the_device_that_has_replied(self) -> None:
         driver = Driver(7, tolerate=2, quorum=6)

@@ -170,3 +170,16 @@ def test_repeated_replies_do_not_move_the_median_that_sets_the_number_of_audits(
 
     # Four of the five devices needed 3 s, although five of the nine replies took no time.
     assert driver.cohort.median_reply_s == 3
+
+
+def test_a_restored_grace_period_still_counts_the_devices_that_never_replied() -> None:
+    saved = GracePeriod(factor=1)
+    saved.sent(range(5))
+    for device, seconds in enumerate([1, 2, 9]):
+        saved.replied([device], seconds)
+
+    restored = GracePeriod(factor=1)
+    restored.restore(saved.state())
+    restored.update()
+
+    assert restored.seconds == 9  # the median of 1, 2, 9, ∞ and ∞

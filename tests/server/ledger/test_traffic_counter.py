@@ -340,6 +340,19 @@ class TestRounds:
         # Only two readings had a message that could give them its purpose.
         assert sizes(count.accounts(), "down") == {("rounds", 0): 156 + 99, ("recovery", 0): 2}
 
+    def test_a_message_follows_all_earlier_ones_that_are_still_unsent(self, server: Server) -> None:
+        connection = server.connect()
+        stream = server.join(0)
+        count = server.begin_round()
+        message = OutgoingMessage((0,), size=100, payload=80, parts=(), purpose=Purpose.ROUNDS)
+        for _ in range(4):
+            server.traffic.count_when_sent("a", message)
+
+        connection.set(sent=399)
+        server.traffic.count([stream])
+
+        assert count.total().bytes["down"]["payload"] == 3 * 80
+
 
 class TestJoins:
     def test_are_setup_until_all_their_devices_have_been_ready(self, server: Server) -> None:
