@@ -87,7 +87,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def process_settings() -> Iterator[None]:
     """One fixture without arguments, because pytest resolves each of them again for every test."""
     with (
-        threadpool_limits(1),  # BLAS threads change the last bits of results, which tests compare
+        threadpool_limits(1),  # the thread count affects rounding, and tests compare bits
         TemporaryDirectory(ignore_cleanup_errors=True) as state_directory,
         pytest.MonkeyPatch.context() as patch,
     ):

@@ -170,7 +170,7 @@ class Cleared:
 
 @dataclass(frozen=True, slots=True)
 class RollbackPending:
-    """Whether a rollback may discard the current model. This holds until the next such input."""
+    """States whether a rollback may discard the model of the open round."""
 
     is_pending: bool
 

@@ -145,7 +145,7 @@ def test_a_new_run_deletes_the_oldest_finished_or_abandoned_runs(
     monkeypatch.setattr(state_files, "_EARLIER_RUNS_BYTES", state_files._MIN_RUN_BYTES)
 
     with closing(StateFiles(tmp_path, "extended")):
-        assert all(directory.exists() for directory in directories.values())  # it is no new run
+        assert all(directory.exists() for directory in directories.values())  # the run is not new
         replies(tmp_path, [0], "a new run")
 
     kept = [run for run, directory in directories.items() if directory.exists()]

@@ -305,6 +305,16 @@ class TestExperiments:
         with pytest.raises(ConfigError, match=f"{message}.*ATTACKER_IMAGE"):
             print_compose_file(volumes, {})
 
+    def test_looks_for_a_filter_in_the_home_directory_of_the_image(
+        self, volumes: Volumes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("HOME", str(tmp_path / "own-home"))
+        monkeypatch.setenv("USERPROFILE", str(tmp_path / "own-home"))
+        write(volumes, SMALL + 'attack = { kind = "filter", command = ["~/flip"] }')
+
+        with pytest.raises(ConfigError, match=r"own-home.flip does not exist"):
+            print_compose_file(volumes, {})
+
     def test_refuses_emulated_links(self, volumes: Volumes) -> None:
         write(volumes, SIGN_FLIP + 'network = { profile = "lte" }')
 

@@ -43,13 +43,13 @@ def expected_rollback(
     recomputed = 0
     for position, entry in enumerate(kept):
         senders = [device for device in suspects if device in entry.accepted]
-        liars = {device for device in senders if (device, entry.round) in lies}
-        if not liars & entry.audited:
+        attackers = {device for device in senders if (device, entry.round) in lies}
+        if not attackers & entry.audited:
             for device in senders:
                 recomputed += device not in entry.audited
-                if device in liars:
+                if device in attackers:
                     break
-        if liars:
+        if attackers:
             discarded = len(kept) - position + 1
             return RollbackRecord(round, suspects, recomputed, True, entry.round, discarded)
     return RollbackRecord(round, suspects, recomputed, found=False)

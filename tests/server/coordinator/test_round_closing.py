@@ -845,16 +845,10 @@ class TestNeededSlowDevice:
 class TestAModelThatABannedDeviceMayHaveRuined:
     """The honest updates overflow, and the rollback happens only when the round closes."""
 
-    @pytest.mark.parametrize("is_told_in_open_round", [False, True])
-    def test_has_its_round_skipped_at_once(self, is_told_in_open_round: bool) -> None:
+    def test_has_its_round_skipped_at_once(self) -> None:
         driver = Driver(tolerate=1, quorum=4)
         driver.handle(inputs.Banned(0, "failed an audit", first_round=0))
-        pending = inputs.RollbackPending(is_pending=True)
-        if is_told_in_open_round:
-            driver.open().handle(pending)
-        else:
-            driver.handle(pending)
-            driver.open()
+        driver.open().handle(inputs.RollbackPending(is_pending=True))
 
         driver.reply(1)
         driver.reject(2, 3, 4, code="not-finite")
@@ -868,8 +862,8 @@ class TestAModelThatABannedDeviceMayHaveRuined:
         driver.handle(inputs.Banned(0, "failed an audit", first_round=1))
         driver.round = 1
         if has_rolled_back:  # a server learns that only after it has opened the next round
-            driver.handle(inputs.RollbackPending(is_pending=True))
-            driver.open().handle(inputs.RollbackPending(is_pending=False))
+            driver.open().handle(inputs.RollbackPending(is_pending=True))
+            driver.handle(inputs.RollbackPending(is_pending=False))
         else:
             driver.open()
 

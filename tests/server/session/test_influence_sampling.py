@@ -12,6 +12,7 @@ from support.summaries import session_summary
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.hooks import Entropy
 from comlad_server.records import RoundRecord
+from comlad_server.rounds import RoundOutcome
 from comlad_server.session._influence_sampling import InfluenceSampling
 
 ROUNDS = 200
@@ -84,6 +85,18 @@ def test_measuring_does_not_change_the_model() -> None:
         models.append(simulation.session.state.model.tobytes())
 
     assert models[0] == models[1]
+
+
+def test_a_drawn_round_without_a_step_records_no_sample() -> None:
+    simulation = Simulation(small("rounds=60", evaluation={"distances": 2}))
+    closed = simulation.run_round()
+    while not closed.opened.sample_weight:
+        simulation.record(closed)
+        closed = simulation.run_round()
+
+    skipped = closed._replace(outcome=RoundOutcome(skipped="too few replies"))
+
+    assert simulation.record(skipped).influence_sample is None
 
 
 def test_the_seed_does_not_reveal_the_rounds_of_a_server() -> None:
