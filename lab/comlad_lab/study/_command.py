@@ -21,7 +21,6 @@ from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, read_run
 from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
 from comlad_lab.study._tuning import Choices
-from comlad_lab.study._warnings import log_warnings
 from comlad_server.storage.run_file import read_start_facts
 
 if TYPE_CHECKING:  # worker processes import this module too, and need no matplotlib
@@ -254,7 +253,7 @@ def complete_study(
     if study.tune is not None:
         seed_warnings = list(_shared_seed_warnings(study))
         if warn:
-            log_warnings(seed_warnings)
+            log_notices(logger, seed_warnings)
         tuning = Runner(study.tuning(), out, options).run(warn=warn)
         study = study.with_choice(Choices(tuning).labels())
 

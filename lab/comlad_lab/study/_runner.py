@@ -21,7 +21,7 @@ from comlad.config import (
     require,
     without_directories,
 )
-from comlad.errors import ConfigError, Notice, describe_exception, log_notice
+from comlad.errors import ConfigError, Notice, describe_exception, log_notice, log_notices
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
@@ -54,7 +54,7 @@ from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warn
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._script_models import ScriptModels
 from comlad_lab.study._splits import split_warnings
-from comlad_lab.study._warnings import Occurrence, log_doubts, log_warnings, once_per_code
+from comlad_lab.study._warnings import Occurrence, log_doubts, once_per_code
 from comlad_lab.study._workers import (
     RunJob,
     Submit,
@@ -342,7 +342,7 @@ class Runner:
 
         for labels, error in self._errors_by_variant.items():
             print(f"invalid   {self._variants[labels]}: {error}")
-        log_warnings(self._setting_warnings())  # a dry run writes no report
+        log_notices(logger, self._setting_warnings())  # a dry run writes no report
 
         summary = f"{len(self.jobs)} runs, {finished_count} finished"
         if invalid_count:

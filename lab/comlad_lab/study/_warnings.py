@@ -71,13 +71,9 @@ class Occurrence(NamedTuple):
     seed: int | None = None
 
 
-def log_warnings(warnings: Iterable[Notice]) -> None:
-    log_notices(logger, warnings)
-
-
 def log_doubts(warnings: Iterable[Notice]) -> None:
     """Log only the warnings that put a number in doubt."""
-    log_warnings(warning for warning in warnings if warning.code not in REPORT_ONLY_CODES)
+    log_notices(logger, (each for each in warnings if each.code not in REPORT_ONLY_CODES))
 
 
 def log_report_only_count(warnings: Iterable[Notice], report: Path) -> None:
