@@ -1,6 +1,9 @@
 """The runs of results.csv, for `make check-results`."""
 
 from study import Run, all_runs, compute
+from task import training_text
+
+from bench.published_runs.reports import NotCheckableError
 
 
 def runs():
@@ -8,4 +11,8 @@ def runs():
 
 
 def rerun(run):
+    try:
+        training_text()
+    except FileNotFoundError as error:
+        raise NotCheckableError(str(error)) from error
     return compute(Run(run["size"], run["method"], run["attack"], int(run["seed"])))

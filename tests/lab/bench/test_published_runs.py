@@ -114,6 +114,20 @@ def test_does_not_excuse_a_missing_input(topic: Path) -> None:
     assert check_all(topic) == 1
 
 
+@pytest.mark.long
+@pytest.mark.torch
+def test_does_not_check_a_run_whose_dataset_is_not_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GCIDE", str(tmp_path / "absent.dz"))
+    (report,) = [report for report in PUBLISHED if report.name == "time-to-quality"]
+
+    (result,) = check_report(report, count=1, seed=0)
+
+    assert result.agreement == "not checked"
+    assert "install the Debian package dict-gcide" in result.text
+
+
 def test_a_run_that_is_sensitive_to_rounding_is_inconclusive(
     topic: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
