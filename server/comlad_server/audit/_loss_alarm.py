@@ -14,9 +14,9 @@ rise is *severe* and the round is correct, the server therefore also recomputes 
 
 The audits of false alarms are paid from a budget, which only severe alarms may overdraw. A noisy
 run can exhaust that overdraft too, so the audits of one more round are reserved for a rise that far
-exceeds the median of the recent false alarms. To raise that median, attackers must cause more than
-half of these alarms, each of which audits at least one update. In T rounds with n updates each,
-false alarms cause at most 7 n + T / 4 audits, plus one for each unpaid alarm.
+exceeds the median of the recent severe false alarms. To raise that median, attackers must cause
+more than half of these alarms, each of which audits at least one update. In T rounds with n updates
+each, false alarms cause at most 7 n + T / 4 audits, plus one for each unpaid alarm.
 """
 
 import math
@@ -46,7 +46,7 @@ _BUDGET_PER_ROUND = 0.25
 # An alarm is severe if the loss has risen by this fraction. It reaches back this many rounds.
 _SEVERE_RISE = 0.25
 _EARLIER_ROUNDS = 3
-# The reserve is for a severe rise that exceeds the median of this many false alarms by this factor.
+# The reserve is for a rise that exceeds the median of this many severe false alarms by this factor.
 _RECENT_ALARMS = 10
 _RESERVE_FACTOR = 4
 
@@ -135,7 +135,8 @@ class LossAlarm(RoundHook):
                 return
             count += 1
         self._budget -= min(count, affordable)
-        if math.isfinite(self._rise):
+        # Mild alarms would lower the median, so that every severe one could spend the reserve.
+        if self._is_severe and math.isfinite(self._rise):
             self._false_rises.append(self._rise)
 
     def _affordable_audits(self, audit: RoundAudit) -> int:

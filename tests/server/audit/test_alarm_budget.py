@@ -213,6 +213,13 @@ def test_an_overflow_leaves_the_reserve_open_to_any_severe_rise() -> None:
     assert Run(n=100).spikes([math.inf, math.inf, 2]) == [400, 201, 100]
 
 
+def test_mild_alarms_do_not_open_the_reserve_to_the_usual_severe_ones() -> None:
+    run = Run()
+    run.spikes([1.05, 1.05, 1.3] * 8)
+
+    assert run.step(1000) == 10
+
+
 def test_the_reserve_is_not_for_mild_alarms() -> None:
     assert Run(n=100).spikes([1.03, 1.03, 1.2]) == [100, 100, 3]
 
