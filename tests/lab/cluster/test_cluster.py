@@ -315,6 +315,15 @@ class TestExperiments:
         with pytest.raises(ConfigError, match=r"own-home.flip does not exist"):
             print_compose_file(volumes, {})
 
+    @pytest.mark.parametrize("command", ['["~/flip"]', '["python", "~/flip.py"]'])
+    def test_refuses_an_external_attacker_in_the_home_directory(
+        self, volumes: Volumes, command: str
+    ) -> None:
+        write(volumes, SMALL + f"attack = {{ command = {command} }}")
+
+        with pytest.raises(ConfigError, match="cannot read your home directory"):
+            read_plan(volumes, {})
+
     def test_refuses_emulated_links(self, volumes: Volumes) -> None:
         write(volumes, SIGN_FLIP + 'network = { profile = "lte" }')
 
