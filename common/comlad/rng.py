@@ -46,7 +46,7 @@ class RandomStream(IntEnum):
     JITTER = 15  # the variation of simulated compute times, for `network.compute_jitter`
     TRACE_POSITIONS = 16  # the positions at which the devices start to replay a link trace
     LOSS_ALARM = 17  # the samples on which an audited run measures the loss after each step
-    INFLUENCE = 18  # the rounds in which the influence is sampled, in single-process runs only
+    INFLUENCE = 18  # the rounds and columns that measure influence, in single-process runs only
 
 
 class DeviceRandomStream(IntEnum):

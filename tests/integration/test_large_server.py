@@ -65,7 +65,8 @@ def test_decodes_each_reply_once_even_in_a_measured_round(monkeypatch: pytest.Mo
         encoded = measured_round()
 
     decoded_values = sum(call.args[2] for call in spy.call_args_list)
-    sampled = 64 * 2 * 256  # the influences read 64 runs of columns, each within two chunks
+    # The influences and the directions each read 64 runs of columns, each within two chunks.
+    sampled = 2 * 64 * 2 * 256
     assert dimension <= decoded_values / len(dense.norms) <= dimension + sampled
     assert encoded.norms == pytest.approx(dense.norms, rel=1e-12)
     assert encoded.distances == pytest.approx(dense.distances, rel=1e-12)

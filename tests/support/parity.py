@@ -44,9 +44,14 @@ def run_simulated(prepared: PreparedRun, out: Path, per_process: int = 1) -> dic
 def assert_same_run(networked: Path, simulated: Path) -> None:
     """Assert that two result directories have the same model, records and message bytes."""
     records = b"".join((out / "rounds.jsonl").read_bytes() for out in (networked, simulated))
+    # Above 4,096 parameters of four bytes, a server measures the influence in secret columns.
+    samples_columns = any(model.stat().st_size > 4 * 4096 for model in networked.glob("model.*"))
     for file in ("summary.json", "rounds.jsonl"):
         ours, theirs = (_comparable_lines(out / file) for out in (networked, simulated))
-        if file == "summary.json" and b'"influence_sample"' in records:
+        if file == "rounds.jsonl" and samples_columns:
+            for record in (*ours, *theirs):
+                record.get("replies", {}).pop("influence", None)
+        if file == "summary.json" and (samples_columns or b'"influence_sample"' in records):
             _remove_estimated_influence(ours[0])
             _remove_estimated_influence(theirs[0])
         if file == "summary.json" and "wait_budget" not in theirs[0]["experiment"]["devices"]:
@@ -78,7 +83,7 @@ def _comparable_lines(file: Path) -> list[Any]:
 
 
 def _remove_estimated_influence(summary: dict[str, Any]) -> None:
-    """Remove the results of the secret rounds. The records still have the scheduled influences."""
+    """Remove the results of the secret rounds and columns."""
     for row in summary["site_table"]:
         row.pop("influence", None)
         if row.get("concern") in (None, "ignored"):

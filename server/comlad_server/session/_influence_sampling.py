@@ -1,4 +1,4 @@
-"""Choose secret rounds in which the server measures each device's influence.
+"""Choose the secret rounds and columns in which the server measures each device's influence.
 
 Attackers can avoid the rounds that `evaluation.distances` schedules. Each remaining round is
 therefore measured with a probability p, and then counts 1 / p times (Horvitz and Thompson, JASA
@@ -24,7 +24,14 @@ class InfluenceSampling:
 
     def weight(self, round: int) -> int:
         """The number of rounds that this round stands for; 0 if it is not drawn."""
-        # Creating a numpy generator would slow down the smallest rounds noticeably.
-        digest = blake2b(round.to_bytes(8), key=self._key).digest()
-        is_drawn = int.from_bytes(digest) % self._interval == 0
+        is_drawn = self._draw(round, purpose=b"") % self._interval == 0
         return self._interval if is_drawn else 0
+
+    def column_seed(self, round: int) -> int:
+        """The seed that selects the round's measured columns, if the model is too large for all."""
+        return self._draw(round, purpose=b"columns")
+
+    def _draw(self, round: int, purpose: bytes) -> int:
+        # Creating a numpy generator would slow down the smallest rounds noticeably.
+        digest = blake2b(round.to_bytes(8), key=self._key, person=purpose).digest()
+        return int.from_bytes(digest)

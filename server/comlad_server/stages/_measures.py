@@ -4,14 +4,19 @@ Distances are measured on request. If the context collects reports, everything e
 too. Norms and distances are exact; the rest may be estimated from a sample of the columns.
 Measuring never changes the aggregate, and copies only blocks of the vectors.
 
+Influence has its own, secret sample. An attacker who knew the columns could send outliers there,
+which a coordinate-wise rule drops, and attack in all other columns.
+
 A vote ignores magnitudes, so the signs of its vectors are measured instead. Signs cannot hide a
 huge value, so the sample also suffices for their norms and distances.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
+from numpy.random import Generator, default_rng
 from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation import (
@@ -126,7 +131,7 @@ def _measure_votes(
     aggregation: Aggregation, vectors: Matrix, aggregate: Vector, context: Context
 ) -> Measures:
     """Measure the signs of the vectors in a sample of their columns."""
-    columns, block, fraction = _sample_columns(vectors, context)
+    columns, block, fraction = _sample_columns(vectors, lambda: context.rng)
     votes = signs(block)
     majority = aggregate[columns]
     squared_differences = np.square(votes - signs(majority))
@@ -153,23 +158,14 @@ def _measure_sample(
 ) -> Measures:
     """Measure everything except the distances. `aggregate_at` returns some columns of g."""
     row_norms = np.minimum(row_norms, _MAX_NORM)
-    columns, block, _ = sample or _sample_columns(vectors, context)
-    aggregate = aggregate_at(columns).astype(np.float64, copy=False)
-
-    shares = None
-    reports = aggregation.reported_coefficients(len(vectors), context)
-    if reports is not None and len(columns):
-        previous = None if context.previous is None else context.previous[columns]
-        shares = influences(
-            reports, block, aggregate=aggregate, previous=previous, row_norms=row_norms
-        )
-
-    measures = Measures(
-        norms=row_norms.tolist(), influences=() if shares is None else shares.tolist()
-    )
+    shares = _measure_influences(aggregation, vectors, aggregate_at, row_norms, context)
+    measures = Measures(norms=row_norms.tolist(), influences=shares)
     if vectors.shape[1] < _MIN_DIRECTION_COLUMNS:
         return measures
 
+    # The aggregation is over, so drawing from its generator cannot change it.
+    columns, block, _ = sample or _sample_columns(vectors, lambda: context.rng)
+    aggregate = aggregate_at(columns).astype(np.float64, copy=False)
     directions = _directions(block)
     others = _directions(directions.sum(axis=0) - directions)
     return measures._replace(
@@ -178,13 +174,37 @@ def _measure_sample(
     )
 
 
+def _measure_influences(
+    aggregation: Aggregation,
+    vectors: Matrix,
+    aggregate_at: Callable[[NDArray[np.intp]], Vector],
+    row_norms: Vector,
+    context: Context,
+) -> Sequence[float]:
+    reports = aggregation.reported_coefficients(len(vectors), context)
+    columns, block, _ = _sample_columns(vectors, partial(default_rng, context.influence_seed))
+    if reports is None or not len(columns):
+        return ()
+    if aggregation.is_plain_vote:
+        block = signs(block).astype(np.float64)
+
+    shares = influences(
+        reports,
+        block,
+        aggregate=aggregate_at(columns).astype(np.float64, copy=False),
+        previous=None if context.previous is None else context.previous[columns],
+        row_norms=row_norms,
+    )
+    return () if shares is None else shares.tolist()
+
+
 def _directions(rows: Vector) -> Vector:
     """Scale each row to norm 1. A zero row stays zero."""
     row_norms = norms(rows)
     return np.asarray(rows / np.where(row_norms > 0, row_norms, 1)[:, None])
 
 
-def _sample_columns(vectors: Matrix, context: Context) -> _Sample:
+def _sample_columns(vectors: Matrix, create_rng: Callable[[], Generator]) -> _Sample:
     dimension = vectors.shape[1]
     width = min(max(_SAMPLED_VALUES // (_SAMPLED_RUNS * len(vectors)), 1), _RUN_COLUMNS)
     if dimension <= _SAMPLED_RUNS * width:
@@ -197,8 +217,7 @@ def _sample_columns(vectors: Matrix, context: Context) -> _Sample:
         width *= min(max(columns_per_value, 1), _MAX_RUN_FACTOR)
     bounds = np.arange(_SAMPLED_RUNS + 1) * dimension // _SAMPLED_RUNS
     width = min(width, dimension // _SAMPLED_RUNS)
-    # The aggregation is over, so drawing from its generator cannot change it.
-    starts = context.rng.integers(bounds[:-1], bounds[1:] - width, endpoint=True)
+    starts = create_rng().integers(bounds[:-1], bounds[1:] - width, endpoint=True)
 
     columns = []
     blocks = []

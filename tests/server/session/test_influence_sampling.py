@@ -1,5 +1,6 @@
 """The reported influence is an estimate that attackers cannot avoid."""
 
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -64,6 +65,36 @@ def test_a_scheduled_round_does_not_stand_for_the_rounds_before_it() -> None:
 
     expected = exact_influence(attacked)
     assert sampled["site_table"][0]["influence"] == pytest.approx(expected, abs=0.09)
+
+
+@pytest.mark.parametrize("aggregator", ["trimmed-mean", "majority-vote"])
+def test_the_seed_does_not_reveal_the_measured_columns(aggregator: str) -> None:
+    prepared = small(
+        "rounds=1",
+        problem={"kind": "quadratic", "dimension": 40_000},
+        estimator={"kind": "plain"},
+        compressor=None,
+        aggregator={"kind": aggregator},
+    )
+
+    def measure(secret: int) -> RoundOutcome:
+        simulation = Simulation(prepared)
+        simulation.session._sampling = InfluenceSampling(1, 1, seed=0, entropy=lambda _: secret)
+        return simulation.run_round().outcome
+
+    first = measure(secret=1)
+    second = measure(secret=2)
+
+    assert first.influences != second.influences
+    assert first.influences == pytest.approx(second.influences, abs=0.03)
+    # Audits, replays and the checks for broken devices use the other measurements.
+    assert replace(first, influences={}) == replace(second, influences={})
+
+
+def test_the_columns_of_one_round_do_not_reveal_those_of_the_next() -> None:
+    sampling = InfluenceSampling(10, 100, seed=0, entropy=None)
+
+    assert len({sampling.column_seed(round) for round in range(100)}) == 100
 
 
 def test_a_drawn_round_gives_the_audits_no_distances() -> None:

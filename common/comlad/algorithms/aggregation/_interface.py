@@ -67,6 +67,7 @@ class Context:
             after the server's step with that aggregate. The result is infinite instead of NaN. It
             requires `uses_validation`.
         load_tensors: The source of `tensors`.
+        influence_seed: Selects the columns of long vectors in which influence is measured.
     """
 
     f: int
@@ -78,6 +79,7 @@ class Context:
     states: States = field(default_factory=dict)
     validation_loss: Callable[[Floats], float] = _no_validation_loss
     load_tensors: TensorSource = NO_MODEL
+    influence_seed: int = 0
 
     @property
     def tensors(self) -> NamedTensors:
