@@ -34,6 +34,8 @@ def test_compose_reserves_a_different_gpu_for_each_device(tmp_path: Path) -> Non
     for name in ("compose.yaml", ".env"):
         shutil.copy(DEPLOY / "compose" / name, tmp_path)
     compose = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
+    if shutil.which(compose[0]) and subprocess.call([*compose, "version"]) != 0:
+        pytest.skip("Docker is installed without Compose")
 
     services = yaml.safe_load(output_of(*compose, "config", directory=tmp_path))["services"]
 
