@@ -124,6 +124,14 @@ def test_is_absent_if_no_vector_contributes() -> None:
     assert measure("median", [[0], [0], [5]])[1] == []
 
 
+def test_is_absent_if_the_sampled_columns_are_all_zero() -> None:
+    """Zeros cannot confirm that the reported coefficients reproduce the aggregate."""
+    vectors = np.zeros((3, 10**6))
+    vectors[:, 5] = [1, 2, 3]  # the sample has 0.4% of the columns, and misses this one
+
+    assert measure("mean", vectors)[1] == []
+
+
 def test_directions_are_compared_with_the_aggregate_and_the_other_vectors() -> None:
     vectors = np.array([[3.0, 0], [0, 4], [-1, 0], [0, 0]]).repeat(200, axis=1)
     aggregate = np.array([3.0, 4]).repeat(200)
