@@ -25,6 +25,7 @@ def quadratic(attack: str = "sign-flip", dimension: int = DIMENSION) -> Experime
         "rounds": 2,
         "devices": {"count": 5, "byzantine": [1]},
         "problem": {"kind": "quadratic", "dimension": dimension},
+        "compressor": {"dtype": "float64"},
         "attack": {"kind": attack},
         "step": {"learning_rate": 0.1},
     }

@@ -23,5 +23,5 @@ def test_a_grace_period_takes_a_tenth_of_the_simulated_time(
 
     waiting, with_grace = (summary_in(Path("out", name)) for name in ("waiting", "grace"))
     assert waiting["simulated_seconds"] == pytest.approx(130, rel=0.05)
-    assert with_grace["simulated_seconds"] == pytest.approx(13, rel=0.05)
+    assert with_grace["simulated_seconds"] == pytest.approx(11, rel=0.05)
     assert f"{waiting['simulated_seconds']:.2f} s, simulated" in capsys.readouterr().out

@@ -28,7 +28,10 @@ ATTACKED = {"devices": {"byzantine": 3}, "attack": {"kind": "sign-flip"}}
 NON_IID = {"problem": {"split": "label"}}
 MEAN = {"aggregator": {"kind": "mean"}}
 LONG_TORCH = [pytest.mark.torch, pytest.mark.long]
-RIDGE = {"problem": {"kind": "ridge-regression", "data": "diabetes"}}
+RIDGE = {
+    "problem": {"kind": "ridge-regression", "data": "diabetes"},
+    "compressor": {"dtype": "float64"},  # so that an attack can make the loss overflow
+}
 LONGER: Tables = {"rounds": 60, "step": {"learning_rate": 0.5}, "evaluation": {"every": 20}}
 MLP = LONGER | {"problem": {"kind": "torch", "model": "mlp", "device": "cpu"}}
 # A setting in a warning, such as `coding.load = 3` or `aggregator = { … }`.

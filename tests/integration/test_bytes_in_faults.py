@@ -49,7 +49,7 @@ def experiment(model_bytes: int = MODEL_BYTES, **changes: Any) -> dict[str, Any]
         "rounds": 3,
         "devices": {"count": 3, "deadline_s": PATIENCE_S},
         "problem": {"kind": "linear-regression", "dimension": model_bytes // 8},
-        "compressor": {"kind": "identity"},
+        "compressor": {"kind": "identity", "dtype": "float64"},
         "step": {"learning_rate": 1e-9},
     } | changes
 

@@ -13,7 +13,7 @@ import tomli_w
 from support.cluster import run_summary
 from support.loopback import loopback_server
 from support.parity import compare_engines, run_simulated
-from support.samples import small
+from support.samples import uncompressed
 
 from comlad import save_initial
 from comlad.algorithms.attacks import View
@@ -95,8 +95,9 @@ def _mixed_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def prepared(*assignments: str) -> PreparedRun:
     problem = {"kind": "softmax-regression", "data": "digits", "weights": "samples"}
-    unset = dict.fromkeys(["coding", "estimator", "compressor", "aggregator", "attack"])
-    return small("rounds=3", *assignments, problem=problem, devices={"count": DEVICES}, **unset)
+    unset = dict.fromkeys(["coding", "estimator", "aggregator", "attack"])
+    devices = {"count": DEVICES}
+    return uncompressed("rounds=3", *assignments, problem=problem, devices=devices, **unset)
 
 
 def run(simulation: Simulation, rounds: int) -> tuple[ServerState, list[RoundRecord]]:

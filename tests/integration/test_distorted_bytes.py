@@ -37,6 +37,7 @@ TABLES: dict[str, Any] = {
     "rounds": ROUNDS,
     "devices": {"count": 4, "tolerate": 1, "quorum": 4},
     "problem": {"kind": "linear-regression", "dimension": 200},
+    "compressor": {"dtype": "float64"},  # so that an update is as large as the model
     "step": {"learning_rate": 1e-9},
 }
 

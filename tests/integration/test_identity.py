@@ -199,7 +199,7 @@ def test_a_connection_outlasts_its_certificate(tmp_path: Path, keys: Path) -> No
         with Stranger(server.address, [0], own) as device:
             asked = device.read_round()
             wait_until(lambda: datetime.now(UTC) > end + timedelta(seconds=1), "the expiry")
-            part = {"slot": 0, "values": bytes(8 * 20)}
+            part = {"slot": 0, "values": bytes(4 * 20)}
             reply = {"round": asked.round, "plan_id": asked.plan_id, "parts": [part]}
             device.send(request(reply=reply))
             following = device.read_round()
@@ -256,7 +256,7 @@ class TestSeveralConnectionsWithOneKey:
 
     def test_have_one_accepted_reply_in_a_round(self, tmp_path: Path, keys: Path) -> None:
         def reply(asked: Any) -> Any:
-            part = {"slot": 0, "values": bytes(8 * 20)}
+            part = {"slot": 0, "values": bytes(4 * 20)}
             return request(reply={"round": asked.round, "plan_id": asked.plan_id, "parts": [part]})
 
         two = SMALL | {"rounds": 2, "devices": {"count": 2, "deadline_s": PATIENCE_S}}

@@ -340,11 +340,14 @@ def test_both_engines_import_the_installed_attack(tmp_path: Path) -> None:
     assert len(digests) == 1
 
 
+# In float32, the updates overflow before the loss does.
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_a_diverged_run_fails_and_keeps_its_results(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    dtype: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = tmp_path / "out"
     tables = SMALL | {"rounds": 10_000, "step": {"learning_rate": 1e3}}
+    tables["compressor"] = {"dtype": dtype}
     file = write_experiment_file(tmp_path, tables)
 
     with pytest.raises(SystemExit) as caught:
@@ -353,7 +356,8 @@ def test_a_diverged_run_fails_and_keeps_its_results(
     summary = summary_in(out)
     assert caught.value.code == 1
     assert "diverged" in capsys.readouterr().err
-    assert summary["stopped"].startswith("diverged")
+    assert "diverged" in summary["stopped"]
+    assert summary["verdict"]["kind"] == "diverged"
     assert 0 < summary["rounds"] < 10_000
 
 

@@ -159,7 +159,7 @@ def test_closed_rounds_are_recorded_before_a_wait_for_devices(tmp_path: Path) ->
     with loopback_server(tables(3, count=1, deadline_s=PATIENCE_S), tmp_path) as server:
         with Stranger(server.address, [0]) as device:
             asked = device.read_round()
-            part = {"slot": 0, "values": bytes(8 * device.welcome.dimension)}
+            part = {"slot": 0, "values": bytes(4 * device.welcome.dimension)}
             reply = {"round": asked.round, "plan_id": asked.plan_id, "parts": [part]}
             device.send(request(reply=reply))
             assert device.read_round().round == 1  # round 0 is closed

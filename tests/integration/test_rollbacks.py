@@ -132,6 +132,7 @@ def test_rolls_back_a_model_on_which_all_honest_updates_overflow(tmp_path: Path)
         "rounds": 3,
         "devices": DEVICES | {"too_few": "wait", "quorum": 3},
         "problem": {"kind": "linear-regression", "dimension": 6},
+        "compressor": {"dtype": "float64"},
         "aggregator": {"kind": "mean"},
         "step": {"learning_rate": 1},
         "attack": {"kind": "constant", "value": 1e308, "schedule": {"rounds": [1]}},

@@ -11,6 +11,7 @@ import tomli_w
 from support.overrides import with_assignments
 
 import comlad
+from comlad.algorithms.compression import Identity
 from comlad.config import parse_overrides, read_toml
 from comlad.errors import ConfigError
 from comlad.experiment import (
@@ -268,6 +269,27 @@ class TestRunOfVersion050:
 
         with pytest.raises(ConfigError, match="different training data"):
             comlad.run("own.toml", changes, out="out", resume=True)
+
+
+def test_a_run_resumes_with_the_float_type_that_was_its_default(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    tables = {
+        "rounds": 2,
+        "devices": {"count": 3},
+        "problem": {"kind": "softmax-regression"},
+        "step": {"learning_rate": 0.5},
+    }
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(
+            "comlad_server.setup._prepare.with_default_dtype", lambda *_: Identity("float64")
+        )
+        comlad.run(tables, out="old")
+
+    resumed = comlad.run(tables, {"rounds": 4}, out="old", resume=True)
+
+    uninterrupted = comlad.run(tables, {"rounds": 4, "compressor.dtype": "float64"})
+    assert resumed.model.tobytes() == uninterrupted.model.tobytes()
 
 
 def test_a_new_run_on_images_resumes_with_its_iid_split() -> None:

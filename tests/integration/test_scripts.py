@@ -63,6 +63,7 @@ def experiment(*faults: str, count: int = 3, **tables: Any) -> dict[str, Any]:
     own: dict[str, Any] = {"name": "scripts", "rounds": 4, "preset": "fedavg"}
     if "preset" not in tables:
         own["aggregator"] = {"kind": "mean"}
+        own["compressor"] = {"dtype": "float64"}  # the tests compare with exact values
     return {**own, "devices": devices, "problem": problem, **tables}
 
 

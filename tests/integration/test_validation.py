@@ -150,7 +150,9 @@ def test_skips_a_round_without_a_finite_loss_and_keeps_the_scores() -> None:
 
 
 def test_names_a_device_whose_norm_overflows() -> None:
-    run = comlad.run(experiment('attack={kind="constant",value=1e308}'), progress=False)
+    tables = experiment('attack={kind="constant",value=1e308}', "compressor.dtype=float64")
+
+    run = comlad.run(tables, progress=False)
 
     assert run.metrics["accuracy"] > 0.8
     assert run.summary["site_table"][4]["concern"] == "large"

@@ -149,7 +149,7 @@ def view_of(
     count = len(rows)
     objective = GivenGradients(rows) if objective is None else objective
     coding = Cyclic(load)
-    compressor = Identity() if compressor is None else compressor
+    compressor = Identity("float64") if compressor is None else compressor
     model = np.zeros(objective.dimension) if model is None else model
     permutation = np.arange(count) if permutation is None else permutation
     tasks = np.arange(count)

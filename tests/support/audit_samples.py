@@ -26,7 +26,7 @@ from comlad_server.hooks import Compute, Work, Workload
 from comlad_server.records import RoundRecord
 from comlad_server.rounds import plan_round
 from comlad_server.setup import PreparedRun, prepare
-from support.samples import fresh_rng, tables
+from support.samples import FLOAT64, fresh_rng, tables
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ def with_lies(
         "rounds": 4,
         "devices": {"count": 5, "tolerate": 2, "byzantine": attackers},
         "coding": None,
-        "compressor": None,
+        "compressor": FLOAT64,
         "aggregator": {"kind": "mean"},
         "attack": {"kind": "zero"} if factors else None,
         "evaluation": {"every": 100},

@@ -12,7 +12,7 @@ from comlad.wire import Welcome, decode_welcome, encode_dataset, parse_response,
 from comlad.wire._replies import encode_reply
 from comlad_server.messages import Broadcast, encode_welcome
 from comlad_server.setup import PreparedRun
-from support.samples import small
+from support.samples import FLOAT64, small
 
 # `small`, prepared only once for the same assignments. A test must not change the result.
 shared_run = cache(small)
@@ -61,4 +61,4 @@ def sample_welcome(device_count: int, dimension: int, devices: int = 1, **change
 
 @cache
 def _uncompressed_welcome() -> Welcome:
-    return welcome_to(small(compressor={"kind": "identity"}), (0,))
+    return welcome_to(small(compressor=FLOAT64), (0,))

@@ -45,6 +45,8 @@ def sparse_payload(dimension: int, indices: Any, values: NDArray[Any]) -> Payloa
     return Payload(values, values.tobytes(), indices, encode_indices(indices, dimension))
 
 
+# The compressor that sends float64 gradients unchanged.
+FLOAT64 = {"kind": "identity", "dtype": "float64"}
 # A valid payload for the experiment of `small()`.
 GOOD = sparse_payload(6, np.array([0, 2, 3, 5]), np.ones(4, np.float32))
 
@@ -133,7 +135,7 @@ def exchanging(*assignments: str, **changes: Any) -> dict[str, Any]:
 
 def uncompressed(*assignments: str, **changes: Any) -> PreparedRun:
     """The same experiment with dense replies in float64."""
-    return small(*assignments, **{"compressor": None, **changes})
+    return small(*assignments, **{"compressor": FLOAT64, **changes})
 
 
 def with_dense_aggregator(prepared: PreparedRun) -> PreparedRun:

@@ -10,7 +10,7 @@ bit. CONTRIBUTING.md maps each step to the production code.
 comlad differs from the paper in these details:
 
 - Indices start at 0.
-- Messages are rounded to float32, which is the default of comlad's sparsifiers.
+- Messages are rounded to float32, which is the default of comlad's compressors.
 - Equation (5) sums the gradients in the order of their subsets, and divides by d afterwards.
 - The paper allows any incorrect message. Here, an attack replaces the coded vector before its
   compression, as in the paper's experiments (Section VII-B), and the Byzantine devices are fixed.

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from comlad.algorithms.compression import Identity, chain_stages
 from comlad.config import read_record, without_removed_keys
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
@@ -18,6 +19,8 @@ from comlad.problems.datasets import SampleData, is_on_devices, is_table_file
 
 # The tables whose defaults have changed. An adaptive attack's defaults include the aggregator.
 _CHANGED_TABLES = ("coding", "estimator", "aggregator", "attack")
+# The tables that decide the float type of the updates.
+_UPLINK_TABLES = ("coding", "compressor")
 
 
 def with_saved_defaults(experiment: Experiment, directory: Path) -> Experiment:
@@ -41,6 +44,11 @@ def with_saved_defaults(experiment: Experiment, directory: Path) -> Experiment:
         for name in _CHANGED_TABLES
         if _has_same_table(experiment, rederived, name)
     }
+
+    # Up to version 0.6.0, the identity compressor sent float64 gradients as float64.
+    has_same_uplink = all(_has_same_table(experiment, rederived, name) for name in _UPLINK_TABLES)
+    if has_same_uplink and chain_stages(saved.compressor)[-1] == Identity("float64"):
+        changes["compressor"] = saved.compressor
 
     problem = experiment.problem
     is_same_problem = experiment.chosen["problem"] == rederived.chosen["problem"]

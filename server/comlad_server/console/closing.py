@@ -4,9 +4,9 @@ They give the verdict, the main metric, the attackers' influence, the bytes with
 the path of the results. An incident adds a line only if it changes the meaning of these numbers.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from comlad.errors import ConfigError, counted
 from comlad.rounds import SITE_PREFIX, Evaluation
@@ -98,9 +98,7 @@ def outcome_lines(summary: Summary, outcome: Outcome) -> list[str]:
     if success_rate is not None:
         attackers += f"; attack success rate {format_share(success_rate)}"
 
-    compressor = summary.experiment.get("compressor")
-    sends_float64 = isinstance(compressor, dict) and compressor.get("dtype") == "float64"
-    traffic = _traffic(outcome.saving, sends_float64=sends_float64)
+    traffic = _traffic(outcome.saving, summary.experiment)
     entries = [_Entry("attackers", attackers), *traffic]
     return [str(entry) for entry in entries]
 
@@ -119,7 +117,7 @@ def _describe_influence(influence: Influence) -> str:
     return f"{count}, with {share} of the influence in sampled rounds{period}"
 
 
-def _traffic(saving: Saving | None, *, sends_float64: bool) -> Iterator[_Entry]:
+def _traffic(saving: Saving | None, experiment: Mapping[str, Any]) -> Iterator[_Entry]:
     if saving is None:
         yield _Entry("bytes", "not measured per round and device")
         return
@@ -133,11 +131,22 @@ def _traffic(saving: Saving | None, *, sends_float64: bool) -> Iterator[_Entry]:
         text = f"{saving.factor:.1f}× in payload, compared with uncompressed float32"
     else:
         text = f"none: {1 / saving.factor:.1f}× as much payload as uncompressed float32"
-    if saving.factor < 1 and sends_float64:
+    if saving.factor < 1 and _sends_float64(saving, experiment):
         text += ", because the run sends float64"
     if saving.has_shared_downloads:
         text += "; the devices of a process share a download"
     yield _Entry("saving", text)
+
+
+def _sends_float64(saving: Saving, experiment: Mapping[str, Any]) -> bool:
+    """Return True if the updates or the model travel as float64."""
+    compressor = experiment.get("compressor")
+    if isinstance(compressor, dict) and compressor.get("dtype") == "float64":
+        return True
+
+    # By default, the model keeps its own type. In float64, it is as large as two float32 vectors.
+    dtype = experiment.get("downlink", {}).get("dtype", "float64")
+    return dtype == "float64" and saving.down >= saving.float32
 
 
 def _main_metric(summary: Summary) -> _Entry:

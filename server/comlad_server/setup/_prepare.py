@@ -219,7 +219,8 @@ def _checked_compressor(
     dtype = coded_dtype(coding, objective.dtype)
 
     check_declarations(fresh_copy(compressor), experiment.seed)
-    compressor = with_default_dtype(compressor, "float32" if dtype == np.float32 else "float64")
+    needs_float64 = coded_dtype(coding, np.dtype(np.float32)) == np.float64
+    compressor = with_default_dtype(compressor, "float64" if needs_float64 else "float32")
     compressor = compressor_for_model(compressor, objective, coding)
     compressor.check(width)
     is_custom = not all(COMPRESSORS.is_builtin(stage) for stage in chain_stages(compressor))

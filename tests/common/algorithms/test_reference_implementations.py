@@ -92,8 +92,8 @@ class ComLad(Case):
 
     def tables(self) -> Table:
         compressor: Table = {"kind": "random-sparsification", "keep": self.keep}
-        if self.keep == self.dimension:  # LAD; by default, this compressor would send float64
-            compressor = {"kind": "identity", "dtype": "float32"}
+        if self.keep == self.dimension:  # LAD
+            compressor = {"kind": "identity"}
         coding = {"load": self.load, "tasks": "redrawn"}
         return super().tables() | {"coding": coding, "compressor": compressor}
 

@@ -84,7 +84,7 @@ class CountingEstimator(Plain):
 def group_with(attack: Attack, *assignments: str, **changes: Any) -> DeviceGroup:
     """Five devices without compression, of which device 3 is Byzantine; see `custom_group`."""
     prepared = small("devices.byzantine=[3]", *assignments)
-    return custom_group(prepared, attack, compressor=Identity(), **changes)
+    return custom_group(prepared, attack, compressor=Identity("float64"), **changes)
 
 
 def assignment(round: int = 0) -> Assignment:
@@ -106,7 +106,7 @@ class TestView:
         assert view.permutation is not None
         assert view.permutation.tolist() == permutation_of(plan).tolist()
         assert view.coding == Cyclic(2)
-        assert view.compressor == Identity()
+        assert view.compressor == Identity("float64")
         assert view.state == {}
 
     def test_has_the_permutation_only_if_it_is_sent_or_the_secrets_are_known(self) -> None:

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from support.attack_samples import ATTACKS_TO_TRY
 from support.expected_errors import raises
 from support.samples import (
+    FLOAT64,
     custom_group,
     dense,
     first_plan,
@@ -39,7 +40,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "long vectors": {"problem": {"kind": "linear-regression", "dimension": 20_001}},
     "long vectors, uncompressed": {
         "problem": {"kind": "linear-regression", "dimension": 2**14},
-        "compressor": {"kind": "identity"},
+        "compressor": FLOAT64,
     },
     "some coordinates of a quadratic": {
         "problem": {"kind": "quadratic", "dimension": 20_000, "condition": 9.0},
@@ -63,7 +64,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     },
     "images, uneven": {
         "problem": {"kind": "softmax-regression", "split": "dirichlet", "alpha": 3.0},
-        "compressor": {"kind": "identity"},
+        "compressor": FLOAT64,
     },
 }
 
@@ -93,7 +94,7 @@ def test_need_only_the_sent_coordinates_of_gradients(monkeypatch: pytest.MonkeyP
 
 
 def test_are_the_coded_gradients_without_attack_and_compression() -> None:
-    prepared = small("devices.byzantine=0", compressor={"kind": "identity"})
+    prepared = small("devices.byzantine=0", compressor=FLOAT64)
     plan = first_plan(prepared)
 
     sent = [dense(payload) for payload in payloads_for(prepared, plan)]
@@ -106,8 +107,8 @@ def test_are_the_coded_gradients_without_attack_and_compression() -> None:
 
 
 def test_are_flipped_by_byzantine_devices_only() -> None:
-    attacked = small("devices.byzantine=2", compressor={"kind": "identity"})
-    honest = small("devices.byzantine=0", compressor={"kind": "identity"})
+    attacked = small("devices.byzantine=2", compressor=FLOAT64)
+    honest = small("devices.byzantine=0", compressor=FLOAT64)
     byzantine = byzantine_devices(attacked.experiment.devices, attacked.experiment.seed)
 
     sent = payloads_for(attacked, first_plan(attacked))
@@ -119,7 +120,7 @@ def test_are_flipped_by_byzantine_devices_only() -> None:
 
 
 def test_are_flipped_by_the_devices_drawn_for_the_round() -> None:
-    changes: dict[str, Any] = {"compressor": {"kind": "identity"}}
+    changes: dict[str, Any] = {"compressor": FLOAT64}
     attacked = small("devices.byzantine=2", "devices.redraw=true", **changes)
     honest = small("devices.byzantine=0", **changes)
     flipped = set()
@@ -199,7 +200,7 @@ class Zeros(Identity):
 
 @pytest.mark.parametrize("devices", [(0,), (0, 1, 2, 3, 4)])
 def test_use_the_overridden_methods_of_a_subclass(devices: tuple[int, ...]) -> None:
-    prepared = small("devices.byzantine=0", compressor={"kind": "identity"})
+    prepared = small("devices.byzantine=0", compressor=FLOAT64)
     group = only(prepared, *devices)
     attacked = custom_group(prepared, LateSignFlip(), devices, has_secrets=False)
     zeroed = custom_group(prepared, None, devices, compressor=Zeros())
@@ -215,9 +216,7 @@ def test_use_the_overridden_methods_of_a_subclass(devices: tuple[int, ...]) -> N
 
 @pytest.mark.parametrize("devices", [(0,), (0, 1, 2, 3, 4)])
 def test_accept_read_only_gradients(devices: tuple[int, ...]) -> None:
-    prepared = small(
-        coding={"kind": "cyclic", "load": 1, "tasks": "fixed"}, compressor={"kind": "identity"}
-    )
+    prepared = small(coding={"kind": "cyclic", "load": 1, "tasks": "fixed"}, compressor=FLOAT64)
     gradients = prepared.objective.gradients(first_plan(prepared).model, np.array(devices))
     gradients.flags.writeable = False  # as in JAX
     objective = Mock(

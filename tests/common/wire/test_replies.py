@@ -55,7 +55,7 @@ def test_does_not_copy_large_vectors() -> None:
     plan = first_plan(shared_run())
     tracemalloc.start()
     try:
-        for _ in chunked_reply_to(plan, [Identity().compress(vector, draws())]):
+        for _ in chunked_reply_to(plan, [Identity("float64").compress(vector, draws())]):
             pass
         peak = tracemalloc.get_traced_memory()[1]
     finally:

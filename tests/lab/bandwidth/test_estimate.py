@@ -264,12 +264,12 @@ def test_a_directory_may_be_named_like_a_count() -> None:
     assert estimate_json("7B")["parameters"] == 1000
 
 
-def test_a_float64_model_travels_as_float64() -> None:
+def test_a_float64_model_is_downloaded_as_float64() -> None:
     write_model("model.safetensors", {"w": ("F64", [1000])})
 
     sizes = estimate_json("model.safetensors")["presets"]["fedavg"]["bytes"]
 
-    assert list(sizes.values()) == pytest.approx([8000] * 5, abs=80)
+    assert list(sizes.values()) == pytest.approx([4000] + [8000] * 4, abs=80)
 
 
 @pytest.mark.parametrize(

@@ -106,11 +106,11 @@ def test_ends_with_the_median_device_and_the_purposes(
     comlad(["track", str(run("--set", "downlink.delta=true")), "--to", "mlflow"])
 
     _, step, values = calls()[-3]
-    # The four devices have 20 parameters in float64. Their first download is setup.
+    # Four devices upload 20 values in float32. Their first download, in float64, is setup.
     assert step == 10
     assert "seconds" in values  # TensorBoard requires the time of every entry
-    assert values["traffic/per_round/up_payload_bytes"] == 160
-    assert values["traffic/rounds/up_payload_bytes"] == 10 * 4 * 160
+    assert values["traffic/per_round/up_payload_bytes"] == 80
+    assert values["traffic/rounds/up_payload_bytes"] == 10 * 4 * 80
     assert values["traffic/setup/down_payload_bytes"] == 4 * 160
 
 

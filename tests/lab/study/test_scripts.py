@@ -92,7 +92,8 @@ def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) 
 
     means = {cell["value"]: float(cell["mean"]) for cell in read_cells()}
     assert list(means) == [*BYTES, "site mse"]
-    assert means["payload bits"] == 64 * (9 + 9 + 1) / 9  # parameters, buffers and the sample count
+    # Nine parameters in float32, and nine buffers and the sample count with 64 bits each.
+    assert means["payload bits"] == (32 * 9 + 64 * (9 + 1)) / 9
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from support.audit_samples import auditor_of, finish
 from support.expected_errors import raises
-from support.samples import fresh_rng, small
+from support.samples import FLOAT64, fresh_rng, small
 from tools.audit_trials import audit_different_host
 
 from comlad.algorithms.compression import encode_indices
@@ -37,10 +37,8 @@ BIASED = {"kind": "plain", "biased": True}
 
 
 def honest(**changes: Any) -> PreparedRun:
-    tables = {"devices": {"count": 3}, "audit": {"per_round": 3}}
-    return small(
-        **dict.fromkeys(("attack", "coding", "compressor", "aggregator")) | tables | changes
-    )
+    tables = {"devices": {"count": 3}, "compressor": FLOAT64, "audit": {"per_round": 3}}
+    return small(**dict.fromkeys(("attack", "coding", "aggregator")) | tables | changes)
 
 
 def second_reply(prepared: PreparedRun) -> Case:

@@ -72,7 +72,7 @@ class VirtualServer:
         for device in [each for each, time in self._reply_times.items() if time <= self._now]:
             del self._reply_times[device]
             if not self._coordinator.owed[device,].is_expired:
-                opened.replies.accept(device, bytes(8 * 20), b"")
+                opened.replies.accept(device, bytes(4 * 20), b"")
             self._dispatcher.replied((device,))
 
 

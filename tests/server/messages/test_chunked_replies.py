@@ -38,7 +38,7 @@ SMALLEST = bytes(2**14)
 
 def long_run(dimension: int = Q) -> PreparedRun:
     problem = f'problem={{kind="quadratic", dimension={dimension}}}'
-    return shared_run(problem, 'compressor={kind="identity"}')
+    return shared_run(problem, 'compressor={kind="identity", dtype="float64"}')
 
 
 def reply_of(plan: RoundPlan, *firsts: float, dimension: int = Q) -> bytes:

@@ -35,7 +35,7 @@ from comlad_server.rounds import Replies
 from comlad_server.setup import PreparedRun
 
 Stream = tuple[int, ...]
-DENSE = 'compressor={kind="identity"}'
+DENSE = 'compressor={kind="identity", dtype="float64"}'
 WARM = 'estimator={kind="ef21", start="warm"}'
 MARINA = 'estimator={kind="byz-vr-marina", probability=0.5}'
 

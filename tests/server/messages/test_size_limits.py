@@ -18,7 +18,7 @@ from comlad.wire import MAX_MESSAGE_BYTES, ReadyClaims, as_field, encode_ready, 
 from comlad_server.messages import expected_reply_size, reply_bound, reply_size, transport_bound
 from comlad_server.messages._inbox import plan_bound
 
-DENSE = 'compressor={kind="identity"}'
+DENSE = 'compressor={kind="identity", dtype="float64"}'
 LONG = 'problem={kind="quadratic", dimension=17000}', DENSE
 WARM = 'estimator={kind="ef21", start="warm"}'
 

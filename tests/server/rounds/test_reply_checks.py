@@ -42,7 +42,7 @@ from comlad_server.rounds import Replies, plan_round
 from comlad_server.setup import PreparedRun
 from comlad_server.stages import DenseVectors, SparseVectors
 
-DENSE = 'compressor={kind="identity"}'
+DENSE = 'compressor={kind="identity", dtype="float64"}'
 
 
 def first_replies(prepared: PreparedRun, **options: Any) -> Replies:

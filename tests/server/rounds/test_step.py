@@ -9,6 +9,7 @@ import pytest
 from numpy.typing import NDArray
 from support.expected_errors import raises
 from support.samples import (
+    FLOAT64,
     close_with,
     dense_payload,
     first_plan,
@@ -213,9 +214,7 @@ def test_reports_the_update_norm(value: float, norm: float) -> None:
 
 
 def test_ignores_a_huge_byzantine_vector() -> None:
-    prepared = uncompressed(
-        "devices.byzantine=1", aggregator=ROBUST, compressor={"kind": "identity"}
-    )
+    prepared = uncompressed("devices.byzantine=1", aggregator=ROBUST, compressor=FLOAT64)
     payloads = all_payloads(prepared)
     honest = np.array([payloads[d].values for d in range(5) if d != 2])
     payloads[2] = dense_payload(np.full(6, 1e200))

@@ -9,6 +9,7 @@ from support.expected_errors import raises
 from support.notices import codes
 from support.rule_tables import RULES, WEIGHTED
 from support.samples import (
+    FLOAT64,
     close_with,
     dense_payload,
     first_plan,
@@ -42,6 +43,7 @@ def weighted(rule: Any = "trimmed-mean", devices: Any = None, **changes: Any) ->
         "rounds": 3,
         "devices": {key: value for key, value in keys.items() if value is not None},
         "problem": WEIGHTS,
+        "compressor": FLOAT64,
         "aggregator": {"kind": rule} if isinstance(rule, str) else rule,
         "step": {"learning_rate": 1.0},
     }

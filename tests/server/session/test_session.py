@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from support.reply_samples import reply_to
-from support.samples import fresh_rng, small
+from support.samples import FLOAT64, fresh_rng, small
 from support.summaries import VERSIONS, session_summary
 
 from comlad.errors import RoundError
@@ -117,7 +117,7 @@ def test_stops_when_it_diverges() -> None:
         "rounds=1000",
         "devices.byzantine=0",
         "step.learning_rate=100",
-        compressor={"kind": "identity"},
+        compressor=FLOAT64,
     )
 
     summary, records = run(prepared)
@@ -156,7 +156,7 @@ def test_reports_the_round_of_the_last_evaluation() -> None:
 def test_learns() -> None:
     changes: dict[str, Any] = {
         "problem": {"kind": "softmax-regression"},
-        "compressor": {"kind": "identity"},
+        "compressor": FLOAT64,
         "step": {"learning_rate": 0.5},
     }
 

@@ -26,7 +26,7 @@ class Changed(Identity):
 
 
 def prepare_with(change: Callable[[Payload], Payload]) -> PreparedRun:
-    return prepare(replace(small().experiment, compressor=Changed(change=change)))
+    return prepare(replace(small().experiment, compressor=Changed("float64", change)))
 
 
 def test_is_used_if_it_derives_from_identity(monkeypatch: pytest.MonkeyPatch) -> None:

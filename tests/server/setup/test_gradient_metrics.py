@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from support.samples import small
+from support.samples import FLOAT64, small
 
 from comlad.rounds import byzantine_devices
 from comlad_lab.engines.inprocess import Simulation
@@ -36,7 +36,7 @@ def test_gradient_norm_is_of_the_honest_devices_data_if_they_keep_it() -> None:
 
 
 def test_estimates_without_compression_are_the_gradients() -> None:
-    changes = {"estimator": {"kind": "ef21"}, "compressor": {"kind": "identity"}}
+    changes = {"estimator": {"kind": "ef21"}, "compressor": FLOAT64}
     prepared = small("evaluation.gradients=true", *FEDERATED, **changes)
     simulation = Simulation(prepared)
 

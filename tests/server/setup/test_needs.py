@@ -4,7 +4,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.notices import codes
-from support.samples import small
+from support.samples import FLOAT64, small
 
 from comlad import save_initial
 from comlad.experiment import read_experiment
@@ -22,7 +22,7 @@ MODEL_BYTES = 8 * DIMENSION
 
 def experiment(**tables: Any) -> PreparedRun:
     problem = {"kind": "quadratic", "dimension": DIMENSION}
-    return small("rounds=2", **{"problem": problem, "compressor": None} | tables)
+    return small("rounds=2", **{"problem": problem, "compressor": FLOAT64} | tables)
 
 
 def test_counts_the_optimizer_and_the_downlink_in_a_checkpoint() -> None:

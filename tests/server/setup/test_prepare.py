@@ -2,7 +2,7 @@
 
 from pathlib import Path
 from textwrap import indent
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import pytest
@@ -186,9 +186,32 @@ def test_refuses_a_first_stage_whose_read_would_be_ignored(directory: Path) -> N
         small(compressor=[first, {"kind": "terngrad"}])
 
 
-def test_identity_as_a_second_stage_has_the_type_of_the_gradients() -> None:
+@pytest.mark.parametrize(
+    ("coding", "dtype"),
+    [
+        ({"kind": "cyclic", "load": 2}, "float32"),
+        ({"kind": "draco-repetition", "load": 5}, "float32"),  # only compares the vectors
+        ({"kind": "draco-cyclic", "load": 3}, "float64"),  # solves linear systems
+    ],
+)
+def test_identity_sends_float32_unless_the_code_needs_float64(
+    coding: dict[str, object], dtype: Literal["float32", "float64"]
+) -> None:
+    prepared = small(coding=coding, compressor=None, aggregator={"kind": "mean"})
+
+    assert prepared.objective.dtype == "float64"
+    assert prepared.experiment.compressor == Identity(dtype)
+
+
+def test_identity_keeps_the_type_that_the_user_has_set() -> None:
+    prepared = small(compressor={"kind": "identity", "dtype": "float64"})
+
+    assert prepared.experiment.compressor == Identity("float64")
+
+
+def test_identity_as_a_second_stage_sends_float32() -> None:
     stages = [{"kind": "random-sparsification", "keep": 3}, {"kind": "identity"}]
 
     compressor = small(compressor=stages).experiment.compressor
 
-    assert chain_stages(compressor)[1] == Identity("float64")
+    assert chain_stages(compressor)[1] == Identity("float32")

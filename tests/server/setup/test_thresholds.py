@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
-from support.samples import tables
+from support.samples import FLOAT64, tables
 from support.summaries import session_summary
 
 from comlad.errors import ConfigError
@@ -32,7 +32,7 @@ def experiment(*assignments: str, **changes: Any) -> Experiment:
         "devices": {"count": 7, "tolerate": 2},
         "aggregator": {"kind": "median"},
         "coding": None,
-        "compressor": None,
+        "compressor": FLOAT64,
         "attack": None,
     }
     return read_experiment(tables(*assignments, **defaults | changes))

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from support.expected_errors import raises
 from support.samples import (
+    FLOAT64,
     first_plan,
     fresh_rng,
     initial_state,
@@ -27,7 +28,9 @@ NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
 def experiment(dimension: int, **tables: Any) -> PreparedRun:
     problem = {"kind": "quadratic", "dimension": dimension}
-    return small("rounds=2", **{"problem": problem, "compressor": None, "aggregator": NNM} | tables)
+    return small(
+        "rounds=2", **{"problem": problem, "compressor": FLOAT64, "aggregator": NNM} | tables
+    )
 
 
 @pytest.mark.parametrize(

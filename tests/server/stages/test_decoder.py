@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from support.samples import (
+    FLOAT64,
     close_with,
     dense,
     dense_payload,
@@ -35,7 +36,7 @@ class TestDecodableCodes:
             "devices.count=9",
             "devices.byzantine=2",
             coding={"kind": "draco-cyclic", "load": 5} | coding,
-            compressor={"kind": "identity"},
+            compressor=FLOAT64,
             step={"learning_rate": 1},
         )
 

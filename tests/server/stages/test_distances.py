@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.samples import (
+    FLOAT64,
     close_with,
     dense,
     dense_payload,
@@ -62,7 +63,7 @@ def test_belong_to_the_devices_with_an_accepted_reply() -> None:
 
 def test_use_the_estimates_if_devices_send_changes() -> None:
     prepared = uncompressed(
-        estimator={"kind": "ef21"}, compressor={"kind": "identity"}, aggregator={"kind": "mean"}
+        estimator={"kind": "ef21"}, compressor=FLOAT64, aggregator={"kind": "mean"}
     )
     state = ServerState(1, np.zeros(6), {3: {"estimate": np.full(6, 10.0)}})
     changes: dict[int, Payload] = {device: dense_payload(np.zeros(6)) for device in range(5)}
@@ -75,7 +76,7 @@ def test_use_the_estimates_if_devices_send_changes() -> None:
 @pytest.mark.parametrize("count", [5, 0])
 def test_are_absent_if_the_code_is_decoded_or_the_round_skipped(count: int) -> None:
     coding = {"kind": "draco-cyclic", "load": 3}
-    prepared = uncompressed("devices.byzantine=1", coding=coding, compressor={"kind": "identity"})
+    prepared = uncompressed("devices.byzantine=1", coding=coding, compressor=FLOAT64)
     payloads = dict(enumerate(payloads_for(prepared, first_plan(prepared))[:count]))
 
     outcome = close(prepared, payloads)

@@ -11,7 +11,7 @@ from support.cluster import PATIENCE_S
 from support.expected_errors import raises
 from support.notices import codes
 from support.parity import compare_engines, run_simulated
-from support.samples import first_plan, payloads_for
+from support.samples import FLOAT64, first_plan, payloads_for
 
 from comlad.experiment import read_experiment
 from comlad.problems import Data, Trigger
@@ -27,6 +27,7 @@ def prepared(attack: dict[str, Any] | None, **tables: Any) -> PreparedRun:
         "rounds": 3,
         "devices": {"count": 6, "byzantine": [1, 4] if attack else 0, "deadline_s": PATIENCE_S},
         "problem": {"kind": "softmax-regression", "data": "digits", "split": "label"},
+        "compressor": FLOAT64,
         "aggregator": {"kind": "mean"},
         "step": {"learning_rate": 0.5},
     }

@@ -124,7 +124,7 @@ def test_uses_the_mask_of_stage_1() -> None:
 @pytest.mark.parametrize(
     ("chain", "preserves"),
     [
-        (Chain(COMMON, COMPRESSORS.read({"kind": "identity"})), "linearity"),
+        (Chain(COMMON, Identity("float64")), "linearity"),
         (Chain(COMMON, ScaledSign()), "equality"),
         (Chain(COMMON, Identity("bfloat16")), "nothing"),
         (Chain(TopK(3), ScaledSign()), "equality"),

@@ -32,7 +32,7 @@ def halves(codes: str, exponent: int) -> bytes:
 
 
 VALID: list[tuple[Compressor, bytes, list[float]]] = [
-    (Identity(), data("", 1, -2, 0.1), [1, -2, 0.1]),
+    (Identity("float64"), data("", 1, -2, 0.1), [1, -2, 0.1]),
     (Identity("float32"), data("0000803f 000000c0 00000000"), [1, -2, 0]),
     (HALF, halves("0074 0078 00f0", -14), [1, 2, -0.5]),
     (HALF, halves("0100 0280 0000", -1050), [5e-324, -1e-323, 0]),

@@ -9,7 +9,7 @@ from comlad.algorithms.compression._float_types import ValueType
 def test_float64_is_exact() -> None:
     vector = np.array([1 / 3, -0.0, 5e-324, 1e308])
 
-    assert dense(Identity().compress(vector, draws())).tobytes() == vector.tobytes()
+    assert dense(Identity("float64").compress(vector, draws())).tobytes() == vector.tobytes()
 
 
 def test_float32_rounds_to_the_nearest() -> None:

@@ -124,4 +124,4 @@ class TestMatchesItsBytes:
     def test_judges_a_view_of_floats_by_its_bytes(self) -> None:
         payload = Payload(self.VECTOR, self.VECTOR.data)
 
-        assert matches_its_bytes(payload, Identity(), 4, b"")
+        assert matches_its_bytes(payload, Identity("float64"), 4, b"")

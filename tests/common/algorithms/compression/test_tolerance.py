@@ -130,8 +130,8 @@ class TestMargin:
         tolerance = np.array([0.1, 0.001, 0.5])
 
         for shift in (*np.diag(tolerance), *np.diag(-tolerance)):
-            assert passes(Identity(), own, own + 0.99 * shift, tolerance)
-            assert not passes(Identity(), own, own + 1.01 * shift, tolerance)
+            assert passes(Identity("float64"), own, own + 0.99 * shift, tolerance)
+            assert not passes(Identity("float64"), own, own + 1.01 * shift, tolerance)
 
     @pytest.mark.parametrize("dtype", [np.float32, np.float64])
     def test_adds_64_units_in_the_last_place_and_subnormal_numbers(self, dtype: Any) -> None:
@@ -139,13 +139,13 @@ class TestMargin:
         tiny = float(np.finfo(dtype).tiny)
         own = np.array([-4, 0], dtype)
 
-        assert passes(Identity(), own, [-4 * (1 + 64 * eps), tiny], tolerance=0)
-        assert passes(Identity(), own, [-4 * (1 - 64 * eps), -tiny], tolerance=0)
-        assert not passes(Identity(), own, [-4 * (1 + 66 * eps), 0], tolerance=0)
-        assert not passes(Identity(), own, [-4, 2 * tiny], tolerance=0)
+        assert passes(Identity("float64"), own, [-4 * (1 + 64 * eps), tiny], tolerance=0)
+        assert passes(Identity("float64"), own, [-4 * (1 - 64 * eps), -tiny], tolerance=0)
+        assert not passes(Identity("float64"), own, [-4 * (1 + 66 * eps), 0], tolerance=0)
+        assert not passes(Identity("float64"), own, [-4, 2 * tiny], tolerance=0)
 
     def test_a_chain_adds_the_rounding_of_stage_2_to_that_of_stage_1(self) -> None:
-        chain = chain_compressors([TopK(1, "float32"), Identity()])
+        chain = chain_compressors([TopK(1, "float32"), Identity("float64")])
         own = np.array([4 + 1e-9])  # stage 1 rounds it to 4
         honest = chain.compress(own, draws())
 

@@ -167,7 +167,7 @@ def test_drops_late_replies_and_sends_the_open_round_when_they_arrive() -> None:
 
 def test_waits_for_a_live_device_but_only_60_seconds_for_a_silent_one() -> None:
     robust = "rounds=1", "devices.tolerate=1"
-    slow = run('network.groups.a={devices=0, uplink="10kbit", compute_s=55}', *robust)
+    slow = run('network.groups.a={devices=0, uplink="5kbit", compute_s=55}', *robust)
     silent = run("network.groups.a={devices=0, outages=[{from_s=0, for_s=500}]}", *robust)
     computing = run("network.compute_s=[1, 1, 1, 1, 500]", *robust)
 
