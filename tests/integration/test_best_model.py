@@ -36,6 +36,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
         "coding": {"load": 1, "tasks": "fixed"},
         "step": {"cosine": False},
     },
+    "lad": {"preset": "lad", "coding": {"load": 1, "tasks": "fixed"}},
     "com-lad": {"preset": "com-lad", "coding": {"load": 1, "tasks": "fixed"}},
     # With its default rate, the model would not overfit within 15 rounds.
     "byz-dm21": {"preset": "byz-dm21", "step": {"learning_rate": 4}},

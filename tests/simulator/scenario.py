@@ -93,7 +93,7 @@ class Scenario:
     @property
     def codes_scripts(self) -> bool:
         """True if the server assigns data subsets to scripts."""
-        has_coding_preset = self.tables.get("preset") in ("com-lad", "low-bandwidth")
+        has_coding_preset = self.tables.get("preset") in ("lad", "com-lad", "low-bandwidth")
         has_coding = "coding" in self.tables or has_coding_preset
         return self.uses_scripts and has_coding
 

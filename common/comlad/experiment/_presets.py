@@ -82,6 +82,20 @@ class Preset(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class Lad:
+    """LAD: cyclic gradient coding without compression, for devices that share their data.
+
+    arXiv 2603.28780. It differs from com-lad only in its compressor: each device sends all
+    coordinates as float32.
+    """
+
+    needs_optimizer: ClassVar[bool] = False
+
+    def defaults(self, settings: UserSettings) -> Table:
+        return _lad_defaults("lad", settings) | {"compressor": {"kind": "identity"}}
+
+
+@dataclass(frozen=True, slots=True)
 class ComLad:
     """Com-LAD: gradient coding with random sparsification, for devices that share their data.
 
@@ -96,13 +110,8 @@ class ComLad:
     needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, settings: UserSettings) -> Table:
-        _check_changing_tasks("com-lad", settings)
-        coding = {"load": min(3, settings.devices.count), "tasks": "redrawn"}
-        rate = 0.1 if settings.is_regression and not settings.sends_model_changes else 0.5
-        return _papers_common_defaults(settings, rate) | {
-            "coding": coding if settings.has_cyclic_coding else {},
-            "compressor": {"kind": "random-sparsification", "keep": 0.3},
-        }
+        compressor = {"kind": "random-sparsification", "keep": 0.3}
+        return _lad_defaults("com-lad", settings) | {"compressor": compressor}
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,6 +406,7 @@ PRESETS: Registry[Preset] = Registry(
     "presets",
     Preset,
     {
+        "lad": Lad,
         "com-lad": ComLad,
         "byz-dm21": ByzDm21,
         "low-bandwidth": LowBandwidth,
@@ -490,8 +500,18 @@ def _can_redraw_subsets(settings: UserSettings) -> bool:
     return settings.has_cyclic_coding
 
 
+def _lad_defaults(preset: str, settings: UserSettings) -> Table:
+    """The defaults that LAD and Com-LAD share, which are all except the compressor."""
+    _check_changing_tasks(preset, settings)
+    coding = {"load": min(3, settings.devices.count), "tasks": "redrawn"}
+    rate = 0.1 if settings.is_regression and not settings.sends_model_changes else 0.5
+    return _papers_common_defaults(settings, rate) | {
+        "coding": coding if settings.has_cyclic_coding else {},
+    }
+
+
 def _papers_common_defaults(settings: UserSettings, learning_rate: float) -> Table:
-    """The defaults that Com-LAD and Byz-DM21 share. Neither paper compresses the downlink."""
+    """The defaults that both papers' methods share. Neither paper compresses the downlink."""
     return {
         "aggregator": audited_aggregator() if settings.relies_on_audits else robust_aggregator(),
         "step": _sgd_step(settings, {"learning_rate": learning_rate}),

@@ -46,7 +46,7 @@ class SubsetReader:
             problem = "the experiment sets [coding], but the script has not read round.subsets"
             fix = (
                 "train on the subsets that it lists, or remove [coding] from the experiment; "
-                'the presets "com-lad" and "low-bandwidth" also set [coding], so replace them with '
-                '"diloco" if each device keeps its own data'
+                'the presets "lad", "com-lad" and "low-bandwidth" also set [coding], so replace '
+                'them with "diloco" if each device keeps its own data'
             )
         raise ConfigError(f"{problem}; {fix}", key="coding", code="conflict")

@@ -13,6 +13,7 @@ from comlad.errors import join_with_and
 _Tables = Mapping[str, Any]
 
 _PUBLISHED_PRESETS = {
+    "lad": "LAD",
     "com-lad": "Com-LAD",
     "byz-dm21": "Byz-DM21",
     "fedavg": "FedAvg",
@@ -47,7 +48,7 @@ def _unchanged_preset(chosen: _Tables) -> str | None:
     name: str | None = preset.get("kind") if isinstance(preset, Mapping) else preset
 
     coding = dict(chosen.get("coding", {}))
-    if name in ("com-lad", "low-bandwidth") and coding.get("load", 1) > 1:
+    if name in ("lad", "com-lad", "low-bandwidth") and coding.get("load", 1) > 1:
         del coding["load"]  # a parameter of these methods, like the learning rate
     components = [chosen.get(key) for key in ("estimator", "compressor", "aggregator", "downlink")]
     if coding or any(components) or "kind" in chosen.get("step", {}):

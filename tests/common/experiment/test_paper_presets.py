@@ -33,6 +33,12 @@ def test_com_lad_has_the_settings_of_the_published_runs() -> None:
     assert experiment_with("preset=com-lad") == read_experiment(TASK | COM_LAD)
 
 
+def test_lad_has_the_same_settings_without_compression() -> None:
+    tables = TASK | COM_LAD | {"compressor": {"kind": "identity"}}
+
+    assert experiment_with("preset=lad") == read_experiment(tables)
+
+
 def test_com_lad_refuses_private_data_with_advice_that_works() -> None:
     with raises("conflict", "preset.kind"):
         experiment_with(f"preset=com-lad {PRIVATE}")

@@ -10,7 +10,7 @@ import pytest
 import tomli_w
 from support.expected_errors import raises
 from support.overrides import with_assignments
-from support.samples import draws, exchanging, fresh_rng, small
+from support.samples import draws, exchanging, first_plan, fresh_rng, payloads_for, small
 from support.simulated_rounds import simulate
 
 import comlad
@@ -78,6 +78,7 @@ class TestOneKeyChangesOneThing:
 @pytest.mark.parametrize("local", ["local.learning_rate=0.1", SGD])
 def test_fedavg_averages_the_local_models_by_sample_count(local: str) -> None:
     tables = with_assignments(DIGITS, ["preset=fedavg", "local.steps=3", local])
+    tables["compressor"] = {"dtype": "float64"}
     run = prepare(read_experiment(tables))
     models = np.zeros((3, run.objective.dimension))
     for device in range(3):
@@ -88,6 +89,31 @@ def test_fedavg_averages_the_local_models_by_sample_count(local: str) -> None:
 
     assert state.model == pytest.approx([0.1, 0.2, 0.7] @ models)
     assert not before_run(run)
+
+
+@pytest.mark.parametrize(
+    "setting", ["rounds=1", "coding.load=5", "audit.per_round=1", 'problem={kind="least-squares"}']
+)
+def test_lad_differs_from_com_lad_only_in_its_compressor(setting: str) -> None:
+    def resolved(preset: str) -> dict[str, Any]:
+        settings = [f"preset={preset}", "devices={count=10, tolerate=3}", setting]
+        tables = with_assignments(DIGITS | {"problem": {"kind": "softmax-regression"}}, settings)
+        return write_experiment(prepare(read_experiment(tables)).experiment)
+
+    lad = resolved("lad")
+    com_lad = resolved("com-lad")
+
+    assert {key for key in lad if lad[key] != com_lad[key]} - {"preset"} == {"compressor"}
+    assert lad["compressor"] == {"kind": "identity", "dtype": com_lad["compressor"]["dtype"]}
+
+
+def test_lad_uploads_four_bytes_per_parameter() -> None:
+    run = prepare(read_experiment(DIGITS | {"preset": "lad"}))
+
+    payloads = payloads_for(run, first_plan(run))
+
+    # Softmax regression on the digits has 650 parameters.
+    assert {len(payload.value_bytes) for payload in payloads} == {4 * 650}
 
 
 @pytest.mark.parametrize("setting", ["coding.load=2", 'problem={kind="least-squares"}'])
