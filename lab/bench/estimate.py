@@ -200,7 +200,7 @@ def _estimate(trial: Trial, tables: dict[str, Any], directory: Path) -> Any:
     file = directory / "experiment.toml"
     file.write_text(tomli_w.dumps(tables))
     report = estimate_bandwidth(initial, trial.devices, links, files=[file], as_json=True)
-    return json.loads(report)["experiments"][str(file)]
+    return json.loads(report)["experiments"][file.stem]
 
 
 def _run(tables: dict[str, Any], out: Path) -> tuple[dict[str, Any], float]:

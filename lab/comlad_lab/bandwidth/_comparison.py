@@ -1,6 +1,7 @@
 """The table and the conclusion that a measurement prints. The report has everything else.
 
-All bytes are those of the median honest device, at the outermost layer that was measured.
+All bytes are those of the median honest device, at the outermost layer that was measured. The
+first method is the baseline.
 """
 
 import math
@@ -13,7 +14,14 @@ from rich.console import Console
 
 from comlad.errors import join_with_and
 from comlad.wire import readable_bytes
-from comlad_lab.bandwidth._text import fewer_bytes, paragraph, readable_time, time_headings
+from comlad_lab.bandwidth._text import (
+    RoundBytes,
+    describe_saving,
+    fewer_bytes,
+    paragraph,
+    readable_time,
+    time_headings,
+)
 from comlad_lab.output.tables import Table
 from comlad_lab.output.traffic import explain_figure_marks, figure_marks
 from comlad_lab.study import (
@@ -115,13 +123,23 @@ class _Method:
         return f'"{self.name}"' if " " in self.name else self.name
 
     @property
+    def round_bytes(self) -> RoundBytes:
+        """The bytes per round; NaN if the run has failed or accepted no honest update."""
+        up = self.run.per_round("up", self.run.layer)
+        down = self.run.per_round("down", self.run.layer)
+        return RoundBytes(self.label, up, down)
+
+    @property
     def scope(self) -> str:
         """A phrase that says which bytes `total` covers."""
         return "without joins and datasets" if _lacks_tcp(self.run) else "including the setup"
 
 
-def print_comparison(results: StudyResults, goal: Goal) -> None:
-    """Print one row per method, the meaning of the columns, and the conclusion."""
+def print_comparison(results: StudyResults, goal: Goal, *, compares_all: bool) -> None:
+    """Print one row per method, the meaning of the columns, and the conclusion.
+
+    The conclusion compares the cheapest method with the baseline, or all with `compares_all`.
+    """
     methods = _methods(results, goal)
     links = list(methods[0].runs_by_link)
 
@@ -142,10 +160,12 @@ def print_comparison(results: StudyResults, goal: Goal) -> None:
 
     notes = list(_notes(results, methods, goal))
     notes += [f"{note}." for note in explain_figure_marks(cell for row in rows for cell in row[1:])]
-    print(f"\n{paragraph(notes)}\n\n{paragraph([_conclusion(methods, goal)])}\n")
+    conclusion = _conclusion(methods, goal, compares_all=compares_all)
+    print(f"\n{paragraph(notes)}\n")
+    print("\n".join(paragraph([text]) for text in conclusion), end="\n\n")
 
 
-def comparison_json(results: StudyResults, goal: Goal) -> dict[str, Any]:
+def comparison_json(results: StudyResults, goal: Goal, *, compares_all: bool) -> dict[str, Any]:
     """The target, each method's cost of reaching it, and the conclusion. None means "never"."""
     methods = _methods(results, goal)
     costs = {
@@ -155,12 +175,14 @@ def comparison_json(results: StudyResults, goal: Goal) -> dict[str, Any]:
         }
         for method in methods
     }
+    conclusion = _conclusion(methods, goal, compares_all=compares_all)
     return {
         "metric": goal.metric,
         "target": goal.target,
         "layer": results.finished[0].layer if results.finished else None,
+        "baseline": methods[0].name if len(methods) > 1 else None,
         "methods": costs,
-        "conclusion": _conclusion(methods, goal) if results.finished else None,
+        "conclusion": " ".join(conclusion) if results.finished else None,
     }
 
 
@@ -226,44 +248,68 @@ def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Ite
         yield explain_tunnel(results.tunneled_hosts)
 
 
-def _conclusion(methods: Sequence[_Method], goal: Goal) -> str:
-    """Name the method with the fewest bytes, its saving and its drawbacks."""
+def _conclusion(methods: Sequence[_Method], goal: Goal, *, compares_all: bool) -> list[str]:
+    """One paragraph for each saving against the baseline, and one with the recommendation."""
     successful = [method for method in methods if math.isfinite(method.total)]
-    if not successful:
-        return "No method reaches the target; choose an easier one, or increase --rounds."
-    needs_no_round = all(goal.cost(method.run, "rounds") == 0 for method in successful)
-    if goal.target is not None and needs_no_round:
-        return "The initial model already meets the target; choose a harder one."
-
     # A method that has not trained its model must not win by sending few bytes.
     trained = [method for method in successful if not method.run.is_untrained]
-    cheapest, *others = sorted(trained or successful, key=lambda method: method.total)
-    if others:
-        baseline = others[0].label if len(others) == 1 else f"the runner-up {others[0].label}"
-        saving = f"{fewer_bytes(others[0].total / cheapest.total)} {cheapest.scope}"
+    ranking = sorted(trained or successful, key=lambda method: method.total)
+
+    baseline, *others = methods
+    paragraphs = []
+    for method in others:
+        has_bytes = method.round_bytes.up > 0 and baseline.round_bytes.up > 0
+        if has_bytes and (compares_all or method in ranking[:1]):
+            paragraphs.append(_saving(method, baseline))
+
+    needs_no_round = all(goal.cost(method.run, "rounds") == 0 for method in successful)
+    if not successful:
+        advice = "No method reaches the target; choose an easier one, or increase --rounds."
+    elif goal.target is not None and needs_no_round:
+        advice = "The initial model already meets the target; choose a harder one."
     else:
-        baseline = "uncompressed float32"
+        advice = _recommendation(ranking, goal, has_rivals=bool(others))
+    return [*paragraphs, advice]
+
+
+def _saving(method: _Method, baseline: _Method) -> str:
+    """The saving per round, and that of the whole run if both methods reach the goal."""
+    per_round = describe_saving(method.round_bytes, baseline.round_bytes)
+    if math.isinf(method.total + baseline.total):
+        return per_round
+
+    in_total = f"{fewer_bytes(baseline.total / method.total)} {method.scope}"
+    link, seconds = next(iter(method.seconds.items()))
+    if link != _LOOPBACK and math.isfinite(seconds + baseline.seconds[link]):
+        place = f" on {link}" if len(method.seconds) > 1 else ""
+        baseline_time = readable_time(baseline.seconds[link])
+        in_total += f", and {readable_time(seconds)} instead of {baseline_time}{place}"
+    return f"{per_round} In total, {method.label} needs {in_total}."
+
+
+def _recommendation(ranking: Sequence[_Method], goal: Goal, *, has_rivals: bool) -> str:
+    """Name the first of the successful methods, which needs the fewest bytes, and its drawbacks."""
+    cheapest, *others = ranking
+    if not has_rivals:
         saving = _saving_over_float32(cheapest)
+        fact = f"Compared with uncompressed float32, {cheapest.label} needs {saving}"
+    elif others:
+        fact = f"The total is smallest with {cheapest.label}"
+    else:
+        fact = f"Only {cheapest.label} succeeds"
 
     if drawbacks := list(_drawbacks(cheapest, others, goal)):
-        objection = join_with_and(drawbacks)
-        return f"Compared with {baseline}, {cheapest.label} needs {saving}, but {objection}."
-    if len(methods) == 1 or goal.best is None:
-        return f"Compared with {baseline}, {cheapest.label} needs {saving}."
-
-    choice = cheapest.label if others else f"{cheapest.label}, since no other method succeeds"
-    link, seconds = next(iter(cheapest.seconds.items()))
-    if others and link != _LOOPBACK and math.isfinite(others[0].seconds[link]):
-        place = f" on {link}" if len(cheapest.seconds) > 1 else ""
-        baseline_time = readable_time(others[0].seconds[link])
-        saving += f", and {readable_time(seconds)} instead of {baseline_time}{place}"
-    return f"Choose {choice}: compared with {baseline}, it needs {saving}."
+        return f"{fact}, but {join_with_and(drawbacks)}."
+    if not has_rivals or goal.best is None:
+        return f"{fact}."
+    reason = "it needs the fewest bytes" if others else "no other method succeeds"
+    return f"Choose {cheapest.label}, since {reason}."
 
 
 def _saving_over_float32(method: _Method) -> str:
     """Compare with the same rounds, setup and protocol overhead, but dense float32 payloads."""
     run = method.run
-    per_round = sum(run.per_round(direction, run.layer) for direction in ("up", "down"))
+    per_round = method.round_bytes.up + method.round_bytes.down
     payload = sum(run.per_round(direction, "payload") for direction in ("up", "down"))
     ratio = (per_round - payload + run.float32_bytes) / per_round
     if not math.isfinite(ratio):  # no honest update was accepted

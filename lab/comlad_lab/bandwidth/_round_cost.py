@@ -6,6 +6,7 @@ A rate is in bit/s, and applies to both directions of each device's own link.
 import math
 from typing import NamedTuple
 
+from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.experiment.network import packet_bytes
 from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
@@ -26,6 +27,7 @@ class RoundCost(NamedTuple):
     """The cost of a method's round, without training.
 
     Attributes:
+        federation: The model and the devices.
         sizes: The message bytes of one device.
         device_s: The processing time of a device.
         server_s: The processing time of the server.
@@ -35,6 +37,7 @@ class RoundCost(NamedTuple):
         saved_if_same_coordinates_s: The processing time that the shortest download saves.
     """
 
+    federation: Federation
     sizes: MessageSizes
     device_s: float
     server_s: float
@@ -45,19 +48,22 @@ class RoundCost(NamedTuple):
     @classmethod
     def of(cls, experiment: Experiment, federation: Federation) -> "RoundCost":
         """Estimate an experiment with the federation's model; raises ConfigError on a mismatch."""
-        method = method_for_layout(experiment, federation.layout)
-        # That method always runs a script, but built-in training saves a different state.
-        state = method.state._replace(
-            optimizer=experiment.local.optimizer, has_script=experiment.uses_scripts
-        )
-        device = device_seconds(method, state)
+        method = method_for_layout(experiment, federation.layout, federation.own_objective)
         downlink = method.downlink.settings
+        compresses_downlink = downlink.delta or downlink.bits is not None
+        if compresses_downlink and experiment.devices.participants < federation.devices:
+            problem = "an estimate cannot predict a compressed downlink for devices that sit out"
+            fix = "measure the experiment instead"
+            raise ConfigError(f"{problem}; {fix}", key="devices.per_round", code="conflict")
+
+        device = device_seconds(method, experiment.device_state)
         has_buffers = len(method.initial_buffers) > 0
         return cls(
-            sizes=expected_message_sizes(method, federation.changing_buffers),
+            federation=federation,
+            sizes=expected_message_sizes(experiment, method, federation.changing_buffers),
             device_s=device.total,
             server_s=server_seconds(method),
-            sends_changes=downlink.delta or downlink.bits is not None or has_buffers,
+            sends_changes=compresses_downlink or has_buffers,
             is_guess=not has_measured_cost(method.compressor),
             saved_if_same_coordinates_s=seconds_saved_by_same_coordinates(method),
         )
@@ -68,12 +74,14 @@ class RoundCost(NamedTuple):
 
     @property
     def setup_bytes(self) -> int:
-        return self.sizes.final + (self.sizes.first if self.sends_changes else 0)
+        sizes = self.sizes
+        return sizes.warm_start + sizes.final + (sizes.first if self.sends_changes else 0)
 
     def total_bytes(self, rounds: int) -> int:
         """A device's bytes in a whole run, from the first download to the final model."""
         sizes = self.sizes
-        return sizes.first + rounds * sizes.up + (rounds - 1) * sizes.down + sizes.final
+        first_round = sizes.first + (sizes.warm_start or sizes.up)
+        return first_round + (rounds - 1) * self.round_bytes + sizes.final
 
     @property
     def processing_s(self) -> float:
@@ -89,13 +97,13 @@ class RoundCost(NamedTuple):
         """The rate above which processing takes longer than the transfer."""
         return self.bits / self.processing_s
 
-    def break_even_rate(self, uncompressed: "RoundCost") -> float:
-        """The rate below which compression shortens the round.
+    def break_even_rate(self, baseline: "RoundCost") -> float:
+        """The rate below which a round is shorter than that of the baseline.
 
         It is 0 if the method saves no bytes, and infinite if it also saves processing time.
         """
-        saved_bits = uncompressed.bits - self.bits
+        saved_bits = baseline.bits - self.bits
         if saved_bits <= _NEGLIGIBLE_BITS:
             return 0.0
-        added_s = self.processing_s - uncompressed.processing_s
+        added_s = self.processing_s - baseline.processing_s
         return saved_bits / added_s if added_s > 0 else math.inf

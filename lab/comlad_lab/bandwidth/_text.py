@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Sequence
 from textwrap import fill
+from typing import NamedTuple
 
 _WIDTH = 80
 _TIME_UNITS = {"s": 1, "min": 60, "h": 3600, "days": 86_400}
@@ -27,6 +28,24 @@ def readable_time(seconds: float) -> str:
     value = seconds / _TIME_UNITS[unit]
     decimals = 2 - math.floor(math.log10(max(value, 0.1)))
     return f"{value:,.{max(decimals, 0)}f} {unit}"
+
+
+class RoundBytes(NamedTuple):
+    """A method's name, and the bytes that one device sends and receives in a round."""
+
+    label: str
+    up: float
+    down: float
+
+
+def describe_saving(method: RoundBytes, baseline: RoundBytes) -> str:
+    """Two sentences with a method's saving per round: in the upload, and in both directions."""
+    upload = fewer_bytes(baseline.up / method.up)
+    both = fewer_bytes((baseline.up + baseline.down) / (method.up + method.down))
+    return (
+        f"Compared with {baseline.label}, {method.label} uploads {upload} per round. "
+        f"Upload and download together need {both}."
+    )
 
 
 def fewer_bytes(ratio: float) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from comlad.config import require_packages
+from comlad.config import Override, require_packages
 from comlad.errors import ConfigError
 from comlad_lab.bandwidth.estimate import estimate_bandwidth, is_model_path
 from comlad_lab.bandwidth.links import require_distinct_links
@@ -19,6 +19,7 @@ def bandwidth(
     *,
     parameters: str | None,
     devices: int | None,
+    overrides: Sequence[Override],
     as_json: bool,
     **options: Any,
 ) -> str | None:
@@ -27,8 +28,13 @@ def bandwidth(
     experiments = [file for file in files if not is_model_path(file)]
     if parameters is not None:
         models.append(parameters)
+
+    ignores_network = models or options["links"] or options["loopback"]
+    if ignores_network and any(override.path[0] == "network" for override in overrides):
+        problem = "an estimate, --link and --loopback replace [network], so --set cannot change it"
+        raise ConfigError(f"{problem}; describe the link with --link", key="--set", code="conflict")
     if not models:
-        _measure(experiments, devices, as_json, options)
+        _measure(experiments, devices, as_json, options | {"overrides": overrides})
         return None
 
     if len(models) > 1:
@@ -42,7 +48,9 @@ def bandwidth(
 
     links = options["links"]
     require_distinct_links(links)
-    return estimate_bandwidth(models[0], devices, links, files=experiments, as_json=as_json)
+    return estimate_bandwidth(
+        models[0], devices, links, files=experiments, overrides=overrides, as_json=as_json
+    )
 
 
 def _measure(
@@ -50,7 +58,7 @@ def _measure(
 ) -> None:
     if devices is not None:
         problem = "--devices only applies to an estimate"
-        fix = "add --parameters, or set devices.count in the experiment files instead"
+        fix = "add --parameters, or use --set devices.count=N instead"
         raise ConfigError(f"{problem}; {fix}", key="--devices", code="conflict")
     require_packages("the command bandwidth", *STUDY_PACKAGES)
 

@@ -3,9 +3,8 @@
 import json
 import math
 import re
-import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,17 +12,26 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from comlad.arrays.tensors import Layout, read_layout, total_size
-from comlad.config import Override, error_context, invalid_value_error, require
+from comlad.config import Override, error_context, invalid_value_error, read_toml, require
 from comlad.errors import ConfigError, counted
-from comlad.experiment import PRESETS, Experiment, describe_overridden, read_experiment_file
+from comlad.experiment import PRESETS, Experiment, is_experiment_key
 from comlad.experiment.network import Network
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth._estimated_times import TransferTimes
+from comlad_lab.bandwidth._files import files_by_label, read_method
+from comlad_lab.bandwidth._own_model import like_own_model
 from comlad_lab.bandwidth._round_cost import RoundCost
-from comlad_lab.bandwidth._text import fewer_bytes, paragraph, readable_time, time_headings
+from comlad_lab.bandwidth._text import (
+    RoundBytes,
+    describe_saving,
+    fewer_bytes,
+    paragraph,
+    readable_time,
+    time_headings,
+)
 from comlad_lab.bandwidth.expected_sizes import usually_changing_buffers
 from comlad_lab.bandwidth.links import network_table
-from comlad_lab.bandwidth.traffic import RANGE_NOTE, Federation
+from comlad_lab.bandwidth.traffic import RANGE_NOTE, STAND_INS, Federation
 from comlad_lab.engines.processing import REFERENCE_MACHINE
 from comlad_lab.output.tables import Table
 from comlad_lab.subcommands import ESTIMATED_DEVICES
@@ -35,14 +43,17 @@ _MAX_DEVICES = 100_000
 _COUNT = re.compile(r"([0-9][0-9_]{0,30}(?:\.[0-9]{1,30})?(?:e\+?[0-9]{1,3})?)([kmbt]?)")
 _FACTORS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
 _MODEL_SUFFIXES = (".safetensors", ".json")
-_UNCOMPRESSED_PRESET = "fedavg"
+_BASELINE_PRESET = "fedavg"
 # The conclusion compares runs of this length, to show the weight of the setup.
 _COMPARED_ROUNDS = 100
 
 _ESTIMATE_NOTE = (
     "Quality is not estimated: a method that sends less may need more rounds, or not resist "
-    "attackers. The setup is the download of the final model, and of the first one unless every "
-    "round sends it; datasets are not counted. Times include compressing, but not training."
+    "attackers. The setup excludes datasets, and times exclude training."
+)
+_SETUP_NOTE = (
+    "The setup is a script's download of the final model, and the first model unless every round "
+    "sends it. It includes the uncompressed first upload of an estimator with a warm start."
 )
 _PROCESSING_NOTE = (
     f"Processing is compressing, saving state, decoding and averaging on {REFERENCE_MACHINE}; "
@@ -51,12 +62,12 @@ _PROCESSING_NOTE = (
 )
 _EXPERIMENTS_NOTE = (
     "The given model replaces each experiment's model, and --link replaces its [network]. Every "
-    "device is assumed to send a compressed update in every round, even with devices.per_round or "
-    "an estimator that has uncompressed rounds. Datasets and audits are excluded. With overlap, "
-    "training can hide the transfer."
+    "device is assumed to take part in every round, even with devices.per_round. An estimator's "
+    "uncompressed rounds count with their probability. Datasets and audits are excluded. With "
+    "overlap, training can hide the transfer."
 )
 _DOWNLOADS_NOTE = (
-    "With a compressed downlink, a device that has the initial weights skips the first download, "
+    "With a compressed downlink, a script that has the initial weights skips the first download, "
     "except for buffers. The server's link is unlimited unless --link sets "
     "server.egress or server.ingress."
 )
@@ -80,14 +91,17 @@ class Seconds(NamedTuple):
         shortest_processing_s = cost.processing_s - cost.saved_if_same_coordinates_s
         offer_and_request_s = times.round(down_bytes=0, up_bytes=0)
         first_s = times.download(sizes.first, is_new_connection=True)
-        final_s = offer_and_request_s + times.download(sizes.final)
+        final_s = offer_and_request_s + times.download(sizes.final) if sizes.final else 0.0
+        setup_s = first_s + final_s if cost.sends_changes else final_s
+        if sizes.warm_start:
+            setup_s += times.round(sizes.down, sizes.warm_start) - transfer_s
         return cls(
             transfer=transfer_s,
             round=transfer_s + cost.processing_s,
             round_if_same_coordinates=shortest_transfer_s + shortest_processing_s,
             first=first_s,
             final=final_s,
-            setup=first_s + final_s if cost.sends_changes else final_s,
+            setup=setup_s,
         )
 
 
@@ -97,37 +111,48 @@ def estimate_bandwidth(
     links: Sequence[str],
     *,
     files: Sequence[Path] = (),
+    overrides: Sequence[Override] = (),
     as_json: bool = False,
 ) -> str:
     """Return the table and the conclusion of an estimate, or all its figures as JSON.
 
     Args:
-        model: A number of float32 parameters, such as "1e9" or "7B", or the path of a model. A
+        model: A number of parameters, such as "1e9" or "7B", or the path of a model. A
             `Path` is never read as a number.
         devices: The number of devices, or None for that of the experiments or the default.
         links: Values of --link; empty for the default links.
-        files: The experiment files whose methods are estimated; empty for the presets.
+        files: The experiment files whose methods are estimated; empty for the presets. The first
+            file is the baseline.
+        overrides: The changes that --set makes to each file or preset.
         as_json: Whether to return JSON instead of text.
 
     Raises:
         ConfigError: An argument is invalid, or a link has settings that cannot be estimated.
     """
-    overrides = [] if devices is None else [Override("devices.count", devices)]
-    experiments = {file: read_experiment_file(file, overrides) for file in files}
-    if devices is None:
-        devices = _common_device_count(experiments) if experiments else ESTIMATED_DEVICES
-    requirement = f"must be from 1 to {_MAX_DEVICES:,}"
-    require(1 <= devices <= _MAX_DEVICES, "--devices", devices, requirement)
-    layout = _layout(model)
-    federation = Federation(layout, devices, usually_changing_buffers(layout))
-    times = {link: _transfer_times(link, devices) for link in links or _DEFAULT_LINKS}
+    if devices is not None:
+        requirement = f"must be from 1 to {_MAX_DEVICES:,}"
+        require(1 <= devices <= _MAX_DEVICES, "--devices", devices, requirement)
+        overrides = [*overrides, Override("devices.count", devices)]
+    if isinstance(model, str) and _names_model_file(model):
+        model = Path(model)
+    layout = read_layout(model) if isinstance(model, Path) else _flat_layout(model)
+    given = Federation(layout, ESTIMATED_DEVICES, usually_changing_buffers(layout))
 
-    if experiments:
-        costs = _costs_of_experiments(experiments, federation)
+    paths = files_by_label(files)
+    if paths:
+        experiments = {label: _read_file(path, overrides) for label, path in paths.items()}
     else:
-        costs = {name: _cost_of_preset(name, federation) for name in PRESETS.builtin}
-    uncompressed = _cost_of_preset(_UNCOMPRESSED_PRESET, federation)
-    report = _Report(federation, costs, uncompressed, times, has_experiments=bool(experiments))
+        experiments = {name: _read_preset(name, given, overrides) for name in PRESETS.builtin}
+    given = replace(given, devices=_common_device_count(experiments))
+    times = {link: _transfer_times(link, given.devices) for link in links or _DEFAULT_LINKS}
+
+    costs = {}
+    for label, experiment in experiments.items():
+        with error_context(f"{paths.get(label, label)}:"):
+            federation = given if isinstance(model, Path) else like_own_model(given, experiment)
+            costs[label] = RoundCost.of(experiment, federation)
+
+    report = _Report(costs, times, has_experiments=bool(paths))
     return json.dumps(report.to_json(), indent=2) if as_json else report.to_text()
 
 
@@ -136,40 +161,43 @@ def is_model_path(path: Path) -> bool:
     return path.suffix in _MODEL_SUFFIXES or path.is_dir()
 
 
-def _common_device_count(experiments: Mapping[Path, Experiment]) -> int:
-    counts = {file: experiment.devices.count for file, experiment in experiments.items()}
+def _names_model_file(text: str) -> bool:
+    """Return True if a value of --parameters is a path. A count such as "7B" is never one."""
+    return bool(text) and not _COUNT.fullmatch(text.lower()) and is_model_path(Path(text))
+
+
+def _read_file(file: Path, overrides: Sequence[Override]) -> Experiment:
+    """Read an experiment, which need not have the settings that only a run requires."""
+    tables = read_toml(file)
+    if not all(is_experiment_key(key) for key in tables):  # such as a study, or a run's record
+        return read_method(file, overrides)
+    stand_ins = {**STAND_INS, "devices": {"count": ESTIMATED_DEVICES}}
+    missing = [Override(key, value) for key, value in stand_ins.items() if key not in tables]
+    return read_method(file, [*missing, *overrides])
+
+
+def _read_preset(name: str, federation: Federation, overrides: Sequence[Override]) -> Experiment:
+    if any(override.path[0] == "preset" for override in overrides):
+        message = "--set cannot change the presets that name the rows; pass experiment files"
+        raise ConfigError(message, key="--set", code="conflict")
+    with error_context(f"{name}:"):
+        return federation.experiment({"preset": name}, overrides)
+
+
+def _common_device_count(experiments: Mapping[str, Experiment]) -> int:
+    counts = {label: experiment.devices.count for label, experiment in experiments.items()}
     count, *different = set(counts.values())
     if different:
-        listing = ", ".join(f"{file}: {each}" for file, each in counts.items())
+        listing = ", ".join(f"{label}: {each}" for label, each in counts.items())
         problem = f"the experiments have different numbers of devices ({listing})"
         raise ConfigError(f"{problem}; choose one with --devices", key="--devices", code="mismatch")
+    require(count <= _MAX_DEVICES, "devices.count", count, f"must be at most {_MAX_DEVICES:,}")
     return count
 
 
-def _cost_of_preset(name: str, federation: Federation) -> RoundCost:
-    return RoundCost.of(federation.experiment({"preset": name}), federation)
-
-
-def _costs_of_experiments(
-    experiments: Mapping[Path, Experiment], federation: Federation
-) -> dict[str, RoundCost]:
-    """The cost of a round by file, if each experiment trained a model with these tensors."""
-    costs = {}
-    for file, experiment in experiments.items():
-        if overridden := describe_overridden(experiment):
-            print(f"{file}: {overridden}", file=sys.stderr)
-        with error_context(f"{file}:"):
-            costs[str(file)] = RoundCost.of(experiment, federation)
-    return costs
-
-
-def _layout(model: Path | str) -> Layout:
-    if isinstance(model, Path):
-        return read_layout(model)
-
+def _flat_layout(model: str) -> Layout:
+    """One float32 tensor, whose size is a count such as "7B"."""
     match = _COUNT.fullmatch(model.lower())
-    if match is None and is_model_path(Path(model)) and model:
-        return read_layout(Path(model))
     if match is None:
         requirement = "must be a count such as 1e9 or 7B, or a .safetensors file"
         hint = "a PyTorch model's count is sum(p.numel() for p in model.parameters())"
@@ -192,11 +220,18 @@ def _transfer_times(link: str, devices: int) -> TransferTimes:
 class _Report:
     """The cost of a round by preset or by experiment file, and the transfer times by link."""
 
-    federation: Federation
     costs: Mapping[str, RoundCost]
-    uncompressed: RoundCost
     times: Mapping[str, TransferTimes]
     has_experiments: bool
+
+    @property
+    def baseline(self) -> str:
+        return next(iter(self.costs)) if self.has_experiments else _BASELINE_PRESET
+
+    @property
+    def federation(self) -> Federation:
+        """That of the baseline. The others may differ in their float type and their buffers."""
+        return self.costs[self.baseline].federation
 
     def to_json(self) -> dict[str, Any]:
         layout = self.federation.layout
@@ -204,8 +239,9 @@ class _Report:
         methods = {}
         for method, cost in self.costs.items():
             sizes = cost.sizes
-            break_even = cost.break_even_rate(self.uncompressed)
+            break_even = cost.break_even_rate(self.costs[self.baseline])
             methods[method] = {
+                "dtype": cost.federation.layout.dtype,
                 "bytes": sizes._asdict(),
                 "setup_bytes": cost.setup_bytes,
                 "server_bytes": {name: devices * size for name, size in sizes._asdict().items()},
@@ -225,22 +261,26 @@ class _Report:
             "dtype": layout.dtype,
             "devices": devices,
             "layer": "message",
+            "baseline": self.baseline,
             "experiments" if self.has_experiments else "presets": methods,
         }
 
     def to_text(self) -> str:
         notes = [_ESTIMATE_NOTE]
+        if self.federation.layout.dtype == "float64":
+            notes.append("Messages may round the float64 values to float32.")
         if any(cost.sizes.is_range for cost in self.costs.values()):
             notes.append("≤ marks an upper bound.")
         notes.append("--json has all details.")
 
         title = paragraph([self._title()])
-        conclusion = paragraph([self._conclusion()])
-        return "\n\n".join([title, self._table().to_text(), paragraph(notes), conclusion])
+        conclusion = [paragraph(sentences) for sentences in self._conclusion()]
+        return "\n\n".join([title, self._table().to_text(), paragraph(notes), *conclusion])
 
     def _title(self) -> str:
         layout = self.federation.layout
-        model = f"{total_size(layout.parameters):,} {layout.dtype} parameters"
+        dtypes = sorted({cost.federation.layout.dtype for cost in self.costs.values()})
+        model = f"{total_size(layout.parameters):,} {' or '.join(dtypes)} parameters"
         if buffers := total_size(layout.buffers):
             model += f", {buffers:,} buffer values"
         devices = counted(self.federation.devices, "device")
@@ -254,7 +294,7 @@ class _Report:
             sizes = cost.sizes
             bound = "≤" if sizes.is_range else ""
             seconds = [Seconds.of(cost, times) for times in self.times.values()]
-            row = [self._label(method), readable_bytes(sizes.up)]
+            row = [method, readable_bytes(sizes.up)]
             row += [bound + readable_bytes(sizes.down), readable_bytes(cost.setup_bytes)]
             row += [bound + readable_time(each.round) for each in seconds]
             if has_one_link:
@@ -266,31 +306,33 @@ class _Report:
             return Table([*headings, "time per\nround", "time for\nsetup"], rows)
         return Table([*headings, *time_headings("round", list(self.times))], rows)
 
-    def _label(self, method: str) -> str:
-        """A preset's name, or an experiment file without its folder if that is unambiguous."""
-        stems = [Path(each).stem for each in self.costs]
-        return Path(method).stem if len(set(stems)) == len(stems) else method
-
-    def _conclusion(self) -> str:
-        """Compare the method that is fastest on the first link with uncompressed training."""
+    def _conclusion(self) -> Iterator[list[str]]:
+        """Compare each file, or the preset with the shortest round, with the baseline."""
         link, times = next(iter(self.times.items()))
         seconds = {method: Seconds.of(cost, times).round for method, cost in self.costs.items()}
         fastest = min(seconds, key=lambda method: seconds[method])
-        cost = self.costs[fastest]
-        baseline = self.uncompressed
+        baseline = self.costs[self.baseline]
+        baseline_bytes = RoundBytes(self.baseline, baseline.sizes.up, baseline.sizes.down)
+        baseline_time = readable_time(seconds[self.baseline])
 
-        per_round = fewer_bytes(baseline.round_bytes / cost.round_bytes)
-        in_total = baseline.total_bytes(_COMPARED_ROUNDS) / cost.total_bytes(_COMPARED_ROUNDS)
-        baseline_s = Seconds.of(baseline, times).round
-        return (
-            f"On {link}, a round is shortest with {self._label(fastest)}: compared with "
-            f"uncompressed {_UNCOMPRESSED_PRESET}, it takes {readable_time(seconds[fastest])} "
-            f"instead of {readable_time(baseline_s)} and needs {per_round}, or "
-            f"{fewer_bytes(in_total)} for {_COMPARED_ROUNDS} rounds including the setup."
-        )
+        for method, cost in self.costs.items():
+            if method == self.baseline or not (self.has_experiments or method == fastest):
+                continue
+            method_bytes = RoundBytes(method, cost.sizes.up, cost.sizes.down)
+            in_total = baseline.total_bytes(_COMPARED_ROUNDS) / cost.total_bytes(_COMPARED_ROUNDS)
+            round_time = readable_time(seconds[method])
+            sentences = [
+                describe_saving(method_bytes, baseline_bytes),
+                f"A run of {_COMPARED_ROUNDS} rounds needs {fewer_bytes(in_total)} including the "
+                f"setup. On {link}, a round takes {round_time} instead of {baseline_time}.",
+            ]
+            if not self.has_experiments:
+                sentences.append("No preset has a shorter round.")
+            yield sentences
 
     def _assumptions(self) -> Iterator[str]:
         yield _ESTIMATE_NOTE
+        yield _SETUP_NOTE
         yield _PROCESSING_NOTE
         if any(cost.is_guess for cost in self.costs.values()):
             yield "A custom compressor is assumed to be as fast as top-k or chunk-quantization."

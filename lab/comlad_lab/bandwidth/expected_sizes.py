@@ -13,6 +13,8 @@ import numpy as np
 
 from comlad.algorithms.compression import MASK_KEY_BYTES, PayloadSize, mask_scope, mean_index_bytes
 from comlad.arrays.tensors import BUFFERS, Layout
+from comlad.experiment import Experiment
+from comlad.rounds.stages import StateLayout
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MODEL_FIELDS, encode_permutation, field_size, final_model_size, index_type
 from comlad_server.messages import expected_reply_size
@@ -28,11 +30,13 @@ class MessageSizes(NamedTuple):
     """The message bytes of one device.
 
     Attributes:
-        up: The reply in one round.
+        up: The reply in one round, or its mean if some rounds are uncompressed.
         down: The download in one round, if the devices' sparse updates overlap only by chance.
         down_if_same_coordinates: The same download if all devices send the same coordinates.
-        first: The first round's download, for a device that does not have the initial model.
-        final: The download of the final model.
+        first: The first round's download, for a device without the initial model, unless it can
+            compute that model.
+        final: The download of the final model; 0 unless scripts ask for it.
+        warm_start: The uncompressed first reply of an estimator with a warm start; otherwise 0.
     """
 
     up: int
@@ -40,6 +44,7 @@ class MessageSizes(NamedTuple):
     down_if_same_coordinates: int
     first: int
     final: int
+    warm_start: int
 
     @property
     def is_range(self) -> bool:
@@ -47,26 +52,36 @@ class MessageSizes(NamedTuple):
         return self.down_if_same_coordinates != self.down
 
 
-def expected_message_sizes(method: Method, changing_buffers: int) -> MessageSizes:
+def expected_message_sizes(
+    experiment: Experiment, method: Method, changing_buffers: int
+) -> MessageSizes:
     """Predict the message bytes of each device if all devices reply in every round.
 
     Training is assumed to change every parameter, and `changing_buffers` of the B buffer values.
     The time and memory that this function needs do not depend on the size of the model.
     """
+    state = experiment.device_state
     objective = method.local.objective
     model_dtype = np.dtype(objective.dtype)
     buffers = _buffer_change_size(method, changing_buffers)
     all_buffers = PayloadSize(method.initial_buffers.nbytes)
     change = _change_size(method, senders=method.device_count)
     smallest_change = _change_size(method, senders=1)
+    first_model = _first_model_size(experiment, method)
+    final_model = final_model_size(objective.dimension, len(method.initial_buffers), model_dtype)
+
+    usual_reply = expected_reply_size(method, _ROUND, buffers)
+    full_reply = expected_reply_size(method, _ROUND, buffers, full_round=True)
+    first_reply = expected_reply_size(method, _ROUND, buffers, is_first=True)
+    full_share = method.estimator.full_round_probability
+
     return MessageSizes(
-        up=expected_reply_size(method, _ROUND, buffers),
-        down=_round_size(method, _ROUND, change, buffers),
-        down_if_same_coordinates=_round_size(method, _ROUND, smallest_change, buffers),
-        first=_round_size(
-            method, round=0, model_bytes=_whole_model_size(method), buffers=all_buffers
-        ),
-        final=final_model_size(objective.dimension, len(method.initial_buffers), model_dtype),
+        up=round(full_share * full_reply + (1 - full_share) * usual_reply),
+        down=_round_size(method, state, _ROUND, change, buffers),
+        down_if_same_coordinates=_round_size(method, state, _ROUND, smallest_change, buffers),
+        first=_round_size(method, state, round=0, model_bytes=first_model, buffers=all_buffers),
+        final=final_model if experiment.uses_scripts and experiment.devices.final_model else 0,
+        warm_start=0 if first_reply == usual_reply else first_reply,
     )
 
 
@@ -91,7 +106,9 @@ def _buffer_change_size(method: Method, changed: int) -> PayloadSize:
     return PayloadSize(buffers.nbytes)
 
 
-def _round_size(method: Method, round: int, model_bytes: int, buffers: PayloadSize) -> int:
+def _round_size(
+    method: Method, state: StateLayout, round: int, model_bytes: int, buffers: PayloadSize
+) -> int:
     """The size of a Round message whose field `model` takes `model_bytes`."""
     downlink = method.downlink
     message = pb.Round(round=round, plan_id=_ID, tasks=[0])
@@ -99,7 +116,7 @@ def _round_size(method: Method, round: int, model_bytes: int, buffers: PayloadSi
         message.model_id = _ID
     if len(method.initial_buffers):
         message.buffers_id = _ID
-    if method.state.needs_last_accepted:
+    if state.needs_last_accepted:
         message.last_accepted.append(round)
         message.state_checksums.append(_ID)
 
@@ -131,6 +148,15 @@ def _change_size(method: Method, senders: int) -> int:
         return _updates_size(method, changed)
     if settings.delta:
         return min(_delta_size(method, changed), _whole_model_size(method))
+    return _whole_model_size(method)
+
+
+def _first_model_size(experiment: Experiment, method: Method) -> int:
+    """The size of the first round's `model`, which is empty if devices derive it from a seed."""
+    is_seeded = not experiment.uses_scripts and experiment.start_from is None
+    if is_seeded and experiment.downlink.bits is not None:
+        no_updates = pb.ModelUpdates(base_id=_ID)
+        return field_size(pb.Round.MODEL_UPDATES_FIELD_NUMBER, no_updates.ByteSize())
     return _whole_model_size(method)
 
 

@@ -2,7 +2,6 @@
 
 import json
 import math
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,12 +10,13 @@ from typing import Any
 
 from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, describe_overridden, read_experiment, read_experiment_file
+from comlad.experiment import Experiment, read_experiment
 from comlad.problems import as_launcher
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad_deploy.local import check_can_run
 from comlad_lab.bandwidth._comparison import Goal, comparison_json, print_comparison
+from comlad_lab.bandwidth._files import files_by_label, read_method
 from comlad_lab.bandwidth.links import network_table, require_distinct_links
 from comlad_lab.engines.run import with_local_data
 from comlad_lab.study import (
@@ -47,7 +47,8 @@ _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
 def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
     """Run the study that `bandwidth_study` builds from the options, and print its answer."""
     study = bandwidth_study(**options)
-    if options["files"]:
+    has_files = bool(options["files"])
+    if has_files:
         with TemporaryDirectory(prefix="comlad-") as scratch:
             script_models = ScriptModels(Path(scratch))
             _check_methods(study, script_models, needs_accuracy=options["accuracy"] is not None)
@@ -70,11 +71,11 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
 
     def show(report: StudyReport) -> None:
         if as_json:
-            answer = {"comparison": comparison_json(results, goal)}
+            answer = {"comparison": comparison_json(results, goal, compares_all=has_files)}
             print(json.dumps(report.to_json(curves=False) | answer, indent=2))
             return
         if results.finished:
-            print_comparison(results, goal)
+            print_comparison(results, goal, compares_all=has_files)
         report.print_caveats()
         print(f"Full report: {out / study.name}.md")
 
@@ -86,6 +87,7 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
 def bandwidth_study(
     files: Sequence[Path] = (),
     *,
+    overrides: Sequence[Override] = (),
     links: Sequence[str] = (),
     hosts: str | None = None,
     data: str | None = None,
@@ -98,7 +100,8 @@ def bandwidth_study(
     """Adapt the built-in study to the options of `comlad bandwidth`.
 
     Args:
-        files: Experiment files that replace the built-in methods.
+        files: Experiment files that replace the built-in methods. The first is the baseline.
+        overrides: The changes that --set makes to each file.
         links: The links to compare. Each is a profile name, a comma-separated list of [network]
             settings, or a TOML file with a [network] table.
         hosts: The value of --hosts. The real links to these hosts replace the emulated ones.
@@ -124,15 +127,16 @@ def bandwidth_study(
         message = f"--hosts measures real links, so it cannot be combined with {other}"
         raise ConfigError(f"{message}; remove one of them", key=other, code="conflict")
 
-    if data is not None and not files:
-        message = "the built-in methods have their own data; pass experiment files with --data"
-        raise ConfigError(message, key="--data", code="conflict")
+    if (data is not None or overrides) and not files:
+        option = "--set" if overrides else "--data"
+        message = f"the built-in methods are fixed; pass experiment files with {option}"
+        raise ConfigError(message, key=option, code="conflict")
 
-    overrides = []
+    new_rounds = []
     if rounds is not None:
         require(rounds >= 1, "--rounds", rounds, "must be at least 1")
-        overrides.append(Override("rounds", rounds))
-    changes = Changes(overrides, seed=seed)
+        new_rounds.append(Override("rounds", rounds))
+    changes = Changes(new_rounds, seed=seed)
     if hosts is not None:
         from comlad_deploy.hosts import parse_hosts  # most measurements need not load cryptography
 
@@ -141,7 +145,7 @@ def bandwidth_study(
 
     axes = dict(study.axes)
     if files:
-        methods, common_seed = _read_methods(files, changes)
+        methods, common_seed = _read_methods(files, [*overrides, *new_rounds], seed)
         axes["method"] = methods
         study = replace(
             study, experiment={}, text="", title="Bandwidth", seeds=(common_seed,), curves=()
@@ -301,26 +305,20 @@ def _requested_goal(accuracy: float | None, loss: float | None) -> tuple[str | N
     return None, None
 
 
-def _read_methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, dict[str, Any]], int]:
+def _read_methods(
+    files: Sequence[Path], overrides: Sequence[Override], seed: int | None
+) -> tuple[dict[str, dict[str, Any]], int]:
     """Read the experiment files. Return a map from labels to experiments, and their common seed."""
     methods: dict[str, dict[str, Any]] = {}
     seeds = {}
-    overrides = list(changes.overrides)
-    if changes.seed is not None:  # start_from may depend on the seed
-        overrides.append(Override("seed", changes.seed))
-    for path in files:
-        experiment = read_experiment_file(path, overrides)
-        if overridden := describe_overridden(experiment):
-            print(f"{path}: {overridden}", file=sys.stderr)
-        name = experiment.name
+    if seed is not None:  # start_from may depend on the seed
+        overrides = [*overrides, Override("seed", seed)]
+    for label, path in files_by_label(files).items():
+        experiment = read_method(path, overrides)
         seeds[path] = experiment.seed
         tables = dict(experiment.chosen)
         tables.pop("name", None)  # a study sets the name and the seed of each run
         tables.pop("seed", None)
-
-        label = str(path) if name in methods else name
-        if label in methods:
-            raise ConfigError(f"{path} is listed more than once", code="conflict")
         methods[label] = tables
 
     if len(set(seeds.values())) > 1:

@@ -1,17 +1,21 @@
-"""Estimate a training script's traffic from its tensors, for `comlad bandwidth` and `check`."""
+"""Estimate the traffic of a model from its tensors, for `comlad bandwidth` and `check`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from comlad.arrays.tensors import Layout
-from comlad.experiment import PRESETS, Experiment, read_experiment
+from comlad.config import Override
+from comlad.experiment import PRESETS, Experiment, changed_tables, read_experiment
+from comlad.problems import Objective
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
 from comlad_server.setup import method_for_layout
 
 # Aggregators have requirements, such as validation samples, that do not affect the messages.
 PLACEHOLDER_AGGREGATOR: dict[str, Any] = {"aggregator": {"kind": "mean"}}
+# A run requires these settings, but an estimate does not.
+STAND_INS: dict[str, Any] = {"rounds": 2, "problem": {"kind": "script"}}
 RANGE_NOTE = (
     "A range depends on the updates. Its lower end applies if all devices send the same "
     "coordinates, and its upper end if they choose them independently."
@@ -20,17 +24,19 @@ RANGE_NOTE = (
 
 @dataclass(frozen=True)
 class Federation:
-    """Devices that train one model with their own scripts.
+    """Devices that train one model.
 
     Attributes:
         layout: The model's tensors.
         devices: The number of devices, all of which reply in every round.
         changing_buffers: The number of buffer values that a round changes.
+        own_objective: The objective of the experiment's own problem, if it has been loaded.
     """
 
     layout: Layout
     devices: int
     changing_buffers: int = 0
+    own_objective: Objective | None = None
 
     def traffic_of_presets(self) -> dict[str, MessageSizes]:
         """Estimate the message bytes of one device with the defaults of each built-in preset."""
@@ -45,13 +51,16 @@ class Federation:
         Raises:
             ConfigError: The tables are invalid, or do not fit the model.
         """
-        method = method_for_layout(self.experiment(tables), self.layout)
-        return expected_message_sizes(method, self.changing_buffers)
+        experiment = self.experiment(tables)
+        method = method_for_layout(experiment, self.layout)
+        return expected_message_sizes(experiment, method, self.changing_buffers)
 
-    def experiment(self, tables: Mapping[str, Any]) -> Experiment:
-        """An experiment of these devices. The arguments are those of `traffic`."""
-        run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "script"}}
-        return read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR})
+    def experiment(
+        self, tables: Mapping[str, Any], overrides: Sequence[Override] = ()
+    ) -> Experiment:
+        """An experiment in which these devices run scripts; `tables` is as in `traffic`."""
+        run = {**STAND_INS, "devices": {"count": self.devices}, **tables, **PLACEHOLDER_AGGREGATOR}
+        return read_experiment(changed_tables(run, overrides))
 
 
 def readable_download(sizes: MessageSizes) -> str:

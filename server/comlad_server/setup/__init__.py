@@ -15,7 +15,7 @@ from comlad_server.setup._on_devices import (
     with_remote_data,
     with_reported_scales,
 )
-from comlad_server.setup._prepare import method_for_layout, prepare
+from comlad_server.setup._prepare import load_objective, method_for_layout, prepare
 from comlad_server.setup._prepared import PreparedRun
 from comlad_server.setup._start import model_file, read_start, read_start_buffers, start_tables
 
@@ -27,6 +27,7 @@ __all__ = [
     "data_digests_for",
     "describe_data",
     "describe_run",
+    "load_objective",
     "method_for_layout",
     "model_file",
     "prepare",

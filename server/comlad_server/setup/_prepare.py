@@ -95,7 +95,7 @@ def prepare(experiment: Experiment) -> PreparedRun:
             message = f"the data does not fit in memory ({error})"
             raise ConfigError(message, code="unavailable") from error
 
-    resolved = _resolved_components(experiment, objective)
+    resolved = _resolved_components(experiment, objective, _batch_fraction(experiment, objective))
     evaluation, evaluation_objective = _resolved_evaluation(
         experiment, problem, server_data, objective
     )
@@ -123,19 +123,46 @@ def prepare(experiment: Experiment) -> PreparedRun:
     return prepared
 
 
-def method_for_layout(experiment: Experiment, layout: Layout) -> Method:
+def load_objective(experiment: Experiment) -> Objective:
+    """Build the server's objective of a problem without scripts; may raise ConfigError."""
+    with error_context("[problem]"):
+        problem, _, server_data = load_data(experiment)
+        return problem.objective(server_data)
+
+
+def method_for_layout(
+    experiment: Experiment, layout: Layout, own_objective: Objective | None = None
+) -> Method:
     """Build the stages of an experiment for a model with these tensors, without loading any data.
+
+    Args:
+        experiment: The settings. The tensors replace the model of its problem.
+        layout: The tensors.
+        own_objective: The result of `load_objective`. Some estimators derive a default from its
+            sample counts.
 
     Raises:
         ConfigError: A component does not fit a model with these tensors.
     """
+    if own_objective is not None:
+        experiment = _without_unusable_batch_size(experiment, own_objective)
+    batch_fraction = _batch_fraction(experiment, own_objective)
+
     data = ScriptProblem.data_for(layout)
     objective = ScriptProblem().objective(data)
-    experiment = replace(experiment, sampling=Sampling())  # there are no samples to draw
-    experiment = replace(
-        experiment, **_resolved_components(experiment, objective, runs_trial=False)
-    )
+    resolved = _resolved_components(experiment, objective, batch_fraction, runs_trial=False)
+    experiment = replace(experiment, sampling=Sampling(), **resolved)  # no samples to draw
     return PreparedRun(experiment, data, objective, objective).method
+
+
+def _batch_fraction(experiment: Experiment, objective: Objective | None) -> float | None:
+    """The fraction of all samples in a round's minibatches; None without the sample counts."""
+    if experiment.sampling.batch_size is None:
+        return 1.0
+    if objective is None or is_on_devices(experiment.problem):
+        return None
+    with error_context("[sampling]"):
+        return experiment.sampling.batch_fraction(objective)
 
 
 def _without_unusable_batch_size(experiment: Experiment, objective: Objective) -> Experiment:
@@ -147,7 +174,11 @@ def _without_unusable_batch_size(experiment: Experiment, objective: Objective) -
 
 
 def _resolved_components(
-    experiment: Experiment, objective: Objective, *, runs_trial: bool = True
+    experiment: Experiment,
+    objective: Objective,
+    batch_fraction: float | None,
+    *,
+    runs_trial: bool = True,
 ) -> dict[str, Any]:
     """Check the compressor, estimator and step, and return them with defaults, by field name.
 
@@ -158,11 +189,6 @@ def _resolved_components(
     with error_context("[compressor]"):
         compressor = _checked_compressor(experiment, objective, runs_trial=runs_trial)
 
-    with error_context("[sampling]"):
-        if is_on_devices(experiment.problem) and experiment.sampling.batch_size is not None:
-            batch_fraction = None  # only the devices know their sample counts
-        else:
-            batch_fraction = experiment.sampling.batch_fraction(objective)
     width = experiment.coding.width(objective.dimension)
     bounds = _bounds(compressor, width, batch_fraction)
     bounds = replace(bounds, allows_device_state=experiment.audit is None)

@@ -91,7 +91,42 @@ def test_a_total_includes_the_setup(compare: Compare) -> None:
     # Four rounds of 820 B and of 40 B differ by 20×, but both methods also need 1,000 B of setup.
     assert row(output, "dense") == "4 410 B 410 B 1.00 kB 4.28 kB 4.00 s 0.9000"
     assert row(output, "small") == "4 20 B 20 B 1.00 kB 1.16 kB 4.00 s 0.9000"
-    assert "Choose small: compared with dense, it needs 3.7× fewer bytes" in prose(output)
+    assert "In total, small needs 3.7× fewer bytes including the setup" in prose(output)
+    assert "Choose small" in output
+
+
+def with_download(run: RunResult, size: int) -> RunResult:
+    return replace(run, round_bytes={**run.round_bytes, "down": run_of(size).round_bytes["down"]})
+
+
+def test_compares_every_file_with_the_first(compare: Compare) -> None:
+    sparse = with_download(run_of(50), 400)
+
+    output = compare("--loopback", dense=run_of(400), sparse=sparse, wide=run_of(800))
+
+    # The uploads are 400 B and 50 B. With the download, a round has 800 B and 450 B.
+    assert (
+        "Compared with dense, sparse uploads 8.0× fewer bytes per round. "
+        "Upload and download together need 1.8× fewer bytes."
+    ) in prose(output)
+    assert "Compared with dense, wide uploads 2.0× more bytes per round." in prose(output)
+
+
+def test_the_first_file_stays_the_baseline_if_it_misses_the_target(compare: Compare) -> None:
+    stalled = run_of(400, [0.1, 0.5, 0.5, 0.5, 0.5])
+
+    output = prose(compare("--link=lte --accuracy=0.8", dense=stalled, small=run_of(50)))
+
+    assert "Compared with dense, small uploads 8.0× fewer bytes per round." in output
+    assert "In total" not in output
+    assert "float32" not in output
+
+
+def test_a_failed_baseline_gives_no_saving(compare: Compare) -> None:
+    output = compare("--loopback", dense=RunResult(failure="it has diverged"), small=run_of(20))
+
+    assert "Compared with" not in output
+    assert "Choose small, since no other method succeeds." in output
 
 
 @pytest.mark.parametrize("names", [["small"], ["small", "other"]])
@@ -200,7 +235,8 @@ def test_json_has_the_answer_of_the_table(compare: Compare) -> None:
     assert comparison["target"] == 0.9
     assert comparison["layer"] == "tcp"
     assert comparison["methods"]["small"] == {"total_bytes_per_device": 1160, "seconds": {"lte": 4}}
-    assert comparison["conclusion"].startswith("Choose small")
+    assert comparison["baseline"] == "dense"
+    assert comparison["conclusion"].startswith("Compared with dense, small uploads 20× fewer")
 
 
 def test_a_ruined_model_does_not_win_on_loopback(compare: Compare) -> None:

@@ -15,6 +15,7 @@ from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES
 
 import comlad
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment import PRESETS
 from comlad_lab.bandwidth.command import bandwidth
@@ -33,7 +34,8 @@ def estimate(arguments: str) -> str:
         _parser().parse_args(["bandwidth", *shlex.split(arguments.replace(os.sep, "/"))])
     )
     del options["log_level"], options["command"]
-    return bandwidth(**options) or ""
+    overrides = parse_overrides(options.pop("set"))
+    return bandwidth(overrides=overrides, **options) or ""
 
 
 def estimate_json(arguments: str) -> Any:
@@ -56,11 +58,11 @@ def write_model(name: str, tensors: dict[str, tuple[str, list[int]]], **metadata
     return Path(name)
 
 
-@pytest.mark.parametrize("name", ["digits", "low-bandwidth"])
+@pytest.mark.parametrize("name", ["lad", "digits", "low-bandwidth"])
 def test_agrees_with_a_run_of_an_experiment_file(name: str) -> None:
     file = EXAMPLES / f"digits/{name}.toml"
 
-    estimated = estimate_json(f"{file} --parameters 650")["experiments"][str(file)]["bytes"]
+    estimated = estimate_json(f"{file} --parameters 650")["experiments"][name]["bytes"]
 
     measured = comlad.run(file, {"rounds": 4}, progress=False).summary["traffic"]["per_round"]
     for way in ("up", "down"):
@@ -87,6 +89,7 @@ def test_estimates_every_preset() -> None:
     fedavg = report["presets"]["fedavg"]
     sparse = report["presets"]["robust-fine-tuning"]
     assert list(report["presets"]) == list(PRESETS.builtin)
+    assert fedavg["bytes"].pop("warm_start") == 0
     assert list(fedavg["bytes"].values()) == pytest.approx([4e9] * 5)  # 4 bytes per parameter
     assert fedavg["server_bytes"]["up"] == pytest.approx(4e10)
     # 32e9 bits travel each way at LTE's 12 Mbit/s. A 1,500-byte packet has 1,448 data bytes.
@@ -139,7 +142,7 @@ def test_reports_methods_without_a_break_even_rate() -> None:
 def test_charges_only_a_script_for_saving_its_momentum() -> None:
     file = EXAMPLES / "digits/low-bandwidth.toml"
 
-    built_in = estimate_json(f"{file} --parameters 1e8")["experiments"][str(file)]
+    built_in = estimate_json(f"{file} --parameters 1e8")["experiments"][file.stem]
     script = estimate_json("--parameters 1e8")["presets"]["low-bandwidth"]
 
     assert built_in["processing_seconds"]["device"] < script["processing_seconds"]["device"]
@@ -179,8 +182,86 @@ def test_concludes_with_the_saving_per_round_and_with_the_setup() -> None:
 
     # A round takes 2 × 390 kB instead of 2 × 80 MB. With the first and the final model, 100 rounds
     # take 160 MB + 199 × 390 kB = 238 MB instead of 80 MB + 200 × 80 MB = 16,080 MB.
-    assert "a round is shortest with robust-fine-tuning" in text
-    assert text.endswith("205× fewer bytes, or 68× fewer bytes for 100 rounds including the setup.")
+    assert "Compared with fedavg, robust-fine-tuning uploads 205× fewer bytes per round." in text
+    assert "A run of 100 rounds needs 68× fewer bytes including the setup." in text
+
+
+def write_methods(**presets: str) -> str:
+    """Write files that have nothing but a preset, and return their names as arguments."""
+    for stem, preset in presets.items():
+        Path(f"{stem}.toml").write_text(f'name = "unused"\npreset = "{preset}"')
+    return " ".join(f"{stem}.toml" for stem in presets)
+
+
+def test_compares_every_file_with_the_first() -> None:
+    files = write_methods(sparse="com-lad", dense="lad", signs="low-bandwidth")
+
+    text = " ".join(estimate(f"{files} --parameters 11M --link lte").split())
+
+    # Com-LAD sends 30% of the 32-bit values, and 2.9 bits for each position: 10.5 bits in all.
+    # Both methods download 32 bits, so a round has 64 bits instead of 42.5.
+    assert (
+        "Compared with sparse, dense uploads 3.1× more bytes per round. "
+        "Upload and download together need 1.5× more bytes."
+    ) in text
+    assert "Compared with sparse, signs uploads 21× fewer bytes" in text  # half a bit
+    assert "fedavg" not in text
+
+
+def test_a_single_file_is_compared_with_nothing() -> None:
+    assert "Compared" not in estimate(f"{write_methods(sparse='com-lad')} --parameters 11M")
+
+
+def test_the_break_even_rate_is_that_against_the_first_file() -> None:
+    report = estimate_json(
+        f"{write_methods(signs='low-bandwidth', sparse='com-lad')} --parameters 1M"
+    )
+
+    assert report["baseline"] == "signs"
+    assert report["experiments"]["sparse"]["break_even_bits_per_s"] == 0  # it saves no bytes
+
+
+def test_names_files_with_the_same_stem_by_their_paths() -> None:
+    Path("old").mkdir()
+    files = write_methods(**{"lad": "lad", "old/lad": "lad"})
+
+    report = estimate_json(f"{files} --parameters 1M")
+
+    assert list(report["experiments"]) == ["lad.toml", str(Path("old/lad.toml"))]
+
+
+@pytest.mark.parametrize("presets", [{}, {"lad": "lad", "com-lad": "com-lad"}])
+def test_set_changes_every_file_or_preset(presets: dict[str, str]) -> None:
+    changes = "--set downlink.dtype=float16 --set devices.count=4"
+
+    report = estimate_json(f"{write_methods(**presets)} --parameters 1M {changes}")
+
+    methods = report["experiments" if presets else "presets"]
+    assert report["devices"] == 4
+    for name in ("lad", "com-lad"):
+        assert methods[name]["bytes"]["down"] == pytest.approx(2e6, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (
+            "sparse.toml dense.toml --set compressor.keep=0.1",
+            "^dense.toml: unknown key .*keep",
+        ),
+        ("--set compressor.keep=0.1", "^lad: unknown key .*keep"),
+        ("--set preset=lad", "pass experiment files"),
+        ("dense.toml --set network.profile=lte", "describe the link with --link"),
+        ("dense.toml --set devices.count=1000000", "devices.count must be at most"),
+        ("dense.toml old/../dense.toml", "listed more than once"),
+    ],
+)
+def test_refuses_changes_and_files_that_do_not_fit(arguments: str, message: str) -> None:
+    Path("old").mkdir()
+    write_methods(sparse="com-lad", dense="lad")
+
+    with pytest.raises(ConfigError, match=message):
+        estimate(f"{arguments} --parameters 1M")
 
 
 def test_the_setup_has_the_first_model_only_if_rounds_send_changes() -> None:
@@ -269,7 +350,8 @@ def test_a_float64_model_is_downloaded_as_float64() -> None:
 
     sizes = estimate_json("model.safetensors")["presets"]["fedavg"]["bytes"]
 
-    assert list(sizes.values()) == pytest.approx([4000] + [8000] * 4, abs=80)
+    assert sizes["up"] == pytest.approx(4000, abs=80)  # identity sends float32 by default
+    assert [sizes["down"], sizes["first"], sizes["final"]] == pytest.approx([8000] * 3, abs=80)
 
 
 @pytest.mark.parametrize(
@@ -325,11 +407,14 @@ def test_refuses_bad_options(arguments: str, message: str) -> None:
         estimate(arguments)
 
 
-def test_the_documentation_shows_the_real_output() -> None:
+def test_the_documentation_shows_the_real_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(EXAMPLES / "digits")
     page = read_page("docs/guides/measure-bandwidth.md")
-    [command] = [block for block in code_blocks(page, "sh") if "--parameters" in block]
-    shown = code_blocks(page[page.index(command) :], "text")[0]
+    commands = [block for block in code_blocks(page, "sh") if "--parameters" in block]
+    shown = [code_blocks(page[page.index(command) :], "text")[0] for command in commands]
 
-    output = estimate(command.removeprefix("comlad bandwidth"))
+    outputs = [estimate(command.removeprefix("comlad bandwidth")) for command in commands]
 
-    assert shown.strip() == output
+    assert len(outputs) == 2
+    for excerpt, output in zip(shown, outputs, strict=True):
+        assert set(excerpt.strip("\n").split("\n\n")) <= set(output.split("\n\n"))

@@ -78,7 +78,7 @@ def compare(
     experiment = read_experiment({**run, **step, **tables})
     layout = read_layout(initial)
     method = method_for_layout(experiment, layout)
-    expected = expected_message_sizes(method, usually_changing_buffers(layout))
+    expected = expected_message_sizes(experiment, method, usually_changing_buffers(layout))
 
     prepared = prepare(experiment)
     buffers = prepared.initial_buffers()

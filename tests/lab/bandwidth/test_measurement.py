@@ -1,11 +1,16 @@
 import json
 import re
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.cluster import SMALL, summary_in, write_experiment_file
+from support.command_lines import commands_in
+from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES, copy_examples
 
+from comlad.config import parse_overrides, read_toml
 from comlad.errors import ConfigError
 from comlad_deploy.namespaces import check_requirements
 from comlad_lab import cli
@@ -38,8 +43,8 @@ def test_compares_experiment_files(tmp_path: Path, capsys: pytest.CaptureFixture
     names = [(run["labels"]["method"], run["seed"]) for run in found["runs"]]
     assert names == [("tiny", 3), ("sparse", 3)]
     dense, sparse = found["runs"]
-    assert dense["bits"] == [64, 64]  # float64
-    assert dense["bytes"]["up"]["payload"] == 2 * 3 * 8 * 20  # devices, rounds, bytes, parameters
+    assert dense["bits"] == [32, 32]  # float32
+    assert dense["bytes"]["up"]["payload"] == 2 * 3 * 4 * 20  # devices, rounds, bytes, parameters
     assert sparse["bytes"]["up"]["payload"] < dense["bytes"]["up"]["payload"]
     for way in dense["bytes"].values():
         assert way["payload"] < way["message"] <= way.get("tcp", way["message"])
@@ -102,8 +107,8 @@ def test_gives_the_devices_their_own_data(
 
     (run,) = json.loads(capsys.readouterr().out)["runs"]
     assert run["failure"] is None
-    # Each of two classes has a weight and a bias, in float64.
-    assert run["round_bytes"]["up"]["payload"] == {"median": 32, "low": 32, "high": 32}
+    # Each of two classes has a weight and a bias, in float32.
+    assert run["round_bytes"]["up"]["payload"] == {"median": 16, "low": 16, "high": 16}
 
 
 @pytest.mark.integration
@@ -123,6 +128,34 @@ def test_prints_the_total_that_the_ledger_has(
     ledger = summary_in(tmp_path / "run")["traffic"]["total"]["bytes"]
     both_devices = ledger["up"]["tcp"] + ledger["down"]["tcp"]
     assert 1000 * total_kb == pytest.approx(both_devices / 2, rel=0.01)
+
+
+def test_the_examples_of_lad_and_com_lad_differ_only_in_their_preset() -> None:
+    lad, com_lad = (read_toml(EXAMPLES / f"digits/{name}.toml") for name in ("lad", "digits"))
+
+    assert lad == com_lad | {"name": "lad", "preset": "lad"}
+
+
+@pytest.mark.integration
+@pytest.mark.long
+def test_the_guide_shows_the_real_saving_of_com_lad(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(copy_examples(tmp_path) / "digits")
+    page = read_page("docs/guides/measure-bandwidth.md")
+    (command,) = commands_in(code_blocks(page, "sh")[0])
+    shown = code_blocks(page, "text")[0]
+
+    cli.main(command[1:])
+
+    def savings(text: str) -> list[float]:
+        return [float(factor) for factor in re.findall(r"([\d.]+)×\sfewer", text)]
+
+    output = capsys.readouterr().out
+    assert "Compared with lad, digits uploads" in output
+    # Com-LAD sends 195 of 650 float32 values, and 2.9 bits for each position. LAD sends 2,600 B.
+    assert savings(output)[0] == pytest.approx(2600 / (195 * (32 + 2.9) / 8), rel=0.1)
+    assert savings(output) == pytest.approx(savings(shown), rel=0.1)
 
 
 def test_asks_for_the_data_of_the_devices(
@@ -177,12 +210,24 @@ class TestStudy:
         assert targets(target=0.0) == {("loss", 0)}
         assert targets(accuracy=0.9) == {("accuracy", 0.9)}
 
-    def test_labels_files_of_the_same_name_by_their_paths(self, tmp_path: Path) -> None:
+    def test_labels_files_by_their_stems_unless_two_are_equal(self, tmp_path: Path) -> None:
         file = write_experiment_file(tmp_path, TINY)
-        other = file.with_name("other.toml")
-        other.write_text(file.read_text())
+        (tmp_path / "old").mkdir()
+        copy = Path(shutil.copy(file, tmp_path / "copy.toml"))
+        old = Path(shutil.copy(file, tmp_path / "old"))
 
-        assert [*bandwidth_study(files=[file, other]).axes["method"]] == ["tiny", str(other)]
+        assert [*bandwidth_study(files=[file, copy]).axes["method"]] == ["tiny", "copy"]
+        assert [*bandwidth_study(files=[file, old]).axes["method"]] == [str(file), str(old)]
+
+    def test_set_changes_every_file(self, tmp_path: Path) -> None:
+        files = [write_experiment_file(tmp_path, TINY | {"name": name}) for name in "ab"]
+        overrides = parse_overrides(["problem.dimension=7", "seed=5", "rounds=2"])
+
+        study = bandwidth_study(files, overrides=overrides, loopback=True)
+
+        tables = [variant.tables for variant in study.variants()]
+        assert [(each["problem"]["dimension"], each["rounds"]) for each in tables] == [(7, 2)] * 2
+        assert study.seeds == (5,)
 
 
 @pytest.mark.parametrize(
@@ -190,7 +235,7 @@ class TestStudy:
     [
         (["missing.toml"], "missing.toml"),
         (["tiny.toml", "broken.toml"], r"broken.toml: .*rounds"),
-        (["tiny.toml", "tiny.toml", "tiny.toml"], "tiny.toml"),
+        (["tiny.toml", "./tiny.toml"], "tiny.toml is listed more than once"),
         (["tiny.toml", "--rounds", "0"], "rounds"),
         (["tiny.toml", "--seed", "-1"], "--seed.*-1"),
         (["tiny.toml", "other.toml"], "tiny.toml: 0, other.toml: 1.*--seed"),
@@ -205,6 +250,9 @@ class TestStudy:
         (["tiny.toml", "--link", "uplink=1mbit", "--link", "uplink=1mbit"], "--link.*1mbit"),
         (["tiny.toml", "--link", "uplink=5"], "uplink.*unit.*5"),
         (["--data", "{device}.csv"], "built-in.*--data"),
+        (["--set", "devices.count=5"], "built-in.*--set"),
+        (["tiny.toml", "--set", "compressor.keep=0.1"], "tiny.toml: .*keep"),
+        (["tiny.toml", "--loopback", "--set", "network.rtt_ms=5"], "--set.*--link"),
         (["tiny.toml"], "cannot emulate"),
     ],
 )
