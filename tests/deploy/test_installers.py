@@ -9,6 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.utils import canonicalize_name
 from packaging.requirements import Requirement
 from support.clones import ROOT, clone_working_tree
 from support.cluster import SMALL, summary_in, write_experiment_file
@@ -111,10 +112,18 @@ def test_the_readmes_commands_work_without_make(tmp_path: Path) -> None:
     demo, tests = re.findall(r"`(uv run [^`]+)`", (ROOT / "README.md").read_text("utf-8"))
 
     shell.run(demo)
+    installed = shell.run("uv pip list --quiet --python .venv --format=freeze")
     output = shell.run(tests)
 
+    needed = shell.run(f"{COMPILE} pyproject.toml --extra lab --no-annotate --no-header")
+    assert names_in(installed) == names_in(needed) | {"comlad"}
     assert (shell.clone / "out/demo/curves.png").exists()
     assert re.search(r"\d+ passed", output)
+
+
+def names_in(requirements: str) -> set[str]:
+    """The normalized names of the packages in lines such as "numpy==2.4.6"."""
+    return {canonicalize_name(name) for name in re.findall(r"(?m)^(\S+)==", requirements)}
 
 
 def test_make_adds_pip_to_an_environment_from_uv(shell: Shell) -> None:
