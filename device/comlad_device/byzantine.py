@@ -12,6 +12,7 @@ from comlad.config import Override, error_context, load_references, parse_overri
 from comlad.errors import ConfigError
 from comlad.experiment import (
     ExternalAttack,
+    ProgramAsAttack,
     attack_claim,
     is_experiment_key,
     read_attack_options,
@@ -36,6 +37,9 @@ def _with_attack(
     honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
 ) -> "ClientOptions":
     """Add the attack that the files define now to the options of an honest device."""
+    if program := ProgramAsAttack.find(options.attack):
+        raise program.error(f"use --attack filter --set {program.shell_argument('command')}")
+
     if options.experiment is None:
         client = _with_attack_from_options(honest, options, overrides)
     else:

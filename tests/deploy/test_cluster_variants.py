@@ -12,6 +12,7 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
+from support.clones import clone_working_tree
 from support.cluster import SMALL, summary_in, wait_for_count, wait_until, write_experiment_file
 from support.compose_demo import (
     CURRENT,
@@ -27,6 +28,7 @@ from support.compose_demo import (
     started_demo,
     wait_for_line,
 )
+from support.document_text import code_blocks, read_page
 
 from comlad.config import read_toml
 from comlad_deploy.compose import write_compose
@@ -154,6 +156,25 @@ def test_wrong_settings_fail_once_before_the_cluster_starts(tmp_path: Path) -> N
 
     _, error = output.splitlines()
     assert "alie has no key 'factor'" in error
+
+
+def test_a_static_executable_runs_as_the_guide_and_the_error_say(tmp_path: Path) -> None:
+    blocks = code_blocks(read_page("docs/guides/docker-compose.md"), "sh")
+    [script] = (block for block in blocks if "-static" in block)
+    clone = clone_working_tree(tmp_path / "clone", umask=0o022, autocrlf=False)
+    variables = script.partition("make cluster-demo ")[2].strip()
+
+    refusal = run_demo(tmp_path, 2, ATTACK="./flip")
+    run("sh", "-ec", f"cd {clone}\n{script}", OUT=str(tmp_path), ROUNDS="5")
+
+    assert refusal.endswith(f"deploy/compose/experiment.toml, and set {variables}\n")
+    report = report_in(tmp_path)
+    assert report["experiment"]["attack"]["kind"] == "filter"
+    assert report["replay"]["equal"]
+    # Unlike a robust aggregator, the mean gives a different model for every attack.
+    undefended = summary_in(tmp_path / "comparison/no-defense")["model_sha256"]
+    options = ["--set=attack={kind='sign-flip'}", "--set=aggregator={kind='mean'}"]
+    assert undefended == in_process(tmp_path, *options, "--set=coding.load=1")
 
 
 def test_a_filter_in_an_image_gives_the_model_of_sign_flip_on_twenty_devices(

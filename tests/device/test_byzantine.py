@@ -1,12 +1,15 @@
 """The options of comlad-byzantine."""
 
+import shlex
 from pathlib import Path
 
 import pytest
 import tomli_w
 from support.expected_errors import raises
 from support.samples import small, tables
+from support.systems import needs_posix
 
+from comlad.algorithms.attacks import Filter
 from comlad.algorithms.attacks._hiding import ALittleIsEnough
 from comlad.algorithms.attacks._poisoning import Backdoor
 from comlad.algorithms.attacks._reversed import InnerProductManipulation, SignFlip
@@ -156,6 +159,24 @@ def test_knows_which_devices_never_attack(tmp_path: Path) -> None:
     assert secrets is not None
     assert secrets.may_attack([1, 2])
     assert not secrets.may_attack([0, 1])
+
+
+@needs_posix("filters need a POSIX system")
+@pytest.mark.parametrize("has_experiment", [False, True])
+def test_a_program_as_the_attack_gets_the_options_that_run_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_experiment: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "evil").touch(0o755)
+    options = ["--experiment", written(tmp_path)] if has_experiment else []
+
+    with raises("wrong-type", "attack.kind") as caught:
+        client(*options, "--attack", "./evil")
+    remedy = shlex.split(str(caught.value).partition(", use ")[2])
+    attack = client(*options, *remedy).attack
+
+    assert isinstance(attack, Filter)
+    assert attack.files() == [tmp_path / "evil"]
 
 
 def test_the_server_does_not_send_the_command_of_its_filter() -> None:

@@ -5,6 +5,7 @@ from TOML tables, and _files.py from a file. `comlad_server.setup` then loads it
 a run that is ready to start. _saved_defaults.py gives a resumed run its original defaults.
 """
 
+from comlad.experiment._attack_program import ProgramAsAttack
 from comlad.experiment._attack_settings import attack_claim, attack_settings, comparable_value
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._defense import (
@@ -54,6 +55,7 @@ __all__ = [
     "Experiment",
     "ExternalAttack",
     "HeldOutEvaluator",
+    "ProgramAsAttack",
     "Setup",
     "aggregator_line",
     "as_control",

@@ -15,7 +15,10 @@ from comlad.system.paths import expand_home, is_path
 from comlad.system.programs import find_program
 from comlad_lab.cluster._plan import Plan
 
-_OWN_IMAGE = "put it into an image as in examples/attacker/Dockerfile, and set ATTACKER_IMAGE"
+_OWN_PROGRAM = (
+    "put a static Linux executable next to the experiment file, or build an image as in "
+    "examples/attacker/Dockerfile and set ATTACKER_IMAGE"
+)
 
 
 def check_script(plan: Plan) -> None:
@@ -59,7 +62,7 @@ def check_attack(plan: Plan) -> None:
         return
 
     if plan.image is None:
-        message = f"[attack] command cannot run in the comlad image: {obstacle}; {_OWN_IMAGE}"
+        message = f"[attack] command cannot run in the comlad image: {obstacle}; {_OWN_PROGRAM}"
     else:
         problem = f"[attack] command cannot run in the image {plan.image.name}: {obstacle}"
         message = f"{problem}; add the program to the image, or correct the command"
