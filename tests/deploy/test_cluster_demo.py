@@ -47,6 +47,7 @@ def test_prints_the_progress_the_dashboard_and_one_verdict(demo: Path) -> None:
     assert re.search(r"the dashboard is at http://localhost:[1-9]", output)
     assert re.search(r"(?m)^round \d+ of 300, loss", output)
     assert output.count("verdict:") == 1
+    assert re.search(r"(?m) of the influence$", output)  # not "in sampled rounds"
     assert "the same model, bit for bit" in output
     assert "|" not in output  # no Markdown
     assert "accepted" not in output  # no device table

@@ -112,9 +112,10 @@ def _describe_influence(influence: Influence) -> str:
         return f"{count}, redrawn in every round; influence not measured"
     if influence.share is None:
         return f"{count}; influence not measured"
+    sampling = " in sampled rounds" if influence.is_sampled else ""
     period = " since the last rollback" if influence.is_since_rollback else ""
     share = format_share(influence.share)
-    return f"{count}, with {share} of the influence in sampled rounds{period}"
+    return f"{count}, with {share} of the influence{sampling}{period}"
 
 
 def _traffic(saving: Saving | None, experiment: Mapping[str, Any]) -> Iterator[_Entry]:

@@ -89,7 +89,8 @@ def _describe_attackers(status: RunStatus, influence: Influence | None) -> str:
         verb = "gets" if influence.attackers == 1 else "get"
         share = format_share(influence.share)
         text = f", while {attackers} among {devices} {verb} {share} of the influence"
-        text += " in sampled rounds"
+        if influence.is_sampled:
+            text += " in sampled rounds"
         if influence.is_since_rollback:
             text += " after the last rollback"
 

@@ -3,9 +3,9 @@
 The closing lines of a run, its report and its dashboard all take them from `Outcome`.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Self
+from typing import Any, Self
 
 from comlad_server.ledger import TrafficSummary, float32_round_bytes, two_way_saving
 from comlad_server.records._device_record import DeviceRecord, DeviceRow
@@ -25,6 +25,7 @@ class Influence:
             if it was not measured, or if the attackers are redrawn.
         is_redrawn: Different devices attack in every round.
         is_since_rollback: `share` covers only the rounds after the last rollback.
+        is_sampled: `share` is estimated from some of the rounds.
     """
 
     attackers: int
@@ -32,6 +33,7 @@ class Influence:
     share: float | None
     is_redrawn: bool = False
     is_since_rollback: bool = False
+    is_sampled: bool = True
 
     @classmethod
     def of(
@@ -39,6 +41,7 @@ class Influence:
         devices: Sequence[DeviceRow | DeviceRecord],
         attackers: Collection[int] | int,
         rollbacks: Sequence[RollbackRecord],
+        experiment: Mapping[str, Any],
     ) -> Self:
         """Add up the influence column of a summary or of a live status.
 
@@ -56,7 +59,13 @@ class Influence:
         # Attackers that have counted only between two measurements must not appear harmless.
         is_unseen = not shares and any(_has_counted_since(row, rollbacks) for row in own_rows)
         share = min(sum(shares), 1.0) if is_measured and not is_unseen else None
-        return cls(len(attackers), members, share, is_since_rollback=is_since_rollback)
+        return cls(
+            attackers=len(attackers),
+            devices=members,
+            share=share,
+            is_since_rollback=is_since_rollback,
+            is_sampled=experiment.get("evaluation", {}).get("distances") != 1,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +123,7 @@ class Outcome:
             attackers = saved_devices(summary.experiment).byzantine_count
         rollbacks = summary.audit.rollbacks if summary.audit else []
         return cls(
-            influence=Influence.of(summary.site_table, attackers, rollbacks),
+            influence=Influence.of(summary.site_table, attackers, rollbacks, summary.experiment),
             saving=Saving.of(summary.traffic, parameters),
         )
 

@@ -126,6 +126,17 @@ class TestVariables:
         assert plan.experiment == read_experiment_file(volumes.experiment / "experiment.toml")
         assert not plan.changes
 
+    def test_only_the_demos_measure_every_round(self, volumes: Volumes) -> None:
+        def interval(**variables: str) -> int | None:
+            return read_plan(volumes, variables).experiment.evaluation.distances
+
+        write(volumes, (ROOT / "deploy/compose/hospitals/experiment.toml").read_text(), "own.toml")
+        write(volumes, SIGN_FLIP, "mine.toml")
+
+        assert interval() == interval(ATTACK="alie", DEVICES="20") == 1
+        assert interval(EXPERIMENT="own.toml", DATA="own") == 1
+        assert interval(EXPERIMENT="mine.toml") is None
+
     def test_attack_drops_the_parameters_of_the_previous_kind(self, volumes: Volumes) -> None:
         write(volumes, SIGN_FLIP)
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.cluster import summary_in
 from support.document_text import read_page
 from support.expected_errors import raises
 from support.notices import codes
@@ -117,6 +118,20 @@ def test_compares_six_methods(
     own = accuracies.pop(METHODS.index(COM_LAD))
     assert view["headline"].startswith(f"Com-LAD reaches {own:.1%} accuracy ({accuracies[0]:.1%} ")
     assert [row["score"] for row in view["comparison"]["rows"]] == [own, *accuracies]
+
+
+@pytest.mark.long
+@pytest.mark.integration
+def test_identical_runs_report_the_same_influence(tmp_path: Path) -> None:
+    """Every run measures its first 20 rounds, so only later rounds could be sampled."""
+    influences = []
+    for out in (tmp_path / "first", tmp_path / "second"):
+        demo(out, rounds=40, seed=0, as_json=True, dashboard=False)
+        tables = {run.name: summary_in(run)["site_table"] for run in out.glob("runs/*/")}
+        influences.append({name: [row["influence"] for row in tables[name]] for name in tables})
+
+    assert len(influences[0]) == len(METHODS)
+    assert influences[0] == influences[1]
 
 
 @pytest.mark.parametrize(

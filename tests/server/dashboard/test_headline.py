@@ -87,6 +87,13 @@ def test_describes_the_attackers(run: RunFiles, devices: dict[str, Any], ending:
     assert view_of(run)["headline"].endswith(ending)
 
 
+def test_mentions_no_sample_if_every_round_is_measured(run: RunFiles) -> None:
+    run.configure(devices=ATTACKED, evaluation={"distances": 1})
+    run.add(MEASURED)
+
+    assert view_of(run)["headline"].endswith("gets 20% of the influence.")
+
+
 def test_states_no_influence_if_different_devices_attack(run: RunFiles) -> None:
     run.add(MEASURED)
     run.finish(warnings=["roles"], notices=[{"code": ROLES_CODE, "text": "roles"}])
