@@ -201,7 +201,7 @@ def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_re
     _, result = read_run(Path("out"))
 
     assert result.verdict == "diverged"
-    assert "site_loss is not finite" in str(result.failure)
+    assert "site loss is not finite" in str(result.failure)
     assert result.script_versions == ["1"]
 
 

@@ -27,11 +27,11 @@ from comlad_server.console.closing import closing_lines
 from comlad_server.dashboard import (
     BASELINES_FILE,
     compare_with_baselines,
-    format_score,
     main_metric,
     write_dashboard,
 )
 from comlad_server.records import RunReader, read_summary
+from comlad_server.records.metric_names import format_score
 from comlad_server.storage.result_files import write_summary
 from comlad_server.storage.run_file import RUN_FILE
 

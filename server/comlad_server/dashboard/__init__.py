@@ -9,7 +9,6 @@ from comlad_server.dashboard._baselines import (
     Baseline,
     Baselines,
     compare_with_baselines,
-    format_score,
     main_metric,
 )
 from comlad_server.dashboard._contents import RunContents, write_contents, write_dashboard
@@ -22,7 +21,6 @@ __all__ = [
     "Dashboard",
     "RunContents",
     "compare_with_baselines",
-    "format_score",
     "main_metric",
     "write_contents",
     "write_dashboard",

@@ -5,7 +5,6 @@ They are read from each baseline's own summary, so a baseline appears as soon as
 """
 
 import json
-import math
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -28,6 +27,7 @@ from comlad_server.records import (
     read_summary,
     to_json_values,
 )
+from comlad_server.records.metric_names import format_score
 from comlad_server.storage.run_file import read_start_facts
 
 BASELINES_FILE = "baselines.json"
@@ -108,18 +108,6 @@ def main_metric(metrics: Metrics) -> str | None:
     """The metric that sums up a model. The server's metrics take precedence over the devices'."""
     candidates = [*_MAIN_METRICS, *(SITE_PREFIX + name for name in _MAIN_METRICS), *metrics]
     return next((name for name in candidates if name in metrics), None)
-
-
-def format_score(metric: str, value: float | None) -> str:
-    if value is None or not math.isfinite(value):
-        return "–"
-    return f"{value:.1%}" if is_share(metric, value) else f"{value:.4g}"
-
-
-def is_share(metric: str, value: float) -> bool:
-    """Return True if the value is a fraction of the samples, and is shown as a percentage."""
-    # A script may already report its accuracy in percent.
-    return metric.endswith(("accuracy", "success_rate")) and 0 <= value <= 1
 
 
 def _read_result(baseline: Baseline, run: RunReader, metric: str) -> MethodResult | None:

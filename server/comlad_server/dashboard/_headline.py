@@ -2,8 +2,9 @@
 
 from comlad.errors import counted
 from comlad.rounds import SITE_PREFIX
-from comlad_server.dashboard._baselines import Comparison, format_score, is_share, main_metric
+from comlad_server.dashboard._baselines import Comparison, main_metric
 from comlad_server.records import Influence, RunState, RunStatus, format_share
+from comlad_server.records.metric_names import format_score, in_words, is_share
 
 _FAILURES = {
     "diverged": "has diverged",
@@ -55,7 +56,7 @@ def _describe_score(status: RunStatus) -> str:
         return ""
 
     value = format_score(metric, score)
-    name = metric.removeprefix(SITE_PREFIX).replace("held_out", "held-out").replace("_", " ")
+    name = in_words(metric.removeprefix(SITE_PREFIX))
     text = f"{value} {name}" if is_share(metric, score) else f"{name} {value}"
     if metric.startswith(SITE_PREFIX):
         coverage = status.coverage.get(metric)

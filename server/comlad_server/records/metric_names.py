@@ -8,10 +8,12 @@ A *loss* is the training objective, or a function of it. Any other compared metr
 metric*, such as the accuracy.
 """
 
+import math
 import re
 from collections.abc import Collection
 
 from comlad.rounds import SITE_PREFIX, Evaluation, is_local_metric
+from comlad.system.printable import printable
 
 # The standard names, in the order of their importance.
 HIGHER_IS_BETTER = ("balanced_accuracy", "accuracy", "r2", "f1", "auc")
@@ -80,6 +82,23 @@ def full_score(name: str, highest: float) -> float:
 def as_fraction(share: float) -> float:
     """Convert a share that may be a percentage."""
     return share if share <= _MAX_FRACTION else share / 100
+
+
+def in_words(name: str) -> str:
+    """A metric's name for a sentence, such as "held-out loss"."""
+    return printable(name).replace("held_out", "held-out").replace("_", " ")
+
+
+def format_score(name: str, value: float | None) -> str:
+    if value is None or not math.isfinite(value):
+        return "–"
+    return f"{value:.1%}" if is_share(name, value) else f"{value:.4g}"
+
+
+def is_share(name: str, value: float) -> bool:
+    """Return True if the value is a fraction of the samples, and is shown as a percentage."""
+    # A script may already report its accuracy in percent.
+    return name.endswith(("accuracy", "success_rate")) and 0 <= value <= 1
 
 
 def importance(name: str, evaluation: Evaluation) -> tuple[bool, bool, bool, int]:

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from comlad.errors import RoundError
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
-from comlad.system.printable import printable
 from comlad_server.records import Verdict
+from comlad_server.records.metric_names import in_words
 from comlad_server.session._run_facts import RunFacts, is_mostly_not_finite
 from comlad_server.session._training_evidence import TrainingEvidence
 
@@ -124,7 +124,7 @@ def _describe_divergence(finiteness: Mapping[str, bool], *, is_model_finite: boo
         decisive += finiteness
     for name in decisive:
         if not finiteness[name]:
-            return f"{printable(name)} is not finite"
+            return f"the {in_words(name)} is not finite"
     return None
 
 

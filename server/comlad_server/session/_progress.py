@@ -19,6 +19,7 @@ from comlad_server.events.measurements import DeviceProblemsRecorded, Membership
 from comlad_server.hooks import HookState
 from comlad_server.ledger import ConfiguredAttackers
 from comlad_server.records import Metrics, RoundRecord, to_json_values
+from comlad_server.records.metric_names import in_words
 from comlad_server.session._best_model import ModelSelector, Selection
 from comlad_server.session._device_evaluations import (
     departed_devices,
@@ -273,7 +274,8 @@ class Progress:
             error = DivergenceError(f"the loss is not finite after round {record.round}")
             self._fail_permanently(error)
         elif is_last_closed_round and self._diverged_loss is not None:
-            reason = f"{self._diverged_loss} is not finite on most devices in round {record.round}"
+            loss = in_words(self._diverged_loss)
+            reason = f"the {loss} is not finite on most devices in round {record.round}"
             self._fail_permanently(DivergenceError(reason))
         if self.failure is None and self.stops_early and is_last_closed_round:
             record = structs.replace(record, stops_early=True)

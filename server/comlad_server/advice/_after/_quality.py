@@ -36,7 +36,9 @@ from comlad_server.advice._after._model_facts import ModelFacts
 from comlad_server.records import BestModel, Grade, RunAdvice
 from comlad_server.records.metric_names import (
     HIGHER_IS_BETTER,
+    format_score,
     full_score,
+    in_words,
     is_loss,
     sign_of_worsening,
     standard_name,
@@ -246,24 +248,29 @@ def _describe_changes(main: MetricChange, changes: Sequence[MetricChange], round
     """Describe the main metric and one other. The summary has all of them."""
     texts = []
     for change in dict.fromkeys([main, _companion(main, changes)]):
-        values = [change.first, change.last]
         if change.has_collapsed and change.best != change.first:
-            values.insert(1, change.best)
-        course = " -> ".join(f"{value:.4g}" for value in values)
-        text = f"{printable(change.name)} {course}"
+            text = _describe_course(change.name, change.first, change.best)
+            text += f" and ended at {format_score(change.name, change.last)}"
+        else:
+            text = _describe_course(change.name, change.first, change.last)
         if change.rounds < rounds:
             text += f" after {change.rounds} rounds"
         texts.append(text)
-    return ", ".join(texts)
+    return ", and ".join(texts)
 
 
 def _describe_course(name: str, start: float, end: float) -> str:
+    first = format_score(name, start)
+    last = format_score(name, end)
+    if first == last:
+        return f"the {in_words(name)} began and ended at {last}"
     verb = "rose" if end > start else "fell"
-    return f"the {printable(name)} {verb} from {start:.3g} to {end:.3g}"
+    return f"the {in_words(name)} {verb} from {first} to {last}"
 
 
 def _describe_best(best: BestModel) -> str:
-    return f"best/ has {best.metric} {best.value:.4g}, after {best.rounds} rounds"
+    score = f"{in_words(best.metric)} {format_score(best.metric, best.value)}"
+    return f"the model in best/ has {score}, after {best.rounds} rounds"
 
 
 def _describe_missing_score(run: ModelFacts, scores: Sequence[MetricChange]) -> str:

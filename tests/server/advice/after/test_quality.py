@@ -88,7 +88,7 @@ RECORDED = {
     "MLP, rate 5": ("not-improved", "chance level", "chance unstable"),
     # 0.06 -> 0.90 -> 0.24 and 0.10
     "MLP, one update of 1": ("worse", "the model misses classes", "collapsed missed"),
-    "MLP, one update of 1000": ("worse", "-> 0.1, loss", "collapsed"),
+    "MLP, one update of 1000": ("worse", "and ended at 10.0%, and the loss", "collapsed"),
     # -0.01 -> -0.01, 0.59 and -4e35
     "ridge, rate 1e-06": ("not-improved", "chance level", "mean"),
     "ridge, rate 0.05": ("trained", "", ""),
@@ -214,7 +214,9 @@ def test_judges_curves_without_knowing_the_classes(
 
 
 def test_the_line_of_a_collapse_shows_the_peak() -> None:
-    assert "site_accuracy 0.1 -> 0.95 -> 0.1" in on_devices([COLLAPSING]).verdict.reason
+    reason = on_devices([COLLAPSING]).verdict.reason
+
+    assert reason.startswith("the site accuracy rose from 10.0% to 95.0% and ended at 10.0%, and ")
 
 
 def test_a_monitored_metric_can_collapse_and_does_not_hide_a_collapsed_accuracy() -> None:

@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -14,6 +15,7 @@ from comlad.rounds import Devices, Evaluation, MetricReport
 from comlad_server.advice._after._metric_changes import reported_changes
 from comlad_server.advice._after._model_facts import ModelFacts
 from comlad_server.records import BestModel, SkippedRounds, from_json_values, to_json_values
+from comlad_server.records.metric_names import format_score
 from comlad_server.session._judgment import diverged_reported_loss
 from comlad_server.session._training_evidence import TrainingEvidence
 
@@ -121,7 +123,26 @@ def test_shows_both_of_two_conflicting_metrics(
     verdict = judge(initial={"loss": 1, name: first}, final={"loss": last_loss, name: last}).verdict
 
     assert verdict.kind == expected
-    assert f"{name} {first} -> {last}" in verdict.reason
+    assert re.search(f"the {name} (rose|fell) from .*, and the loss ", verdict.reason)
+    assert f"from {format_score(name, first)} to {format_score(name, last)}" in verdict.reason
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "last", "text"),
+    [
+        ("balanced_accuracy", 0.1, 0.9506, "the balanced accuracy rose from 10.0% to 95.1%"),
+        ("accuracy", 90, 20, "the accuracy fell from 90 to 20"),  # already in percent
+        ("accuracy", 0.7, 0.7, "the accuracy began and ended at 70.0%"),
+        ("held_out_loss", 2.30259, 0.25, "the held-out loss fell from 2.303 to 0.25"),
+        ("held_out_loss", 2.0, None, "the held-out loss is not finite"),
+    ],
+)
+def test_states_its_evidence_in_words(
+    name: str, first: float, last: float | None, text: str
+) -> None:
+    verdict = judge(initial={name: first}, final={name: last}).verdict
+
+    assert verdict.reason.startswith(text)
 
 
 def test_an_early_score_does_not_show_that_the_final_model_is_good() -> None:
@@ -259,7 +280,7 @@ def test_the_verdict_trims_exactly_f_values_at_each_end() -> None:
 
     verdict = judge(evidence=evidence, f=1, count=5).verdict
 
-    assert "40 -> 4" in verdict.reason  # the mean of 2, 3 and 7
+    assert "from 40 to 4" in verdict.reason  # the mean of 2, 3 and 7
 
 
 @pytest.mark.parametrize(("recent", "expected"), [(2, "unchecked"), (3, "trained")])
@@ -428,4 +449,4 @@ def test_a_change_needs_more_than_f_devices_with_two_values(compared: int, expec
 def test_at_most_2f_values_are_trimmed_to_their_median() -> None:
     evidence = reported([(10 * loss, loss) for loss in (1, 2, 4, 100)])
 
-    assert "30 -> 3" in judge(evidence=evidence, f=2, count=5).verdict.reason
+    assert "from 30 to 3" in judge(evidence=evidence, f=2, count=5).verdict.reason
