@@ -79,13 +79,13 @@ def _run_directories(study: Study, out: Path, options: RunOptions) -> dict[str, 
 
 def _list_baselines(directories: dict[str, Path]) -> None:
     """Let the dashboard compare each method with all the others."""
-    for directory in directories.values():
+    for own_label, directory in directories.items():
         others = [
             Baseline(label, f"../{other.name}", is_undefended=label == _UNDEFENDED)
             for label, other in directories.items()
             if other != directory
         ]
-        Baselines(others, _BASELINES_NOTE).write(directory)
+        Baselines(others, _BASELINES_NOTE, own_label).write(directory)
 
 
 def _train_com_lad_last(study: Study, out: Path, options: RunOptions) -> StudyResults:

@@ -46,10 +46,11 @@ class Baseline(Struct, frozen=True):
 
 
 class Baselines(Struct, frozen=True):
-    """The contents of baselines.json. The sentences in `note` say how the runs are obtained."""
+    """The contents of baselines.json."""
 
     runs: list[Baseline] = []
-    note: str = ""
+    note: str = ""  # sentences that say how the runs are obtained
+    own_label: str = ""  # of the run itself (default: the name of its method)
 
     def write(self, directory: Path) -> None:
         write_file(directory / BASELINES_FILE, json.dumps(to_json_values(self), indent=2) + "\n")
@@ -66,6 +67,7 @@ class MethodResult(Struct, frozen=True):
     """One row of a comparison. A number is None if it is unknown."""
 
     label: str
+    path: str  # as in `Baseline`; the page finds the row's curve by it
     score: float | None  # the value of the comparison's metric; None after a failure
     score_text: str  # the formatted score, or the kind of failure
     round_bytes: float | None  # the median device's payload in both directions
@@ -96,7 +98,7 @@ def compare_with_baselines(run: RunReader, status: RunStatus) -> Comparison | No
     if not rows:
         return None
 
-    label = f"this run: {method_name(run.directory, run.experiment)}"
+    label = f"this run: {baselines.own_label or method_name(run.directory, run.experiment)}"
     if status.state not in (RunState.FINISHED, RunState.FAILED):
         label += ", so far"
     saving = Saving.of(run.totals.ledger.summary(), read_start_facts(run.directory).parameters)
@@ -145,6 +147,7 @@ def _result(
         text = verdict.kind
     return MethodResult(
         label=run.label,
+        path=run.path,
         score=score,
         score_text=text,
         round_bytes=None if saving is None else saving.up + saving.down,

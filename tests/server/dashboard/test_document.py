@@ -206,7 +206,7 @@ def test_each_plot_can_show_every_metric(run: RunFiles, browser: Browser) -> Non
     browser.open(write_dashboard(run.directory).as_uri())
     before = browser.texts("figure:not([hidden]) output")
     browser.run("figures[0].choice.value = 'test_loss'; figures[0].choice.onchange()")
-    browser.wait("figures[0].reading.textContent === '3'")
+    browser.wait("figures[0].legend.querySelector('output').textContent === '3'")
 
     assert before == ["2.000e250", "3"]  # not the loss twice
 
@@ -223,12 +223,9 @@ def test_shows_the_held_out_loss_and_the_names_of_site_metrics_as_text(
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    assert browser.texts("figure:not([hidden]) output")[0].split() == [
-        "training",
-        "0.5",
-        "held-out",
-        "(dashed)",
-        "0.75",
+    assert browser.texts("figure:first-child li") == [
+        "small, training\n0.5",
+        "small, held-out\n0.75",
     ]
     assert f"Claimed {name}" in browser.texts("th")
     assert "\t7\t–\t" in browser.texts("tbody tr")[1]
@@ -313,7 +310,7 @@ def test_follows_a_run_that_another_server_resumes(run: RunFiles, browser: Brows
 
 
 @pytest.mark.long
-def test_compares_runs_in_letters_and_colours(run: RunFiles, browser: Browser) -> None:
+def test_compares_runs_by_name(run: RunFiles, browser: Browser) -> None:
     other = RunFiles(run.directory.parent / "a b" / "ü & #")
     other.configure(name="other", seed=7)
     other.add({"loss": 5.0}, {"loss": None}, {"loss": 3.0})
@@ -325,11 +322,94 @@ def test_compares_runs_in_letters_and_colours(run: RunFiles, browser: Browser) -
         browser.wait("figures[0].tables.length === 2")
 
         assert browser.run("figures[0].tables[1]") == [[1, 2, 3], [5.0, None, 3.0]]
-        assert browser.texts("figure:first-child output") == ["A 0.125   B 3"]
-        assert browser.texts("#own-letter, #other-runs label") == [
-            "A",
-            "B\nother\n3 rounds, other seed",
-        ]
+        assert browser.texts("figure:first-child li") == ["small\n0.125", "other\n3"]
+        assert browser.texts("#other-runs label") == ["other\n3 rounds, other seed"]
+
+
+def test_tells_runs_of_the_same_name_apart(run: RunFiles, browser: Browser) -> None:
+    twin = RunFiles(run.directory.with_name("twin"))
+    twin.add({"loss": 5.0})
+
+    browser.open(write_dashboard(run.directory, twin.directory).as_uri())
+
+    assert browser.texts("figure:first-child li span") == ["small (run)", "small (twin)"]
+
+
+# The name and the color of each row of the table of methods.
+TABLE_ROWS = """[...document.querySelectorAll('#baselines tr:has(td)')].map((row) =>
+  [row.cells[0].innerText, getComputedStyle(row.querySelector('i')).backgroundColor])"""
+# The name, the colors in the legend and in the plot, and the last value of each curve of the loss.
+CURVES = """[...figures[0].legend.children].map((entry, i) => [
+  entry.querySelector('span').innerText,
+  getComputedStyle(entry.querySelector('line')).stroke,
+  element('i', { style: `color: ${figures[0].plot.series[i + 1].stroke()}` }).style.color,
+  figures[0].plot.data[i + 1].at(-1),
+])"""
+# These labels are not in the order of their directories, and their runs have different names.
+LABELS = [f"method {letter} with a label of some length" for letter in "gcafbed"]
+
+
+@pytest.fixture
+def baselines(run: RunFiles) -> list[Path]:
+    """The sorted directories of seven baselines. The loss of a baseline is its row's number."""
+    listed = []
+    for row, label in enumerate(LABELS, start=1):
+        path = f"../comparison/{label.split()[1]}"
+        baseline = RunFiles(run.directory / path, rounds=4)
+        baseline.add(*[{"loss": float(row), "accuracy": 0.5}] * 3)
+        baseline.finish(accuracy=0.5)
+        listed.append(Baseline(label, path))
+    Baselines(listed, own_label="mine").write(run.directory)
+    return sorted((run.directory.parent / "comparison").iterdir())
+
+
+def assert_curves_match_the_table(browser: Browser) -> None:
+    rows = browser.run(TABLE_ROWS)
+    losses = [0.125, *range(1, 8)]
+
+    assert [name for name, _ in rows] == ["this run: mine, so far", *LABELS]
+    assert len({color for _, color in rows}) == 8
+    assert browser.run(CURVES) == [
+        [name, color, color, loss] for (name, color), loss in zip(rows, losses, strict=True)
+    ]
+    assert browser.texts("#other-runs span") == LABELS
+
+
+@pytest.mark.parametrize(("width", "color_scheme"), [(1140, "light"), (390, "dark")])
+def test_curves_have_the_names_colors_and_order_of_the_table(
+    run: RunFiles, baselines: list[Path], resizable: Browser, width: int, color_scheme: str
+) -> None:
+    browser = resizable
+    browser.emulate(width, color_scheme)
+
+    browser.open(write_dashboard(run.directory, *baselines).as_uri())
+
+    assert_curves_match_the_table(browser)
+    assert browser.run("document.documentElement.scrollWidth") == width
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("baselines")
+def test_a_served_page_draws_the_baselines_of_its_table(run: RunFiles, browser: Browser) -> None:
+    with served(run.directory.parent) as url:
+        browser.open(f"{url}#run")
+        browser.wait("figures[0].tables.length === 8")
+
+        assert_curves_match_the_table(browser)
+
+
+def test_hiding_a_curve_keeps_the_colors_of_the_others(
+    run: RunFiles, baselines: list[Path], browser: Browser
+) -> None:
+    browser.open(write_dashboard(run.directory, *baselines).as_uri())
+    own, _hidden, *others = browser.run(CURVES)
+
+    browser.run("document.querySelector('#other-runs input').click()")
+    browser.wait_for_drawing()
+    browser.run("render()")
+    browser.wait_for_drawing()
+
+    assert browser.run(CURVES) == [own, *others]
 
 
 @pytest.mark.long
@@ -472,6 +552,14 @@ def test_shows_the_verdict_first_and_as_text(run: RunFiles, browser: Browser) ->
     assert "has left the model untrained" in browser.texts("h1")[0]
     assert browser.texts("#verdict") == ["Untrained: <b>zeros</b>"]
     assert browser.texts("#state") == ["✕ Failed"]
+
+
+def test_does_not_repeat_the_kind_of_the_verdict(run: RunFiles, browser: Browser) -> None:
+    run.finish(verdict={"kind": "stopped", "reason": "stopped by SIGTERM", "exit_status": 1})
+
+    browser.open(write_dashboard(run.directory).as_uri())
+
+    assert browser.texts("#verdict") == ["Stopped by SIGTERM"]
 
 
 @pytest.mark.parametrize("warnings", [[], ["recall is 0 for class 3"]])

@@ -14,13 +14,6 @@ const OUTCOMES = {
 };
 let pickedDevice = 0;
 
-function shape(tag, attributes, ...children) {
-  const made = document.createElementNS('http://www.w3.org/2000/svg', tag);
-  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
-  made.append(...children);
-  return made;
-}
-
 const label = (x, y, text, className = '') => shape('text', { x, y, class: className }, text);
 const subsetsOf = ({ spans }, permutation) =>
   spans.flatMap(([start, end]) => permutation.slice(start, end));

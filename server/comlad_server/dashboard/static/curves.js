@@ -1,12 +1,9 @@
 'use strict';
 // Metrics of one or several runs over rounds, bytes or seconds.
 
-// A colour-blind-safe palette for light and dark backgrounds; dashes and letters help as well.
-const COLOURS = {
-  light: ['#0068a8', '#b8420a', '#00704f', '#a03a78', '#7a5c00', '#566170'],
-  dark: ['#5cb8f0', '#ff9a5c', '#4fcf9f', '#f08cc4', '#e3c64a', '#b5bec8'],
-};
-const DASHES = [[], [9, 4], [3, 3], [12, 3, 3, 3], [6, 2], [1, 3]];
+// dashboard.css defines the colours. The dashes help readers who cannot tell them apart.
+const COLOUR_COUNT = 8;
+const DASHES = [[], [9, 3], [3, 2], [10, 3, 2, 3], [6, 2], [14, 3], [2, 3]];
 const AXES = {
   rounds: { label: 'round', unit: 1 },
   up_message_bytes: { label: 'message bytes up, in MB', unit: 1e6 },
@@ -23,8 +20,20 @@ const REPORTERS = 'devices_behind_';
 const SHARES = { min: { pad: 0.1, hard: 0 }, max: { pad: 0.1, hard: 1 } }; // no accuracy of 120 %
 
 const darkness = matchMedia('(prefers-color-scheme: dark)');
-const colour = (i) => COLOURS[darkness.matches ? 'dark' : 'light'][i % 6];
-const letter = (i) => String.fromCodePoint(65 + (i % 26));
+
+/** The line of the run at this position in the table of methods. `colour` is a CSS variable. */
+const lineStyle = (position) => ({
+  colour: `--curve-${position % COLOUR_COUNT}`,
+  dash: DASHES[position % DASHES.length],
+  width: position ? 1.75 : 2.5,
+});
+
+/** A short piece of a line, which stands before its name. */
+function lineSample({ colour, dash, width }) {
+  const line = shape('line', { x2: 26, y1: 5, y2: 5, 'stroke-width': width + 1, 'stroke-dasharray': dash });
+  line.style.stroke = `var(${colour})`;
+  return shape('svg', { class: 'sample', 'aria-hidden': true }, line);
+}
 
 /** The ticks of an axis as text, with enough digits to distinguish them. */
 function tickTexts(ticks, metric) {
@@ -36,7 +45,7 @@ function tickTexts(ticks, metric) {
   return ticks.map((tick) => (hasValue(tick) ? text(tick) : null));
 }
 
-/** A plot of one selectable metric, with the latest values above it. */
+/** A plot of one selectable metric, with the names and the latest values of its curves below it. */
 class Figure {
   /**
    * @param preferred the end of a metric's name
@@ -47,11 +56,12 @@ class Figure {
     this.otherwise = otherwise;
     this.choice = element('select', { ariaLabel: 'Metric' });
     this.choice.onchange = () => { this.preferred = this.choice.value; render(); };
-    this.reading = element('output', { ariaLive: 'off' }); // it changes every second
+    this.pointer = element('span');
+    this.legend = element('ul', { className: 'legend' });
     this.place = element('div', { className: 'plot' });
     this.place.setAttribute('role', 'img');
-    const caption = element('figcaption', {}, this.choice, this.reading);
-    this.root = element('figure', {}, caption, this.place);
+    const caption = element('figcaption', {}, this.choice, this.pointer);
+    this.root = element('figure', {}, caption, this.place, this.legend);
     this.look = '';
     new ResizeObserver(() => this.plot?.setSize(this.size())).observe(this.place);
   }
@@ -63,11 +73,12 @@ class Figure {
   /**
    * Draw the curves of some runs.
    *
-   * @param ids of the runs
+   * @param drawn the {id, name, style} of each run
    * @param names of all metrics
    * @param axis a key of AXES
    */
-  render(ids, names, axis) {
+  render(drawn, names, axis) {
+    const ids = drawn.map((run) => run.id);
     this.metric = names.find((name) => name === this.preferred)
       ?? names.find((name) => name.endsWith(this.preferred)) ?? names[this.otherwise];
     this.tables = ids.map((id) => {
@@ -81,7 +92,7 @@ class Figure {
     const isTrainingLoss = this.metric === 'loss' && experiment?.problem?.data !== 'devices';
     const heldOut = ids.length === 1 && isTrainingLoss && curve.held_out_loss;
     if (heldOut) this.tables.push([this.tables[0][0], heldOut]);
-    this.labels = heldOut ? ['training', 'held-out (dashed)'] : ids.map((_, i) => letter(i));
+    this.lines = heldOut ? trainingAndHeldOut(drawn[0]) : drawn;
     this.root.hidden = !this.tables.some(([xs]) => xs.length);
     if (this.root.hidden) return;
     if ([...this.choice.options].map((option) => option.value).join() !== names.join()) {
@@ -91,29 +102,39 @@ class Figure {
 
     const smallest = Math.min(...this.tables.flatMap(([, ys]) => ys).filter(hasValue));
     const isLogarithmic = find('logarithmic').checked && !isShare(this.metric) && smallest > 0;
-    const look = JSON.stringify([ids, this.labels, this.metric, axis, isLogarithmic, darkness.matches]);
+    const look = JSON.stringify([this.lines, this.metric, axis, isLogarithmic, darkness.matches]);
     const data = uPlot.join(this.tables);
     if (look === this.look) {
       this.plot.setData(data);
     } else {
       this.plot?.destroy();
-      this.plot = new uPlot(this.options(ids.length, axis, isLogarithmic), data, this.place);
+      this.plot = new uPlot(this.options(axis, isLogarithmic), data, this.place);
+      this.legend.replaceChildren(...this.lines.map((line, i) => this.legendEntry(line, i)));
       this.look = look;
     }
     this.read();
-    const axes = `${metricName(this.metric)} over ${AXES[axis].label}`;
-    this.place.ariaLabel = `${axes}: ${this.reading.textContent}`;
+    this.place.ariaLabel = `${metricName(this.metric)} over ${AXES[axis].label}`;
   }
 
-  options(runs, axis, isLogarithmic) {
+  /** The name and the value of curve i. Pointing at them fades the other curves. */
+  legendEntry({ name, style }, i) {
+    const value = element('output', { ariaLive: 'off' }); // it changes every second
+    const entry = element('li', {}, lineSample(style), element('span', {}, name), value);
+    entry.onpointerenter = () => this.plot.setSeries(i + 1, { focus: true });
+    entry.onpointerleave = () => this.plot.setSeries(null, { focus: true });
+    return entry;
+  }
+
+  options(axis, isLogarithmic) {
     const font = `12px ${FONT}`;
     const line = { stroke: theme('--line'), width: 1 };
     const lines = { stroke: theme('--soft'), font, labelFont: font, grid: line, ticks: line };
     const width = (texts) => 20 + 7 * Math.max(4, ...texts.map((text) => text?.length ?? 0));
     return {
       ...this.size(),
-      padding: [8, runs > 1 ? 22 : 10, 0, 0],
+      padding: [8, 12, 0, 0],
       legend: { show: false },
+      focus: { alpha: 0.15 },
       cursor: { sync: { key: 'runs' }, drag: { x: false }, y: false, points: { size: 7 } },
       scales: { x: { time: false }, y: isLogarithmic ? { distr: 3 } : { range: this.metric === SUCCESS ? [0, 1] : isShare(this.metric) ? SHARES : null } },
       axes: [
@@ -131,41 +152,13 @@ class Figure {
           values: (_, ticks) => tickTexts(ticks, this.metric),
         },
       ],
-      series: [{}, ...this.tables.map((_, i) => ({
-        stroke: colour(i),
-        dash: DASHES[i % 6].map((length) => length * devicePixelRatio),
-        width: i ? 1.5 : 2.5,
+      series: [{}, ...this.lines.map(({ style }) => ({
+        stroke: theme(style.colour),
+        dash: style.dash.map((length) => length * devicePixelRatio),
+        width: style.width,
       }))],
-      hooks: {
-        draw: [(plot) => runs > 1 && this.writeLetters(plot)],
-        setCursor: [() => this.read()],
-      },
+      hooks: { setCursor: [() => this.read()] },
     };
-  }
-
-  /** Write the letter of each run at the end of its line, stacked where lines overlap. */
-  writeLetters(plot) {
-    const pixel = devicePixelRatio;
-    const labels = this.tables.flatMap(([xs, ys], i) => {
-      const last = ys.findLastIndex(hasValue);
-      if (last < 0) return [];
-      return [{ i, x: plot.valToPos(xs[last], 'x', true), y: plot.valToPos(ys[last], 'y', true) }];
-    }).sort((one, other) => one.y - other.y);
-    labels.forEach((label, k) => {
-      if (k) label.y = Math.max(label.y, labels[k - 1].y + 13 * pixel);
-    });
-    const excess = (labels.at(-1)?.y ?? 0) - (plot.bbox.top + plot.bbox.height);
-
-    const context = plot.ctx;
-    context.save();
-    context.font = `bold ${12 * pixel}px ${FONT}`;
-    context.textBaseline = 'middle';
-    context.textAlign = 'left';
-    for (const { i, x, y } of labels) {
-      context.fillStyle = colour(i);
-      context.fillText(letter(i), x + 5 * pixel, y - Math.max(excess, 0));
-    }
-    context.restore();
   }
 
   /** The devices that the value of run i at x covers; empty unless it is a site metric. */
@@ -197,13 +190,19 @@ class Figure {
       return this.plot.data[i + 1].slice(0, index + 1).findLast((y) => y !== undefined);
     });
     const x = isPointed ? this.plot.data[0][index] : Infinity;
-    const texts = values.map((value, i) => {
-      const label = values.length > 1 ? `${this.labels[i]} ` : '';
-      return `${label}${metricText(this.metric, value)}${this.coverage(i, x)}`;
+    this.legend.querySelectorAll('output').forEach((output, i) => {
+      write(output, `${metricText(this.metric, values[i])}${this.coverage(i, x)}`);
     });
-    if (isPointed) texts.push(`at ${number(this.plot.data[0][index])}`);
-    write(this.reading, texts.join('   '));
+    write(this.pointer, isPointed ? `at ${number(x)}` : '');
   }
+}
+
+/** The two lines of a run's losses, which share its colour. */
+function trainingAndHeldOut({ id, name, style }) {
+  return [
+    { id, name: `${name}, training`, style },
+    { id, name: `${name}, held-out`, style: { ...lineStyle(1), colour: style.colour } },
+  ];
 }
 
 const SUCCESS = 'attack_success_rate';
@@ -211,16 +210,16 @@ const figures = [new Figure('loss', 0), new Figure('accuracy', 1), new Figure(SU
 find('figures').append(...figures.map((figure) => figure.root));
 
 /** Draw the curves of these runs, starting with the selected one. */
-function renderCurves(ids) {
-  const { curve, site_curve: reported } = views.get(ids[0]);
+function renderCurves(drawn) {
+  const { curve, site_curve: reported } = views.get(drawn[0].id);
   const names = Object.keys({ ...curve, ...reported }).filter((name) =>
     name.startsWith('site_')
     || (!NO_METRICS.includes(name) && !name.endsWith('_bytes') && !name.startsWith(REPORTERS)));
   names.sort((one, other) => (one === 'update_norm') - (other === 'update_norm'));
   const axis = document.querySelector('[name=axis]:checked').value;
-  figures[0].render(ids, names, axis);
-  figures[1].render(names.length > 2 ? ids : [], names, axis); // besides the size of updates
-  figures[2].render(names.includes(SUCCESS) ? ids : [], names, axis);
+  figures[0].render(drawn, names, axis);
+  figures[1].render(names.length > 2 ? drawn : [], names, axis); // besides the size of updates
+  figures[2].render(names.includes(SUCCESS) ? drawn : [], names, axis);
 }
 
 for (const input of document.querySelectorAll('[name=axis], #logarithmic')) {

@@ -7,6 +7,7 @@ const views = new Map(); // by run id; see comlad_server.dashboard._contents
 let runs = []; // {id, name, state, closed, rounds} of all runs, the newest first
 let shown; // the id of the selected run
 const compared = new Set(); // ids of the runs that are compared with it
+const offered = new Set(); // ids of its baselines that have been added to `compared` once
 const known = new Set(); // ids of all runs when the selection last changed
 let events; // the event stream of the selected run
 let isWaiting = false; // for the browser to draw
@@ -19,17 +20,50 @@ function render() {
     isWaiting = false;
     const view = views.get(shown);
     if (!view) return;
-    const drawn = [shown, ...compared].filter((id) => views.has(id));
+    const rows = tableRows(view);
+    compareBaselines(rows);
+    const drawn = drawnRuns(rows);
     find('content').hidden = false;
     renderRun(view);
     renderCurves(drawn);
     renderTraffic(view);
     renderCoding(view);
-    renderBaselines(view);
+    renderBaselines(view, drawn);
     renderChoice();
-    renderOthers(drawn);
+    renderOthers(rows);
     renderDevices(view);
   });
+}
+
+/** The labels in a run's table of methods by run id, in the table's order. */
+function tableRows({ id, comparison }) {
+  return new Map(comparison?.rows.map((row) => [idOfRow(id, row), row.label]));
+}
+
+/** Draw each baseline that is among the runs, until the user hides it. */
+function compareBaselines(rows) {
+  for (const { id } of runs) {
+    if (id === shown || !rows.has(id) || offered.has(id)) continue;
+    offered.add(id);
+    compare(id, true).catch(complain);
+  }
+}
+
+/** The {id, name, style} of each curve: first those of the table's rows, and then the others. */
+function drawnRuns(rows) {
+  const ids = [...new Set([shown, ...rows.keys(), ...compared])];
+  return ids.flatMap((id, position) => {
+    const isDrawn = id === shown || compared.has(id);
+    return isDrawn ? [{ id, name: nameOf(id, rows), style: lineStyle(position) }] : [];
+  });
+}
+
+/** A run's label in the table, or otherwise its name. The id tells runs of the same name apart. */
+function nameOf(id, rows) {
+  if (rows.has(id)) return rows.get(id);
+  const name = runs.find((run) => run.id === id)?.name ?? id;
+  const isRepeated = runs.some((run) => run.name === name && run.id !== id);
+  return isRepeated ? `${name} (${id})` : name;
 }
 
 /** The run selector. */
@@ -51,41 +85,30 @@ function differences(id) {
   return keys.length ? [`other ${keys.includes('kind') ? 'problem' : keys.join(', ')}`] : [];
 }
 
-/** The list of other runs, with the letters of those that are drawn. */
-function renderOthers(drawn) {
-  const others = runs.filter((run) => run.id !== shown);
+/** The list of other runs, which starts with those of the table. */
+function renderOthers(rows) {
+  const byId = new Map(runs.map((run) => [run.id, run]));
+  const ids = [...new Set([...rows.keys(), ...byId.keys()])];
+  const others = ids.filter((id) => id !== shown && byId.has(id)).map((id) => byId.get(id));
   const list = find('other-runs');
   find('others').hidden = !others.length;
   if (!hasSameIds([...list.children].map((label) => label.dataset.id), others)) {
     list.replaceChildren(...others.map(({ id }) => {
       const box = element('input', { type: 'checkbox' });
       box.onchange = () => compare(id, box.checked).catch(complain);
-      const texts = ['span', 'span', 'small'].map((tag) => element(tag));
-      const label = element('label', {}, box, ...texts);
+      const label = element('label', {}, box, element('span'), element('small'));
       label.dataset.id = id;
       return label;
     }));
   }
-  const names = runs.map((run) => run.name);
-  const repeated = new Set(names.filter((name, i) => names.indexOf(name) !== i));
-  others.forEach(({ id, name, state, closed }, i) => {
-    const [box, mark, title, note] = list.children[i].children;
+  others.forEach(({ id, state, closed }, i) => {
+    const [box, title, note] = list.children[i].children;
     const notes = [isOver(state) ? `${count(closed)} rounds` : state];
-    if (repeated.has(name)) notes.unshift(id);
-    if (drawn.includes(id)) notes.push(...differences(id));
+    if (compared.has(id)) notes.push(...differences(id));
     box.checked = compared.has(id);
-    renderLetter(mark, drawn.indexOf(id));
-    write(title, name);
+    write(title, nameOf(id, rows));
     write(note, notes.join(', '));
   });
-  renderLetter(find('own-letter'), drawn.length > 1 ? 0 : -1);
-}
-
-function renderLetter(mark, place) {
-  mark.className = 'letter';
-  mark.hidden = place < 0;
-  mark.style.color = place < 0 ? '' : colour(place);
-  write(mark, place < 0 ? '' : letter(place));
 }
 
 const hasSameIds = (ids, entries) => ids.join('\n') === entries.map((run) => run.id).join('\n');
@@ -124,6 +147,7 @@ async function compare(id, isCompared) {
 /** Show a run and follow it. */
 function show(id) {
   compared.delete(id);
+  offered.clear();
   shown = id;
   if (inlined) return;
   events?.close();

@@ -52,8 +52,10 @@ function renderVerdict(verdict, warnings) {
   box.hidden = !verdict;
   if (!verdict) return;
   const { kind, reason, exit_status: exitStatus } = verdict;
-  write(box.firstChild, `${kind[0].toUpperCase()}${kind.slice(1).replace('-', ' ')}:`);
-  write(box.lastChild, reason);
+  const title = `${kind[0].toUpperCase()}${kind.slice(1).replace('-', ' ')}`;
+  const repeatsKind = reason.startsWith(`${kind} `); // as in "stopped by SIGTERM"
+  write(box.firstChild, repeatsKind ? title : `${title}:`);
+  write(box.lastChild, repeatsKind ? reason.slice(kind.length + 1) : reason);
   box.classList.toggle('good', kind === 'trained' && !warnings.length);
   box.classList.toggle('bad', exitStatus !== 0 || kind === 'worse');
 }

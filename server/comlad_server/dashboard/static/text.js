@@ -55,6 +55,13 @@ function element(tag, properties = {}, ...children) {
   return made;
 }
 
+function shape(tag, attributes, ...children) {
+  const made = document.createElementNS('http://www.w3.org/2000/svg', tag);
+  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+  made.append(...children);
+  return made;
+}
+
 /** Set the text only if it has changed, which preserves the user's selection. */
 function write(where, text) {
   if (where.textContent !== text) where.textContent = text;
