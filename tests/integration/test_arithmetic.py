@@ -22,6 +22,7 @@ from comlad.rounds import Arithmetic, ArithmeticProbe
 from comlad.wire import Welcome
 from comlad_lab.cli import main
 from comlad_lab.output.text import describe_outcome
+from comlad_server.console.closing import closing_lines
 from comlad_server.records import RunReader, Summary
 from comlad_server.setup import prepare, with_device_data
 
@@ -135,6 +136,7 @@ def test_names_a_device_with_different_arithmetic_once(
     assert "device 3: floating-point results differ from the server's (MKL" in describe_outcome(
         Summary.from_json(summary)
     )
+    assert "floating-point" not in "".join(closing_lines(Summary.from_json(summary), server.out))
     assert only_notice(caplog, "arithmetic-mismatch").devices == (3,)
     assert "3e-14" in caplog.text
     assert "devices 0, 1, 2: floating-point results match" in caplog.text

@@ -241,6 +241,3 @@ def _faults(summary: Summary) -> Iterator[str]:
         yield f"decoding failed in {_count_rounds(summary.decode_failed)}"
     if summary.final_model is not None and summary.final_model.missing:
         yield f"{name_devices_briefly(summary.final_model.missing)} did not confirm the final model"
-    if summary.mismatched_builds:
-        names = name_devices_briefly(summary.mismatched_builds)
-        yield f"{names}: floating-point results differ from the server's"
