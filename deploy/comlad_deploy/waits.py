@@ -22,6 +22,7 @@ from comlad_server.events.training import (
     RoundPaused,
     RoundProgress,
     RoundStillOpen,
+    TrainingStalled,
     WarningIssued,
 )
 
@@ -151,6 +152,6 @@ def _server_notice(event: Event) -> Notice | None:
         # A configured deadline needs no explanation.
         case RepliesLate() if event.waited_s is not None:
             return event.message()
-        case RoundExtended() | RoundPaused() | SearchStarted():
+        case RoundExtended() | RoundPaused() | TrainingStalled() | SearchStarted():
             return event.message()
     return None

@@ -16,6 +16,7 @@ from comlad_server.events.training import (
     RoundPaused,
     RoundProgress,
     RoundStillOpen,
+    TrainingStalled,
     WarningIssued,
 )
 
@@ -45,6 +46,7 @@ def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFix
     [
         (extended(), "round-extended", REASON),
         (RoundPaused(round=2, devices=[3], reason=REASON, seconds=5), "round-paused", REASON),
+        (TrainingStalled(devices=[3], needed=1, reason=REASON), "round-paused", REASON),
         (DevicesAwaited(devices=[3]), "waiting-for-devices", "to connect"),
         (long_round(2, 30), "long-round", "30 s"),
         (RepliesLate(round=2, devices=[3], waited_s=61), "deadline-missed", "always_await"),

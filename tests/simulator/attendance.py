@@ -81,6 +81,7 @@ class Attendance:
         self._uses_krum = uses_krum
         self._coordinator: Coordinator | None = None
         self._sent_at: dict[int, float] = {}  # for the devices that owe a reply to any round
+        self._alive_at: dict[int, float] = {}  # unlike `RoundFacts.alive_at`, across rounds
         self._unconfirmed: set[int] = set()
         self._confirmed: set[int] = set()
 
@@ -139,6 +140,15 @@ class Attendance:
         excused = round.answered | round.declined | round.rejected
         return not self.requirement.is_met_by(round.accepted - self.unusable, excused)
 
+    def working(self, within_s: float) -> set[int]:
+        """The ready devices that owe a reply, and have recently got it or shown a sign of life."""
+        recent = now() - within_s
+        return {
+            device
+            for device in self.ready & self._sent_at.keys()
+            if max(self._sent_at[device], self._alive_at.get(device, 0.0)) > recent
+        }
+
     def _is_pool_too_small(self, available: Set[int]) -> bool:
         """Return True if more devices are absent than the limit that a run states for its draws."""
         max_absent = self.devices.max_absent
@@ -188,6 +198,9 @@ class Attendance:
                     self._unconfirmed.update(set(process) - self._confirmed)
             case inputs.Ready(processes):
                 self.ready.update(*processes)
+                self._alive_at |= dict.fromkeys(chain(*processes), now())
+            case inputs.Active(devices):
+                self._alive_at |= dict.fromkeys(devices, now())
             case inputs.Left(devices) | inputs.Dismissed(devices):
                 self.joined.difference_update(devices)
                 self.ready.difference_update(devices)

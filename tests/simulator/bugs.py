@@ -19,7 +19,7 @@ from comlad_server.audit import Rollback
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
 from comlad_server.connections._refusals import Refusals
-from comlad_server.coordinator import ReplyStatus, TallyPolicy
+from comlad_server.coordinator import ReplyStatus, TallyPolicy, TooFew
 from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
@@ -325,6 +325,15 @@ def _advice_raises() -> _Patch:
     return patch.object(SlowDevices, "note_overdue", side_effect=KeyError)
 
 
+def _unreported_stall() -> _Patch:
+    return patch.object(RoundWait, "stall", return_value=None)
+
+
+def _every_absence_stalls() -> _Patch:
+    """A round reports a stall even if the devices that are still working suffice."""
+    return patch.object(TallyPolicy, "shortfall_despite", return_value=TooFew("too few"))
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -368,4 +377,6 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "unlimited-downloads": _unlimited_downloads,
     "downloads-never-forgiven": _downloads_never_forgiven,
     "advice-raises": _advice_raises,
+    "unreported-stall": _unreported_stall,
+    "every-absence-stalls": _every_absence_stalls,
 }

@@ -31,6 +31,7 @@ from comlad.rounds import Assignment, DeviceGroup, Devices
 from comlad_device.launcher.process import OutdatedScriptError, RunReplacedError
 from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, inputs
+from comlad_server.event_loop._waiting import Waiter
 from comlad_server.events import Event
 from comlad_server.events.defense import AuditFailed, ReplyRejected
 from comlad_server.events.devices import StateLost
@@ -62,6 +63,7 @@ from simulator.run_changes import Facts, FactsOracle
 from simulator.scenario import Scenario, Site
 from simulator.script_tasks import TaskOracle
 from simulator.site_states import StateOracle
+from simulator.stalls import StallOracle
 from simulator.trace import Trace
 from simulator.verdicts import VerdictOracle
 
@@ -108,6 +110,7 @@ class Oracles:
         self._alarms = AlarmOracle(scenario.tables["seed"], trace, partial(self._violate, "alarm"))
         self._buffers = BufferOracle(partial(self._violate, "buffers"))
         self._downloads = DownloadOracle(partial(self._violate, "downloads"))
+        self._stalls = StallOracle(partial(self._violate, "stall"))
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
         self._verdicts = VerdictOracle(scenario, partial(self._violate, "promise 4"))
         self._devices = devices
@@ -199,6 +202,7 @@ class Oracles:
     def server_logged(self, event: Event) -> None:
         self.joins.server_logged(event)
         self.traffic.server_logged(event)
+        self._stalls.server_logged(event)
         if isinstance(event, RoundRecorded):
             self._downloads.recorded(event.record)
             self._check_recorded_tasks(event.record)
@@ -278,6 +282,7 @@ class Oracles:
             (Session, "open_round", self._opened),
             (Replies, "accept_all", self._received),
             (Coordinator, "handle", self._handled),
+            (Waiter, "may_proceed", self._reviewed),
             (Coordinator, "close", self._tallied),
             (Session, "finish_closing", self._closed),
             (StreamLifecycle, "join", self.traffic.admitted),
@@ -339,6 +344,10 @@ class Oracles:
             self.bans.check_roster(coordinator, self._honest)
         if problem := _broken_invariant(coordinator):
             self._violate("invariant", problem)
+
+    def _reviewed(self, may_proceed: bool, _: Waiter) -> None:
+        if not may_proceed:
+            self._stalls.keeps_waiting(self.progress.attendance)
 
     def _tallied(self, tally: Any, _: Coordinator) -> None:
         assert self._round is not None

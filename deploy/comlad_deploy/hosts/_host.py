@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path, PurePosixPath
@@ -84,7 +84,6 @@ class Host:
     """The connection and the device processes of one host.
 
     Attributes:
-        warnings: The first warning about each set of devices that a lost connection has cost.
         unrecorded_bytes: The bytes that `connect` has sent, and that hosts.json does not have yet.
         device_directories: The `run.directory` of each script, as HOST:PATH.
     """
@@ -92,9 +91,9 @@ class Host:
     def __init__(self, setup: HostSetup, shared: SharedResources) -> None:
         self.plan = setup.plan
         self.name = setup.plan.destination.name
-        self.warnings: dict[tuple[int, ...], Notice] = {}
         self.unrecorded_bytes = 0
         self.device_directories: dict[int, str] = {}
+        self._absence: Notice | None = None  # the latest one
         self._setup = setup
         self._shared = shared
         self._log = LogFile(_MAX_LOG_BYTES)
@@ -151,6 +150,17 @@ class Host:
         if not self._has_processes:
             return []
         return list(chain(*self._processes.running))
+
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None and self._route is not None
+
+    def closing_warning(self) -> Notice | None:
+        """The line for the summary of a run that has had to do without this host."""
+        if self._absence is None:
+            return None
+        outcome = "it is back" if self.is_connected else "the model may be worse on its data"
+        return replace(self._absence, text=f"{self._absence.text}; {outcome}")
 
     def describe(self) -> str:
         """The line that shows the user which devices run on this host."""
@@ -210,7 +220,9 @@ class Host:
         """At the end of the run, warn if the host is still in its first setup."""
         if self._setup_state is SetupState.PENDING:
             problem = f"the run ended before {self._describe_unfinished()} was set up"
-            self._warn_of_absence(f"{problem}; check the host and its network")
+            self._warn_of_absence(
+                f"{problem}; check the host and its network", "was not set up in time"
+            )
 
     def handle_failures(self, *, may_restart: bool) -> None:
         """Report the failed processes, and restart those that have restarts left."""
@@ -358,26 +370,27 @@ class Host:
 
     def _report_failed_setup(self) -> None:
         problem = f"cannot use {self._describe_unfinished()} ({self._setup_problem})"
-        self._warn_of_absence(f"{problem}; a host joins when its setup succeeds")
+        fact = f"could not be set up ({self._setup_problem})"
+        self._warn_of_absence(f"{problem}; a host joins when its setup succeeds", fact)
 
     def _report_loss(self, reason: str) -> None:
         self._log.write(f"{_now()} lost the host: {reason}")
         if self._processes.unfinished:
             problem = f"lost {self._describe_unfinished()} ({reason})"
-            self._warn_of_absence(f"{problem}; a host rejoins when SSH works again")
+            fact = f"was lost ({reason})"
+            self._warn_of_absence(f"{problem}; a host rejoins when SSH works again", fact)
 
-    def _warn_of_absence(self, text: str) -> None:
-        """Warn that the unfinished processes are not running.
+    def _warn_of_absence(self, text: str, fact: str) -> None:
+        """Warn that the unfinished processes are not running. The summary states only the `fact`.
 
         Warns:
             host-lost: A host could not be set up in time, or its SSH connection was lost.
                 Fix: Check the host and its network. It joins the run when SSH works again.
         """
         ids = self._unfinished_devices()
-        if not set(ids).isdisjoint(self.plan.attackers):
-            text += f"; {ABSENT_ATTACKERS}"
-        notice = Notice("host-lost", text, devices=ids)
-        self.warnings.setdefault(ids, notice)
+        caveat = "" if set(ids).isdisjoint(self.plan.attackers) else f"; {ABSENT_ATTACKERS}"
+        notice = Notice("host-lost", text + caveat, devices=ids)
+        self._absence = replace(notice, text=f"{self._describe_unfinished()} {fact}{caveat}")
         if self._may_show():
             log_notice(logger, notice)
 

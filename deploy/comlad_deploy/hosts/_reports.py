@@ -7,7 +7,7 @@ pose neither as comlad nor as a different host. Time is an argument.
 import math
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
@@ -157,6 +157,22 @@ class HostReports:
 def quoted(text: str) -> str:
     """Mark the text of a host as a quotation, which it cannot end early."""
     return '"' + printable(text, _MAX_TEXT_LENGTH).replace('"', "'") + '"'
+
+
+def is_explained(notice: Notice, lost: Set[int], returned: Set[int]) -> bool:
+    """Return True if a warning of the server only repeats that hosts were missing.
+
+    Args:
+        notice: A warning in the summary.
+        lost: The devices of the hosts that are still missing.
+        returned: The devices of the hosts that have come back.
+    """
+    devices = set(notice.devices)
+    if notice.code == "devices-mostly-absent":
+        return devices <= {*lost, *returned}
+    # To the server, a device behind a broken link looks slow until its silence shows.
+    codes = ("last-rounds-lack-devices", "devices-left-out", "devices-mostly-unfinished")
+    return notice.code in codes and devices <= lost
 
 
 def is_quoted(text: str) -> bool:

@@ -12,6 +12,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from msgspec import structs
+
 from comlad.config import describe_devices, require_packages
 from comlad.errors import ConfigError, log_notice, log_notices
 from comlad.experiment import Experiment
@@ -28,7 +30,7 @@ from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._packages import NO_INDEX
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
-from comlad_deploy.hosts._reports import HostReports, is_quoted, missing_file_hint
+from comlad_deploy.hosts._reports import HostReports, is_explained, is_quoted, missing_file_hint
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, SetupState, Supervision
@@ -269,14 +271,21 @@ async def _running(
 def _complete_summary(cluster: _Cluster, directory: Path) -> None:
     """Add the warnings about the hosts, and the folders of their scripts."""
     cluster.handle_failures(may_restart=False)
-    warnings = [warning for host in cluster.hosts for warning in host.warnings.values()]
-    warnings += cluster.reports.notices
+    warnings = []
+    lost: set[int] = set()
+    returned: set[int] = set()
     folders: dict[int, str] = {}
     for host in cluster.hosts:
         folders |= host.device_directories
+        if warning := host.closing_warning():
+            warnings.append(warning)
+            (returned if host.is_connected else lost).update(warning.devices)
+    warnings += cluster.reports.notices
 
     summary = read_summary(directory)
     if summary is not None and (warnings or folders):
+        notices = [each for each in summary.notices if not is_explained(each, lost, returned)]
+        summary = structs.replace(summary, notices=tuple(notices))
         write_summary(directory, summary.with_warnings(warnings).with_device_directories(folders))
 
 

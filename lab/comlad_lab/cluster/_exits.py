@@ -48,10 +48,10 @@ def explain_exit(
     rounds_file = volumes.results / "rounds.jsonl"
     has_started = rounds_file.exists() and rounds_file.stat().st_size > 0
     if status in _SIGNAL_STATUSES:
-        effect = "the run continues if enough devices remain"
+        text = f"device {device} was stopped"  # the server reports whether the run needs it
         if not has_started:
-            effect = "the start of the run waits for it, unless the experiment has a quorum"
-        print(f"device {device} was stopped; {effect}")
+            text += "; the start of the run waits for it, unless the experiment has a quorum"
+        print(text)
         return
 
     if summary is not None and summary.stopped is not None:
@@ -87,4 +87,4 @@ def explain_exit(
         raise ComladError(f"{problem}; {_FILTER_HINT}" if may_be_filter else problem)
     if not has_started:
         raise ComladError(f"device {device} {ending} before the run started")
-    print(f"device {device} {ending}; the run continues if enough devices remain")
+    print(f"device {device} {ending}")

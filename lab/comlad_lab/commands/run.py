@@ -165,8 +165,12 @@ def _print_description(prepared: PreparedRun, settings: RunSettings, *, as_json:
 
 
 def _closing_text(summary: Summary, out: Path) -> str:
-    # The launcher has already shown the warnings about its hosts.
-    notices = [notice for notice in summary.all_notices if not notice.code.startswith("host-")]
+    # The launcher has already shown the reports of its hosts.
+    notices = [
+        each
+        for each in summary.all_notices
+        if each.code == "host-lost" or not each.code.startswith("host-")
+    ]
     warnings = [f"warning: {notice}" for notice in notices]
     return "\n".join([*warnings, *closing_lines(summary, out)])
 

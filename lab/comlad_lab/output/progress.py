@@ -12,7 +12,7 @@ from importlib.util import find_spec
 
 from comlad_server.events import Event, Observer
 from comlad_server.events.defense import RollbackDecided
-from comlad_server.events.training import RoundProgress
+from comlad_server.events.training import RoundProgress, TrainingContinued, TrainingStalled
 from comlad_server.records import describe_metrics, site_metrics
 
 # Updates the display with the number of finished steps and a description.
@@ -28,6 +28,7 @@ _METRIC_FORMATS = {
     "attack_success_rate": ".3f",
 }
 _MAX_SITE_METRICS = 3
+_WAITING = "waiting for"
 
 
 @contextmanager
@@ -52,15 +53,24 @@ def progress(
     done = 0
     discarded = 0  # the rounds that rollbacks have undone
     texts = {"name": name}
+    awaited = ""  # the devices that a stalled run needs
 
     def watch(event: Event) -> None:
-        nonlocal done, discarded
-        if isinstance(event, RollbackDecided):
-            discarded += event.record.discarded
-        elif isinstance(event, RoundProgress):
-            done = event.round + 1 - discarded
-            texts.update(metric_texts(event))
-            show(done, ", ".join(texts.values()))
+        nonlocal done, discarded, awaited
+        match event:
+            case RollbackDecided():
+                discarded += event.record.discarded
+                return
+            case RoundProgress():
+                done = event.round + 1 - discarded
+                texts.update(metric_texts(event))
+            case TrainingStalled():
+                awaited = event.awaited
+            case TrainingContinued():
+                awaited = ""
+            case _:
+                return
+        show(done, f"{name}, {_WAITING} {awaited}" if awaited else ", ".join(texts.values()))
 
     def show_evaluation(record: logging.LogRecord) -> bool:
         show(done, ", ".join([*texts.values(), record.getMessage()]))
@@ -122,11 +132,16 @@ def _terminal_bar(total: int) -> Iterator[Show]:
     from rich import progress as bars
     from rich.console import Console
     from rich.table import Column
+    from rich.text import Text
+
+    class TimeLeft(bars.TimeRemainingColumn):
+        def render(self, task: bars.Task) -> Text:
+            return Text() if _WAITING in task.description else super().render(task)
 
     columns = (
         bars.BarColumn(bar_width=16),
         bars.MofNCompleteColumn(),
-        bars.TimeRemainingColumn(),
+        TimeLeft(),
         bars.TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=False)),
     )
     bar = bars.Progress(*columns, console=Console(stderr=True), transient=True)

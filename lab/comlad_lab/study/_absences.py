@@ -8,7 +8,6 @@ from typing import Any
 
 from comlad.config import describe_devices
 from comlad.rounds import Devices, byzantine_devices
-from comlad.rounds.stages import FailureReason
 from comlad_server.records import RoundRecord, saved_devices
 
 
@@ -47,8 +46,7 @@ def _absent_devices(settings: Devices, seed: int, record: RoundRecord) -> set[in
     # With `per_round`, a disconnected device is never drawn, so it is not among the missing ones.
     accepted = participation.accepted_view(settings.count)
     for device, failure in record.failures.items():
-        is_gone = failure.reason == FailureReason.DISCONNECTED or failure.reason.ends_script
-        if is_gone and device not in accepted:
+        if failure.reason.is_absence and device not in accepted:
             absent.add(device)
 
     if not absent:

@@ -21,7 +21,8 @@ class LeftOutDevices:
 
     def new_warnings(self, record: RoundRecord) -> list[Notice]:
         """Name the devices that this round is the first to leave out."""
-        devices = sorted(record.participation.left_out - self._attackers - self._named)
+        slow = record.participation.left_out.difference(record.failures)
+        devices = sorted(slow - self._attackers - self._named)
         if not devices:
             return []
         self._named.update(devices)

@@ -20,13 +20,15 @@ Byzantine devices to tolerate, and a process is the tuple of the ids of the devi
 Read `inputs.py` and `outputs.py`, then `_coordinator.py`. `_tally.py` decides if updates suffice.
 `_account.py` has the rule that limits the three waits in `_start.py`, `_round_closing.py` and
 `_final.py`. They keep the promises in docs/concepts/threat-model.md.
-`_latecomers.py` lets devices into a round that is already open.
+`_latecomers.py` lets devices into a round that is already open, and `_stall.py` names the devices
+that a run is waiting for.
 """
 
 from comlad_server.coordinator._cohort import Cohort, ReplyStatus
 from comlad_server.coordinator._coordinator import Coordinator
 from comlad_server.coordinator._exchanges import SILENCE_S, Exchange
 from comlad_server.coordinator._membership import Membership
+from comlad_server.coordinator._stall import Stall
 from comlad_server.coordinator._tally import Tally, TallyPolicy, TooFew
 from comlad_server.coordinator.inputs import Process
 from comlad_server.coordinator.outputs import Action
@@ -40,6 +42,7 @@ __all__ = [
     "Membership",
     "Process",
     "ReplyStatus",
+    "Stall",
     "Tally",
     "TallyPolicy",
     "TooFew",

@@ -18,7 +18,7 @@ If a whole draw may consist of attackers, the wait for its first reply earns tim
 
 import math
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Set
 from typing import Any
 
 from comlad_server.coordinator.outputs import Delayed
@@ -141,10 +141,11 @@ class WaitAccount:
         self._unreviewed = set()
         return self._report(reported)
 
-    def all_delays(self) -> Delayed | None:
+    def all_delays(self, ignored: Set[int] = frozenset()) -> Delayed | None:
         """Return a notice about all devices whose delay exceeds the necessary wait, or None."""
         delays = self._delay_by_device
-        return self._report([device for device in delays if delays[device] >= self._notable_s])
+        devices = delays.keys() - ignored
+        return self._report([device for device in devices if delays[device] >= self._notable_s])
 
     def state(self) -> dict[str, Any]:
         """A copy of the totals between two waits, as JSON values."""

@@ -16,6 +16,8 @@ _SPLIT_REPLY_S = 10.0
 _RECONNECT_S = 1.0
 # Without this margin, the account would often run out just before the reply that it has saved for.
 _JITTER_MARGIN = 1.1
+# A device sends `Working` every 10 s. After this time, it has missed two of these messages.
+_UNRESPONSIVE_S = 25.0
 
 
 class AwaitedDevices:
@@ -57,6 +59,7 @@ class AwaitedDevices:
         self._disconnected: set[int] = set()  # awaited devices that left during this round
         self._drops = Timers()  # for disconnected devices and incomplete replies
         self._silences = Timers()  # for the live devices
+        self._heartbeats = Timers()  # for the responsive devices
         self._activity = Timers()  # negated times, so that the last sign of life comes first
         exchanges.mark_changed(cohort.missing)
 
@@ -73,6 +76,12 @@ class AwaitedDevices:
         self.busy -= changed
         self.busy.update(filter(self._is_busy, changed & self._cohort.missing))
 
+        working = (changed & self.busy) | (changed & self.connected)
+        working = working - self._cohort.with_status(ReplyStatus.DECLINED)
+        due_at = {device: self._exchanges.active_at(device) + _UNRESPONSIVE_S for device in working}
+        self._heartbeats.replace(changed, due_at)
+        self._heartbeats.pop_due(now)
+
         pending = changed & self._cohort.with_status(ReplyStatus.UNSENT)
         pending |= changed & self._cohort.with_status(ReplyStatus.BUSY)
         negated_times = {device: -self._exchanges.active_at(device) for device in pending}
@@ -83,6 +92,14 @@ class AwaitedDevices:
     def live(self) -> Set[int]:
         """The awaited devices that are not silent."""
         return self._silences.devices
+
+    @property
+    def responsive(self) -> Set[int]:
+        """The devices, awaited or not, that work on a reply and have a recent sign of life.
+
+        No decision depends on them, so `next_change` ignores them.
+        """
+        return self._heartbeats.devices
 
     @property
     def next_change(self) -> float:

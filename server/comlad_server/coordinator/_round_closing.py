@@ -28,6 +28,7 @@ from comlad_server.coordinator._account import INITIAL_BALANCE_S
 from comlad_server.coordinator._awaited import AwaitedDevices
 from comlad_server.coordinator._cohort import MutableCohort, ReplyStatus
 from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S, SILENCE_S, Exchange, Exchanges
+from comlad_server.coordinator._stall import Stall, stall_in_round
 from comlad_server.coordinator._stragglers import Stragglers
 from comlad_server.coordinator._tally import TallyPolicy, TooFew
 from comlad_server.coordinator._timers import Timers
@@ -109,6 +110,19 @@ class RoundWait:
     def fixed_end(self) -> float:
         """The time at which a round with enough updates closes at the latest, as far as known."""
         return min(self._grace_end, self._deadline, self._budget_end)
+
+    @property
+    def silent(self) -> Set[int]:
+        """The connected devices that owe a reply, but have no recent sign of life."""
+        return (self._awaited.busy & self._cohort.unanswered) - self._awaited.responsive
+
+    def stall(self, samples: Mapping[int, int]) -> Stall | None:
+        """The devices without which the round cannot make a step, as of the last `review`."""
+        if self._policy.shortfall(self._cohort, samples) is not None:
+            return stall_in_round(self._cohort, self._policy, samples, self._awaited.responsive)
+        if self._settings.awaits_everybody and (silent := sorted(self.silent)):
+            return Stall(silent, len(silent), "f = 0, so a round waits for every connected device")
+        return None
 
     def review(self, samples: Mapping[int, int], now: float) -> list[Action]:
         """Decide whether the round closes now, and set `wakeup`.

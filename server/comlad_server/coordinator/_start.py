@@ -47,6 +47,7 @@ class StartPolicy:
         self._settings = settings
         self._account = account
         self._was_absent = was_absent
+        self.is_resume = was_absent is not None
         self._indispensable = settings.indispensable
         self._lacks_indispensable = False
         self._has_quorum = False

@@ -25,7 +25,7 @@ def headline(
 
     subject = method[0].upper() + method[1:] if status.rounds else "The evaluation"
     if status.state == RunState.WAITING:
-        return f"{subject} is waiting for devices, with {status.connected} connected so far."
+        return f"{subject} is waiting for {status.waiting_for or 'devices'}."
 
     if score and comparison:
         score += _describe_undefended(status, comparison)

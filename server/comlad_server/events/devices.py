@@ -40,6 +40,9 @@ class DevicesReady(Event, frozen=True, tag="ready"):
     def message(self) -> str:
         return f"{format_devices(self.devices)} ready"
 
+    def rate_limit_key(self) -> Hashable:
+        return self.devices[0]
+
 
 class SetupAbandoned(Event, frozen=True, tag="not_ready"):
     """A device process has disconnected before it was ready.
@@ -59,6 +62,9 @@ class SetupAbandoned(Event, frozen=True, tag="not_ready"):
         )
         return Notice("disconnected-during-setup", text, tuple(self.devices))
 
+    def rate_limit_key(self) -> Hashable:
+        return self.devices[0]
+
 
 class DevicesDisconnected(Event, frozen=True, tag="gone"):
     """A device process has disconnected after it was ready.
@@ -73,6 +79,9 @@ class DevicesDisconnected(Event, frozen=True, tag="gone"):
     def message(self) -> Notice:
         text = f"{format_devices(self.devices)} disconnected"
         return Notice("device-disconnected", text, tuple(self.devices))
+
+    def rate_limit_key(self) -> Hashable:
+        return self.devices[0]
 
 
 class ConnectionReplaced(Event, frozen=True, tag="replaced"):
@@ -94,6 +103,9 @@ class ConnectionReplaced(Event, frozen=True, tag="replaced"):
             f"connection from {self.previous}"
         )
         return Notice("connection-replaced", text, tuple(self.devices))
+
+    def rate_limit_key(self) -> Hashable:
+        return self.devices[0]
 
 
 class StateRestored(Event, frozen=True, tag="recovered"):

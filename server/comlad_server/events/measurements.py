@@ -82,6 +82,7 @@ class DelayMeasured(Event, frozen=True):
     """The time that rounds have waited for some devices has grown considerably."""
 
     delay: Delayed
+    are_gone: bool = False  # all of its devices are disconnected or silent, rather than slow
 
 
 class FinalModelOffered(Event, frozen=True):

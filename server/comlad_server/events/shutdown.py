@@ -48,12 +48,14 @@ class FinalModelUndelivered(Event, frozen=True, tag="undelivered"):
     """
 
     devices: list[int]
+    are_gone: bool = False  # all of them are disconnected or silent
 
     def message(self) -> Notice:
-        text = (
-            f"{format_devices(self.devices)} did not confirm the final model; a slow device gets "
-            "more time with [devices] always_await or a larger wait_budget"
-        )
+        text = f"{format_devices(self.devices)} did not confirm the final model"
+        if not self.are_gone:
+            text += (
+                "; a slow device gets more time with [devices] always_await or a larger wait_budget"
+            )
         return Notice("final-model-undelivered", text, tuple(self.devices))
 
 

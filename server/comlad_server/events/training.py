@@ -1,7 +1,7 @@
 """Events of the rounds: their progress, replies, checkpoints and warnings."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import replace
 from typing import Any, Final, Self
 
@@ -181,12 +181,7 @@ class RoundExtended(Event, frozen=True, tag="repeated"):
 
 
 class RoundPaused(Event, frozen=True, tag="paused"):
-    """A round has too few replies, and waits without a limit.
-
-    Warns:
-        round-paused: Training cannot continue until more devices reply.
-            Fix: Restart the missing devices. The run then continues by itself.
-    """
+    """A round has too few replies, and waits without a limit."""
 
     round: int
     devices: list[int]
@@ -200,7 +195,55 @@ class RoundPaused(Event, frozen=True, tag="paused"):
             f"round {self.round} is paused, and has waited {self.seconds:,.0f} s for "
             f"{format_devices(self.devices)}: {self.reason}"
         )
-        return Notice("round-paused", text, tuple(self.devices))
+        return _paused_notice(text, self.devices)
+
+
+class TrainingStalled(Event, frozen=True, tag="stalled"):
+    """The run needs at least `needed` of these disconnected or silent devices for its next step.
+
+    This holds until the next such event, or until `TrainingContinued`.
+    """
+
+    devices: list[int]
+    needed: int
+    reason: str
+
+    in_json_output = True
+
+    @property
+    def awaited(self) -> str:
+        """A phrase such as "device 2" or "at least 1 of devices 2, 5"."""
+        share = f"at least {self.needed} of " if self.needed < len(self.devices) else ""
+        return share + format_devices(self.devices)
+
+    def message(self) -> Notice:
+        text = f"training cannot continue without {self.awaited}: {self.reason}"
+        return _paused_notice(text, self.devices)
+
+    def rate_limit_key(self) -> Hashable:
+        return self.devices[0]
+
+
+class TrainingContinued(Event, frozen=True, tag="continued"):
+    """A stalled run has enough devices again."""
+
+    in_json_output = True
+
+    def message(self) -> str:
+        return "training continues"
+
+    def rate_limit_key(self) -> Hashable:
+        return self.name()
+
+
+def _paused_notice(text: str, devices: list[int]) -> Notice:
+    """The warning about a run that needs these devices.
+
+    Warns:
+        round-paused: Training cannot continue until more devices reply.
+            Fix: Restart the missing devices. The run then continues by itself.
+    """
+    return Notice("round-paused", text, tuple(devices))
 
 
 class CheckpointWritten(Event, frozen=True, tag="checkpoint"):

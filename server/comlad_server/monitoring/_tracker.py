@@ -32,7 +32,7 @@ from comlad_server.events.devices import (
     ScriptVersionReported,
 )
 from comlad_server.events.shutdown import RunFinished, RunStopped, SummaryWritten
-from comlad_server.events.startup import DevicesAwaited, RunResumed, RunStarted
+from comlad_server.events.startup import RunResumed, RunStarted
 from comlad_server.events.training import (
     CheckpointWritten,
     RepliesLate,
@@ -40,6 +40,8 @@ from comlad_server.events.training import (
     RoundPaused,
     RoundRecorded,
     TrafficCounted,
+    TrainingContinued,
+    TrainingStalled,
     WarningIssued,
 )
 from comlad_server.ledger import ConfiguredAttackers
@@ -67,6 +69,11 @@ _COUNTED_FAULTS = (StrangerRejected, DevicesCutOff, RoundExtended)
 class _SpeedSample(NamedTuple):
     time_s: float
     closed_rounds: int
+
+
+class _Wait(NamedTuple):
+    awaited: str  # such as "device 2"
+    reason: str
 
 
 class StatusTracker:
@@ -107,7 +114,8 @@ class StatusTracker:
             self._totals = resumed.snapshot.totals()
             self._totals.set_membership(Membership.of(experiment.devices))
             self._faults[StrangerRejected.name()] = resumed.totals.get("strangers", 0)
-        self._waits_for_all = False  # whether the last wait was for every device
+        self._stall: TrainingStalled | None = None
+        self._overdue: RoundExtended | RoundPaused | None = None  # of the open round
         self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}
         self._warnings: deque[Notice] = deque(maxlen=_MAX_WARNINGS)
@@ -139,53 +147,68 @@ class StatusTracker:
     def status(self) -> RunStatus:
         with self._lock:
             review = DeviceReview(self._totals, self._devices, self._seed, self._tables)
+            wait = self._current_wait(review)
             status = RunStatus.from_totals(
                 self._totals,
                 review,
                 name=self._name,
                 rounds=self._rounds,
-                state=self._state,
-                reason=self._reason,
+                state=self._state if wait is None else RunState.WAITING,
+                reason=self._reason if wait is None else wait.reason,
                 verdict=self._verdict,
             )
             return replace(
                 self._annotate(status, review),
                 faults={**status.faults, **self._faults},
-                rounds_per_second=self._speed(),
+                waiting_for="" if wait is None else wait.awaited,
+                rounds_per_second=self._speed() if wait is None else None,
                 checkpoint_round=self._checkpoint_round,
                 certificates=self._certificates,
                 server_warnings=tuple(self._warnings),
             )
 
+    def _current_wait(self, review: DeviceReview) -> _Wait | None:
+        """The reason why a run that has not ended makes no progress, if there is one."""
+        if self._state is RunState.WAITING:  # for the first round of this server
+            records = self._totals.by_device
+            absent = sorted(each for each in review.participating if not records[each].connected)
+            return _Wait(format_devices(absent), reason="") if absent else None
+        if self._state is not RunState.TRAINING:
+            return None
+        if self._stall is not None:
+            return _Wait(self._stall.awaited, self._stall.message().text)
+        if self._overdue is not None and self._overdue.devices:
+            return _Wait(format_devices(self._overdue.devices), self._overdue.message().text)
+        return None
+
     def _update_run(self, event: Event) -> None:
         match event:
-            case RunStarted() | RoundRecorded():
-                if isinstance(event, RoundRecorded):
-                    record = event.record
-                    attackers = self._attackers.in_round(record.round)
-                    self._totals.add(record, attackers, self._devices.per_round)
-                # A round is recorded after it has closed, so its devices may have left since.
-                if not self._waits_for_all or any(
-                    each.connected for each in self._totals.by_device
-                ):
-                    self._state = RunState.TRAINING
-                    self._reason = ""
-                    self._waits_for_all = False
-                now = self._clock()
-                if not self._speed_samples or now - self._speed_samples[-1].time_s >= 1:
-                    self._speed_samples.append(_SpeedSample(now, self._totals.rounds))
+            case RunStarted():
+                self._state = RunState.TRAINING
+                self._sample_speed()
+            case RoundRecorded(record):
+                attackers = self._attackers.in_round(record.round)
+                self._totals.add(record, attackers, self._devices.per_round)
+                self._state = RunState.TRAINING
+                self._sample_speed()
+                # A round may be recorded long after a later one has opened.
+                if self._overdue is not None and record.round >= self._overdue.round:
+                    self._overdue = None
+            case TrainingStalled():
+                self._stall = event
+            case RoundExtended() | RoundPaused():
+                self._overdue = event
+            case TrainingContinued():
+                self._stall = None
+                self._overdue = None
+                self._speed_samples.clear()  # the stall says nothing about the remaining time
+                self._sample_speed()
             case TrafficCounted():
                 self._totals.ledger.set_unrecorded(event.unrecorded)
-            case RoundExtended():
-                self._reason = f"{event.reason}; the round stays open"
             case CertificatesChecked():
                 self._certificates = event.expires
             case CheckpointWritten(round=round) | RunResumed(Restart(round=round)) if round > 0:
                 self._checkpoint_round = round
-            case DevicesAwaited() | RoundPaused():
-                self._state = RunState.WAITING
-                self._reason = f"waiting for {format_devices(event.devices)}"
-                self._waits_for_all = len(event.devices) >= self._devices.member_count
             case SummaryWritten():
                 self._verdict = event.summary.verdict
             case RunStopped():
@@ -193,7 +216,6 @@ class StatusTracker:
                 self._reason = event.reason
             case RunFinished():
                 self._end(default=RunState.FINISHED)
-                self._reason = ""
 
     def _end(self, default: RunState) -> None:
         """Enter the state that follows from the verdict, or `default` if there is none."""
@@ -251,6 +273,11 @@ class StatusTracker:
         text = printable(notice.text, MAX_WARNING_LENGTH)
         if all(text != earlier.text for earlier in self._warnings):
             self._warnings.append(dataclasses.replace(notice, text=text))
+
+    def _sample_speed(self) -> None:
+        now = self._clock()
+        if not self._speed_samples or now - self._speed_samples[-1].time_s >= 1:
+            self._speed_samples.append(_SpeedSample(now, self._totals.rounds))
 
     def _speed(self) -> float | None:
         """Rounds per second since the oldest sample; None if no time has passed."""

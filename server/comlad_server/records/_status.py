@@ -53,8 +53,9 @@ class _WarningKeys(Struct):
 class RunStatus(Struct, frozen=True):
     """The status of a run.
 
-    Only a running server knows `rounds_per_second`, `checkpoint_round`, `certificates`
-    and `server_warnings`. The advice package adds `site_warnings` and each device's `concern`.
+    Only a running server knows `rounds_per_second`, `checkpoint_round`, `certificates`,
+    `waiting_for` and `server_warnings`. The advice package adds `site_warnings` and each device's
+    `concern`.
     """
 
     name: str
@@ -72,7 +73,7 @@ class RunStatus(Struct, frozen=True):
     devices: tuple[DeviceRecord, ...]
     audited: int  # the number of recomputed replies
     rollbacks: tuple[str, ...]  # one sentence for each rollback
-    rounds_per_second: float | None  # averaged over about ten seconds
+    rounds_per_second: float | None  # averaged over about ten seconds; None while waiting
     checkpoint_round: int | None  # the round at which the newest checkpoint resumes
     certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
     coverage: Mapping[str, Coverage]  # of each combined site metric in `metrics`
@@ -82,6 +83,7 @@ class RunStatus(Struct, frozen=True):
     per_round: Figures = {}  # the bytes per round and device
     server_warnings: tuple[Notice, ...] = ()  # the latest "warning" events
     verdict: Verdict | None = None  # None until the run has ended
+    waiting_for: str = ""  # the devices that a waiting run needs, as in "device 2"
 
     @classmethod
     def from_totals(

@@ -1,5 +1,6 @@
 """Interruptions, lost hosts and malicious hosts during a run on real SSH hosts."""
 
+import re
 import shutil
 import signal
 import subprocess
@@ -11,7 +12,7 @@ import pytest
 from support.cluster import summary_in, wait_until
 from support.example_copies import EXAMPLES
 from support.ssh_hosts import BareHost, Bed
-from support.ssh_runs import ENDLESS, IMPATIENT, SIX_DEVICES, leftovers, live_run
+from support.ssh_runs import ENDLESS, IMPATIENT, SIX_DEVICES, LiveRun, leftovers, live_run
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -28,6 +29,11 @@ def processes_with(word: str, host: BareHost) -> list[psutil.Process]:
 def agent_of(host: BareHost) -> psutil.Process:
     (agent,) = processes_with("-m comlad_deploy.agent", host)
     return agent
+
+
+def absence_warnings(run: LiveRun) -> list[str]:
+    """The closing warnings that name a device, except for those about unusual updates."""
+    return re.findall(r"^warning: (?!check ).*devices? \d.*", run.output, re.MULTILINE)
 
 
 def test_ctrl_c_ends_only_the_processes_of_its_own_run(bed: Bed) -> None:
@@ -83,9 +89,31 @@ def test_a_lost_host_is_missing_until_ssh_works_again(bed: Bed) -> None:
 
     assert run.output.count("lost host-b with devices 2-3") == 1
     assert "host-b is back" in run.output
+    (warning,) = absence_warnings(run)
+    assert warning.startswith("warning: host-b with devices 2-3 was lost (")
+    assert warning.endswith("; it is back")
     assert leftovers(bed) == []
     purposes = [set(host["uploaded"]) for host in summary_in(run.out)["hosts"]]
     assert purposes == [{"setup"}, {"setup", "recovery"}, {"setup"}]
+
+
+def test_the_closing_lines_name_each_lost_host_once(bed: Bed) -> None:
+    tables = ENDLESS | {"devices": {"count": 6, "deadline_s": 5}}
+    del tables["attack"]
+    with live_run(bed, tables, constants="_connection.SILENCE_S = 12") as run:
+        run.wait_for_round(missing=[])
+
+        bed["host-a"].cut_link()
+        bed["host-b"].stop_sshd()
+        bed["host-b"].drop_connections()
+        run.wait_for_output("lost host-a")
+        run.wait_for_round(missing=[0, 1, 2, 3])
+        run.interrupt()
+
+    assert [warning.partition(" (")[0] for warning in absence_warnings(run)] == [
+        "warning: host-a with devices 0-1 was lost",
+        "warning: host-b with devices 2-3 was lost",
+    ]
 
 
 def test_a_new_agent_ends_the_devices_of_a_connection_that_only_the_launcher_has_lost(

@@ -98,7 +98,7 @@ def test_the_example_continues_without_one_host_and_pauses_without_two(four_host
         for name in ("host-b", "host-d"):  # the smallest two
             bed[name].stop_sshd()
             bed[name].drop_connections()
-        run.wait_for_output("the round stays open")
+        run.wait_for_output("training cannot continue without")
         run.interrupt()
 
     for part in re.split("[…\n]", LOST_HOST):

@@ -8,7 +8,7 @@ import pytest
 from comlad.errors import WARNINGS_FILE, Notice, log_notice
 from comlad_deploy.agent._output import LastError, WarningFile
 from comlad_deploy.agent.messages import Warned
-from comlad_deploy.hosts._reports import HostReports, Origin, missing_file_hint
+from comlad_deploy.hosts._reports import HostReports, Origin, is_explained, missing_file_hint
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 1\n    main()\n'
 EXITED = "device 0 failed: the script exited with status 1 before it called comlad.join"
@@ -145,3 +145,20 @@ def test_the_agent_gets_each_kind_once_even_if_logging_is_off(
     for text in ("round 1: the decay", "round 2: the decay", "round 2: the rates"):
         log_notice(logger, Notice("ignored", text))
     assert [each.text for each in file.new_kinds()] == ["round 1: the decay", "round 2: the rates"]
+
+
+@pytest.mark.parametrize(
+    ("code", "devices", "expected"),
+    [
+        ("last-rounds-lack-devices", (0, 1), True),
+        ("last-rounds-lack-devices", (0, 4), False),  # device 4 has a problem of its own
+        ("devices-mostly-absent", (0, 2), True),
+        ("devices-left-out", (0,), True),
+        ("devices-left-out", (2,), False),  # it may be slow since its return
+        ("devices-mostly-late", (0,), False),  # its late replies show that it was slow
+    ],
+)
+def test_a_lost_host_explains_only_the_absence_of_its_devices(
+    code: str, devices: tuple[int, ...], expected: bool
+) -> None:
+    assert is_explained(Notice(code, "", devices), lost={0, 1}, returned={2, 3}) == expected

@@ -12,8 +12,8 @@ from comlad_lab.commands.watch import line_printer, status_line, status_table
 from comlad_server.events import Event
 from comlad_server.events.defense import ReplyRejected
 from comlad_server.events.shutdown import RunFinished
-from comlad_server.events.startup import DevicesAwaited
-from comlad_server.events.training import CheckpointWritten, RoundExtended
+from comlad_server.events.startup import DevicesAwaited, RunStarted
+from comlad_server.events.training import CheckpointWritten, RoundExtended, TrainingStalled
 from comlad_server.records import RunStatus
 
 
@@ -45,9 +45,21 @@ def test_does_not_count_the_rounds_of_an_evaluation() -> None:
 
 
 def test_says_why_a_run_is_waiting() -> None:
-    line = status_line(status_after(3, DevicesAwaited(devices=[0, 2])))
+    seconds = iter(range(100))
+    tracker = tracker_after(RunStarted(round=0), round_event(0, 3), clock=lambda: next(seconds))
 
-    assert line.endswith("0 of 3 devices connected; waiting for devices 0, 2")
+    def shown() -> str:
+        console = Console(file=StringIO(), width=120, record=True)
+        console.print(status_table(tracker.status(), height=40, width=120))
+        return f"{status_line(tracker.status())}\n{console.export_text()}"
+
+    assert all(text in shown() for text in ("rounds/s", " left"))
+
+    tracker.observe(TrainingStalled(devices=[2], needed=1, reason="too few"))
+
+    assert shown().count("waiting for device 2") == 2
+    assert shown().count("training cannot continue without device 2: too few") == 2
+    assert not any(text in shown() for text in ("rounds/s", " left"))
 
 
 def test_prints_a_line_for_each_new_state_but_not_for_each_round(
@@ -55,7 +67,7 @@ def test_prints_a_line_for_each_new_state_but_not_for_each_round(
 ) -> None:
     show = line_printer(as_json=False)
 
-    show(status_after(3))
+    show(status_after(3, ready(0, 1)))
     for number in range(5):
         show(status_after(3, round_event(number, 3)))
     show(None)
@@ -63,7 +75,7 @@ def test_prints_a_line_for_each_new_state_but_not_for_each_round(
 
     shown = capsys.readouterr().out.splitlines()
     assert [line.split(",")[0] for line in shown] == [
-        "small: waiting",
+        "small: waiting for device 2",
         "small: training",
         "small: finished",
     ]

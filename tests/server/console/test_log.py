@@ -19,7 +19,13 @@ from comlad_server.events.defense import (
 )
 from comlad_server.events.devices import DevicesDisconnected, DevicesReady, StateLost, StateRestored
 from comlad_server.events.startup import DevicesAwaited, RunStarted
-from comlad_server.events.training import RepliesLate, RoundExtended, WarningIssued
+from comlad_server.events.training import (
+    RepliesLate,
+    RoundExtended,
+    TrainingContinued,
+    TrainingStalled,
+    WarningIssued,
+)
 
 EVENT: Event = RunStarted(round=0)
 
@@ -183,3 +189,19 @@ def test_a_warning_event_turns_numpy_ids_into_json() -> None:
 
     assert json.loads(json.dumps(event.to_json()))["devices"] == [0, 1]
     assert event.message() == Notice("example", "a warning", devices=(0, 1))
+
+
+def test_a_device_that_keeps_rejoining_neither_floods_the_log_nor_hides_a_stall(
+    lines: pytest.LogCaptureFixture,
+) -> None:
+    log = EventLog(7, clock=lambda: 0.0)
+
+    for _ in range(100):
+        log.observe(DevicesDisconnected(devices=[0]))
+        log.observe(TrainingStalled(devices=[0], needed=1, reason="too few"))
+        log.observe(DevicesReady(devices=[0], peer="host"))
+        log.observe(TrainingContinued())
+    log.observe(TrainingStalled(devices=[5], needed=1, reason="too few"))
+
+    assert len(lines.messages) == 4 * 3 + 1  # three lines of each kind per minute
+    assert lines.messages[-1] == "training cannot continue without device 5: too few"

@@ -615,3 +615,27 @@ def test_a_live_server_shows_rounds_setup_and_warnings(tmp_path: Path, browser: 
     round = int(title.split()[-1].replace(",", "")) - 1  # the title counts from 1
     tasks, _ = draw_tasks(prepared.method, prepared.experiment.seed, round=round)
     assert marked == {str(i): sorted([task, (task + 1) % 5]) for i, task in enumerate(tasks)}
+
+
+@pytest.mark.long
+def test_a_stalled_run_names_its_device_instead_of_a_remaining_time(
+    tmp_path: Path, browser: Browser
+) -> None:
+    devices = {"count": 5, "tolerate": 2}
+    prepared = small("rounds=1000000", "step.learning_rate=1e-9", devices=devices, attack=None)
+    is_waiting = "find('state').textContent === '○ Waiting for device 2'"
+    with (
+        loopback_server(prepared, tmp_path, dashboard="127.0.0.1:0") as server,
+        server.devices([0, 1, 3, 4]),
+    ):
+        wait_until(lambda: server.count("dashboard") > 0, "the dashboard")
+        (url,) = [event.url for event in server.events if isinstance(event, DashboardServed)]
+        browser.open(url)
+
+        for _ in range(2):  # before the start, and after a disconnect
+            browser.wait(is_waiting)
+            assert not re.search("left|rounds/s", " ".join(browser.texts("#closed, #totals")))
+            with server.devices([2]):
+                browser.wait("find('closed').textContent.endsWith('left')")
+                assert browser.texts("#state") == ["● Training"]
+        server.stop()

@@ -18,7 +18,14 @@ from comlad_server.events import Event
 from comlad_server.events.measurements import DelayMeasured, ReplyOverdue
 from comlad_server.events.shutdown import FinalModelPending
 from comlad_server.events.startup import DevicesAwaited
-from comlad_server.events.training import RepliesLate, RoundExtended, RoundPaused, RoundStillOpen
+from comlad_server.events.training import (
+    RepliesLate,
+    RoundExtended,
+    RoundPaused,
+    RoundStillOpen,
+    TrainingContinued,
+    TrainingStalled,
+)
 
 _DOWN_BYTES = 123
 
@@ -141,7 +148,7 @@ class TestRound:
 
         assert server.events == [
             RoundStillOpen(round=0, seconds=30, devices=[4]),
-            DelayMeasured(outputs.Delayed([4], seconds=60, others_s=0)),
+            DelayMeasured(outputs.Delayed([4], seconds=60, others_s=0), are_gone=True),
             RepliesLate(round=0, devices=[4], waited_s=60),
         ]
 
@@ -155,7 +162,7 @@ class TestRound:
         # The notices are due every minute from 10 s to 550 s.
         reason = "round 0: 4 of 5 devices replied, but the quorum is 5"
         extended = RoundExtended(round=0, devices=[4], reason=reason, left=9, may_be_skipped=False)
-        assert server.events[1] == extended
+        assert server.events[2] == extended
         assert server.driver.now == 600
 
     def test_reports_its_pause(self, new_server: NewServer) -> None:
@@ -167,7 +174,30 @@ class TestRound:
             server.wait()
 
         reason = "4 of 5 devices replied, but the quorum is 5"
-        assert server.events == [RoundPaused(round=0, devices=[4], reason=reason, seconds=10)]
+        assert server.events == [
+            TrainingStalled(devices=[4], needed=1, reason=reason),
+            RoundPaused(round=0, devices=[4], reason=reason, seconds=10),
+        ]
+
+    def test_reports_each_change_of_a_stall_once(self, new_server: NewServer) -> None:
+        server = new_server(tolerate=2)
+        driver = server.driver.open()
+        server.changes[0.5] = partial(driver.leave, 4)
+        server.changes[1.5] = partial(driver.reply, 0, 1, 2)
+        server.changes[2.5] = partial(driver.leave, 3)
+        server.changes[3.5] = partial(driver.join, 3, 4)
+        server.changes[4.5] = partial(driver.reply, 3, 4)
+
+        assert server.wait()
+
+        reason = "{}, but f = 2 requires 5 for an honest majority".format
+        assert server.events == [
+            TrainingStalled(
+                devices=[4], needed=1, reason=reason("at most 4 of 5 devices can reply")
+            ),
+            TrainingStalled(devices=[3, 4], needed=2, reason=reason("3 of 5 devices replied")),
+            TrainingContinued(),
+        ]
 
 
 class TestStart:

@@ -1,7 +1,7 @@
 """The JSON log, --json and stdout are interfaces: operators' tools match their names and fields.
 
-json_form.jsonl has the expected output for each entry of `EVENTS`. Its names and fields are those
-of comlad 0.4.0.
+json_form.jsonl has the expected output for each entry of `EVENTS`. Its names and fields have been
+stable since comlad 0.4.0.
 """
 
 import json
@@ -56,6 +56,8 @@ EVENTS = [
     training.RepliesLate(round=5, devices=[1], waited_s=61.0),
     training.RoundExtended(round=5, devices=[1], reason="too few", left=0),
     training.RoundPaused(round=5, devices=[1], reason="too few", seconds=1500.0),
+    training.TrainingStalled(devices=[0, 1], needed=1, reason="too few"),
+    training.TrainingContinued(),
     training.CheckpointWritten(round=5, file="5.npz", seconds=0.25),
     training.CheckpointFailed(round=5, reason="disk full"),
     training.WarningIssued(Notice("example", "about a setting")),

@@ -8,12 +8,18 @@ from comlad_server.events import Event
 from comlad_server.events.defense import CertificateRevoked, DevicesCutOff, StrangerRejected
 from comlad_server.events.devices import DevicesDisconnected
 from comlad_server.events.shutdown import RunFinished, RunStopped
-from comlad_server.events.startup import DevicesAwaited, RunStarted
-from comlad_server.events.training import RepliesLate, RoundExtended
+from comlad_server.events.startup import RunStarted
+from comlad_server.events.training import (
+    RepliesLate,
+    RoundExtended,
+    TrainingContinued,
+    TrainingStalled,
+)
 from comlad_server.records import RunReader, RunState, RunStatus, read_summary
+from comlad_server.records._device_columns import state_label
 
 STARTED: Event = RunStarted(round=0)
-WAITING_FOR_ALL: Event = DevicesAwaited(devices=[0, 1, 2])
+STALLED: Event = TrainingStalled(devices=[0, 2], needed=1, reason="too few")
 
 
 def gone(*devices: int) -> Event:
@@ -25,9 +31,10 @@ def gone(*devices: int) -> Event:
     [
         ([], RunState.WAITING),
         ([STARTED], RunState.TRAINING),
-        ([STARTED, DevicesAwaited(devices=[0])], RunState.WAITING),
-        ([STARTED, DevicesAwaited(devices=[0]), round_event(0, 3)], RunState.TRAINING),
-        ([STARTED, WAITING_FOR_ALL, round_event(0, 3)], RunState.WAITING),
+        ([STARTED, STALLED], RunState.WAITING),
+        ([STARTED, STALLED, TrainingContinued()], RunState.TRAINING),
+        ([STARTED, STALLED, round_event(0, 3)], RunState.WAITING),  # an earlier round's record
+        ([STARTED, STALLED, RunStopped(reason="SIGTERM", resumable=True)], RunState.STOPPED),
         ([STARTED, RunFinished(directory="out")], RunState.FINISHED),
         ([RunStopped(reason="SIGTERM", resumable=True)], RunState.STOPPED),
         ([RunStopped(reason="diverged", resumable=False)], RunState.FAILED),
@@ -39,13 +46,41 @@ def test_knows_the_state_of_the_run(events: list[Event], state: RunState) -> Non
 
 def test_has_a_reason_while_a_round_stays_open() -> None:
     repeated = RoundExtended(round=4, devices=[1], reason="round 4: 2 replies", left=9)
-    tracker = tracker_after(STARTED, repeated)
+    tracker = tracker_after(STARTED, repeated, round_event(3, 3))
 
-    assert tracker.status().reason == "round 4: 2 replies; the round stays open"
+    assert tracker.status().reason == "round 4: 2 replies; the round stays open for device 1"
+    assert tracker.status().waiting_for == "device 1"
 
     tracker.observe(round_event(4, 3))
 
     assert tracker.status().reason == ""
+
+
+def test_names_the_devices_that_have_not_joined_before_the_start() -> None:
+    assert tracker_after(ready(0, 1), gone(0)).status().waiting_for == "devices 0, 2"
+
+
+def test_has_no_speed_during_a_stall_and_forgets_its_duration() -> None:
+    now = 0.0
+    tracker = tracker_after(STARTED, round_event(0, 3), STALLED, clock=lambda: now)
+
+    now = 100.0
+    status = tracker.status()
+    assert (status.waiting_for, status.rounds_per_second) == ("at least 1 of devices 0, 2", None)
+
+    tracker.observe(TrainingContinued())
+    now = 100.5
+    tracker.observe(round_event(1, 3))
+    status = tracker.status()
+    assert (status.waiting_for, status.reason, status.rounds_per_second) == ("", "", 2)
+
+
+def test_a_silent_device_is_not_late() -> None:
+    silent = round_event(0, 3, missing=[1, 2], failures={"2": {"reason": "silent"}})
+
+    status = tracker_after(ready(0, 1, 2), silent).status()
+
+    assert [state_label(device) for device in status.devices] == ["online", "late", "silent"]
 
 
 def test_counts_rejected_and_closed_connections() -> None:

@@ -17,7 +17,8 @@ class FailureReason(StrEnum):
 
     # The server observes these reasons itself.
     DISCONNECTED = "disconnected"
-    LATE = "late"  # it was connected, but no update had arrived when the round closed
+    SILENT = "silent"  # it was still connected, but had stopped showing signs of life
+    LATE = "late"  # it was working, but no update had arrived when the round closed
     REJECTED = "rejected"
     EXCLUDED = "excluded"
     LOST_STATE = "lost state"
@@ -26,6 +27,11 @@ class FailureReason(StrEnum):
     def ends_script(self) -> bool:
         """True if the device's script is no longer running."""
         return self in (FailureReason.EXCEPTION, FailureReason.SIGNAL, FailureReason.EXITED)
+
+    @property
+    def is_absence(self) -> bool:
+        """True if the device was gone, so that a longer wait would not have helped."""
+        return self.ends_script or self in (FailureReason.DISCONNECTED, FailureReason.SILENT)
 
 
 class Failure(NamedTuple):

@@ -36,7 +36,8 @@ def straggler_warnings(run: PreparedRun, totals: Totals) -> list[Notice]:
         return warnings
 
     rarely_counted = totals.rarely_counted(attackers)
-    late = [device for device in rarely_counted if totals.by_device[device].sums.late_replies]
+    records = [totals.by_device[device] for device in rarely_counted]
+    late = [each.device for each in records if each.sums.late_replies and not each.is_mostly_absent]
     if late:
         warnings.append(
             Notice(

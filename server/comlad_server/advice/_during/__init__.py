@@ -60,8 +60,8 @@ class RunAdvisor:
                 self._slow.note_overdue(event)
             case measurements.LateReplyArrived():
                 notices.report(self._slow.review_late_reply(event))
-            case measurements.DelayMeasured(delay):
-                notices.report([self._slow.describe_delay(delay)])
+            case measurements.DelayMeasured(delay, are_gone):
+                notices.report([self._slow.describe_delay(delay, are_gone=are_gone)])
             case measurements.FinalModelOffered():
                 notices.report(download_cost_warnings(event))
 

@@ -60,7 +60,7 @@ class SlowDevices:
         text = f"{subject}: {self._deadline_advice(reply)}"
         return [Notice("reply-after-deadline", text, devices=tuple(process))]
 
-    def describe_delay(self, delayed: outputs.Delayed) -> Notice:
+    def describe_delay(self, delayed: outputs.Delayed, *, are_gone: bool = False) -> Notice:
         """Name the devices that make the run slow, and the setting that limits their effect.
 
         Warns:
@@ -73,7 +73,9 @@ class SlowDevices:
             f"rounds have waited {delayed.seconds:,.0f} s for {format_devices(delayed.devices)}, "
             f"while the other devices needed {delayed.others_s:,.1f} s"
         )
-        if self._has_budget:
+        if are_gone:
+            advice = "the cause is a lost connection or a silent device"
+        elif self._has_budget:
             advice = "[devices] wait_budget limits this delay"
         else:
             advice = (
@@ -99,10 +101,12 @@ class SlowDevices:
         unfinished = []
         absent = []
         for device in totals.rarely_counted(self._attackers):
-            # The run's summary covers the devices that are too slow for the grace period.
-            if totals.by_device[device].sums.late_replies:
-                continue
-            if device in self._answered_late:
+            record = totals.by_device[device]
+            if record.is_mostly_absent:
+                absent.append(device)
+            elif record.sums.late_replies:
+                continue  # the run's summary covers the devices that miss the grace period
+            elif device in self._answered_late:
                 slow.append(device)
             elif device in self._overdue:
                 unfinished.append(device)

@@ -34,6 +34,11 @@ function describe(experiment) {
 const roundsPerSecond = (status) =>
   (isOver(status.state) ? null : status.rounds_per_second) ?? status.closed_rounds / status.seconds;
 
+function badge({ state, rounds, waiting_for: awaited }) {
+  if (awaited) return `○ Waiting for ${awaited}`;
+  return state === 'training' && !rounds ? '● Evaluating' : STATES[state] ?? state;
+}
+
 function renderWarnings(warnings) {
   const list = find('warnings');
   list.hidden = !warnings.length;
@@ -69,7 +74,7 @@ function renderRun({ experiment, status, selection, warnings, headline, coding }
   write(find('outcome'), headline);
   renderVerdict(status.verdict, warnings);
   write(find('parts'), describe(experiment));
-  write(find('state'), state === 'training' && !rounds ? '● Evaluating' : STATES[state] ?? state);
+  write(find('state'), badge(status));
   find('state').className = state;
   find('progress').value = fraction;
   const left = state === 'training' && (rounds - closed) / roundsPerSecond(status);
@@ -123,7 +128,7 @@ function describeAudits({ audited, devices, rollbacks }) {
 function renderTotals(status) {
   const { devices, state } = status;
   const connected = devices.filter((device) => device.connected).length;
-  const speed = roundsPerSecond(status);
+  const speed = state !== 'waiting' && roundsPerSecond(status);
   const texts = {
     'Training time': duration(status.seconds),
     Speed: speed && Number.isFinite(speed) ? `${number(speed, 3)} rounds/s` : '–',

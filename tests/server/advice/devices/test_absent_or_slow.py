@@ -1,0 +1,99 @@
+"""A device that was gone gets no advice about slowness, and a slow device keeps its facts."""
+
+from typing import Any
+
+import pytest
+from support.coordinator_driver import Driver
+from support.notices import codes
+from support.run_events import round_event
+
+from comlad.errors import Notice
+from comlad.rounds import Devices
+from comlad_server.advice._devices import check_devices
+from comlad_server.advice._during._slow_devices import SlowDevices
+from comlad_server.advice._left_out import LeftOutDevices
+from comlad_server.coordinator import Exchange
+from comlad_server.events.measurements import ReplyOverdue
+from comlad_server.events.shutdown import FinalModelUndelivered
+from comlad_server.records import DeviceReview, Totals
+
+Line = dict[str, Any]
+DEVICES = Devices(4, wait_budget=1.0)
+LEFT_OUT: Line = {"missing": [2], "left_out": [2]}
+
+
+def gone(reason: str) -> Line:
+    return {"missing": [2], "failures": {"2": {"reason": reason}}}
+
+
+def totals_of(lines: list[Line]) -> Totals:
+    totals = Totals(4)
+    for number, line in enumerate(lines):
+        totals.add(round_event(number, 4, **line).record)
+    return totals
+
+
+def closing_warnings(lines: list[Line]) -> list[Notice]:
+    """The warnings after a run in which device 2 has also missed a deadline."""
+    totals = totals_of(lines)
+    slow = SlowDevices(DEVICES)
+    slow.note_overdue(ReplyOverdue(Exchange((2,), (2,), 1, 0.0), down_bytes=1, missed_at=1.0))
+    return [
+        *slow.warnings(totals, now=100.0),
+        *LeftOutDevices(DEVICES, attackers=set()).summary(totals),
+        *check_devices(DeviceReview(totals, DEVICES, seed=0)).warnings,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lines", "failure"),
+    [
+        ([gone("disconnected")] * 9, "disconnected in round 1"),
+        # After a link is cut, the device looks slow, then silent, and then disconnected.
+        ([*[LEFT_OUT] * 8, gone("silent") | LEFT_OUT], "silent in round 9"),
+        ([LEFT_OUT, gone("silent"), *[gone("disconnected")] * 7], "silent in round 2"),
+    ],
+)
+def test_does_not_call_a_lost_device_slow(lines: list[Line], failure: str) -> None:
+    warnings = closing_warnings([{}, *lines])
+
+    assert codes(warnings) == ["devices-mostly-absent", "last-rounds-lack-devices"]
+    assert warnings[1].text.endswith(f"device 2 last counted in round 0 ({failure})")
+
+
+def test_a_short_outage_leaves_no_warning() -> None:
+    assert closing_warnings([{}, {}, LEFT_OUT, gone("silent"), {}]) == []
+
+
+@pytest.mark.parametrize("reason", ["disconnected", "silent"])
+def test_a_slow_device_that_is_lost_later_keeps_its_earlier_rounds(reason: str) -> None:
+    warnings = closing_warnings([LEFT_OUT, LEFT_OUT, {}, {}, gone(reason)])
+
+    assert codes(warnings) == ["devices-left-out", "last-rounds-lack-devices"]
+    assert warnings[0].text.startswith("2 of 5 rounds did not wait for device 2")
+
+
+def test_does_not_log_that_a_round_has_left_out_a_silent_device() -> None:
+    advice = LeftOutDevices(DEVICES, attackers=set())
+
+    assert not advice.new_warnings(round_event(0, 4, **gone("silent") | LEFT_OUT).record)
+    assert advice.new_warnings(round_event(1, 4, **LEFT_OUT).record)
+
+
+def test_blames_the_delay_of_a_run_only_on_slow_devices() -> None:
+    driver = Driver(7, tolerate=2)
+    driver.play([1, 1, float("inf"), 30, 1, 1, 1])
+    ever_absent = totals_of([gone("silent"), {}]).ever_absent
+
+    delay = driver.coordinator.delays(ignored=ever_absent)
+
+    assert delay is not None
+    assert (delay.devices, delay.seconds) == ([3], 29)  # after the other replies, at 1 s
+    slow = SlowDevices(DEVICES)
+    assert "wait_budget" in slow.describe_delay(delay).text
+    assert "wait_budget" not in slow.describe_delay(delay, are_gone=True).text
+
+
+def test_advises_more_time_for_the_final_model_only_for_slow_devices() -> None:
+    assert "slow" in FinalModelUndelivered(devices=[2]).message().text
+    assert "slow" not in FinalModelUndelivered(devices=[2], are_gone=True).message().text
