@@ -145,4 +145,6 @@ def test_only_a_watcher_s_key_allows_to_watch(
         with pytest.raises(WatchError, match=r"PERMISSION_DENIED: .*device 3"):
             watch(server.address, keys=keys / "device-3", once=True)
 
-    assert capsys.readouterr().out.startswith("small: waiting, round 0 of 10; up 0 B, down 0 B")
+    assert capsys.readouterr().out.startswith(
+        "small: waiting for devices 0, 1, 2, 3, round 0 of 10;"
+    )
