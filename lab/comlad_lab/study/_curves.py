@@ -45,7 +45,12 @@ _LINE_HEIGHT_INCHES = 0.165
 _PAPER_LINE_CHARACTERS = 44
 _PAPER_LINE_INCHES = 0.15
 
-_Curves = Mapping[str, Sequence[RunResult]]  # the runs of each curve in a row, by its label
+# The margins next to a panel: for the y axis on its left, and for the curves' labels on its right.
+_AXIS_INCHES = 0.65
+_LABELS_INCHES = 2.4
+
+_Curves = Mapping[str, Sequence[RunResult]]  # the runs of each curve in a panel, by its label
+_Row = Mapping[str, _Curves]  # the curves of each column, by the title of its panel
 
 
 class _CurveEnd(NamedTuple):
@@ -59,7 +64,7 @@ class _CurveEnd(NamedTuple):
 
 
 def draw_curves(
-    results: StudyResults, metric: str, across: str | None, *, for_paper: bool = False
+    results: StudyResults, metric: str, across: Sequence[str], *, for_paper: bool = False
 ) -> StyledFigure:
     """Plot a metric over the rounds and, if the methods differ in them, over the uplink bytes.
 
@@ -70,7 +75,8 @@ def draw_curves(
     Args:
         results: The results of the study.
         metric: The name of the metric.
-        across: An axis whose labels each get their own row of panels, or None for a single row.
+        across: The axes whose labels each get their own row of panels. If there are several, the
+            last axis gives the columns. These have separate scales, and replace the byte panels.
         for_paper: Whether to fit the figure into a column, with a legend instead of curve labels.
     """
     name = value_name(metric)
@@ -79,65 +85,99 @@ def draw_curves(
         name = f"{name} / initial {name}"
 
     rows = _rows_of_panels(results, metric, across)
+    titled_curves = {title: curves for row in rows for title, curves in row.items()}
+    column_count = len(rows[0])
     is_timed = any(run.is_simulated or run.round_seconds for run in results.finished)
     units = ["seconds" if is_timed else "rounds"]
-    if is_timed or any(map(_bytes_differ, rows.values())):
+    if column_count == 1 and (is_timed or any(map(_bytes_differ, titled_curves.values()))):
         units.append("bytes")
 
-    curve_count = max(len(curves) for curves in rows.values())
+    curve_count = max(map(len, titled_curves.values()))
     row_height = max(3.3, 0.6 + 0.36 * curve_count)  # room for two-line labels
-    size = (3.5 + 3.25 * len(units), row_height * len(rows))
+    size = (column_count * (3.5 + 3.25 * len(units)), row_height * len(rows))
     if for_paper:
         size = (COLUMN_WIDTH_INCHES, 0.3 + 1.45 * len(rows))
 
     with drawing(*size, for_paper=for_paper) as figure:
-        grid = figure.subplots(len(rows), len(units), sharey=True, squeeze=False)
+        shared_scale: Any = "all" if column_count == 1 else "col"
+        grid = figure.subplots(
+            len(rows), column_count * len(units), sharey=shared_scale, squeeze=False
+        )
+        groups = grid.reshape(-1, len(units))  # the panels of a group show the same curves
         ceiling = _ceiling(results, metric)
-        ends_by_row = []
-        for panels, (title, curves) in zip(grid, rows.items(), strict=True):
-            ends_by_row.append(
-                _draw_row(dict(zip(units, panels, strict=True)), curves, metric, ceiling)
-            )
-            panels[0].set_ylabel(figure_text(name, 22 if for_paper else None))
+        ends_by_group = []
+        for panels, (title, curves) in zip(groups, titled_curves.items(), strict=True):
+            ends = _draw_group(dict(zip(units, panels, strict=True)), curves, metric, ceiling)
+            ends_by_group.append(ends)
             panels[0].set_title(figure_text(title))
 
+        for axes in grid[:, 0]:
+            axes.set_ylabel(figure_text(name, 22 if for_paper else None))
         axis_names = {"seconds": results.seconds_name, "bytes": "uplink bytes of all devices"}
-        for axes, unit in zip(grid[-1], units, strict=True):
+        for axes, unit in zip(grid[-1], units * column_count, strict=True):
             axes.set_xlabel(figure_text(axis_names.get(unit, unit), 20 if for_paper else None))
 
         # The positions of the labels depend on the scale, so set it first.
-        _scale_values(grid[0][0], metric, ceiling)
+        for axes in grid[0, :column_count]:
+            _scale_values(axes, metric, ceiling)
         if for_paper:
-            for axes in grid[:, 1:].flat:  # byte counts are too long for half of a column
+            for axes in groups[:, 1:].flat:  # byte counts are too long for half of a column
                 axes.tick_params(axis="x", labelrotation=45)
-            _add_legend(figure, dict(zip(rows, grid[:, 0], strict=True)), ends_by_row)
+            titled_axes = dict(zip(titled_curves, groups[:, 0], strict=True))
+            _add_legend(figure, titled_axes, ends_by_group, column_count)
         else:
-            right = 1 - 2.4 / size[0]  # leaves 2.4 inches for the labels
-            space = 0.9 / (row_height - 0.9)
-            figure.subplots_adjust(left=0.65 / size[0], right=right, wspace=0.08, hspace=space)
-            for panels, ends in zip(grid, ends_by_row, strict=True):
+            _make_room_for_labels(figure, column_count, row_height)
+            for panels, ends in zip(groups, ends_by_group, strict=True):
                 _label_ends(panels[-1], ends, show_dashes=curve_count > 1)
     return figure
 
 
-def _rows_of_panels(results: StudyResults, metric: str, across: str | None) -> dict[str, _Curves]:
-    """The curves of each row, by its title. Rows with identical curves are merged."""
-    rows: dict[str, dict[str, Sequence[RunResult]]] = {}
+def _make_room_for_labels(figure: StyledFigure, column_count: int, row_height: float) -> None:
+    """Set the margins, so that each column has room for its y axis and its curves' labels."""
+    width = figure.get_figwidth()
+    margins = _AXIS_INCHES + _LABELS_INCHES
+    panel_width = width / column_count - margins
+    figure.subplots_adjust(
+        left=_AXIS_INCHES / width,
+        right=1 - _LABELS_INCHES / width,
+        wspace=0.08 if column_count == 1 else margins / panel_width,
+        hspace=0.9 / (row_height - 0.9),
+    )
+
+
+def _rows_of_panels(results: StudyResults, metric: str, across: Sequence[str]) -> list[_Row]:
+    """Divide the curves into rows and columns. Rows with identical curves are merged."""
+    row_axes = across[:-1] or across
+    column_axes = across[len(row_axes) :]
+
+    # The runs, indexed as `grid[row][column][curve]`.
+    grid: dict[str, dict[str, dict[str, Sequence[RunResult]]]] = {}
     for variant, runs in results.runs.items():
         labels = dict(zip(results.study.axes, variant, strict=True))
-        title = "" if across is None else labels.pop(across)
-        rows.setdefault(title, {})[", ".join(labels.values())] = runs
+        row = ", ".join(labels.pop(axis) for axis in row_axes)
+        column = ", ".join(labels.pop(axis) for axis in column_axes)
+        curve = ", ".join(labels.values())
+        grid.setdefault(row, {}).setdefault(column, {})[curve] = runs
 
-    titles_by_content: dict[str, list[str]] = {}
-    for title, curves in rows.items():
+    identical_rows: dict[str, list[str]] = {}  # by their content
+    for row, columns in grid.items():
+        runs = [run for curves in columns.values() for run in _runs_of(curves)]
         content = [
             (run.rounds, run.uplink, run.metrics.get(metric), run.failure, marks_of([run]))
-            for runs in curves.values()
             for run in runs
         ]
-        times = [run.seconds for run in _runs_of(curves) if run.is_simulated or run.round_seconds]
-        titles_by_content.setdefault(repr((content, times)), []).append(title)
-    return {"; ".join(titles): rows[titles[0]] for titles in titles_by_content.values()}
+        times = [run.seconds for run in runs if run.is_simulated or run.round_seconds]
+        identical_rows.setdefault(repr((content, times)), []).append(row)
+
+    return [
+        {_panel_title(names, column): curves for column, curves in grid[names[0]].items()}
+        for names in identical_rows.values()
+    ]
+
+
+def _panel_title(rows: Sequence[str], column: str) -> str:
+    title = "; ".join(rows)
+    return f"{title}, {column}" if column else title
 
 
 def _runs_of(curves: _Curves) -> list[RunResult]:
@@ -145,7 +185,7 @@ def _runs_of(curves: _Curves) -> list[RunResult]:
 
 
 def _bytes_differ(curves: _Curves) -> bool:
-    """Return True if the runs of a row differ in their uplink bytes per round."""
+    """Return True if the runs of a panel differ in their uplink bytes per round."""
     trained = [run for run in _runs_of(curves) if run.has_begun and run.rounds[-1] > 0]
     sizes = [run.uplink[-1] / run.rounds[-1] for run in trained]
     return bool(sizes) and max(sizes) > _EQUAL_BYTES_RATIO * min(sizes)
@@ -181,7 +221,7 @@ def _ceiling(results: StudyResults, metric: str) -> float:
     return _CEILING_FACTOR * max(initial)
 
 
-def _draw_row(
+def _draw_group(
     panels: Mapping[str, Axes], curves: _Curves, metric: str, ceiling: float
 ) -> list[_CurveEnd]:
     """Draw the curves in each panel. The keys of `panels` are the units of their x axes."""
@@ -261,18 +301,21 @@ def _scale_values(axes: Axes, metric: str, ceiling: float) -> None:
 
 
 def _add_legend(
-    figure: StyledFigure, panels: Mapping[str, Axes], ends_by_row: Sequence[Sequence[_CurveEnd]]
+    figure: StyledFigure,
+    panels: Mapping[str, Axes],
+    ends_by_panel: Sequence[Sequence[_CurveEnd]],
+    panels_per_row: int,
 ) -> None:
-    """Name the curves above the figure, and add the remarks of each row to its title."""
+    """Name the curves above the figure, and add the remarks of each panel to its title."""
     line_count = 0
-    for (title, axes), ends in zip(panels.items(), ends_by_row, strict=True):
+    for (title, axes), ends in zip(panels.items(), ends_by_panel, strict=True):
         remarks = [f"{end.label} ({end.remark})".strip() for end in ends if end.remark]
         lines = [line for line in (title, "; ".join(remarks)) if line]
-        text = figure_text("\n".join(lines), _PAPER_LINE_CHARACTERS)
+        text = figure_text("\n".join(lines), _PAPER_LINE_CHARACTERS // panels_per_row)
         axes.set_title(text)
         line_count += text.count("\n")
 
-    ends = ends_by_row[0]  # all rows have the same curves
+    ends = ends_by_panel[0]  # all panels have the same curves
     if ends[0].label:
         texts = [figure_text(end.label, _PAPER_LINE_CHARACTERS) for end in ends]
         column_count = 2 if 2 * max(map(visible_length, texts)) <= _PAPER_LINE_CHARACTERS - 6 else 1

@@ -86,7 +86,7 @@ class _Settings:
     title: str = ""
     text: str = ""  # the introduction of the report, in Markdown
     curves: tuple[str, ...] = ()  # the metrics to plot over the rounds
-    panels: str | None = None  # the axis whose labels each get a row of panels in these plots
+    panels: str | tuple[str, ...] = ()  # the axes that divide these plots into panels
     pdf: bool = False
     histogram: bool = False  # whether to plot the class distribution of each device
     claims: str | None = None  # "FILE.py:FUNCTION"
@@ -147,6 +147,11 @@ class Study(_Settings):
         self._check_axis_roles()
         self._check_keys_for_remote_devices()
 
+    @property
+    def panel_axes(self) -> tuple[str, ...]:
+        """The entries of `panels`."""
+        return (self.panels,) if isinstance(self.panels, str) else self.panels
+
     def _check_keys_for_remote_devices(self) -> None:
         if self.federation is not None and self.data is not None:
             problem = "the key data cannot be combined with --listen"
@@ -177,9 +182,10 @@ class Study(_Settings):
         if self.tune is not None:
             tuned_axes = [self.tune.axis]
             self._require_distinct_axes(tuned_axes + self.tune.worst_axes)
-        if self.panels is not None:
-            plotted_axes = [axis for axis in self.axes if axis not in tuned_axes]
-            require_known("panels", self.panels, plotted_axes)
+        plotted_axes = [axis for axis in self.axes if axis not in tuned_axes]
+        for axis in self.panel_axes:
+            require_known("panels", axis, plotted_axes)
+            plotted_axes.remove(axis)
         for table in self.tables:
             self._require_distinct_axes(table.axes + tuned_axes)
 

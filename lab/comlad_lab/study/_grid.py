@@ -173,7 +173,7 @@ class StudyResults:
             if all(variant[axis] == label for axis, label in labels.items()):
                 remaining_labels = tuple(variant[axis] for axis in remaining_axes)
                 runs.setdefault(remaining_labels, []).append(run)
-        study = replace(self.study, axes=remaining_axes, tables=(), panels=None, chosen={})
+        study = replace(self.study, axes=remaining_axes, tables=(), panels=(), chosen={})
         return StudyResults(study, runs)
 
     def until(self, rounds: float) -> "StudyResults":

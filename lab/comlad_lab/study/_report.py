@@ -4,6 +4,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import cached_property, partial
+from math import prod
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -82,8 +83,8 @@ class StudyReport:
                 name = kind if number == 1 else f"{kind}-{number}"
                 self._table_figures[cells] = _TableFigure(kind, name)
 
-        # The axis whose labels each get a row of panels in the curve plots.
-        self._panel_axis = results.study.panels or _default_panel_axis(results.study)
+        # The axes that divide the curve plots into panels.
+        self._panel_axes = results.study.panel_axes or _default_panel_axes(results.study)
 
     def write(self, out: Path) -> None:
         """Write the tables, the raw results, the figures and the Markdown report to a directory."""
@@ -162,7 +163,7 @@ class StudyReport:
             caption = f"{tables.value_name(metric).capitalize()} during training{over_seeds}."
             if seed_count > 1:
                 caption += " Bands: minimum to maximum."
-            draw_metric = partial(draw_curves, results, metric, self._panel_axis)
+            draw_metric = partial(draw_curves, results, metric, self._panel_axes)
             figures[name] = _PlannedFigure(caption, draw_metric, curve_notes)
 
         if results.study.engine == "processes" and results.rounds > 0:
@@ -370,7 +371,7 @@ class StudyReport:
             return ()
         if all(cells.options.form == "points" for cells in self._tables):
             return ()
-        panel_count = 1 if self._panel_axis is None else len(study.axes[self._panel_axis])
+        panel_count = prod(len(study.axes[axis]) for axis in self._panel_axes)
         if len(self.results.runs) > MAX_CURVES * panel_count:
             return ()
 
@@ -383,14 +384,14 @@ class StudyReport:
         return metrics or [self.results.default_metric]
 
 
-def _default_panel_axis(study: Study) -> str | None:
+def _default_panel_axes(study: Study) -> list[str]:
     """The axis of the attacks or of the links, so that each panel compares the methods.
 
     If the study has neither, this is its second axis. A study with one axis has a single panel.
     """
     axes = study.axes
     if len(axes) < 2:
-        return None
+        return []
 
     attack_axes = [axis for axis, labels in axes.items() if varies_attack(axis, labels)]
     link_axes = [
@@ -398,7 +399,7 @@ def _default_panel_axis(study: Study) -> str | None:
         for axis, labels in axes.items()
         if axis == "link" or {key for changes in labels.values() for key in changes} == {"network"}
     ]
-    return [*attack_axes, *link_axes, list(axes)[1]][0]
+    return [*attack_axes, *link_axes, list(axes)[1]][:1]
 
 
 def _figure_kind(cells: Cells) -> str | None:

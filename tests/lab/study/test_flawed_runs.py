@@ -127,7 +127,7 @@ def test_table_csv_counts_the_failed_runs(tmp_path: Path) -> None:
 
 
 def test_the_survivors_get_no_mean_curve(tmp_path: Path) -> None:
-    figure = draw_curves(results_with(tmp_path, DIVERGED), "loss", "attack")
+    figure = draw_curves(results_with(tmp_path, DIVERGED), "loss", ["attack"])
 
     _, under_ipm = figure.axes
     crosses = [line for line in under_ipm.lines if line.get_marker() == "x"]

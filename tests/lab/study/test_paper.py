@@ -119,6 +119,27 @@ def test_the_key_panels_groups_the_curves(tmp_path: Path) -> None:
         study_of(tmp_path, RULES, panels="rules")
 
 
+def test_a_second_axis_in_panels_replaces_the_bytes_with_columns(tmp_path: Path) -> None:
+    def outcome(rule: str, attack: str, load: str, seed: int) -> RunResult:
+        final_loss = {"ALIE": 0.99, "IPM": 0.01}[attack] * {"mean": 1, "median": 0.999}[rule]
+        return replace(result(loss=[1.0, final_loss]), uplink=[0, 1000 if "1" in load else 10])
+
+    study = study_of(tmp_path, RULES + ATTACKS + LOADS, panels=["rule", "threat"])
+
+    panels = StudyReport(made_up(study, outcome)).figure("curves").axes
+
+    titles = [axes.get_title("left") for axes in panels]
+    assert titles == ["mean, ALIE", "mean, IPM", "median, ALIE", "median, IPM"]
+    assert [axes.get_xlabel() for axes in panels[2:]] == ["rounds", "rounds"]
+    # On the scale of the second column, the curves of the first would be flat.
+    assert [axes.get_ylim()[0] > 0.9 for axes in panels] == [True, False, True, False]
+
+
+def test_refuses_an_axis_twice_in_panels(tmp_path: Path) -> None:
+    with raises("unknown-name", "panels"):
+        study_of(tmp_path, RULES + LOADS, panels=["rule", "rule"])
+
+
 @pytest.mark.parametrize(("size", "panel_count"), [(101, 1), (50, 2)])
 def test_omits_the_bytes_if_they_repeat_the_rounds(
     size: int, panel_count: int, tmp_path: Path

@@ -35,7 +35,7 @@ def test_a_loss_has_readable_numbers(
 ) -> None:
     results = made_up(study_of(tmp_path, AXES), lambda *_: result(loss=losses))
 
-    figure = draw_curves(results, "loss", None)
+    figure = draw_curves(results, "loss", [])
 
     figure.canvas.draw()
     axes = figure.axes[0]
@@ -87,7 +87,7 @@ def test_a_curve_keeps_its_end_if_seeds_differ_by_a_byte(tmp_path: Path) -> None
         study, lambda rule, *_: replace(run, uplink=[0, 1000, sizes[rule] * next(ends)])
     )
 
-    figure = draw_curves(results, "loss", None)
+    figure = draw_curves(results, "loss", [])
 
     assert np.asarray(figure.axes[1].lines[0].get_ydata())[-1] == pytest.approx(1, abs=0.01)
 
@@ -168,7 +168,7 @@ def test_conditions_follow_the_axes(labels: str, expected: str, tmp_path: Path) 
 def test_runs_that_start_at_different_losses_are_drawn_relative_to_them(tmp_path: Path) -> None:
     results = made_up(study_of(tmp_path), lambda seed: result(loss=[4 + 4 * seed, 1 + seed]))
 
-    axes = draw_curves(results, "loss", None).axes[0]
+    axes = draw_curves(results, "loss", []).axes[0]
 
     # Both seeds end at a quarter of their initial loss.
     assert np.asarray(axes.lines[0].get_ydata()).tolist() == [1, 0.25]
