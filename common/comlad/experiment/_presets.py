@@ -104,6 +104,9 @@ class ComLad:
     mean, or with audits, ARC and the mean. A higher coding.load withstands stronger attacks, and
     costs more computation.
 
+    NNM discards f updates in every round. With a load of at most f, these can be all updates that
+    contain a badly fitted subset, and the loss then stalls. Set coding.load above f to avoid this.
+
     The default learning rate is 0.5, or 0.1 for a regression's gradients. Tune it for your data.
     """
 

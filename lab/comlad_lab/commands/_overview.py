@@ -61,6 +61,7 @@ def overview_page(out: Path, names: Sequence[str]) -> str:
     reports = [[f"[{entry.title}]({entry.page})", entry.conditions] for entry in entries]
     return _TEMPLATE.read_text("utf-8").format(
         lad=_paper_table(entries, "LAD"),
+        figures=_figures_table(entries),
         dm21=_paper_table(entries, "Byz-DM21"),
         ours=_our_table(entries),
         reports=Table(["Report", "Conditions"], reports, text_columns=2).to_markdown(),
@@ -85,8 +86,25 @@ def _paper_table(entries: Sequence[ReportEntry], paper: Paper) -> str:
     rows = [
         [finding.statement.text, finding.statement.place, _verdict(finding), evidence]
         for finding, evidence in findings
+        if not finding.statement.step
     ]
     return Table(["Claim", "Place", "Verdict", "Evidence"], rows, text_columns=4).to_markdown()
+
+
+def _figures_table(entries: Sequence[ReportEntry]) -> str:
+    """The claims about Figures 4 to 6 of the LAD paper, with one column for each step."""
+    steps = (lad.PAPER_STEP, lad.LARGE_STEP)
+    cells: dict[tuple[str, str], dict[str, str]] = {}  # by claim and place, and then by step
+    for entry in entries:
+        for finding in entry.findings:
+            statement = finding.statement
+            if statement.step:
+                row = cells.setdefault((statement.text, f"[{statement.place}]({entry.page})"), {})
+                row[statement.step] = f"{_verdict(finding)}. {finding.evidence}"
+
+    rows = [[*claim, *(by_step[step] for step in steps)] for claim, by_step in cells.items()]
+    headings = ["Claim", "Place", *(f"With the {step}" for step in steps)]
+    return Table(headings, rows, text_columns=4).to_markdown()
 
 
 def _our_table(entries: Sequence[ReportEntry]) -> str:

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -15,27 +16,40 @@ from comlad_lab.study.shipped import dm21_rates, lad_theory
 from comlad_lab.study.shipped.calculation import Calculation
 from comlad_lab.study.shipped.verdicts import findings_of
 
-# The reports of each figure, in the order of the overview. A report is either a calculation or a
-# built-in study.
-_REPORTS_BY_FIGURE: Mapping[str, Sequence[str]] = {
-    "fig2": ["fig2"],
-    "fig3": ["fig3"],
-    "fig4": ["fig4"],
-    "fig5": ["fig5"],
-    "fig6": ["fig6"],
-    "lad": ["lad-trimming", "lad-error", "lad-history"],
-    "dm21": [
-        "dm21",
-        "dm21-step-limit",
-        "dm21-batches",
-        "dm21-neighborhood",
-        "dm21-variance",
-        "dm21-rates",
-        "dm21-linear",
-        "dm21-extended",
-    ],
+
+class _Figure(NamedTuple):
+    """An argument of the command. Each of its reports is a calculation or a built-in study."""
+
+    description: str
+    reports: Sequence[str]
+
+
+# In the order of the overview.
+_FIGURES = {
+    "fig2": _Figure("LAD paper: the error term against the compression", ["fig2"]),
+    "fig3": _Figure("LAD paper: the error term against the load", ["fig3"]),
+    "fig4": _Figure("LAD paper: LAD, robust aggregation and DRACO", ["fig4"]),
+    "fig5": _Figure("LAD paper: two levels of heterogeneity", ["fig5"]),
+    "fig6": _Figure("LAD paper: Com-LAD and other methods that compress", ["fig6"]),
+    "lad": _Figure(
+        "LAD paper: its other claims, and why NNM stalls at a low load",
+        ["lad-trimming", "lad-nnm", "lad-error", "lad-history"],
+    ),
+    "dm21": _Figure(
+        "Byz-DM21 paper: its experiments on a9a, and its convergence claims",
+        [
+            "dm21",
+            "dm21-step-limit",
+            "dm21-batches",
+            "dm21-neighborhood",
+            "dm21-variance",
+            "dm21-rates",
+            "dm21-linear",
+            "dm21-extended",
+        ],
+    ),
 }
-REPORTS = tuple(name for names in _REPORTS_BY_FIGURE.values() for name in names)
+REPORTS = tuple(name for figure in _FIGURES.values() for name in figure.reports)
 CALCULATIONS: Mapping[str, Callable[[], Calculation]] = {
     "fig2": lad_theory.fig2,
     "fig3": lad_theory.fig3,
@@ -62,7 +76,7 @@ def reproduce(
     """Write the reports of some figures, and an overview of all reports in `out`.
 
     Args:
-        figures: "fig2" to "fig6", "lad", "dm21" or "all".
+        figures: "fig2" to "fig6", "lad", "dm21" or "all". If empty, the choices are listed.
         rounds: The number of rounds (default: as in each study).
         seeds: The number of seeds (default: as in each study).
         out: The output directory. Each report gets a subdirectory.
@@ -74,6 +88,10 @@ def reproduce(
     Raises:
         ConfigError: A figure is unknown, or an option is out of range.
     """
+    if not figures:
+        _list_figures(as_json)
+        return
+
     names = select_reports(figures, full=full)
     if rounds is not None:
         require(20 <= rounds < 2**32, "--rounds", rounds, "must be between 20 and 2^32 − 1")
@@ -97,17 +115,29 @@ def reproduce(
     print(json.dumps(msgspec.to_builtins(entries), indent=2) if as_json else overview)
 
 
+def _list_figures(as_json: bool) -> None:
+    descriptions = {name: figure.description for name, figure in _FIGURES.items()}
+    descriptions["all"] = "all of these"
+    if as_json:
+        print(json.dumps(descriptions, indent=2))
+        return
+
+    for name, description in descriptions.items():
+        print(f"{name:6}{description}")
+    print("\nTo draw one and check its claims, run: comlad reproduce fig4")
+
+
 def select_reports(figures: Sequence[str], *, full: bool) -> list[str]:
     """Return the names of the figures' reports; raises ConfigError for an unknown figure."""
-    known = [*_REPORTS_BY_FIGURE, "all"]
+    known = [*_FIGURES, "all"]
     for figure in figures:
         if figure not in known:
             raise unknown_name_error("figure", figure, known)
 
     names: list[str] = []
-    for figure, reports in _REPORTS_BY_FIGURE.items():
-        if figure in figures or "all" in figures:
-            names += reports
+    for name, selected in _FIGURES.items():
+        if name in figures or "all" in figures:
+            names += selected.reports
     return [name for name in names if full or name not in _ONLY_FULL]
 
 

@@ -3,6 +3,7 @@
 import csv
 import json
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from comlad_lab.study.shipped.verdicts import PaperFinding, ReadingOutcome, Stat
 
 PNG = b"\x89PNG"
 PUBLISHED = Path(__file__).parents[3] / "lab/studies/reproduction"
+THEORY = "The theory and the other claims"  # a heading of the overview
 DEFAULT_REPORTS = select_reports(["all"], full=False)
 DEFAULT_STUDIES = [name for name in DEFAULT_REPORTS if study_file(name).exists()]
 
@@ -26,7 +28,7 @@ def command(out: Path, *arguments: str) -> None:
 
 def rows_of(page: str, heading: str) -> list[list[str]]:
     """The cells of the table in one section of the overview."""
-    section = page.split(f"\n## {heading}")[1].split("\n## ", maxsplit=1)[0]
+    section = page.split(f"## {heading}")[1].split("\n##", maxsplit=1)[0]
     lines = [line for line in section.splitlines() if line.startswith("| ")]
     return [line.strip("| ").split(" | ") for line in lines[2:]]
 
@@ -60,17 +62,17 @@ class TestReproducingFigures:
     def test_writes_the_runs_and_their_command(self, out: Path) -> None:
         with (out / "fig6" / "results.csv").open(encoding="utf-8") as file:
             rows = list(csv.DictReader(file))
-        # fig6.toml has 6 methods × 2 trimming levels.
-        assert [(row["seed"], row["rounds"]) for row in rows] == [("0", "20")] * 12
+        # fig6.toml has 6 methods × 2 trimming levels × 2 steps.
+        assert [(row["seed"], row["rounds"]) for row in rows] == [("0", "20")] * 24
         command = "comlad study fig6.toml --set rounds=20 --set evaluation.every=1 --seeds 1"
-        assert f"`{command}`: 12 runs;" in (out / "fig6" / "fig6.md").read_text("utf-8")
+        assert f"`{command}`: 24 runs;" in (out / "fig6" / "fig6.md").read_text("utf-8")
 
     def test_computes_no_run_twice(self, out: Path, capsys: pytest.CaptureFixture[str]) -> None:
         runs = {path: path.stat().st_mtime_ns for path in (out / "fig6" / "runs").iterdir()}
 
         command(out, "fig6", "fig2", "--rounds", "20", "--seeds", "1", "--json")
 
-        assert len(runs) == 10  # two methods do not depend on the trimming
+        assert len(runs) == 20  # two methods do not depend on the trimming
         assert {path: path.stat().st_mtime_ns for path in runs} == runs
         stored = [(out / name / "findings.json").read_text("utf-8") for name in ("fig2", "fig6")]
         assert json.loads(capsys.readouterr().out) == [*map(json.loads, stored)]
@@ -85,6 +87,19 @@ def test_prints_which_claims_hold(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert lines[-1] == str(tmp_path / "reproduction.md")
 
 
+@pytest.mark.parametrize("options", [[], ["--json"]])
+def test_lists_the_figures_without_an_argument(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], options: list[str]
+) -> None:
+    command(tmp_path / "out", *options)
+
+    output = capsys.readouterr().out
+    names = [*json.loads(output)] if options else re.findall(r"(?m)^(\w+)  ", output)
+    assert names == ["fig2", "fig3", "fig4", "fig5", "fig6", "lad", "dm21", "all"]
+    assert select_reports(names[:-1], full=True) == list(REPORTS)
+    assert not (tmp_path / "out").exists()
+
+
 class TestOverview:
     def page_with(self, out: Path, *findings: PaperFinding) -> str:
         save_entry(ReportEntry("fig4", "Title", "3 seeds", findings), out)
@@ -97,7 +112,7 @@ class TestOverview:
         page = self.page_with(tmp_path, theirs, ours)
 
         link = "([report](fig4/fig4.md))"
-        assert rows_of(page, "LAD")[0] == ["Theirs", "Fig. 4", "**not reproduced**", f"No. {link}"]
+        assert rows_of(page, THEORY)[0] == ["Theirs", "Fig. 4", "**not reproduced**", f"No. {link}"]
         assert rows_of(page, "Our observations") == [["Mine", "holds", f"Yes. {link}"]]
 
     def test_states_both_readings_if_they_differ(self, tmp_path: Path) -> None:
@@ -107,9 +122,20 @@ class TestOverview:
         )
         finding = PaperFinding(Statement("Theirs", paper="LAD", place="Fig. 6"), outcomes, "")
 
-        verdict = rows_of(self.page_with(tmp_path, finding), "LAD")[0][2]
+        verdict = rows_of(self.page_with(tmp_path, finding), THEORY)[0][2]
 
         assert verdict == "x: **not reproduced**; y: reproduced (marginal)"
+
+    def test_shows_the_verdicts_for_both_steps_in_one_row(self, tmp_path: Path) -> None:
+        claim = partial(Statement, "Theirs", paper="LAD", place="Fig. 4")
+        early = calculated(claim(step="paper's step"), True, "Yes.")
+        late = calculated(claim(step="large step"), False, "No.")
+
+        page = self.page_with(tmp_path, late, early)
+
+        row = ["Theirs", "[Fig. 4](fig4/fig4.md)", "reproduced. Yes.", "**not reproduced**. No."]
+        assert rows_of(page, "Figures 4 to 6") == [row]
+        assert "Theirs" not in [claim for claim, *_ in rows_of(page, THEORY)]
 
     def test_names_a_damaged_file(self, tmp_path: Path) -> None:
         self.page_with(tmp_path)
@@ -130,7 +156,7 @@ class TestPublishedResults:
         assert page == overview_page(PUBLISHED, REPORTS)
         assert len(rows_of(page, "Reports")) == len(DEFAULT_REPORTS)
 
-    @pytest.mark.parametrize("paper", ["LAD", "Byz-DM21"])
+    @pytest.mark.parametrize("paper", [THEORY, "Byz-DM21"])
     def test_every_claim_has_a_place_a_verdict_and_evidence(self, paper: str) -> None:
         page = (PUBLISHED / "README.md").read_text("utf-8")
 
@@ -138,6 +164,31 @@ class TestPublishedResults:
             assert re.match(r"Abstract|Sec\.|Fig\.|Lemma|Theorem", place)
             assert re.search("reproduced|untestable", verdict)
             assert "not finite" not in evidence
+
+    def test_every_claim_about_a_figure_has_a_verdict_for_both_steps(self) -> None:
+        rows = rows_of((PUBLISHED / "README.md").read_text("utf-8"), "Figures 4 to 6")
+
+        assert {re.findall(r"\((fig\d)/", place)[0] for _, place, *_ in rows} == {
+            "fig4",
+            "fig5",
+            "fig6",
+        }
+        for cell in (cell for row in rows for cell in row[2:]):
+            assert "reproduced" in cell
+            assert "not finite" not in cell
+
+    @pytest.mark.parametrize(("load", "stalled_seeds"), [(5, 5), (10, 1), (20, 0)])
+    def test_counts_the_seeds_in_which_nnm_stalls(self, load: int, stalled_seeds: int) -> None:
+        """The overview quotes these counts."""
+        with (PUBLISHED / "fig4/results.csv").open(encoding="utf-8") as file:
+            rows = list(csv.DictReader(file))
+
+        def losses(method: str) -> list[float]:
+            labels = {"step": "large step", "trimming": "10 at each end", "method": method}
+            return [float(row["loss"]) for row in rows if labels.items() <= row.items()]
+
+        pairs = zip(losses(f"LAD-CWTM-NNM, d = {load}"), losses("VA"), strict=True)
+        assert sum(mixed > averaged for mixed, averaged in pairs) == stalled_seeds
 
     @pytest.mark.parametrize("name", DEFAULT_STUDIES)
     def test_has_the_rounds_and_seeds_of_the_study(self, name: str) -> None:

@@ -5,13 +5,17 @@ figures: VA is vanilla averaging, CWTM the coordinate-wise trimmed mean, NNM nea
 mixing, and TGN thresholding on gradient norms. The prefix "Com-" marks a method that compresses.
 The load d is the number of data subsets per device, and σ_H sets the heterogeneity of the data.
 
-The paper states no number of rounds T. We therefore compare the *loss reduction* F(x_0) − F(x_T),
-whose ratios depend less on T than those of the losses. The paper states no criteria either, so all
-limits here are ours. They were fixed before the published seeds were run, except for the checks
-that are marked with `_ADDED_LATER`, and the comparison of Com-LAD-CWTM-NNM with Com-CWTM-NNM.
+Figures 4 to 6 run with two steps. With the paper's step, the loss hardly falls. We then compare the
+*loss reduction* F(x_0) − F(x_T), whose ratios depend less on the number of rounds T than those of
+the losses. With the large step, some methods reach an error floor, and we compare the final loss.
+
+The paper states no criteria, so all limits here are ours. They were fixed before the published
+seeds were run, except for the checks that are marked with `_ADDED_LATER`, and the comparison of
+Com-LAD-CWTM-NNM with Com-CWTM-NNM. Both steps have the same limits.
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 
@@ -32,6 +36,13 @@ _about_fig6 = partial(_in_paper, place="Sec. VII-B, Fig. 6")
 
 _ADDED_LATER = "added after the first results"
 
+# The labels of the axis "step" in Figures 4 to 6.
+PAPER_STEP = "paper's step"
+LARGE_STEP = "large step"
+
+# A method has stalled if its final loss is at least this multiple of the loss without NNM.
+_STALL_FACTOR = 2
+
 UNTESTABLE = (
     untestable(
         _about_fig6("Com-TGN beats Com-LAD-CWTM because its rule suits compressed vectors better"),
@@ -47,17 +58,44 @@ UNTESTABLE = (
 
 def fig4_claims(results: StudyResults) -> Checks:
     """The claims about LAD without compression, compared with robust aggregation and DRACO."""
-    return _for_each_reading(results, _fig4_claims)
+    yield from _for_each_step(results, _fig4_claims)
+    yield from _for_each_reading(results.where(step=LARGE_STEP), _stall_claims)
 
 
 def fig5_claims(results: StudyResults) -> Checks:
     """The claims about LAD's advantage at two levels of heterogeneity."""
-    return _for_each_reading(results, _fig5_claims)
+    return _for_each_step(results, _fig5_claims)
 
 
 def fig6_claims(results: StudyResults) -> Checks:
     """The claims about Com-LAD, compared with the baselines that also compress."""
-    return _for_each_reading(results, _fig6_claims)
+    return _for_each_step(results, _fig6_claims)
+
+
+def _for_each_step(results: StudyResults, check: Callable[..., Checks]) -> Checks:
+    """Check the paper's claims with both steps, and our observations with the paper's step."""
+    check_reductions = partial(check, measure=Reductions)
+    for claim in _for_each_reading(results.where(step=PAPER_STEP), check_reductions):
+        is_ours = claim.statement.paper is None
+        yield claim if is_ours else _with_step(claim, PAPER_STEP, claim.evidence)
+
+    check_final_losses = partial(check, measure=FinalLosses)
+    for claim in _for_each_reading(results.where(step=LARGE_STEP), check_final_losses):
+        if claim.statement.paper is not None:
+            yield _with_step(claim, LARGE_STEP, _least_favorable_comparison(claim))
+
+
+def _with_step(claim: CheckedStatement, step: str, evidence: str) -> CheckedStatement:
+    statement = replace(claim.statement, step=step)
+    return CheckedStatement(statement, *claim.comparisons, evidence=evidence, reading=claim.reading)
+
+
+def _least_favorable_comparison(claim: CheckedStatement) -> str:
+    """The evidence of a claim whose own sentence is about loss reductions."""
+    ratios = [comparison.mean / comparison.limit for comparison in claim.comparisons]
+    index = int(np.argmax(np.nan_to_num(ratios, nan=-np.inf)))
+    what = claim.comparisons[index].what
+    return f"{what[0].upper()}{what[1:]}: {{{index}}}."
 
 
 def _for_each_reading(results: StudyResults, check: Callable[[StudyResults], Checks]) -> Checks:
@@ -69,17 +107,14 @@ def _for_each_reading(results: StudyResults, check: Callable[[StudyResults], Che
             yield claim.under_reading(reading)
 
 
-def _fig4_claims(results: StudyResults) -> Checks:
-    reductions = Reductions(results)
+def _fig4_claims(results: StudyResults, measure: "type[Reductions]") -> Checks:
+    reductions = measure(results)
     share = reductions.share
     plain = [f"LAD-CWTM, d = {load}" for load in (5, 10, 20)]
     mixed = [f"LAD-CWTM-NNM, d = {load}" for load in (5, 10, 20)]
 
     yield CheckedStatement(
-        _about_fig4(
-            "The attack degrades VA significantly",
-            criterion="it loses a quarter of its loss reduction",
-        ),
+        _about_fig4("The attack degrades VA significantly", criterion="a ratio below 0.75"),
         share("VA", "no attack", limit=0.75),
         evidence="VA keeps {0} of its loss reduction.",
     )
@@ -149,9 +184,29 @@ def _fig4_claims(results: StudyResults) -> Checks:
     )
 
 
-def _fig5_claims(results: StudyResults) -> Checks:
-    low = Reductions(results.where(heterogeneity="σ_H = 0"))
-    high = Reductions(results.where(heterogeneity="σ_H = 0.1"))
+def _stall_claims(results: StudyResults) -> Checks:
+    """Our observations about the error floor of LAD-CWTM-NNM in Figure 4."""
+    losses = FinalLosses(results)
+    stalled = "LAD-CWTM-NNM, d = 5"
+
+    yield CheckedStatement(
+        Statement("With the large step, LAD-CWTM-NNM with d = 5 stalls above undefended averaging"),
+        losses.share(stalled, "VA"),
+        evidence="VA ends with {0} of its loss.",
+    )
+    for load in (10, 20):
+        yield CheckedStatement(
+            Statement(
+                f"With the large step, LAD-CWTM-NNM with d = {load} beats undefended averaging"
+            ),
+            losses.share("VA", f"LAD-CWTM-NNM, d = {load}"),
+            evidence="It ends with {0} times the loss of VA.",
+        )
+
+
+def _fig5_claims(results: StudyResults, measure: "type[Reductions]") -> Checks:
+    low = measure(results.where(heterogeneity="σ_H = 0"))
+    high = measure(results.where(heterogeneity="σ_H = 0.1"))
     rules = ("CWTM", "CWTM-NNM")
 
     def lead(reductions: Reductions, rule: str) -> NDArray[np.float64]:
@@ -188,8 +243,8 @@ def _fig5_claims(results: StudyResults) -> Checks:
     )
 
 
-def _fig6_claims(results: StudyResults) -> Checks:
-    reductions = Reductions(results)
+def _fig6_claims(results: StudyResults, measure: "type[Reductions]") -> Checks:
+    reductions = measure(results)
     share = reductions.share
     va = "Com-VA"
     tgn = "Com-TGN"
@@ -239,7 +294,7 @@ def _fig6_claims(results: StudyResults) -> Checks:
         evidence="Com-TGN achieves {0} of its reduction.",
     )
     yield CheckedStatement(
-        _about_fig6("Even d = 3 yields significant gains", criterion="d = 1 achieves below 80 %"),
+        _about_fig6("Even d = 3 yields significant gains", criterion="a ratio below 0.8"),
         share(cwtm, lad, limit=0.8),
         share(nnm, lad_nnm, limit=0.8),
         evidence="d = 1 achieves at most {largest} of the reduction of d = 3.",
@@ -295,6 +350,45 @@ def trimming_claims(results: StudyResults) -> Checks:
         ),
         share("30 attackers, mean", "30 attackers, trim 10"),
         evidence="Averaging achieves {0} of the trimmed mean's reduction.",
+    )
+
+
+def nnm_claims(results: StudyResults) -> Checks:
+    """Our explanation of NNM's error floor. Each experiment changes one possible cause."""
+    share = FinalLosses(results).share
+    stall_criterion = f"more than {_STALL_FACTOR} times the loss without NNM"
+
+    def stalls(method: str) -> Comparison:
+        return share(method, "no NNM", limit=1 / _STALL_FACTOR)
+
+    def does_not_stall(method: str) -> Comparison:
+        return share("no NNM", method, limit=_STALL_FACTOR)
+
+    yield CheckedStatement(
+        Statement(
+            "The stall at d = 5 is caused by NNM, and not by CWTM, the attack or the step's noise",
+            criterion=stall_criterion,
+        ),
+        *map(stalls, ["unchanged", "no CWTM", "no attack", "half the step"]),
+        evidence="Removing NNM leaves {0} of the final loss. That is {1} of the loss without CWTM, "
+        "{2} of the loss without attackers, and {3} of the loss with half the step.",
+    )
+    yield CheckedStatement(
+        Statement(
+            "NNM does not stall if the load d exceeds the number f of updates that it discards",
+            criterion=f"a stall is {stall_criterion}; no attackers",
+        ),
+        *map(does_not_stall, ["no attack, f = 4", "no attack, d = 21"]),
+        evidence="Without attackers, it ends with {0} times the loss of the attacked LAD-CWTM for "
+        "d = 5 and f = 4, and with {1} times that loss for d = 21 and f = 20.",
+    )
+    yield CheckedStatement(
+        Statement(
+            "A load above f also lowers the error floor of Com-LAD-CWTM-NNM",
+            criterion="to less than half",
+        ),
+        share("Com-LAD, d = 3", "Com-LAD, d = 31", limit=0.5),
+        evidence="Against 30 attackers, d = 31 ends with {0} of the loss of d = 3.",
     )
 
 
@@ -396,6 +490,11 @@ def loss_reduction(run: RunResult) -> float:
     return 1 - losses[-1] / losses[0]
 
 
+def relative_loss(run: RunResult) -> float:
+    """The relative final loss F(x_T) / F(x_0)."""
+    return 1 - loss_reduction(run)
+
+
 class Reductions:
     """The loss reductions of a study's methods, and seed-by-seed comparisons of them.
 
@@ -411,11 +510,12 @@ class Reductions:
 
     def share(self, method: str, reference: str, limit: float = 1.0) -> Comparison:
         """Check that `method` achieves less than `limit` times the reduction of `reference`."""
-        return Comparison(f"{method} / {reference}", self._share(method, reference), limit)
+        return Comparison(self._name(method, reference), self._share(method, reference), limit)
 
     def gap(self, method: str, reference: str, limit: float = 1.0) -> Comparison:
         """Check that `method` misses less than `limit` times the reduction of `reference`."""
-        return Comparison(f"1 − {method} / {reference}", 1 - self._share(method, reference), limit)
+        what = f"1 − {self._name(method, reference)}"
+        return Comparison(what, 1 - self._share(method, reference), limit)
 
     def difference(self, method: str, reference: str, limit: float) -> Comparison:
         """Check that two reductions agree up to the relative tolerance `limit`."""
@@ -424,6 +524,27 @@ class Reductions:
 
     def _share(self, method: str, reference: str) -> NDArray[np.float64]:
         return _ratio(self.of[method], self.of[reference])
+
+    def _name(self, method: str, reference: str) -> str:
+        return f"{method} / {reference}"
+
+
+class FinalLosses(Reductions):
+    """The same comparisons for long runs, in which all loss reductions are about equal.
+
+    A method's share of a reference is the reference's final loss divided by the method's. As for
+    reductions, a share below 1 means that the method is worse.
+    """
+
+    def __init__(self, results: StudyResults) -> None:
+        super().__init__(results)
+        self._final = results.each("loss")
+
+    def _share(self, method: str, reference: str) -> NDArray[np.float64]:
+        return _ratio(self._final[reference], self._final[method])
+
+    def _name(self, method: str, reference: str) -> str:
+        return f"loss of {reference} / loss of {method}"
 
 
 def _ratio(numerator: NDArray[np.float64], denominator: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -31,17 +31,20 @@ class Statement:
         criterion: The condition under which we accept it.
         paper: The paper that makes the claim; None for an observation of ours.
         place: The place of the claim in that paper, such as "Sec. VII-A".
+        step: The name of the step size, if the claim is checked with several.
     """
 
     text: str
     criterion: str = ""
     paper: Paper | None = None
     place: str = ""
+    step: str = ""
 
     def __str__(self) -> str:
         owner = "" if self.paper else "Ours: "
+        step = f", with the {self.step}" if self.step else ""
         criterion = f" (criterion: {self.criterion})" if self.criterion else ""
-        return f"{owner}{self.text}{criterion}"
+        return f"{owner}{self.text}{step}{criterion}"
 
 
 @dataclass(frozen=True, slots=True)

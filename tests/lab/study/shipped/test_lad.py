@@ -4,14 +4,17 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 from support.study_samples import made_up, result, study_of
 
+import comlad
+from comlad.algorithms.coding import Cyclic
 from comlad_lab.study import Claim, RunResult, StudyReport, read_study, study_file
 from comlad_lab.study._claims import judge
-from comlad_lab.study.shipped.lad import Reductions
+from comlad_lab.study.shipped.lad import LARGE_STEP, PAPER_STEP, FinalLosses, Reductions
 from comlad_lab.study.shipped.verdicts import PaperFinding, findings_of
 
 # Loss reductions that agree with all claims.
@@ -47,6 +50,33 @@ TRIMMING = {
     "30 attackers, mean": 10,
     "30 attackers, trim 10": 15,
 }
+# Final losses with the large step that agree with all claims of the paper.
+FLOORS: dict[str, dict[str, float]] = {
+    "fig4": {method: 1000 / reduction for method, reduction in FIGURE_4.items()},
+    "fig5": {"CWTM": 20, "LAD-CWTM": 10, "CWTM-NNM": 80, "LAD-CWTM-NNM": 5},
+    "fig6": {
+        "Com-VA": 100,
+        "Com-CWTM": 70,
+        "Com-CWTM-NNM": 60,
+        "Com-LAD-CWTM": 50,
+        "Com-TGN": 45,
+        "Com-LAD-CWTM-NNM": 20,
+    },
+}
+# Our observation that contradicts the paper, and therefore fails on `FLOORS`.
+STALL = "With the large step, LAD-CWTM-NNM with d = 5 stalls above undefended averaging"
+# Final losses that agree with our explanation of the stall.
+NNM = {
+    "unchanged": 400,
+    "half the step": 350,
+    "no CWTM": 300,
+    "no NNM": 80,
+    "no attack": 450,
+    "no attack, f = 4": 70,
+    "no attack, d = 21": 70,
+    "Com-LAD, d = 3": 500,
+    "Com-LAD, d = 31": 100,
+}
 
 
 def findings(name: str, outcome: Callable[..., RunResult]) -> list[PaperFinding]:
@@ -55,6 +85,23 @@ def findings(name: str, outcome: Callable[..., RunResult]) -> list[PaperFinding]
 
 def failing(name: str, outcome: Callable[..., RunResult]) -> list[str]:
     return [each.statement.text for each in findings(name, outcome) if not each.holds]
+
+
+def with_the_papers_step(name: str, outcome: Callable[..., RunResult]) -> Callable[..., RunResult]:
+    """Extend the outcomes of a figure with outcomes for the large step that support all claims."""
+
+    def extended(step: str, *labels_and_seed: Any) -> RunResult:
+        if step == PAPER_STEP:
+            return outcome(*labels_and_seed)
+        *_, heterogeneity, method, _ = labels_and_seed
+        scale = 2 if heterogeneity == "σ_H = 0.1" else 1
+        return ending_at(scale * FLOORS[name][method])
+
+    return extended if name in FLOORS else outcome
+
+
+def ending_at(loss: float) -> RunResult:
+    return reduced_by(1000 - loss)
 
 
 def reduced_by(reduction: float, initial: float = 1000) -> RunResult:
@@ -86,10 +133,59 @@ def by_method(reductions: Mapping[str, float]) -> Callable[..., RunResult]:
 def test_fails_exactly_the_claims_that_the_runs_contradict(
     name: str, reductions: Mapping[str, float], expected: Sequence[str]
 ) -> None:
-    found = failing(name, by_method(reductions))
+    found = failing(name, with_the_papers_step(name, by_method(reductions)))
 
-    for text, start in zip(found, expected, strict=True):
+    for text, start in zip([text for text in found if text != STALL], expected, strict=True):
         assert text.startswith(start)
+
+
+def test_a_stall_changes_only_the_verdicts_for_the_large_step() -> None:
+    floors = FLOORS["fig4"] | {"LAD-CWTM-NNM, d = 5": 30}  # VA ends at 25, and CWTM-NNM at 33
+
+    def outcome(step: str, trimming: str, method: str, seed: int) -> RunResult:
+        return reduced_by(FIGURE_4[method]) if step == PAPER_STEP else ending_at(floors[method])
+
+    (finding,) = (each for each in findings("fig4", outcome) if not each.holds)
+
+    assert finding.statement.text == "LAD-CWTM-NNM beats LAD-CWTM"
+    assert finding.statement.step == LARGE_STEP
+    # LAD-CWTM ends at 1000 / 60.
+    assert finding.evidence == "Loss of LAD-CWTM-NNM, d = 5 / loss of LAD-CWTM, d = 5: 1.8."
+
+
+@pytest.mark.parametrize(
+    ("changes", "holds"),
+    [
+        ({}, [True, True, True]),
+        ({"no attack": 100}, [False, True, True]),
+        ({"half the step": 150}, [False, True, True]),
+        ({"no attack, d = 21": 200}, [True, False, True]),
+        ({"Com-LAD, d = 31": 300}, [True, True, False]),
+    ],
+)
+def test_an_experiment_can_refute_our_explanation_of_the_stall(
+    changes: Mapping[str, float], holds: list[bool]
+) -> None:
+    losses = {**NNM, **changes}
+
+    found = findings("lad-nnm", lambda method, _: ending_at(losses[method]))
+
+    assert [each.holds for each in found] == holds
+
+
+@pytest.mark.parametrize(("load", "is_discarded"), [(1, True), (3, True), (4, False)])
+def test_nnm_discards_an_outlying_subset_unless_the_load_exceeds_f(
+    load: int, is_discarded: bool
+) -> None:
+    """The subset is in d updates, so an update has N − f neighbors without it only if d ≤ f."""
+    gradients = np.zeros((10, 1))
+    gradients[0] = 1000
+    updates = gradients[Cyclic(load=load).subsets(np.arange(10), np.arange(10))].mean(axis=1)
+    aggregator = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+
+    aggregate = comlad.aggregate(updates, aggregator, f=3)
+
+    assert (aggregate[0] == 0) == is_discarded
 
 
 def test_judges_each_reading_of_the_trimming_separately() -> None:
@@ -97,7 +193,9 @@ def test_judges_each_reading_of_the_trimming_separately() -> None:
         falls_behind = (trimming, method) == ("10 at each end", "Com-CWTM")
         return reduced_by(5 if falls_behind else FIGURE_6[method])
 
-    (finding,) = (each for each in findings("fig6", outcome) if not each.holds)
+    found = findings("fig6", with_the_papers_step("fig6", outcome))
+
+    (finding,) = (each for each in found if not each.holds)
 
     assert finding.statement.text == "Com-VA is the worst method"
     assert [(each.reading, each.verdict) for each in finding.outcomes] == [
@@ -121,7 +219,9 @@ def test_tells_a_larger_advantage_from_a_larger_scale(
             return reduced_by(30 if is_coded else 20)
         return reduced_by(120 + lead if is_coded else 120, initial)
 
-    for text, start in zip(failing("fig5", outcome), expected, strict=True):
+    found = failing("fig5", with_the_papers_step("fig5", outcome))
+
+    for text, start in zip(found, expected, strict=True):
         assert text.startswith(start)
 
 
@@ -167,6 +267,14 @@ def test_compares_loss_reductions(tmp_path: Path, loss: float, share: float) -> 
     assert reductions.difference("a", "b", limit=1).mean == abs(1 - share)
 
 
+def test_compares_final_losses_whose_reductions_are_alike(tmp_path: Path) -> None:
+    study = study_of(tmp_path, "[axis.method]\na = {}\nb = {}\n", seeds=1)
+    results = made_up(study, lambda name, _: ending_at({"a": 4, "b": 1}[name]))
+
+    assert Reductions(results).share("a", "b").mean == 996 / 999
+    assert FinalLosses(results).share("a", "b").mean == 1 / 4
+
+
 @pytest.mark.parametrize("loss", [9.0, math.nan])
 def test_fails_if_the_reference_did_not_improve(tmp_path: Path, loss: float) -> None:
     share = reductions_of(tmp_path, a=[8, 7], b=[8, loss]).share("a", "b")
@@ -182,11 +290,15 @@ def test_the_terminal_shows_a_claim_once_for_both_readings(
         is_worse = (trimming, method) == ("5 at each end", "LAD-CWTM, d = 10")
         return reduced_by(55 if is_worse else FIGURE_4[method])
 
-    StudyReport(made_up(read_study(study_file("fig4")), outcome)).print(tmp_path)
+    results = made_up(read_study(study_file("fig4")), with_the_papers_step("fig4", outcome))
 
-    # With d = 10 below d = 5, one of the figure's twelve claims fails, and only under one reading.
+    StudyReport(results).print(tmp_path)
+
+    # With d = 10 below d = 5, one of the paper's claims fails, and only under one reading.
     output = capsys.readouterr().out
-    assert output.count("LAD-CWTM beats CWTM\n") == 1
-    assert "FAILS  The gain of LAD-CWTM grows with d\n       [5 at each end] " in output
-    assert "[10 at each end]" not in output
-    assert "11 of 12 claims hold." in output
+    assert output.count("LAD-CWTM beats CWTM, with the paper's step\n") == 1
+    failure = "FAILS  The gain of LAD-CWTM grows with d, with the paper's step\n"
+    assert f"{failure}       [5 at each end] " in output
+    assert "[10 at each end]" not in output.partition("Ours: With the large step")[0]
+    # The paper has nine claims for each step, and we have six. `STALL` fails too.
+    assert "22 of 24 claims hold." in output

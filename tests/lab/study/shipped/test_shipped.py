@@ -101,5 +101,6 @@ def test_figures_have_the_parameters_of_the_paper(name: str, byzantine: int, ste
 
         expected = 0 if variant.labels["method"] == "no attack" else byzantine
         assert (experiment.devices.count, experiment.devices.byzantine) == (100, expected)
-        assert variant.tables["step"] == {"learning_rate": step}
+        factor = {"paper's step": 1, "large step": 1000}[variant.labels["step"]]
+        assert variant.tables["step"] == {"learning_rate": pytest.approx(factor * step)}
         assert variant.tables["problem"]["heterogeneity"] == 0.3
