@@ -20,8 +20,15 @@ from comlad_server.events.defense import (
     StrayReply,
 )
 from comlad_server.events.devices import DevicesReady, SetupAbandoned
+from comlad_server.events.measurements import WaitContinues
 from comlad_server.events.startup import AllDevicesAwaited, DatasetDownloading, DevicesAwaited
-from comlad_server.events.training import RoundRecorded, RoundSkipped, StatusTabulated
+from comlad_server.events.training import (
+    RoundRecorded,
+    RoundSkipped,
+    StatusTabulated,
+    TrainingContinued,
+    TrainingStalled,
+)
 from comlad_server.records import RunStatus
 
 logger = logging.getLogger("comlad_server")
@@ -29,6 +36,8 @@ logger = logging.getLogger("comlad_server")
 # Events with the same `rate_limit_key` get at most this many lines in each period.
 _MAX_LINES = 3
 _PERIOD_S = 60.0
+# Beyond that limit, a lasting stall gets at most one line in this time.
+_STALL_INTERVAL_S = 5.0
 
 
 class EventLog:
@@ -51,6 +60,9 @@ class EventLog:
         self._date = date
 
         self._limit = _LineLimit(clock)
+        # The current stall, if the limit has suppressed its line.
+        self._unlogged_stall: TrainingStalled | None = None
+        self._stall_logged_s = -math.inf
 
         # Within a round, only a device's first stray reply is logged, and the others are counted.
         self._stray_round = -1  # the last round with a stray reply
@@ -77,10 +89,25 @@ class EventLog:
                 self._log_stranger(event)
             case CertificatesChecked():
                 self._log_expiring(event.expires)
+            case TrainingStalled():
+                self._unlogged_stall = None if self._limit.log(event) else event
+            case TrainingContinued():
+                self._unlogged_stall = None
+                self._limit.log(event)
+            case WaitContinues():
+                self._log_suppressed_stall()
             case _ if event.rate_limit_key() is not None:
                 self._limit.log(event)
             case _:
                 event.log()
+
+    def _log_suppressed_stall(self) -> None:
+        """Log a stall that lasts, so that the log does not end with an outdated one."""
+        now = self._clock()
+        if self._unlogged_stall is not None and now - self._stall_logged_s >= _STALL_INTERVAL_S:
+            self._unlogged_stall.log()
+            self._unlogged_stall = None
+            self._stall_logged_s = now
 
     def _track_downloads(self, event: Event) -> None:
         match event:

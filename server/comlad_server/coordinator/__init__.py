@@ -28,7 +28,6 @@ from comlad_server.coordinator._cohort import Cohort, ReplyStatus
 from comlad_server.coordinator._coordinator import Coordinator
 from comlad_server.coordinator._exchanges import SILENCE_S, Exchange
 from comlad_server.coordinator._membership import Membership
-from comlad_server.coordinator._stall import Stall
 from comlad_server.coordinator._tally import Tally, TallyPolicy, TooFew
 from comlad_server.coordinator.inputs import Process
 from comlad_server.coordinator.outputs import Action
@@ -42,7 +41,6 @@ __all__ = [
     "Membership",
     "Process",
     "ReplyStatus",
-    "Stall",
     "Tally",
     "TallyPolicy",
     "TooFew",

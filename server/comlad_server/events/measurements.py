@@ -3,7 +3,7 @@
 Some refer to objects that the run keeps changing. Observers must only read them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 from comlad.algorithms.aggregation import Weighting
 from comlad.rounds import Devices
@@ -60,6 +60,12 @@ class DeviceProblemsRecorded(Event, frozen=True):
     """The last recorded round had identical updates, or failures of devices."""
 
     records: DeviceRecords  # the totals of all devices, including that round
+
+
+class WaitContinues(Event, frozen=True):
+    """The server has waited for another second, in a round or before it."""
+
+    missing: Set[int]  # the devices whose replies the open round still lacks
 
 
 class ReplyOverdue(Event, frozen=True):

@@ -142,7 +142,7 @@ class RepliesLate(Event, frozen=True, tag="late"):
 
     round: int
     devices: list[int]
-    waited_s: float | None = None  # only if the experiment sets no deadline
+    waited_s: float | None = None  # None during a stall, or if the experiment sets a deadline
 
     in_json_output = True
 

@@ -31,6 +31,7 @@ from comlad_server.events.devices import (
     ScriptVersionChanged,
     ScriptVersionReported,
 )
+from comlad_server.events.measurements import WaitContinues
 from comlad_server.events.shutdown import RunFinished, RunStopped, SummaryWritten
 from comlad_server.events.startup import RunResumed, RunStarted
 from comlad_server.events.training import (
@@ -39,6 +40,7 @@ from comlad_server.events.training import (
     RoundExtended,
     RoundPaused,
     RoundRecorded,
+    RoundStillOpen,
     TrafficCounted,
     TrainingContinued,
     TrainingStalled,
@@ -116,6 +118,7 @@ class StatusTracker:
             self._faults[StrangerRejected.name()] = resumed.totals.get("strangers", 0)
         self._stall: TrainingStalled | None = None
         self._overdue: RoundExtended | RoundPaused | None = None  # of the open round
+        self._long_round: RoundStillOpen | None = None
         self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}
         self._warnings: deque[Notice] = deque(maxlen=_MAX_WARNINGS)
@@ -132,6 +135,7 @@ class StatusTracker:
             if isinstance(event, _COUNTED_FAULTS):
                 self._faults[event.name()] += 1
             self._update_run(event)
+            self._update_waits(event)
             self._update_devices(event)
             self._update_script_reports(event)
             if isinstance(event, WarningIssued):
@@ -154,7 +158,7 @@ class StatusTracker:
                 name=self._name,
                 rounds=self._rounds,
                 state=self._state if wait is None else RunState.WAITING,
-                reason=self._reason if wait is None else wait.reason,
+                reason=self._remark() if wait is None else wait.reason,
                 verdict=self._verdict,
             )
             return replace(
@@ -181,6 +185,12 @@ class StatusTracker:
             return _Wait(format_devices(self._overdue.devices), self._overdue.message().text)
         return None
 
+    def _remark(self) -> str:
+        """The reason why the run has ended, or the devices that still compute a long round."""
+        if self._state is RunState.TRAINING and self._long_round is not None:
+            return self._long_round.message()
+        return self._reason
+
     def _update_run(self, event: Event) -> None:
         match event:
             case RunStarted():
@@ -191,16 +201,7 @@ class StatusTracker:
                 self._totals.add(record, attackers, self._devices.per_round)
                 self._state = RunState.TRAINING
                 self._sample_speed()
-                # A round may be recorded long after a later one has opened.
-                if self._overdue is not None and record.round >= self._overdue.round:
-                    self._overdue = None
-            case TrainingStalled():
-                self._stall = event
-            case RoundExtended() | RoundPaused():
-                self._overdue = event
             case TrainingContinued():
-                self._stall = None
-                self._overdue = None
                 self._speed_samples.clear()  # the stall says nothing about the remaining time
                 self._sample_speed()
             case TrafficCounted():
@@ -216,6 +217,29 @@ class StatusTracker:
                 self._reason = event.reason
             case RunFinished():
                 self._end(default=RunState.FINISHED)
+
+    def _update_waits(self, event: Event) -> None:
+        match event:
+            case TrainingStalled():
+                self._stall = event
+            case RoundExtended() | RoundPaused():
+                self._overdue = event
+            case RoundStillOpen(devices=devices) if len(devices) < self._devices.participants:
+                self._long_round = event
+            case WaitContinues(missing) if self._overdue is not None:
+                devices = [device for device in self._overdue.devices if device in missing]
+                if devices != self._overdue.devices:  # the old reason counts the replies
+                    reason = "too few replies"
+                    self._overdue = replace(self._overdue, devices=devices, reason=reason)
+            case TrainingContinued():
+                self._stall = None
+                self._overdue = None
+            case RoundRecorded(record):
+                # A round may be recorded long after a later one has opened.
+                if self._overdue is not None and record.round >= self._overdue.round:
+                    self._overdue = None
+                if self._long_round is not None and record.round >= self._long_round.round:
+                    self._long_round = None
 
     def _end(self, default: RunState) -> None:
         """Enter the state that follows from the verdict, or `default` if there is none."""

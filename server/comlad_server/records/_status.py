@@ -60,7 +60,7 @@ class RunStatus(Struct, frozen=True):
 
     name: str
     state: RunState
-    reason: str  # why the run ended early or is currently stalled; otherwise empty
+    reason: str  # why the run ended early, or what keeps it waiting; otherwise empty
     rounds: int  # the planned total, including the rounds that rollbacks have discarded
     closed_rounds: int
     loss: float | None  # from the last evaluation; None if there was none, or if not finite

@@ -18,6 +18,7 @@ from comlad_server.events.defense import (
     StrayReply,
 )
 from comlad_server.events.devices import DevicesDisconnected, DevicesReady, StateLost, StateRestored
+from comlad_server.events.measurements import WaitContinues
 from comlad_server.events.startup import DevicesAwaited, RunStarted
 from comlad_server.events.training import (
     RepliesLate,
@@ -205,3 +206,24 @@ def test_a_device_that_keeps_rejoining_neither_floods_the_log_nor_hides_a_stall(
 
     assert len(lines.messages) == 4 * 3 + 1  # three lines of each kind per minute
     assert lines.messages[-1] == "training cannot continue without device 5: too few"
+
+
+@pytest.mark.parametrize(("has_ended", "extra_lines"), [(False, 1), (True, 0)])
+def test_logs_a_suppressed_stall_once_if_it_lasts(
+    lines: pytest.LogCaptureFixture, has_ended: bool, extra_lines: int
+) -> None:
+    log = EventLog(7, clock=lambda: 0.0)
+    for _ in range(3):  # device 0 uses up the limit
+        log.observe(TrainingStalled(devices=[0], needed=1, reason="too few"))
+        log.observe(TrainingContinued())
+    log.observe(TrainingStalled(devices=[0, 5], needed=2, reason="too few"))
+    if has_ended:
+        log.observe(TrainingContinued())
+    lines.clear()
+
+    for _ in range(10):
+        log.observe(WaitContinues(missing={0, 5}))
+
+    assert (
+        lines.messages == ["training cannot continue without devices 0, 5: too few"] * extra_lines
+    )

@@ -15,7 +15,7 @@ from comlad_server.coordinator import Process, inputs, outputs
 from comlad_server.event_loop import _waiting
 from comlad_server.event_loop._waiting import Waiter
 from comlad_server.events import Event
-from comlad_server.events.measurements import DelayMeasured, ReplyOverdue
+from comlad_server.events.measurements import DelayMeasured, ReplyOverdue, WaitContinues
 from comlad_server.events.shutdown import FinalModelPending
 from comlad_server.events.startup import DevicesAwaited
 from comlad_server.events.training import (
@@ -35,6 +35,8 @@ class Server:
 
     Attributes:
         changes: The changes that end a sleep, by their time.
+        events: All events except `WaitContinues`.
+        missing: The devices of each `WaitContinues`.
         woke_at: The end of each sleep.
         saved_at: The times at which the backlog was asked to save.
         streamless: The processes for which the dispatcher has no transfer.
@@ -44,6 +46,7 @@ class Server:
         self.driver = Driver(count, **keys)
         self.changes: dict[float, Callable[[], object]] = {}
         self.events: list[Event] = []
+        self.missing: list[set[int]] = []
         self.woke_at: list[float] = []
         self.saved_at: list[float] = []
         self.streamless: set[Process] = set()
@@ -53,8 +56,14 @@ class Server:
 
         parts: Any = self
         session = Mock(coordinator=self.driver.coordinator, progress=parts)
-        self.waiter = Waiter(session, parts, parts, self.events.append)
+        self.waiter = Waiter(session, parts, parts, self.observe)
         monkeypatch.setattr(_waiting, "time", parts)
+
+    def observe(self, event: Event) -> None:
+        if isinstance(event, WaitContinues):
+            self.missing.append(set(event.missing))
+        else:
+            self.events.append(event)
 
     def monotonic(self) -> float:
         return self.driver.now
@@ -117,6 +126,7 @@ class TestRound:
         assert server.wait()
         assert server.woke_at == [1, 1.5, 2, 3, 3.25]
         assert server.saved_at == [1, 2, 3]
+        assert server.missing == [{3, 4}, {4}, {4}]
 
     def test_is_abandoned_if_an_evaluation_ends_the_run(self, new_server: NewServer) -> None:
         server = new_server()
@@ -198,6 +208,25 @@ class TestRound:
             TrainingStalled(devices=[3, 4], needed=2, reason=reason("3 of 5 devices replied")),
             TrainingContinued(),
         ]
+
+    def test_names_a_device_that_is_lost_after_replying_to_a_stalled_round(
+        self, new_server: NewServer
+    ) -> None:
+        server = new_server(tolerate=2)
+        driver = server.driver.open()
+        driver.reply(0, 1, 2, 3)
+        driver.leave(4)
+        server.changes[0.5] = partial(driver.leave, 0)
+        server.changes[15] = server.stop
+
+        with pytest.raises(RoundError, match="stopped"):
+            server.wait()
+
+        first, second = (event for event in server.events if isinstance(event, TrainingStalled))
+        assert (first.devices, second.devices) == ([4], [4])
+        assert second.reason == f"{first.reason}; also disconnected: device 0"
+        # The usual text would say that training continues without the device.
+        assert RepliesLate(round=0, devices=[4], waited_s=None) in server.events
 
 
 class TestStart:

@@ -7,11 +7,13 @@ from support.run_files import RunFiles
 from comlad_server.events import Event
 from comlad_server.events.defense import CertificateRevoked, DevicesCutOff, StrangerRejected
 from comlad_server.events.devices import DevicesDisconnected
+from comlad_server.events.measurements import WaitContinues
 from comlad_server.events.shutdown import RunFinished, RunStopped
 from comlad_server.events.startup import RunStarted
 from comlad_server.events.training import (
     RepliesLate,
     RoundExtended,
+    RoundStillOpen,
     TrainingContinued,
     TrainingStalled,
 )
@@ -52,6 +54,31 @@ def test_has_a_reason_while_a_round_stays_open() -> None:
     assert tracker.status().waiting_for == "device 1"
 
     tracker.observe(round_event(4, 3))
+
+    assert tracker.status().reason == ""
+
+
+def test_stops_naming_a_device_that_has_replied_after_the_deadline() -> None:
+    extended = RoundExtended(round=4, devices=[1, 2], reason="round 4: 1 of 3 replied", left=9)
+
+    status = tracker_after(STARTED, extended, WaitContinues(missing={2})).status()
+
+    assert status.waiting_for == "device 2"
+    assert status.reason == "too few replies; the round stays open for device 2"
+
+
+@pytest.mark.parametrize(
+    ("devices", "reason"),
+    [([2], "round 1: still waiting for device 2 after 30 s"), ([0, 1, 2], "")],
+)
+def test_names_a_device_that_keeps_computing_after_the_others_have_replied(
+    devices: list[int], reason: str
+) -> None:
+    tracker = tracker_after(STARTED, RoundStillOpen(round=1, seconds=30, devices=devices))
+
+    assert (tracker.status().state, tracker.status().reason) == (RunState.TRAINING, reason)
+
+    tracker.observe(round_event(1, 3))
 
     assert tracker.status().reason == ""
 

@@ -83,15 +83,27 @@ def test_does_not_log_that_a_round_has_left_out_a_silent_device() -> None:
 def test_blames_the_delay_of_a_run_only_on_slow_devices() -> None:
     driver = Driver(7, tolerate=2)
     driver.play([1, 1, float("inf"), 30, 1, 1, 1])
-    ever_absent = totals_of([gone("silent"), {}]).ever_absent
+    lost = totals_of([{}, gone("silent")]).by_device.disconnected
 
-    delay = driver.coordinator.delays(ignored=ever_absent)
+    delay = driver.coordinator.delays(ignored=lost)
 
     assert delay is not None
     assert (delay.devices, delay.seconds) == ([3], 29)  # after the other replies, at 1 s
     slow = SlowDevices(DEVICES)
     assert "wait_budget" in slow.describe_delay(delay).text
     assert "wait_budget" not in slow.describe_delay(delay, are_gone=True).text
+
+
+def test_one_absence_does_not_excuse_the_delays_of_a_device() -> None:
+    """Otherwise an attacker could hide its delays by missing a single round."""
+    driver = Driver(7, tolerate=2)
+    driver.play([1, 1, 30, 1, 1, 1, 1])
+    lost = totals_of([gone("disconnected"), {}]).by_device.disconnected
+
+    delay = driver.coordinator.delays(ignored=lost)
+
+    assert delay is not None
+    assert delay.devices == [2]
 
 
 def test_advises_more_time_for_the_final_model_only_for_slow_devices() -> None:
