@@ -29,8 +29,23 @@ def files_by_label(files: Sequence[Path]) -> dict[str, Path]:
 
 def read_method(file: Path, overrides: Sequence[Override]) -> Experiment:
     """Read an experiment file, and report if its method differs from the one that it names."""
-    experiment = read_experiment_file(file, overrides)
+    try:
+        experiment = read_experiment_file(file, overrides)
+    except ConfigError as error:
+        if not _is_missing_compressor_key(error, overrides):
+            raise
+        # The usual remedy, a different compressor, would also compress the baseline.
+        problem = f"{file}: its compressor has no key {error.key}, and --set changes every file"
+        message = f"{problem}; to change one method, edit its file"
+        raise ConfigError(message, key=error.key, code=error.code) from error
+
     if overridden := describe_overridden(experiment):
         print(f"{file}: {overridden}", file=sys.stderr)
     log_notices(logger, experiment.override_warnings)
     return experiment
+
+
+def _is_missing_compressor_key(error: ConfigError, overrides: Sequence[Override]) -> bool:
+    """Return True if --set names a key that the file's compressor does not have."""
+    keys = [override.key for override in overrides if override.path[0] == "compressor"]
+    return error.code == "unknown-name" and error.key in keys and error.key != "compressor.kind"

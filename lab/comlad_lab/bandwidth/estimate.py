@@ -268,7 +268,7 @@ class _Report:
     def to_text(self) -> str:
         notes = [_ESTIMATE_NOTE]
         if self.federation.layout.dtype == "float64":
-            notes.append("Messages may round the float64 values to float32.")
+            notes.append("Uploads are float32 by default, even for a float64 model.")
         if any(cost.sizes.is_range for cost in self.costs.values()):
             notes.append("≤ marks an upper bound.")
         notes.append("--json has all details.")

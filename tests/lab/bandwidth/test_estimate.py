@@ -19,7 +19,7 @@ from comlad.config import parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment import PRESETS
 from comlad_lab.bandwidth.command import bandwidth
-from comlad_lab.cli import _parser
+from comlad_lab.cli import _parser, main
 
 ITEM_BYTES = {"BF16": 2, "F16": 2, "F32": 4, "F64": 8, "I64": 8, "F8_E4M3": 1}
 
@@ -58,7 +58,7 @@ def write_model(name: str, tensors: dict[str, tuple[str, list[int]]], **metadata
     return Path(name)
 
 
-@pytest.mark.parametrize("name", ["lad", "digits", "low-bandwidth"])
+@pytest.mark.parametrize("name", ["lad", "com-lad", "low-bandwidth"])
 def test_agrees_with_a_run_of_an_experiment_file(name: str) -> None:
     file = EXAMPLES / f"digits/{name}.toml"
 
@@ -418,3 +418,29 @@ def test_the_documentation_shows_the_real_output(monkeypatch: pytest.MonkeyPatch
     assert len(outputs) == 2
     for excerpt, output in zip(shown, outputs, strict=True):
         assert set(excerpt.strip("\n").split("\n\n")) <= set(output.split("\n\n"))
+
+
+@pytest.mark.parametrize("mode", ["--loopback", "--parameters=11M"])
+def test_does_not_advise_compressing_the_baseline(
+    mode: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    files = [str(EXAMPLES / f"digits/{name}.toml") for name in ("lad", "com-lad")]
+
+    with pytest.raises(SystemExit):
+        main(["bandwidth", *files, mode, "--set=compressor.keep=0.1"])
+
+    assert capsys.readouterr().err.endswith("to change one method, edit its file\n")
+
+
+def test_the_guide_states_the_saving_of_a_sparser_com_lad(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    sparser = tmp_path / "com-lad.toml"
+    example = read_page("examples/digits/com-lad.toml")
+    sparser.write_text(example.replace("keep = 0.3", "keep = 0.1"), "utf-8")
+
+    main(["bandwidth", str(EXAMPLES / "digits/lad.toml"), str(sparser), "--parameters=11M"])
+
+    # Each kept value takes 32 bits, and its index 4.8 bits: 32 / (0.1 × 36.8) = 8.7.
+    assert "uploads 8.7× fewer" in capsys.readouterr().out
+    assert "which is 8.7× smaller" in read_page("docs/guides/measure-bandwidth.md")

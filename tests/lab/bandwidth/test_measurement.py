@@ -131,7 +131,7 @@ def test_prints_the_total_that_the_ledger_has(
 
 
 def test_the_examples_of_lad_and_com_lad_differ_only_in_their_preset() -> None:
-    lad, com_lad = (read_toml(EXAMPLES / f"digits/{name}.toml") for name in ("lad", "digits"))
+    lad, com_lad = (read_toml(EXAMPLES / f"digits/{name}.toml") for name in ("lad", "com-lad"))
 
     assert lad == com_lad | {"name": "lad", "preset": "lad"}
 
@@ -152,7 +152,7 @@ def test_the_guide_shows_the_real_saving_of_com_lad(
         return [float(factor) for factor in re.findall(r"([\d.]+)×\sfewer", text)]
 
     output = capsys.readouterr().out
-    assert "Compared with lad, digits uploads" in output
+    assert "Compared with lad, com-lad uploads" in output
     # Com-LAD sends 195 of 650 float32 values, and 2.9 bits for each position. LAD sends 2,600 B.
     assert savings(output)[0] == pytest.approx(2600 / (195 * (32 + 2.9) / 8), rel=0.1)
     assert savings(output) == pytest.approx(savings(shown), rel=0.1)
