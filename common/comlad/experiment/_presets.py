@@ -105,7 +105,8 @@ class ComLad:
     costs more computation.
 
     NNM discards f updates in every round. With a load of at most f, these can be all updates that
-    contain a badly fitted subset, and the loss then stalls. Set coding.load above f to avoid this.
+    contain a badly fitted subset, and the loss then stalls. To avoid this, set coding.load above f,
+    or above 2f if attackers may hold f of those updates.
 
     The default learning rate is 0.5, or 0.1 for a regression's gradients. Tune it for your data.
     """

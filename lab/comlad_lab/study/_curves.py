@@ -44,6 +44,7 @@ _LINE_HEIGHT_INCHES = 0.165
 # The same measures in a paper's column, for a legend or a title that has the full width.
 _PAPER_LINE_CHARACTERS = 44
 _PAPER_LINE_INCHES = 0.15
+_PAPER_ROW_CHARACTERS = 32  # for all titles of a row whose panels each have a y axis
 
 # The margins next to a panel: for the y axis on its left, and for the curves' labels on its right.
 _AXIS_INCHES = 0.65
@@ -308,10 +309,13 @@ def _add_legend(
 ) -> None:
     """Name the curves above the figure, and add the remarks of each panel to its title."""
     line_count = 0
+    title_width = (
+        _PAPER_LINE_CHARACTERS if panels_per_row == 1 else _PAPER_ROW_CHARACTERS // panels_per_row
+    )
     for (title, axes), ends in zip(panels.items(), ends_by_panel, strict=True):
         remarks = [f"{end.label} ({end.remark})".strip() for end in ends if end.remark]
         lines = [line for line in (title, "; ".join(remarks)) if line]
-        text = figure_text("\n".join(lines), _PAPER_LINE_CHARACTERS // panels_per_row)
+        text = figure_text("\n".join(lines), title_width)
         axes.set_title(text)
         line_count += text.count("\n")
 

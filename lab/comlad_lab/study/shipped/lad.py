@@ -40,6 +40,9 @@ _ADDED_LATER = "added after the first results"
 PAPER_STEP = "paper's step"
 LARGE_STEP = "large step"
 
+_FIG5_LEVELS = ("σ_H = 0", "σ_H = 0.1")
+_FIG5_RULES = ("CWTM", "CWTM-NNM")
+
 # A method has stalled if its final loss is at least this multiple of the loss without NNM.
 _STALL_FACTOR = 2
 
@@ -64,7 +67,9 @@ def fig4_claims(results: StudyResults) -> Checks:
 
 def fig5_claims(results: StudyResults) -> Checks:
     """The claims about LAD's advantage at two levels of heterogeneity."""
-    return _for_each_step(results, _fig5_claims)
+    yield from _for_each_step(results, _fig5_claims)
+    for step in (PAPER_STEP, LARGE_STEP):
+        yield from _for_each_reading(results.where(step=step), partial(_fig5_scale, step=step))
 
 
 def fig6_claims(results: StudyResults) -> Checks:
@@ -205,42 +210,50 @@ def _stall_claims(results: StudyResults) -> Checks:
 
 
 def _fig5_claims(results: StudyResults, measure: "type[Reductions]") -> Checks:
-    low = measure(results.where(heterogeneity="σ_H = 0"))
-    high = measure(results.where(heterogeneity="σ_H = 0.1"))
-    rules = ("CWTM", "CWTM-NNM")
-
-    def lead(reductions: Reductions, rule: str) -> NDArray[np.float64]:
-        return reductions.of[f"LAD-{rule}"] - reductions.of[rule]
-
-    def lead_ratio(rule: str) -> NDArray[np.float64]:
-        return _ratio(lead(low, rule), lead(high, rule))
-
-    def relative_growth(rule: str) -> NDArray[np.float64]:
-        return low.initial[rule] / high.initial[rule] / lead_ratio(rule)
+    low, high = (measure(results.where(heterogeneity=level)) for level in _FIG5_LEVELS)
 
     yield CheckedStatement(
         _about_fig5("LAD beats the same aggregator without redundancy at σ_H = 0 and 0.1"),
-        *(level.share(rule, f"LAD-{rule}") for level in (low, high) for rule in rules),
+        *(level.share(rule, f"LAD-{rule}") for level in (low, high) for rule in _FIG5_RULES),
         evidence="The aggregator alone achieves at most {largest} of LAD's reduction.",
     )
     yield CheckedStatement(
         _about_fig5(
             "LAD's advantage is larger at σ_H = 0.1 than at 0", criterion="the difference of losses"
         ),
-        *(Comparison(f"lead over {rule}, at 0 / at 0.1", lead_ratio(rule)) for rule in rules),
+        *(
+            Comparison(f"lead over {rule}, at 0 / at 0.1", _lead_ratio(low, high, rule))
+            for rule in _FIG5_RULES
+        ),
         evidence="Its lead at σ_H = 0 is at most {largest} of its lead at 0.1.",
     )
+
+
+def _fig5_scale(results: StudyResults, step: str) -> Checks:
+    """Our observation that σ_H mostly scales all losses, and LAD's lead with them."""
+    low, high = (Reductions(results.where(heterogeneity=level)) for level in _FIG5_LEVELS)
+
+    def relative_growth(rule: str) -> NDArray[np.float64]:
+        return low.initial[rule] / high.initial[rule] / _lead_ratio(low, high, rule)
+
     yield CheckedStatement(
         Statement(
-            "Relative to the initial loss, LAD's advantage in Figure 5 grows little with σ_H",
+            "Relative to the initial loss, LAD's advantage in Figure 5 grows little with σ_H, "
+            f"with the {step}",
             criterion="by less than half",
         ),
         *(
             Comparison(f"relative lead over {rule}, at 0.1 / at 0", relative_growth(rule), 1.5)
-            for rule in rules
+            for rule in _FIG5_RULES
         ),
         evidence="It grows by a factor of at most {largest}.",
     )
+
+
+def _lead_ratio(first: "Reductions", second: "Reductions", rule: str) -> NDArray[np.float64]:
+    """LAD's lead over an aggregator in the first results, divided by its lead in the second."""
+    leads = [each.of[f"LAD-{rule}"] - each.of[rule] for each in (first, second)]
+    return _ratio(*leads)
 
 
 def _fig6_claims(results: StudyResults, measure: "type[Reductions]") -> Checks:
@@ -375,16 +388,24 @@ def nnm_claims(results: StudyResults) -> Checks:
     )
     yield CheckedStatement(
         Statement(
-            "NNM does not stall if the load d exceeds the number f of updates that it discards",
-            criterion=f"a stall is {stall_criterion}; no attackers",
+            "Without attackers, NNM does not stall if the load d exceeds f",
+            criterion=f"a stall is {stall_criterion}",
         ),
         *map(does_not_stall, ["no attack, f = 4", "no attack, d = 21"]),
-        evidence="Without attackers, it ends with {0} times the loss of the attacked LAD-CWTM for "
+        evidence="It ends with {0} times the loss of the attacked LAD-CWTM for "
         "d = 5 and f = 4, and with {1} times that loss for d = 21 and f = 20.",
     )
     yield CheckedStatement(
         Statement(
-            "A load above f also lowers the error floor of Com-LAD-CWTM-NNM",
+            "Against a quiet attack, a load above 2f has a lower floor than a load of f + 1",
+            criterion=f"a ratio below 0.75; {_ADDED_LATER}",
+        ),
+        share("quiet attack, d = 21", "quiet attack, d = 41", limit=0.75),
+        evidence="With f = 20, d = 41 ends with {0} of the loss of d = 21.",
+    )
+    yield CheckedStatement(
+        Statement(
+            "Under sign flipping, a load above f also lowers the floor of Com-LAD-CWTM-NNM",
             criterion="to less than half",
         ),
         share("Com-LAD, d = 3", "Com-LAD, d = 31", limit=0.5),

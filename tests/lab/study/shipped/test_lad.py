@@ -74,6 +74,8 @@ NNM = {
     "no attack": 450,
     "no attack, f = 4": 70,
     "no attack, d = 21": 70,
+    "quiet attack, d = 21": 120,
+    "quiet attack, d = 41": 60,
     "Com-LAD, d = 3": 500,
     "Com-LAD, d = 31": 100,
 }
@@ -95,7 +97,7 @@ def with_the_papers_step(name: str, outcome: Callable[..., RunResult]) -> Callab
             return outcome(*labels_and_seed)
         *_, heterogeneity, method, _ = labels_and_seed
         scale = 2 if heterogeneity == "σ_H = 0.1" else 1
-        return ending_at(scale * FLOORS[name][method])
+        return reduced_by(scale * (1000 - FLOORS[name][method]), initial=scale * 1000)
 
     return extended if name in FLOORS else outcome
 
@@ -156,11 +158,12 @@ def test_a_stall_changes_only_the_verdicts_for_the_large_step() -> None:
 @pytest.mark.parametrize(
     ("changes", "holds"),
     [
-        ({}, [True, True, True]),
-        ({"no attack": 100}, [False, True, True]),
-        ({"half the step": 150}, [False, True, True]),
-        ({"no attack, d = 21": 200}, [True, False, True]),
-        ({"Com-LAD, d = 31": 300}, [True, True, False]),
+        ({}, [True, True, True, True]),
+        ({"no attack": 100}, [False, True, True, True]),
+        ({"half the step": 150}, [False, True, True, True]),
+        ({"no attack, d = 21": 200}, [True, False, True, True]),
+        ({"quiet attack, d = 41": 110}, [True, True, False, True]),
+        ({"Com-LAD, d = 31": 300}, [True, True, True, False]),
     ],
 )
 def test_an_experiment_can_refute_our_explanation_of_the_stall(
