@@ -51,7 +51,7 @@ OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRA
 
 help:
 	@echo "Try comlad"
-	@echo "  make demo          compare the accuracy and bytes of six methods under attack"
+	@echo "  make demo          compare the accuracy and bytes of seven methods under attack"
 	@echo "  make cluster-demo  run a server and ten devices in containers (needs Docker)"
 	@echo "  make docs          build the documentation in out/site/html"
 	@echo "  make results-NAME  recompute a published study; make results-list names them"

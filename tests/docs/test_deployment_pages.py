@@ -1,6 +1,5 @@
 """The guides to monitoring, bandwidth and Compose: their commands work, and their facts hold."""
 
-import json
 import re
 import shutil
 from pathlib import Path
@@ -58,17 +57,11 @@ def test_runs_on_emulated_links(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_cluster_runs_the_com_lad_of_the_demo(tmp_path: Path) -> None:
-    file = COMPOSE / "experiment.toml"
+def test_the_cluster_runs_the_com_lad_of_the_quickstart(tmp_path: Path) -> None:
+    files = {"cluster": COMPOSE / "experiment.toml", "guide": ROOT / "examples/digits/digits.toml"}
 
-    main(["run", str(file), "--engine=inprocess", "--set=rounds=3", f"--out={tmp_path / 'run'}"])
-    demo = models("demo.toml", tmp_path / "demo")
+    for name, file in files.items():
+        main(["run", str(file), "--engine=inprocess", "--set=rounds=3", f"--out={tmp_path / name}"])
 
-    assert "\nrounds = 300\n" in file.read_text("utf-8")
-    assert summary_in(tmp_path / "run")["model_sha256"] == demo[3]
-
-
-def models(study: str, out: Path) -> list[str]:
-    """The digest of each method's model after three rounds."""
-    main(["study", study, "--engine=inprocess", "--jobs=1", "--set=rounds=3", f"--out={out}"])
-    return [run["model_sha256"] for run in json.loads((out / "results.json").read_text())["runs"]]
+    assert "\nrounds = 300\n" in files["cluster"].read_text("utf-8")
+    assert len({summary_in(tmp_path / name)["model_sha256"] for name in files}) == 1

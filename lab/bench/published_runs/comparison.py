@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from comlad_lab.study import RunResult
+from comlad_lab.study._cells import TCP_BYTES
 
 Row = Mapping[str, str]  # a row of a CSV file, by column
 
@@ -12,9 +13,9 @@ Row = Mapping[str, str]  # a row of a CSV file, by column
 _METRIC_TOLERANCE = 1e-4
 # Counts are exact, but some columns divide them by the number of rounds.
 _COUNT_TOLERANCE = 1e-12
-_COUNTS = {"rounds", "bytes", *RunResult().totals} - {"seconds", "setup_bytes"}
-# The setup is measured at the TCP layer, where the number of HTTP/2 frames depends on timing.
-_SETUP_TOLERANCE = 0.1
+_COUNTS = {"rounds", "bytes", *RunResult().totals} - {"seconds", *TCP_BYTES}
+# At the TCP layer, the number of HTTP/2 frames depends on timing.
+_TCP_TOLERANCE = 0.1
 # A smaller metric is rounding noise, such as the loss at an exact optimum.
 _NEGLIGIBLE = 1e-12
 # A control run gives only the order of magnitude of the effect of rounding.
@@ -88,8 +89,8 @@ def is_within_noise(deviation: Deviation, noise: Sequence[Deviation]) -> bool:
 
 
 def _tolerance(column: str) -> float:
-    if column == "setup_bytes":
-        return _SETUP_TOLERANCE
+    if column in TCP_BYTES:
+        return _TCP_TOLERANCE
     return _COUNT_TOLERANCE if column in _COUNTS else _METRIC_TOLERANCE
 
 

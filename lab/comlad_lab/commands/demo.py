@@ -20,20 +20,21 @@ from comlad_server.dashboard import Baseline, Baselines, write_dashboard
 
 # These texts fit a terminal with 80 columns.
 _INTRODUCTION = (
-    "Training six methods on non-IID handwritten digits, with ten device processes.\n"
+    "Training seven methods on non-IID handwritten digits, with ten device processes.\n"
     "Three devices attack: they send −2 times their update."
 )
 _CAPTION = (
-    "Test accuracy after {rounds} rounds, seed {seed}. Bytes: payload per round and device.\n"
-    "Saving: payload compared with float32. Setup: one-time TCP bytes (Linux only).\n"
-    "This attack is weak, and can even help Com-LAD. The README also has the results\n"
-    "without attackers and under stronger attacks."
+    "Test accuracy after {rounds} rounds, seed {seed}. Load: data subsets per device and round.\n"
+    "Bytes are per device: the payload of a round in each direction, the TCP bytes of\n"
+    "a round in both, and those of the one-time setup. TCP counts need Linux.\n"
+    "This attack is weak, and can even help LAD and Com-LAD. The README has the means\n"
+    "of three seeds, also without attackers and under stronger attacks."
 )
 _BASELINES_NOTE = "All methods ran with the same data, attack, rounds and seed."
 
 # Two of the labels in demo.toml.
-_UNDEFENDED = "no defense (mean)"
-_COM_LAD = "Com-LAD (paper), load 3"
+_UNDEFENDED = "no defense (mean), load 1"
+_COM_LAD = "Com-LAD, load 3"
 
 
 def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> None:

@@ -27,6 +27,7 @@ _SIGNIFICANCE_LEVEL = 0.05
 TESTED_SEEDS = 5
 # The totals that are byte counts of one device.
 ROUND_BYTES = ("bytes_up", "bytes_down")
+TCP_BYTES = ("tcp_bytes", "setup_bytes")
 # The smallest mean of a column is shown with 3 to 5 significant digits, depending on the errors.
 _MIN_DIGITS = 3
 _MAX_DIGITS = 5
@@ -211,7 +212,7 @@ class Cells:
         value = self.value_of(column)
         is_progress_in_bytes = self.at in ("bytes", "traffic")
         shows_bytes_to_target = is_progress_in_bytes and self._shows_cost_of_target(value)
-        if value in ("uplink_bytes", "setup_bytes", *ROUND_BYTES) or shows_bytes_to_target:
+        if value in ("uplink_bytes", *TCP_BYTES, *ROUND_BYTES) or shows_bytes_to_target:
             smallest_mean = min((mean for mean, _ in magnitudes), default=1.0)
             number_format = _byte_format(smallest_mean)
         elif value == "two_way_saving":
@@ -377,7 +378,7 @@ class Cells:
         limit = self.limit if is_read_at_limit else math.inf
         # An attack that did not arrive might have been the worst one, so all candidates count.
         marks = marks_of(compared_runs, self.at, limit)
-        uses_tcp_bytes = self.at == "traffic" or value == "setup_bytes"
+        uses_tcp_bytes = self.at == "traffic" or value in TCP_BYTES
         if uses_tcp_bytes and any(run.tunneled_hosts for run in compared_runs):
             marks.append(TUNNELED)
         return replace(max(candidates, key=badness), marks=marks)
@@ -449,8 +450,8 @@ class Cells:
         """Mark the best cells of a column, and those that are not significantly worse."""
         finished_rows = [row for row in self.table.values() if math.isfinite(row[column].mean)]
         means = [row[column].mean for row in self.table.values()]
-        # The setup bytes are TCP counts, which differ by chance between methods with the same data.
-        if not finished_rows or self.value_of(column) == "setup_bytes":
+        # TCP counts differ by chance, even between methods that send the same messages.
+        if not finished_rows or self.value_of(column) in TCP_BYTES:
             return
         are_all_tied = np.allclose(means, means[0], rtol=_ROUNDING_NOISE, atol=0)
         if are_all_tied:

@@ -99,7 +99,7 @@ def value_name(value: str) -> str:
     """The name of a metric or of a "FILE.py:FUNCTION", with spaces instead of underscores."""
     if is_reference(value):
         _, _, value = value.rpartition(":")
-    return value.replace("two_way", "two-way").replace("_", " ")
+    return value.replace("two_way", "two-way").replace("tcp_", "TCP ").replace("_", " ")
 
 
 def measured(cells: Cells, with_error: bool = True) -> str:
@@ -223,6 +223,8 @@ def _byte_definitions(cells: Cells) -> str:
         text += " Saving: the size of a dense float32 vector divided by the payload size."
     if set(ROUND_BYTES) & set(cells.values):
         text += " Bytes up and down: payload per round and device."
+    if "tcp_bytes" in cells.values:
+        text += " TCP bytes: per round and device, in both directions together."
     if "two_way_saving" in cells.values:
         text += " Two-way saving: compared with uncompressed float32 in both directions."
     return text

@@ -233,6 +233,7 @@ class RunResult:
             "bytes_up": up,
             "bytes_down": down,
             "two_way_saving": two_way_saving(self.float32_bytes, up + down),
+            "tcp_bytes": self.per_round("up", "tcp") + self.per_round("down", "tcp"),
             "setup_bytes": self.setup("tcp"),
             "attack_arrived": _nan_if_none(self.attack_arrived),
         }

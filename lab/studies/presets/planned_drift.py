@@ -56,7 +56,7 @@ class PlannedDrift(Oppose):
         columns = view.uplink.columns
         rows = view.honest_vectors.vectors[:, columns]
         candidates = [self.farthest_along(view, direction, also_signs=True)]
-        for neighbor in _farthest_neighbors(rows, unit(direction[columns]), self.f):
+        for neighbor in farthest_neighbors(rows, unit(direction[columns]), self.f):
             candidate = view.honest_vectors.mean.copy()
             candidate[columns] = neighbor
             candidates.append(candidate)
@@ -89,14 +89,14 @@ class PlannedDrift(Oppose):
         velocity = np.zeros_like(model)
         history = []
         for direction in plan:
-            probabilities = _softmax(features @ model)
+            probabilities = softmax(features @ model)
             history.append(probabilities)
             gradient = features.T @ (probabilities - targets) / len(features)
             velocity += (1 - self.momentum) * (gradient - velocity)
             model = model - self.learning_rate * (velocity + self.bias * direction)
 
         # An adjoint is the gradient of the final accuracy, up to a constant factor.
-        probabilities = _softmax(features @ model / self.temperature)
+        probabilities = softmax(features @ model / self.temperature)
         adjoint = features.T @ _softmax_derivative(probabilities, targets)
         velocity_adjoint = np.zeros_like(model)
         directions = []
@@ -108,7 +108,7 @@ class PlannedDrift(Oppose):
         return np.array(directions[::-1])
 
 
-def _farthest_neighbors(rows: Vector, direction: Vector, f: int) -> Vector:
+def farthest_neighbors(rows: Vector, direction: Vector, f: int) -> Vector:
     """Approximate, for each group of n − 2f honest rows, their farthest common neighbor.
 
     If such a group mixes in all attackers, the trimmed mean can drop the other f honest rows.
@@ -133,7 +133,7 @@ def _farthest_neighbors(rows: Vector, direction: Vector, f: int) -> Vector:
     return np.vstack([centers[:, 0] + margin * lengths * direction for margin in _MARGINS])
 
 
-def _softmax(logits: Vector) -> Vector:
+def softmax(logits: Vector) -> Vector:
     logits = np.asfortranarray(logits)  # speeds up the reductions over short rows
     weights = np.exp(logits - logits.max(axis=1, keepdims=True))
     return weights / weights.sum(axis=1, keepdims=True)

@@ -18,10 +18,17 @@ from comlad_lab.study import read_study, study_file
 
 PNG = b"\x89PNG"
 DIGITS = Path(__file__).parents[3] / "examples" / "digits"
-COM_LAD = "Com-LAD (paper), load 3"
-MOMENTUM = "Com-LAD with momentum"
-LOW_BANDWIDTH = "low-bandwidth, load 3"
-METHODS = ["no defense (mean)", "NNM + trimmed mean", "Byz-DM21", COM_LAD, MOMENTUM, LOW_BANDWIDTH]
+COM_LAD = "Com-LAD, load 3"
+# Maps each defense of the demo to its example file.
+EXAMPLES = {
+    "LAD, load 3": "lad.toml",
+    COM_LAD: "com-lad.toml",
+    "Byz-DM21, load 1": "byz-dm21.toml",
+    "Byz-DM21 + LAD, load 3": "byz-dm21-with-lad.toml",
+    "Com-LAD + momentum, load 3": "com-lad-with-momentum.toml",
+    "low-bandwidth, load 3": "low-bandwidth.toml",
+}
+METHODS = ["no defense (mean), load 1", *EXAMPLES]
 
 
 def settings_of(experiment: Experiment) -> dict[str, Any]:
@@ -30,21 +37,15 @@ def settings_of(experiment: Experiment) -> dict[str, Any]:
     return {key: value for key, value in tables.items() if key not in ("name", "evaluation")}
 
 
-@pytest.mark.parametrize(
-    ("method", "file"),
-    [
-        (COM_LAD, "digits.toml"),
-        ("Byz-DM21", "byz-dm21.toml"),
-        (MOMENTUM, "com-lad-with-momentum.toml"),
-        (LOW_BANDWIDTH, "low-bandwidth.toml"),
-    ],
-)
-def test_a_method_is_its_example(method: str, file: str) -> None:
+@pytest.mark.parametrize(("method", "file"), [*EXAMPLES.items(), (COM_LAD, "digits.toml")])
+def test_a_method_is_its_example_with_a_tuned_learning_rate(method: str, file: str) -> None:
     variants = {str(variant): variant for variant in read_study(study_file("demo")).variants()}
+    rate = variants[method].tables["step"]["learning_rate"]
 
     experiment = read_experiment(variants[method].tables)
 
-    example = read_experiment_file(DIGITS / file, parse_overrides(["attack.kind=sign-flip"]))
+    overrides = parse_overrides(["attack.kind=sign-flip", f"step.learning_rate={rate}"])
+    example = read_experiment_file(DIGITS / file, overrides)
     assert settings_of(experiment) == settings_of(example)
 
 
@@ -68,10 +69,18 @@ def test_the_quickstart_shows_the_results(tmp_path: Path) -> None:
     shown = rows_of(read_page("docs/quickstart.md"))
     assert [*measured] == [*shown] == METHODS
     for method in METHODS:
-        # The last column, the setup bytes, is not measured in one process.
-        expected = [float(cell.rstrip(" B×")) for cell in measured[method][:-1]]
-        numbers = [float(cell.rstrip(" B×")) for cell in shown[method][:-1]]
+        # The last two columns count TCP bytes, which one process does not send.
+        expected = [float(cell.rstrip(" B")) for cell in measured[method][:-2]]
+        numbers = [float(cell.rstrip(" B")) for cell in shown[method][:-2]]
         assert numbers == pytest.approx(expected, rel=0.03)
+
+
+def test_the_quickstart_shows_the_published_tcp_bytes() -> None:
+    published = rows_of(read_page("lab/studies/load/methods-traffic/table.md"))
+    shown = rows_of(read_page("docs/quickstart.md"))
+
+    for method in METHODS:
+        assert shown[method][-2].split()[0] == published[method][-2].split()[0]
 
 
 def rows_of(markdown: str) -> dict[str, list[str]]:
@@ -82,7 +91,7 @@ def rows_of(markdown: str) -> dict[str, list[str]]:
 
 @pytest.mark.long
 @pytest.mark.integration
-def test_compares_six_methods(
+def test_compares_seven_methods(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     main(["demo", "--rounds", "3", "--out", str(tmp_path)])
@@ -90,11 +99,11 @@ def test_compares_six_methods(
     text, progress = capsys.readouterr()
     introduction, printed_table, caption, next_steps = text.split("\n\n")
     assert "Watch the runs at http://127.0.0.1:" in introduction
-    assert [line[:3] for line in progress.splitlines()] == [f"{run}/6" for run in range(1, 7)]
+    assert [line[:3] for line in progress.splitlines()] == [f"{run}/7" for run in range(1, 8)]
     assert all(re.search(r"seed 0: accuracy [\d.]+$", line) for line in progress.splitlines())
     assert codes(caplog) == []
     assert all(method in printed_table for method in METHODS)
-    assert len(caption.splitlines()) == 4
+    assert len(caption.splitlines()) == 5
     assert "after 3 rounds, seed 0" in caption
     *saved_files, next_page = [line.rpartition(": ")[2] for line in next_steps.splitlines()]
     assert saved_files == [str(tmp_path / "demo.md"), str(tmp_path / "dashboard.html")]
@@ -108,7 +117,7 @@ def test_compares_six_methods(
         assert run["bytes"]["up"]["payload"] < run["bytes"]["up"]["message"]
         assert ("tcp" in run["bytes"]["down"]) == ("tcp" in run["setup_bytes"].get("down", {}))
     table = (tmp_path / "table.md").read_text("utf-8")
-    assert "| accuracy | bytes up | bytes down | two-way saving | setup bytes |" in table
+    assert "| accuracy | bytes up | bytes down | TCP bytes | setup bytes |" in table
     for figure in ("curves.png", "bytes.png"):
         assert (tmp_path / figure).read_bytes().startswith(PNG)
 
