@@ -9,8 +9,8 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from packaging.utils import canonicalize_name
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 from support.clones import ROOT, clone_working_tree
 from support.cluster import SMALL, summary_in, write_experiment_file
 

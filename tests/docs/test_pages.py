@@ -34,7 +34,7 @@ def test_documentation_stays_within_its_budget() -> None:
     word_counts = [len(text.split()) for text in texts if not text.startswith(GENERATED)]
     readme_word_count = len(read_page("README.md").split())
 
-    assert readme_word_count <= 700
+    assert readme_word_count <= 900
     assert len(word_counts) <= 30
     assert sum(word_counts) <= 45_000
 

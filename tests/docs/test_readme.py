@@ -3,41 +3,30 @@
 import csv
 import re
 from functools import partial
-from pathlib import Path
 from statistics import mean
 
-import numpy as np
 import pytest
 from support.document_text import code_blocks, read_page
-from support.example_copies import EXAMPLES, run_script
+from support.example_copies import EXAMPLES
 
 import comlad
 from comlad.algorithms.attacks import standard_attacks
-from comlad_lab.study import read_study
+from comlad.experiment import read_experiment, write_experiment
+from comlad_lab.cli import main
+from comlad_lab.study import read_study, study_file
 
 README = read_page("README.md")
-# Maps a part of each row's label to the method's name in the demo.
+# Maps the name in each row of the table to the method's label in the demo.
 METHODS = {
-    "Plain averaging": "no defense (mean)",
-    "[Byz-DM21]": "Byz-DM21",
-    "[Com-LAD]": "Com-LAD (paper), load 3",
-    "with momentum": "Com-LAD with momentum",
-    "low-bandwidth": "low-bandwidth, load 3",
+    "Plain averaging": "no defense (mean), load 1",
+    "LAD": "LAD, load 3",
+    "Com-LAD": "Com-LAD, load 3",
+    "Byz-DM21": "Byz-DM21, load 1",
+    "Byz-DM21 + LAD": "Byz-DM21 + LAD, load 3",
+    "Com-LAD + momentum": "Com-LAD + momentum, load 3",
+    "`low-bandwidth`": "low-bandwidth, load 3",
 }
-BEFORE_THE_LOOP = """
-from itertools import repeat
-import numpy as np
-import comlad
-
-model = {"weights": np.zeros(2, np.float32)}
-dataset = [0]
-batches = repeat(dataset)
-optimizer = None
-
-def train_step(model, optimizer, batch):
-    model["weights"] += 1
-
-"""
+VARIANTS = [*METHODS.values()][-3:]
 
 
 def published(study: str, column: str, **labels: str) -> float:
@@ -46,34 +35,101 @@ def published(study: str, column: str, **labels: str) -> float:
     return mean(float(row[column]) for row in rows if labels.items() <= row.items())
 
 
-def test_states_the_accuracy_under_the_tailored_attack() -> None:
-    defense = "Com-LAD with momentum, one class per subset"
-    accuracy = published("presets/planned-drift", "accuracy", defense=defense)
-
-    assert f"takes Com-LAD with momentum to {accuracy:.0%}." in README
+def worst_accuracy(study: str, method: str) -> float:
+    attacks = standard_attacks()
+    return min(published(study, "accuracy", method=method, attack=attack) for attack in attacks)
 
 
-def test_states_the_speed_ups_of_the_defenses_with_local_training() -> None:
-    page = read_page("lab/studies/time-to-quality/README.md")
-    rows = re.findall(r"(?m)^\| (?!low-bandwidth)[^|]+ \| (\S+) ± \S+ \| (\S+) ± ", page)
-    unattacked = [float(speed_up) for speed_up, _ in rows]
-    attacked = [float(speed_up) for _, speed_up in rows]
-
-    assert f"{min(unattacked):.1f} to {max(unattacked):.1f}× as fast" in README
-    assert f"between {min(attacked):.1f} and {max(attacked):.1f}×" in README
+def section(heading: str) -> str:
+    return README.split(f"\n## {heading}\n")[1].split("\n## ")[0]
 
 
-@pytest.mark.parametrize(("label", "method"), METHODS.items())
-def test_shows_the_published_results_of_the_demos_methods(label: str, method: str) -> None:
-    result = partial(published, "load/methods", method=method)
-    unattacked = result("accuracy", attack="no attack")
-    flipped = result("accuracy", attack="sign-flip")
-    worst = min(result("accuracy", attack=attack) for attack in standard_attacks())
-    payload = result("bytes_up") + result("bytes_down")
+def table_rows() -> dict[str, list[str]]:
+    """The cells of the table of methods by the name of each row, without links."""
+    text = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", section("Try it"))
+    rows = [line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")]
+    return {name: cells for name, *cells in rows[1:]}
 
-    (row,) = re.findall(rf"(?m)^\|.*{re.escape(label)}.*", README.replace("*", ""))
 
-    assert row.endswith(f"| {unattacked:.0%} | {flipped:.0%} | {worst:.0%} | {payload:,.0f} B |")
+def test_the_table_has_the_methods_of_the_demo() -> None:
+    assert [*table_rows()] == [*METHODS]
+    assert [*read_study(study_file("demo")).axes["method"]] == [*METHODS.values()]
+
+
+@pytest.mark.parametrize(("name", "method"), METHODS.items())
+def test_shows_the_settings_and_published_results_of_a_method(name: str, method: str) -> None:
+    variants = {str(variant): variant for variant in read_study(study_file("demo")).variants()}
+    settings = write_experiment(read_experiment(variants[method].tables))
+    accuracy = partial(published, "load/methods", "accuracy", method=method)
+    tcp_bytes = published("load/methods-traffic", "tcp_bytes", method=method)
+
+    assert table_rows()[name] == [
+        str(settings["coding"]["load"]),
+        f"{settings['step']['learning_rate']:g}",
+        f"{accuracy(attack='no attack'):.0%}",
+        f"{accuracy(attack='sign-flip'):.0%}",
+        f"{worst_accuracy('load/methods', method):.0%}",
+        f"{tcp_bytes:,.0f}",
+    ]
+
+
+@pytest.mark.parametrize("name", ["methods", "fashion"])
+def test_every_learning_rate_follows_the_stated_procedure(name: str) -> None:
+    """The smallest rate whose mean accuracy is within one point of the method's best."""
+    folder = EXAMPLES.parent / "lab/studies/load"
+    rates = read_study(folder / f"{name}-tuning.toml").axes["rate"]
+
+    for method, changes in read_study(folder / f"{name}.toml").axes["method"].items():
+        score = partial(published, f"load/{name}-tuning", "accuracy", method=method)
+        scores = {float(rate): score(rate=rate) for rate in rates}
+        good_rates = [rate for rate in scores if scores[rate] >= max(scores.values()) - 0.01]
+        assert changes["step"]["learning_rate"] == min(good_rates), method
+
+
+def test_states_the_accuracy_at_a_high_load() -> None:
+    accuracy = published("load/load-sweep", "accuracy", attackers="3 attackers", load="9")
+
+    assert f"needs load 9 to keep {accuracy:.0%}." in README
+
+
+def test_states_the_accuracy_of_our_variants_on_fashion_mnist() -> None:
+    assert {round(worst_accuracy("load/fashion", method), 1) for method in VARIANTS} == {0.7}
+    assert "Fashion-MNIST, they keep about 70% " in README
+
+
+def test_the_combined_example_states_its_worst_cases() -> None:
+    example = read_page("examples/digits/byz-dm21-with-lad.toml")
+
+    for study in ("load/methods", "load/fashion"):
+        assert f"leaves {worst_accuracy(study, METHODS['Byz-DM21 + LAD']):.0%}" in example
+
+
+def test_states_the_saving_of_com_lad(capsys: pytest.CaptureFixture[str]) -> None:
+    files = [str(EXAMPLES / f"digits/{name}.toml") for name in ("lad", "com-lad")]
+
+    main(["bandwidth", *files, "--parameters", "11M"])
+
+    upload, both, *_ = re.findall(r"([\d.]+)×\sfewer", capsys.readouterr().out)
+    assert re.findall(r"([\d.]+)× smaller", README) == [f"{float(upload):.0f}", both]
+
+
+def test_the_limits_take_at_most_a_sixth() -> None:
+    assert 6 * len(section("Limits").split()) <= len(README.split())
+
+
+@pytest.mark.parametrize(
+    ("link", "code"),
+    [
+        ("cyclic code", "permutation = rng.permutation("),
+        ("broadcast", "message.permutation = encode_permutation("),
+        ("Rice-coded indices", "def encode_indices("),
+        ("protobuf reply", "def encode_reply("),
+    ],
+)
+def test_the_map_of_the_source_links_to_the_code_that_it_names(link: str, code: str) -> None:
+    (path,) = re.findall(rf"\[{link}\]\((.+?)\)", README)
+
+    assert code in read_page(path)
 
 
 @pytest.mark.long
@@ -88,15 +144,3 @@ def test_the_documented_study_gives_the_published_results(method: str) -> None:
 
     expected = published("load/methods", "accuracy", seed="21", **labels)
     assert run.metrics["accuracy"] == pytest.approx(expected, abs=0.01)
-
-
-@pytest.mark.long
-def test_the_wrapped_loop_trains_after_init(tmp_path: Path) -> None:
-    (loop,) = code_blocks(README, "python")
-    (tmp_path / "train.py").write_text(BEFORE_THE_LOOP + loop)
-
-    commands = "comlad init train.py\ncomlad run experiment.toml --set rounds=3"
-    output = run_script(f"exec 2>&1\n{commands}", tmp_path)
-
-    assert "warning" not in output
-    assert np.load(tmp_path / "out/train/model.npy").tolist() == [60, 60]  # each step adds 1

@@ -2,11 +2,15 @@
 
 import csv
 import re
+from functools import partial
 from pathlib import Path
 from statistics import mean
 
 import pytest
 from support.document_text import read_page
+
+from comlad.algorithms.attacks import standard_attacks
+from comlad_lab.study import read_study, study_file
 
 STUDIES = Path(__file__).parents[2] / "lab/studies"
 PAGE = " ".join(read_page("docs/results.md").split())
@@ -37,13 +41,45 @@ def test_quotes_the_load_study(attackers: int, load: int) -> None:
     assert f"{measured:.2f} at load {load}" in PAGE
 
 
-@pytest.mark.parametrize(("section", "text"), [(1, "{} of the {} test"), (2, "{} of its {} test")])
-def test_counts_the_reproduced_claims(section: int, text: str) -> None:
-    claims = read_page(STUDIES / "reproduction/README.md").split("\n## ")[section]
-    verdicts = re.findall(r"\| ([^|\n]*reproduced[^|\n]*) \|", claims)
-    reproduced = sum("not reproduced" not in verdict for verdict in verdicts)
+def verdicts(heading: str, column: int) -> list[bool]:
+    """Whether each testable claim in one table of the reproduction holds under every reading."""
+    section = read_page(STUDIES / "reproduction/README.md").split(f"## {heading}")[1]
+    lines = [line for line in section.split("\n##")[0].splitlines() if line.startswith("| ")]
+    cells = [line.split(" | ")[column] for line in lines[2:]]
+    return ["not reproduced" not in cell for cell in cells if "reproduced" in cell]
 
-    assert text.format(reproduced, len(verdicts)) in PAGE
+
+def test_counts_the_reproduced_claims() -> None:
+    lad = verdicts("Figures 4 to 6", column=2) + verdicts("The theory", column=2)
+    floor = verdicts("Figures 4 to 6", column=3)
+    dm21 = verdicts("Byz-DM21", column=2)
+
+    assert f"{sum(lad)} of the {len(lad)} testable" in PAGE
+    assert f"{floor.count(False)} of the {len(floor)} claims about its figures fail" in PAGE
+    assert f"{sum(dm21)} of its {len(dm21)} testable" in PAGE
+
+
+def test_shows_the_demos_methods_on_fashion_mnist() -> None:
+    for method in read_study(study_file("demo")).axes["method"]:
+        unattacked = accuracy("load/fashion", method=method, attack="no attack")
+        fashion, digits = (
+            min(accuracy(study, method=method, attack=attack) for attack in standard_attacks())
+            for study in ("load/fashion", "load/methods")
+        )
+
+        assert f"| {method} | {unattacked:.0%} | {fashion:.0%} | {digits:.0%} |" in PAGE
+
+
+def test_states_the_accuracy_under_the_tailored_attacks() -> None:
+    tailored = partial(accuracy, "load/methods-tailored")
+    combined = tailored(method="Byz-DM21 + LAD, load 3", attack="whitened ball")
+    tuned = tailored(method="Com-LAD + momentum, load 3", attack="planned drift, bias 0.02")
+    defense = "Com-LAD with momentum, one class per subset"
+    untuned = accuracy("presets/planned-drift", defense=defense)
+
+    assert f"take Byz-DM21 + LAD to {combined:.0%}." in PAGE
+    assert f"attack leaves {combined:.0%}." in read_page("examples/digits/byz-dm21-with-lad.toml")
+    assert f"take Com-LAD with momentum to {tuned:.0%}, or to {untuned:.0%} at" in PAGE
 
 
 @pytest.mark.parametrize(
