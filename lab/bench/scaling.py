@@ -13,6 +13,7 @@ from bench.harness import Rows, WatchedServer, in_new_process, run
 _Tables = dict[str, Any]
 
 _PROCESSES = 4
+_FLOAT64: _Tables = {"compressor": {"kind": "identity", "dtype": "float64"}}
 _RANDOM = {"kind": "random-sparsification", "keep": 0.01}
 
 
@@ -24,7 +25,7 @@ def measure_many_devices() -> Rows:
     }
     yield "", "devices", "ms per round", "µs per device"
     for label, method in (
-        ("mean, dense float64", {"aggregator": {"kind": "mean"}}),
+        ("mean, dense float64", _FLOAT64 | {"aggregator": {"kind": "mean"}}),
         ("Com-LAD, load 3, 30 % kept, trimmed mean", com_lad),
     ):
         for count in (100, 1000):
@@ -42,7 +43,7 @@ def measure_many_devices() -> Rows:
 def measure_large_models() -> Rows:
     # The label, the number of devices, the number of parameters, and the method of each run.
     cases: list[tuple[str, int, int, _Tables]] = [
-        ("dense float64", 4, 10**7, {"rounds": 5}),
+        ("dense float64", 4, 10**7, _FLOAT64 | {"rounds": 5}),
         ("1 % kept", 4, 10**7, {"compressor": _RANDOM}),
         ("1 % kept", 100, 10**6, {"compressor": _RANDOM}),
         ("1 % kept, 2 bits", 4, 10**7, _two_bits(_RANDOM)),
