@@ -86,7 +86,7 @@ def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
     (warning,) = notices_in(run_on(tmp_path, {"data": "wine", "standardize": False}, rounds=3))
 
     assert warning.code == "worse-than-at-start"
-    assert "from 1.1 to " in warning.text  # the initial loss with 3 classes is ln 3
+    assert "from 1.099 to " in warning.text  # the initial loss with 3 classes is ln 3
     assert warning.text.endswith("try a smaller learning rate, or [problem] standardize = true")
     assert f"warning: {warning}" in capsys.readouterr().out
 

@@ -247,7 +247,7 @@ def test_set_changes_every_file_or_preset(presets: dict[str, str]) -> None:
     [
         (
             "sparse.toml dense.toml --set compressor.keep=0.1",
-            "^dense.toml: unknown key .*keep",
+            "^dense.toml: its compressor has no key",
         ),
         ("--set compressor.keep=0.1", "^lad: unknown key .*keep"),
         ("--set preset=lad", "pass experiment files"),

@@ -10,8 +10,9 @@ from support.command_lines import commands_in
 from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples
 
-from comlad.config import parse_overrides, read_toml
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError
+from comlad.experiment import read_experiment_file, write_experiment
 from comlad_deploy.namespaces import check_requirements
 from comlad_lab import cli
 from comlad_lab.bandwidth.measurement import bandwidth_study
@@ -130,10 +131,12 @@ def test_prints_the_total_that_the_ledger_has(
     assert 1000 * total_kb == pytest.approx(both_devices / 2, rel=0.01)
 
 
-def test_the_examples_of_lad_and_com_lad_differ_only_in_their_preset() -> None:
-    lad, com_lad = (read_toml(EXAMPLES / f"digits/{name}.toml") for name in ("lad", "com-lad"))
+def test_the_examples_of_lad_and_com_lad_differ_only_in_their_compressor() -> None:
+    files = [EXAMPLES / f"digits/{name}.toml" for name in ("lad", "com-lad")]
 
-    assert lad == com_lad | {"name": "lad", "preset": "lad"}
+    lad, com_lad = (write_experiment(read_experiment_file(file)) for file in files)
+
+    assert {key for key in lad if lad[key] != com_lad[key]} == {"name", "compressor"}
 
 
 @pytest.mark.integration

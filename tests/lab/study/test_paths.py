@@ -371,7 +371,7 @@ def test_a_reader_can_extend_figure_4(name: str, root: Path) -> None:
     study = read_study(Path("mine", name))
 
     variants = list(study.variants())
-    assert len(variants) == 2 * (11 + 1)  # two trimmings of the paper's methods and the new one
+    assert len(variants) == 2 * 2 * (11 + 1)  # steps, trimmings, and the methods with the new one
     kind = read_experiment(variants[-1].tables).chosen["aggregator"]["kind"]
     assert kind == str(root / "mine/my_aggregators.py:Closest")
     assert study.claims == f"{study_file('fig4').with_name('lad.py').resolve()}:fig4_claims"
