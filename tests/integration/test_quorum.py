@@ -333,7 +333,7 @@ def test_a_device_that_takes_no_part_is_sent_nothing(tmp_path: Path) -> None:
             events.append(message.WhichOneof("event"))
             if events[-1] == "round":
                 asked = message.round
-                part = {"slot": 0, "values": bytes(8 * 20)}
+                part = {"slot": 0, "values": bytes(4 * 20)}
                 reply = {"round": asked.round, "plan_id": asked.plan_id, "parts": [part]}
                 device.send(request(reply=reply))
         server.finish()

@@ -130,7 +130,7 @@ def _attack() -> None:
     import struct
 
     with Stranger(os.environ["COMLAD_SERVER"], [int(os.environ["COMLAD_DEVICE"])]) as device:
-        values = struct.pack("<d", 3.4e38) * device.welcome.dimension
+        values = struct.pack("<f", 3.4e38) * device.welcome.dimension
         while (response := device.read()).WhichOneof("event") != "finished":
             if response.WhichOneof("event") == "round":
                 asked = response.round

@@ -36,7 +36,7 @@ GRID = 64
 
 RAND = {"kind": "random-sparsification", "keep": 3, "dtype": "float64"}
 UNBIASED: list[list[dict[str, Any]]] = [
-    [{"kind": "identity"}],
+    [{"kind": "identity", "dtype": "float64"}],
     [{"kind": "identity", "dtype": "float16"}],
     [{"kind": "identity", "dtype": "bfloat16"}],
     [{"kind": "natural"}],
