@@ -215,7 +215,7 @@ def notices_about(server: LoopbackServer, round: int, device: int) -> list[Round
 
 def trickle(attacker: Stranger) -> None:
     """Reply to each round correctly, but a second late."""
-    values = bytes(8 * attacker.welcome.dimension)
+    values = bytes(4 * attacker.welcome.dimension)
     while (response := attacker.read()).WhichOneof("event") != "finished":
         if response.WhichOneof("event") == "round":
             time.sleep(1)

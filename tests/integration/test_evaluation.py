@@ -28,7 +28,7 @@ pytestmark = pytest.mark.integration
 EVERY_THIRD = small("rounds=8", "evaluation.every=3")
 DIVERGES = small(
     *("rounds=1000", "evaluation.every=3", "devices.byzantine=0", "step.learning_rate=100"),
-    compressor={"kind": "identity"},
+    compressor={"kind": "identity", "dtype": "float64"},  # so that the loss overflows first
 )
 
 

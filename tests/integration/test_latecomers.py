@@ -68,7 +68,7 @@ def test_a_round_is_skipped_for_a_device_that_is_added_too_late(tmp_path: Path) 
         with Stranger(server.address, [0]) as first, Stranger(server.address, [1]) as second:
             second.read_round()
             asked = first.read_round()
-            part = {"values": bytes(8 * first.welcome.dimension)}
+            part = {"values": bytes(4 * first.welcome.dimension)}
             reply = request(reply={"round": 0, "plan_id": asked.plan_id, "parts": [part]})
             first.send(reply)
             first.send(reply)

@@ -18,7 +18,8 @@ _TABLES: dict[str, Any] = {
     "attack": {"kind": "sign-flip"},
     "step": {"learning_rate": 3e-7},
 }
-_OPTIONS = ("--checkpoint-every", "50", "--metrics", "127.0.0.1:0", "--table", "5")
+# The first table takes memory once, so it must come before the first measurement.
+_OPTIONS = ("--checkpoint-every", "50", "--metrics", "127.0.0.1:0", "--table", "0.1")
 
 
 @pytest.mark.long

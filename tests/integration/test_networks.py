@@ -45,7 +45,7 @@ DENSE: dict[str, Any] = {
     "rounds": 8,
     "devices": {"count": 3, "deadline_s": PATIENCE_S},
     "problem": {"kind": "linear-regression", "dimension": 10_000},
-    "compressor": {"kind": "identity"},
+    "compressor": {"kind": "identity", "dtype": "float64"},  # as large as the model
     "step": {"learning_rate": 1e-9},
 }
 LAYERS = ("payload", "message", "tcp", "link")

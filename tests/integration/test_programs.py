@@ -266,7 +266,9 @@ def test_ends_a_run_whose_attack_raises(engine: str, tmp_path: Path) -> None:
     options = ("--engine", engine, "--per-process", 3, "--out", out)
     done = run_comlad("run", file, *options, env=environment)
 
-    (line,) = done.stderr.splitlines()
+    # The server may report its stall before the launcher sees the failure.
+    stall = "comlad: training cannot continue without devices 3, 4: "
+    (line,) = [line for line in done.stderr.splitlines() if not line.startswith(stall)]
     assert done.returncode == 1
     assert line.startswith("comlad: device 3 failed: TypeError: unsupported operand type(s) for +")
     assert line.endswith("my_attacks.py, line 11)")

@@ -73,5 +73,5 @@ def test_a_device_that_owes_a_reply_is_sent_no_further_round(tmp_path: Path) -> 
 
 
 def answer(stream: Stranger, asked: Any) -> None:
-    part = {"slot": 0, "values": bytes(8 * Q)}
+    part = {"slot": 0, "values": bytes(4 * Q)}
     stream.send(request(reply={"round": asked.round, "plan_id": asked.plan_id, "parts": [part]}))

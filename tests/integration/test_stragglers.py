@@ -147,7 +147,7 @@ def test_audits_ban_an_attacker_despite_a_straggler(tmp_path: Path, delays: Dela
 
 
 def reply(asked: Any, value: float) -> Any:
-    part = {"slot": 0, "values": np.full(Q, value).tobytes()}
+    part = {"slot": 0, "values": np.full(Q, value, np.float32).tobytes()}
     return request(reply={"round": asked.round, "plan_id": asked.plan_id, "parts": [part]})
 
 
