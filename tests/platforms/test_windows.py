@@ -29,7 +29,7 @@ def test_the_demo_gives_the_same_accuracies_as_on_linux(windows: Windows, tmp_pa
 
     windows.run("comlad", "demo", "--out=windows", cwd=tmp_path)
 
-    assert len(expected) == 6
+    assert len(expected) == 7
     # Different last bits might change the prediction for one of the 359 test samples.
     assert accuracies(tmp_path / "windows") == pytest.approx(expected, abs=1.5 / 359)
 
