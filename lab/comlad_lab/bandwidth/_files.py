@@ -3,8 +3,10 @@
 import logging
 import sys
 from collections.abc import Sequence
+from inspect import signature
 from pathlib import Path
 
+from comlad.algorithms.compression import COMPRESSORS
 from comlad.config import Override
 from comlad.errors import ConfigError, log_notices
 from comlad.experiment import Experiment, describe_overridden, read_experiment_file
@@ -46,6 +48,8 @@ def read_method(file: Path, overrides: Sequence[Override]) -> Experiment:
 
 
 def _is_missing_compressor_key(error: ConfigError, overrides: Sequence[Override]) -> bool:
-    """Return True if --set names a key that the file's compressor does not have."""
-    keys = [override.key for override in overrides if override.path[0] == "compressor"]
-    return error.code == "unknown-name" and error.key in keys and error.key != "compressor.kind"
+    """Return True if --set names a key that only a different compressor has."""
+    kinds = COMPRESSORS.builtin.values()
+    known = {f"compressor.{name}" for kind in kinds for name in signature(kind).parameters}
+    keys = known.intersection(override.key for override in overrides)
+    return error.code == "unknown-name" and error.key in keys

@@ -432,6 +432,15 @@ def test_does_not_advise_compressing_the_baseline(
     assert capsys.readouterr().err.endswith("to change one method, edit its file\n")
 
 
+def test_corrects_a_misspelled_compressor_key(capsys: pytest.CaptureFixture[str]) -> None:
+    file = EXAMPLES / "digits/com-lad.toml"
+
+    with pytest.raises(SystemExit):
+        main(["bandwidth", str(file), "--parameters=11M", "--set=compressor.kep=0.1"])
+
+    assert "did you mean 'keep'?" in capsys.readouterr().err
+
+
 def test_the_guide_states_the_saving_of_a_sparser_com_lad(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
