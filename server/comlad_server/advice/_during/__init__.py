@@ -61,7 +61,7 @@ class RunAdvisor:
             case measurements.LateReplyArrived():
                 notices.report(self._slow.review_late_reply(event))
             case measurements.DelayMeasured(delay, are_gone):
-                notices.report([self._slow.describe_delay(delay, are_gone=are_gone)])
+                notices.report([self._slow.describe_delay(delay, were_lost=are_gone)])
             case measurements.FinalModelOffered():
                 notices.report(download_cost_warnings(event))
 
@@ -71,5 +71,5 @@ class RunAdvisor:
         warnings = self._joins.warnings(records, is_complete=True)
         warnings += self._slow.warnings(result.totals, now=result.engine.collected_at)
         if result.delay is not None:
-            warnings.append(self._slow.describe_delay(result.delay))
+            warnings.append(self._slow.summarize_delay(result.delay, result.totals))
         return warnings

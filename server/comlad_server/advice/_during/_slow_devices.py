@@ -60,7 +60,7 @@ class SlowDevices:
         text = f"{subject}: {self._deadline_advice(reply)}"
         return [Notice("reply-after-deadline", text, devices=tuple(process))]
 
-    def describe_delay(self, delayed: outputs.Delayed, *, are_gone: bool = False) -> Notice:
+    def describe_delay(self, delayed: outputs.Delayed, *, were_lost: bool = False) -> Notice:
         """Name the devices that make the run slow, and the setting that limits their effect.
 
         Warns:
@@ -73,8 +73,8 @@ class SlowDevices:
             f"rounds have waited {delayed.seconds:,.0f} s for {format_devices(delayed.devices)}, "
             f"while the other devices needed {delayed.others_s:,.1f} s"
         )
-        if are_gone:
-            advice = "the cause is a lost connection or a silent device"
+        if were_lost:
+            advice = f"the server lost contact with {format_devices(delayed.devices)} at least once"
         elif self._has_budget:
             advice = "[devices] wait_budget limits this delay"
         else:
@@ -83,6 +83,11 @@ class SlowDevices:
                 "which leaves the slowest devices out of most rounds"
             )
         return Notice("devices-delay-run", f"{problem}; {advice}", devices=tuple(delayed.devices))
+
+    def summarize_delay(self, delayed: outputs.Delayed, totals: Totals) -> Notice:
+        """Describe the delay of a whole run, which an outage of its devices may have caused."""
+        were_lost = all(totals.by_device[device].sums.absent for device in delayed.devices)
+        return self.describe_delay(delayed, were_lost=were_lost)
 
     def warnings(self, totals: Totals, now: float) -> list[Notice]:
         """Explain why devices were missing in most of their rounds, with one line per cause.

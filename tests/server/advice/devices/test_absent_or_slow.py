@@ -91,19 +91,30 @@ def test_blames_the_delay_of_a_run_only_on_slow_devices() -> None:
     assert (delay.devices, delay.seconds) == ([3], 29)  # after the other replies, at 1 s
     slow = SlowDevices(DEVICES)
     assert "wait_budget" in slow.describe_delay(delay).text
-    assert "wait_budget" not in slow.describe_delay(delay, are_gone=True).text
+    assert "wait_budget" not in slow.describe_delay(delay, were_lost=True).text
 
 
-def test_one_absence_does_not_excuse_the_delays_of_a_device() -> None:
-    """Otherwise an attacker could hide its delays by missing a single round."""
+@pytest.mark.parametrize(
+    ("lines", "ending"),
+    [
+        ([{}, {}], "[devices] wait_budget limits this delay"),
+        ([gone("silent"), {}], "the server lost contact with device 2 at least once"),
+    ],
+)
+def test_states_the_delay_of_a_device_that_has_returned_without_calling_it_slow(
+    lines: list[Line], ending: str
+) -> None:
+    """Without the statement, an attacker could hide its delays by missing a single round."""
     driver = Driver(7, tolerate=2)
     driver.play([1, 1, 30, 1, 1, 1, 1])
-    lost = totals_of([gone("disconnected"), {}]).by_device.disconnected
-
-    delay = driver.coordinator.delays(ignored=lost)
-
+    totals = totals_of(lines)
+    delay = driver.coordinator.delays(ignored=totals.by_device.disconnected)
     assert delay is not None
-    assert delay.devices == [2]
+
+    warning = SlowDevices(DEVICES).summarize_delay(delay, totals)
+
+    assert warning.text.startswith("rounds have waited 29 s for device 2")
+    assert warning.text.endswith(ending)
 
 
 def test_advises_more_time_for_the_final_model_only_for_slow_devices() -> None:
