@@ -63,6 +63,7 @@ class EventLog:
         # The current stall, if the limit has suppressed its line.
         self._unlogged_stall: TrainingStalled | None = None
         self._stall_logged_s = -math.inf
+        self._has_logged_recovery = False  # since the last line about a stall
 
         # Within a round, only a device's first stray reply is logged, and the others are counted.
         self._stray_round = -1  # the last round with a stray reply
@@ -90,16 +91,29 @@ class EventLog:
             case CertificatesChecked():
                 self._log_expiring(event.expires)
             case TrainingStalled():
-                self._unlogged_stall = None if self._limit.log(event) else event
+                self._log_stall(event)
             case TrainingContinued():
-                self._unlogged_stall = None
-                self._limit.log(event)
+                self._log_recovery(event)
             case WaitContinues():
                 self._log_suppressed_stall()
             case _ if event.rate_limit_key() is not None:
                 self._limit.log(event)
             case _:
                 event.log()
+
+    def _log_stall(self, event: TrainingStalled) -> None:
+        if self._limit.log(event):
+            self._unlogged_stall = None
+            self._has_logged_recovery = False
+        else:
+            self._unlogged_stall = event
+
+    def _log_recovery(self, event: TrainingContinued) -> None:
+        """Log the end of every logged stall. The limit on stalls therefore bounds these lines."""
+        if not self._has_logged_recovery:
+            event.log()
+        self._has_logged_recovery = True
+        self._unlogged_stall = None
 
     def _log_suppressed_stall(self) -> None:
         """Log a stall that lasts, so that the log does not end with an outdated one."""
@@ -108,6 +122,7 @@ class EventLog:
             self._unlogged_stall.log()
             self._unlogged_stall = None
             self._stall_logged_s = now
+            self._has_logged_recovery = False
 
     def _track_downloads(self, event: Event) -> None:
         match event:

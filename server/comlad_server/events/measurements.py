@@ -65,7 +65,8 @@ class DeviceProblemsRecorded(Event, frozen=True):
 class WaitContinues(Event, frozen=True):
     """The server has waited for another second, in a round or before it."""
 
-    missing: Set[int]  # the devices whose replies the open round still lacks
+    round: int | None = None  # the open round, if there is one
+    unanswered: Set[int] = frozenset()  # the devices that still owe it a reply
 
 
 class ReplyOverdue(Event, frozen=True):

@@ -142,7 +142,7 @@ class RepliesLate(Event, frozen=True, tag="late"):
 
     round: int
     devices: list[int]
-    waited_s: float | None = None  # None during a stall, or if the experiment sets a deadline
+    waited_s: float | None = None  # only if the experiment sets no deadline
 
     in_json_output = True
 
@@ -231,9 +231,6 @@ class TrainingContinued(Event, frozen=True, tag="continued"):
 
     def message(self) -> str:
         return "training continues"
-
-    def rate_limit_key(self) -> Hashable:
-        return self.name()
 
 
 def _paused_notice(text: str, devices: list[int]) -> Notice:

@@ -187,9 +187,10 @@ class StatusTracker:
 
     def _remark(self) -> str:
         """The reason why the run has ended, or the devices that still compute a long round."""
-        if self._state is RunState.TRAINING and self._long_round is not None:
-            return self._long_round.message()
-        return self._reason
+        if self._state is not RunState.TRAINING or self._long_round is None:
+            return self._reason
+        has_stragglers = 0 < len(self._long_round.devices) < self._devices.participants
+        return self._long_round.message() if has_stragglers else self._reason
 
     def _update_run(self, event: Event) -> None:
         match event:
@@ -224,22 +225,33 @@ class StatusTracker:
                 self._stall = event
             case RoundExtended() | RoundPaused():
                 self._overdue = event
-            case RoundStillOpen(devices=devices) if len(devices) < self._devices.participants:
+            case RoundStillOpen():
                 self._long_round = event
-            case WaitContinues(missing) if self._overdue is not None:
-                devices = [device for device in self._overdue.devices if device in missing]
-                if devices != self._overdue.devices:  # the old reason counts the replies
-                    reason = "too few replies"
-                    self._overdue = replace(self._overdue, devices=devices, reason=reason)
+            case WaitContinues():
+                self._drop_answered_devices(event)
             case TrainingContinued():
                 self._stall = None
-                self._overdue = None
             case RoundRecorded(record):
                 # A round may be recorded long after a later one has opened.
                 if self._overdue is not None and record.round >= self._overdue.round:
                     self._overdue = None
                 if self._long_round is not None and record.round >= self._long_round.round:
                     self._long_round = None
+
+    def _drop_answered_devices(self, event: WaitContinues) -> None:
+        """Stop naming the devices that have replied, or whose round has closed."""
+
+        def unanswered(wait: RoundExtended | RoundPaused | RoundStillOpen) -> list[int]:
+            if wait.round != event.round:
+                return []
+            return [device for device in wait.devices if device in event.unanswered]
+
+        if self._long_round is not None:
+            self._long_round = replace(self._long_round, devices=unanswered(self._long_round))
+        if self._overdue is not None:
+            devices = unanswered(self._overdue)
+            if devices != self._overdue.devices:  # the old reason counts the replies
+                self._overdue = replace(self._overdue, devices=devices, reason="too few replies")
 
     def _end(self, default: RunState) -> None:
         """Enter the state that follows from the verdict, or `default` if there is none."""

@@ -1,5 +1,6 @@
 import json
 import logging
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -222,8 +223,24 @@ def test_logs_a_suppressed_stall_once_if_it_lasts(
     lines.clear()
 
     for _ in range(10):
-        log.observe(WaitContinues(missing={0, 5}))
+        log.observe(WaitContinues())
 
     assert (
         lines.messages == ["training cannot continue without devices 0, 5: too few"] * extra_lines
     )
+
+
+@pytest.mark.parametrize("devices", [[0] * 9, range(7)])
+def test_logs_the_end_of_every_logged_stall(
+    lines: pytest.LogCaptureFixture, devices: Iterable[int]
+) -> None:
+    log = EventLog(7, clock=lambda: 0.0)
+
+    for device in devices:
+        log.observe(TrainingStalled(devices=[device], needed=1, reason="too few"))
+        log.observe(WaitContinues())
+        log.observe(TrainingContinued())
+
+    stalls = lines.messages[::2]
+    assert len(stalls) > 3  # more than the limit for one kind of line
+    assert lines.messages[1::2] == ["training continues"] * len(stalls)

@@ -61,7 +61,7 @@ class Server:
 
     def observe(self, event: Event) -> None:
         if isinstance(event, WaitContinues):
-            self.missing.append(set(event.missing))
+            self.missing.append(set(event.unanswered))
         else:
             self.events.append(event)
 
@@ -172,7 +172,7 @@ class TestRound:
         # The notices are due every minute from 10 s to 550 s.
         reason = "round 0: 4 of 5 devices replied, but the quorum is 5"
         extended = RoundExtended(round=0, devices=[4], reason=reason, left=9, may_be_skipped=False)
-        assert server.events[2] == extended
+        assert server.events[1] == extended  # after the stall
         assert server.driver.now == 600
 
     def test_reports_its_pause(self, new_server: NewServer) -> None:
@@ -225,8 +225,8 @@ class TestRound:
         first, second = (event for event in server.events if isinstance(event, TrainingStalled))
         assert (first.devices, second.devices) == ([4], [4])
         assert second.reason == f"{first.reason}; also disconnected: device 0"
-        # The usual text would say that training continues without the device.
-        assert RepliesLate(round=0, devices=[4], waited_s=None) in server.events
+        # The user has set no deadline, and training does not continue without the device.
+        assert not any(isinstance(event, RepliesLate) for event in server.events)
 
 
 class TestStart:

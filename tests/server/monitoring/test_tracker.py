@@ -61,7 +61,7 @@ def test_has_a_reason_while_a_round_stays_open() -> None:
 def test_stops_naming_a_device_that_has_replied_after_the_deadline() -> None:
     extended = RoundExtended(round=4, devices=[1, 2], reason="round 4: 1 of 3 replied", left=9)
 
-    status = tracker_after(STARTED, extended, WaitContinues(missing={2})).status()
+    status = tracker_after(STARTED, extended, WaitContinues(round=4, unanswered={2})).status()
 
     assert status.waiting_for == "device 2"
     assert status.reason == "too few replies; the round stays open for device 2"
@@ -81,6 +81,39 @@ def test_names_a_device_that_keeps_computing_after_the_others_have_replied(
     tracker.observe(round_event(1, 3))
 
     assert tracker.status().reason == ""
+
+
+@pytest.mark.parametrize("computing", [[1, 2], [0, 1, 2]])
+def test_names_only_the_devices_that_are_still_computing(computing: list[int]) -> None:
+    long_round = RoundStillOpen(round=1, seconds=30, devices=computing)
+
+    status = tracker_after(STARTED, long_round, WaitContinues(round=1, unanswered={2})).status()
+
+    assert status.reason == "round 1: still waiting for device 2 after 30 s"
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        RoundStillOpen(round=1, seconds=30, devices=[2]),
+        RoundExtended(round=1, devices=[2], reason="too few", left=9),
+    ],
+)
+@pytest.mark.parametrize("later", [WaitContinues(), WaitContinues(round=2, unanswered={2})])
+def test_forgets_the_wait_of_a_closed_round_before_it_is_recorded(
+    wait: Event, later: Event
+) -> None:
+    status = tracker_after(STARTED, wait, later).status()
+
+    assert (status.state, status.reason) == (RunState.TRAINING, "")
+
+
+def test_a_round_stays_overdue_after_a_different_device_has_rejoined() -> None:
+    extended = RoundExtended(round=4, devices=[1], reason="too few", left=9)
+
+    status = tracker_after(STARTED, extended, STALLED, TrainingContinued()).status()
+
+    assert (status.state, status.waiting_for) == (RunState.WAITING, "device 1")
 
 
 def test_names_the_devices_that_have_not_joined_before_the_start() -> None:
