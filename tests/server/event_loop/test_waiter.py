@@ -36,7 +36,7 @@ class Server:
     Attributes:
         changes: The changes that end a sleep, by their time.
         events: All events except `WaitContinues`.
-        missing: The devices of each `WaitContinues`.
+        waits: The round and the unanswered devices of each `WaitContinues`.
         woke_at: The end of each sleep.
         saved_at: The times at which the backlog was asked to save.
         streamless: The processes for which the dispatcher has no transfer.
@@ -46,7 +46,7 @@ class Server:
         self.driver = Driver(count, **keys)
         self.changes: dict[float, Callable[[], object]] = {}
         self.events: list[Event] = []
-        self.missing: list[set[int]] = []
+        self.waits: list[tuple[int | None, set[int]]] = []
         self.woke_at: list[float] = []
         self.saved_at: list[float] = []
         self.streamless: set[Process] = set()
@@ -61,7 +61,7 @@ class Server:
 
     def observe(self, event: Event) -> None:
         if isinstance(event, WaitContinues):
-            self.missing.append(set(event.unanswered))
+            self.waits.append((event.round, set(event.unanswered)))
         else:
             self.events.append(event)
 
@@ -126,7 +126,35 @@ class TestRound:
         assert server.wait()
         assert server.woke_at == [1, 1.5, 2, 3, 3.25]
         assert server.saved_at == [1, 2, 3]
-        assert server.missing == [{3, 4}, {4}, {4}]
+        assert server.waits == [(0, {3, 4}), (0, {4}), (0, {4})]
+
+    def test_does_not_wait_for_a_script_that_has_declined(self, new_server: NewServer) -> None:
+        server = new_server(tolerate=1, deadline_s=1.5)
+        server.driver.open().reply(0, 1, 2)
+        server.driver.decline(3)
+
+        assert server.wait()
+        assert server.waits == [(0, {4})]
+
+    def test_names_no_round_while_the_next_one_cannot_open(self, new_server: NewServer) -> None:
+        server = new_server(connected=())
+        server.changes[1.5] = server.stop
+
+        with pytest.raises(RoundError, match="stopped"):
+            server.wait()
+
+        assert server.waits == [(None, set())]
+
+    def test_reports_a_configured_deadline_even_during_a_stall(self, new_server: NewServer) -> None:
+        server = new_server(quorum=5, deadline_s=3.0, connected=range(4))
+        server.driver.open().reply(0, 1, 2, 3)
+        server.changes[4] = server.stop
+
+        with pytest.raises(RoundError, match="stopped"):
+            server.wait()
+
+        assert isinstance(server.events[0], TrainingStalled)
+        assert RepliesLate(round=0, devices=[4]) in server.events
 
     def test_is_abandoned_if_an_evaluation_ends_the_run(self, new_server: NewServer) -> None:
         server = new_server()

@@ -49,6 +49,7 @@ def test_knows_the_state_of_the_run(events: list[Event], state: RunState) -> Non
 def test_has_a_reason_while_a_round_stays_open() -> None:
     repeated = RoundExtended(round=4, devices=[1], reason="round 4: 2 replies", left=9)
     tracker = tracker_after(STARTED, repeated, round_event(3, 3))
+    tracker.observe(WaitContinues(round=4, unanswered={1}))
 
     assert tracker.status().reason == "round 4: 2 replies; the round stays open for device 1"
     assert tracker.status().waiting_for == "device 1"

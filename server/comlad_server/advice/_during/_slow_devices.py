@@ -60,8 +60,11 @@ class SlowDevices:
         text = f"{subject}: {self._deadline_advice(reply)}"
         return [Notice("reply-after-deadline", text, devices=tuple(process))]
 
-    def describe_delay(self, delayed: outputs.Delayed, *, were_lost: bool = False) -> Notice:
+    def describe_delay(self, delayed: outputs.Delayed, *, were_lost: bool) -> Notice:
         """Name the devices that make the run slow, and the setting that limits their effect.
+
+        Args:
+            were_lost: All of them have been disconnected or silent, so they may not be slow.
 
         Warns:
             devices-delay-run: Waiting for a few slow devices has at least doubled the duration of

@@ -13,6 +13,7 @@ from comlad_server.advice._devices import check_devices
 from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.coordinator import Exchange
+from comlad_server.coordinator.outputs import Delayed
 from comlad_server.events.measurements import ReplyOverdue
 from comlad_server.events.shutdown import FinalModelUndelivered
 from comlad_server.records import DeviceReview, Totals
@@ -90,7 +91,7 @@ def test_blames_the_delay_of_a_run_only_on_slow_devices() -> None:
     assert delay is not None
     assert (delay.devices, delay.seconds) == ([3], 29)  # after the other replies, at 1 s
     slow = SlowDevices(DEVICES)
-    assert "wait_budget" in slow.describe_delay(delay).text
+    assert "wait_budget" in slow.describe_delay(delay, were_lost=False).text
     assert "wait_budget" not in slow.describe_delay(delay, were_lost=True).text
 
 
@@ -115,6 +116,14 @@ def test_states_the_delay_of_a_device_that_has_returned_without_calling_it_slow(
 
     assert warning.text.startswith("rounds have waited 29 s for device 2")
     assert warning.text.endswith(ending)
+
+
+def test_a_lost_device_does_not_hide_the_advice_about_a_slow_one() -> None:
+    delay = Delayed([2, 3], seconds=60, others_s=1)
+
+    warning = SlowDevices(DEVICES).summarize_delay(delay, totals_of([gone("silent"), {}]))
+
+    assert "wait_budget" in warning.text
 
 
 def test_advises_more_time_for_the_final_model_only_for_slow_devices() -> None:
