@@ -14,6 +14,7 @@ from comlad.config import INITIAL_FILE, RESOLVED_FILE
 from comlad.errors import ComladError
 from comlad.experiment import Experiment
 from comlad.system.programs import send_signal
+from comlad.system.run_directory import RunDirectory
 from comlad_deploy import _subprocesses
 from comlad_deploy.fork_server import ForkedProcess, ForkServer
 from comlad_deploy.local import server_command
@@ -42,12 +43,14 @@ class ServerProcess:
         watch: Called with each event.
 
     Attributes:
+        owned: Tells whether the directory still belongs to the run, once the server listens.
         has_started: Whether the first round has begun.
         first_round: The number of the first round, which is positive if the run was resumed.
     """
 
     def __init__(self, experiment: Experiment, directory: Path, watch: Observer) -> None:
         self.directory = directory
+        self.owned = RunDirectory(directory)
         self.has_started = False
         self.first_round = 0
         self._experiment = experiment
@@ -102,6 +105,7 @@ class ServerProcess:
             await self._check_exit()
             raise ProcessError("the server exited before the run started")
         assert isinstance(event, ServerListening)
+        self.owned = RunDirectory(self.directory)
         self._watch(event)
         return int(event.address.rpartition(":")[2])
 
@@ -125,7 +129,7 @@ class ServerProcess:
         Raises:
             ProcessError: The server failed. A bad verdict on the model is not a failure.
         """
-        summary = read_summary(self.directory)
+        summary = read_summary(self.directory) if self.owned.is_ours() else None
         if summary is not None and summary.has_judged_model and summary.error():
             await self._exit  # its status is 1, but the results are complete
             return summary.stopped is None  # otherwise the run has diverged
@@ -133,8 +137,13 @@ class ServerProcess:
         return True
 
     def summary(self) -> Summary:
-        """The summary of the run; raises ComladError if the server has written none."""
-        summary = parse_summary(self.directory)
+        """The summary of the run.
+
+        Raises:
+            ComladError: The server has written none.
+            OSError: The directory no longer belongs to the run.
+        """
+        summary = parse_summary(self.owned.checked())
         if summary is None:
             raise ComladError(f"the server has not written {self.directory / 'summary.json'}")
         return summary

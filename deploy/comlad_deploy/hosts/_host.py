@@ -20,6 +20,7 @@ from comlad.errors import Notice, describe_exception, inflected, log_notice
 from comlad.experiment import ExternalAttack
 from comlad.system.files import RUN_ID_DIGITS, device_directory
 from comlad.system.printable import printable
+from comlad.system.run_directory import RunDirectory
 from comlad_deploy._subprocesses import GRACE_S
 from comlad_deploy.agent import messages
 from comlad_deploy.hosts import _connection
@@ -193,6 +194,7 @@ class Host:
     def begin(self, directory: Path, run_id: str) -> None:
         """Let the processes start. The server is listening, and has set up the output directory."""
         self._directory = directory
+        self._owned = RunDirectory(directory)
         self._run_id = run_id
         # Hosts may share a home directory, so the name includes the host's.
         self._run_name = re.sub(r"[^\w.-]", "-", f"{run_id[:RUN_ID_DIGITS]}-{self.name}")
@@ -401,7 +403,7 @@ class Host:
         return tuple(sorted(chain(*self._processes.unfinished)))
 
     def _record(self, *, has_tunnel: bool) -> None:
-        if self._directory is not None:
+        if self._directory is not None and self._owned.is_ours():
             host = SshHost(self.name, list(self.plan.devices), has_tunnel)
             record_host(self._directory, host, self.unrecorded_bytes)
             self.unrecorded_bytes = 0

@@ -5,6 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from comlad.system.printable import printable
+from comlad.system.run_directory import RunDirectory
 
 _MAX_LINE_LENGTH = 2000
 
@@ -22,7 +23,9 @@ class LogFile:
         self._path: Path | None = None
 
     def save_in(self, path: Path) -> None:
+        """Append to a file in the logs folder of a run's directory from now on."""
         self._path = path
+        self._owned = RunDirectory(path.parent.parent)
         self._flush()
 
     def write(self, *lines: str) -> None:
@@ -41,6 +44,7 @@ class LogFile:
         if self._path is None or not self._pending:
             return
         with suppress(OSError):  # the server reports a full disk
+            self._owned.checked()
             self._path.parent.mkdir(exist_ok=True)
             with self._path.open("a", encoding="utf-8") as file:
                 file.writelines(self._pending)

@@ -265,7 +265,8 @@ async def _running(
         if server.has_started:  # otherwise the run's error shows the failures
             cluster.handle_failures(may_restart=False)
         log_notices(logger, cluster.reports.take_remaining())
-        _complete_summary(cluster, server.directory)
+        if server.owned.is_ours():
+            _complete_summary(cluster, server.directory)
 
 
 def _complete_summary(cluster: _Cluster, directory: Path) -> None:
@@ -297,6 +298,7 @@ async def _follow(
     try:
         while not events.done():
             await asyncio.wait([events], timeout=_POLL_S)
+            server.owned.checked()  # the summary there may be that of a different run
             log_notices(logger, cluster.reports.take_due(time.monotonic()))
             if not server.has_started:
                 _check_start(server.directory, cluster, supervision)

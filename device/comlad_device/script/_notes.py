@@ -23,6 +23,7 @@ from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
 from comlad.errors import ConfigError, describe_exception
 from comlad.system.files import replacing
+from comlad.system.run_directory import launching_run
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._serialization import to_bytes
 
@@ -44,6 +45,7 @@ class ScriptNotes:
 
     def __init__(self, parent: Path | None = None, run_id: str = "", device: int = 0) -> None:
         self._directory = None if parent is None else parent / "notes"
+        self._run_directory = launching_run(parent or Path())
         self._owner = sha256(f"{run_id} {device}".encode()).hexdigest()[:16]
         self._latest: dict[str, bytes] = {}
         self._writing = Lock()  # the thread that saves the states also writes deleted notes
@@ -73,7 +75,7 @@ class ScriptNotes:
 
     def save_deleted(self) -> None:
         """Write the notes whose files have been deleted again, if possible."""
-        if self._directory is None:
+        if self._directory is None or not self._run_directory.is_ours():
             return
         for name in list(self._latest):
             with suppress(OSError):
@@ -84,6 +86,7 @@ class ScriptNotes:
         if self._directory is None:
             return
         with self._writing:
+            self._run_directory.checked()
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             with replacing(self._directory / f"{self._owner}-{name}") as file:
                 file.write(self._latest[name])

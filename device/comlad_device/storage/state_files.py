@@ -44,6 +44,7 @@ from comlad.rounds import DeviceStates, StateHistory
 from comlad.system.files import discard, move, open_synced, state_home, write_record
 from comlad.system.locks import lock, lock_if_supported
 from comlad.system.portability import PAGE_BYTES, write_uncached
+from comlad.system.run_directory import launching_run
 from comlad.wire import Welcome
 
 logger = logging.getLogger(__name__)
@@ -145,6 +146,7 @@ class StateFiles:
 
     def __init__(self, parent: Path, run: str) -> None:
         self.directory = _subdirectory(parent, run)
+        self._run_directory = launching_run(parent)
         if not self.directory.exists():
             _delete_earlier_runs(parent)
         self._lock = ExitStack()
@@ -178,6 +180,7 @@ class StateFiles:
 
     def _claim_directory(self) -> None:
         """Replace a deleted directory; raises BlockingIOError if another process has locked it."""
+        self._run_directory.checked()
         with suppress(FileNotFoundError):
             if os.path.samestat(self.directory.stat(), self._locked_directory):
                 return

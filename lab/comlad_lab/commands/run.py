@@ -24,8 +24,8 @@ from comlad_lab.engines.replay import (
 )
 from comlad_lab.engines.run import RunSettings, describe_hardware, ready_to_run, run_prepared
 from comlad_lab.output.progress import progress
-from comlad_server.console.closing import closing_lines, saved_summary
-from comlad_server.events import Event
+from comlad_server.console.closing import NewSummary, closing_lines
+from comlad_server.events import Event, Observer
 from comlad_server.events.startup import DashboardServed
 from comlad_server.records import Summary
 from comlad_server.setup import PreparedRun, describe_run, prepare, with_earlier_scales
@@ -129,11 +129,12 @@ def _run(
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
         with (
-            _closing_on_failure(out, hidden=as_json),
+            _closing_on_failure(out, hidden=as_json) as observe_closing,
             progress(name, rounds, hidden=as_json, is_slow=is_slow) as show,
         ):
 
             def watch(event: Event) -> None:
+                observe_closing(event)
                 start_tracker()
                 if isinstance(event, DashboardServed):
                     if not as_json:
@@ -176,15 +177,14 @@ def _closing_text(summary: Summary, out: Path) -> str:
 
 
 @contextmanager
-def _closing_on_failure(out: Path, *, hidden: bool) -> Iterator[None]:
+def _closing_on_failure(out: Path, *, hidden: bool) -> Iterator[Observer]:
     """Print the closing lines of a run that fails or is interrupted, if it has written results."""
-    earlier = saved_summary(out)
+    new_summary = NewSummary(out)
     try:
-        yield
+        yield new_summary.observe
     except (Exception, KeyboardInterrupt):
-        summary = saved_summary(out)
-        # A run that could not start must not show an earlier run's numbers as its own.
-        if summary is not None and summary != earlier and not hidden:
+        summary = new_summary.read()
+        if summary is not None and not hidden:
             with suppress(OSError):  # a closed terminal must not hide the original error
                 print(_closing_text(summary, out), flush=True)
         raise

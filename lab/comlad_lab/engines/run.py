@@ -533,7 +533,7 @@ def _publish_round(
             script continues from a fresh state.
             Fix: Resume with the same --engine, `state=` and `keep_local`.
     """
-    for finding in write_audits(results.directory, simulation.session.hooks):
+    for finding in write_audits(results.checked_directory(), simulation.session.hooks):
         notices.report([AuditFailed.of(finding).message()])
     results.add_round(record)
     for problem in simulation.session.progress.problems_after(record):

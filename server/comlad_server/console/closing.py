@@ -12,7 +12,11 @@ from comlad.errors import ConfigError, counted
 from comlad.rounds import SITE_PREFIX, Evaluation
 from comlad.system.paths import shell_command
 from comlad.system.printable import printable
+from comlad.system.run_directory import RunDirectory
 from comlad.wire import readable_bytes
+from comlad_server.events import Event
+from comlad_server.events.startup import ServerListening
+from comlad_server.events.training import RoundProgress
 from comlad_server.records import (
     ROLES_CODE,
     Influence,
@@ -71,6 +75,27 @@ def closing_lines(summary: Summary, directory: Path) -> list[str]:
         lines.append(str(_Entry("dashboard", str(directory / "dashboard.html"))))
     results = _Entry("results", f"{path} (details: {shell_command('comlad', 'report', path)})")
     return [*lines, str(results)]
+
+
+class NewSummary:
+    """Finds the summary of a run that is about to start, and never that of a different run."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._earlier = saved_summary(directory)
+        self._owned: RunDirectory | None = None
+
+    def observe(self, event: Event) -> None:
+        """Recognize the run's directory, at the first event that follows its setup."""
+        if self._owned is None and isinstance(event, ServerListening | RoundProgress):
+            self._owned = RunDirectory(self._directory)
+
+    def read(self) -> Summary | None:
+        """The summary that the run has written; None if there is none."""
+        if self._owned is not None and not self._owned.is_ours():
+            return None
+        summary = saved_summary(self._directory)
+        return None if summary == self._earlier else summary
 
 
 def saved_summary(directory: Path) -> Summary | None:

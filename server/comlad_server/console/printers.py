@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec import structs
 
-from comlad_server.console.closing import closing_lines, saved_summary
+from comlad_server.console.closing import NewSummary, closing_lines, saved_summary
 from comlad_server.events import Event, Observer
 from comlad_server.events.shutdown import RunFinished, RunStopped, VerdictReached
 from comlad_server.events.training import RoundProgress, RoundRecorded
@@ -64,7 +64,7 @@ def event_printer(as_json: bool, json_log: bool = False) -> Observer:
 @contextmanager
 def closing_printer(directory: Path) -> Iterator[Observer]:
     """Yield an observer that prints a run's closing lines, and keep the verdict out of the log."""
-    earlier = saved_summary(directory)
+    new_summary = NewSummary(directory)
     has_printed = False
 
     def print_lines() -> None:
@@ -75,6 +75,7 @@ def closing_printer(directory: Path) -> Iterator[Observer]:
                 print("\n".join(closing_lines(summary, directory)), flush=True)
 
     def observe(event: Event) -> None:
+        new_summary.observe(event)
         # The server may stay for much longer, so the lines do not wait for its exit.
         if isinstance(event, RunFinished | RunStopped):
             print_lines()
@@ -87,5 +88,5 @@ def closing_printer(directory: Path) -> Iterator[Observer]:
         yield observe
     finally:
         logger.removeFilter(is_logged)
-        if not has_printed and saved_summary(directory) != earlier:  # after an unexpected error
+        if not has_printed and new_summary.read():  # after an unexpected error
             print_lines()

@@ -22,6 +22,7 @@ from typing import Any
 from comlad.config import check_address, is_loopback, split_address
 from comlad.errors import Notice, log_notice
 from comlad.system.addresses import advertised_host, url_host
+from comlad.system.run_directory import RunDirectory
 from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_server._options import cannot_listen, warn_if_unreachable
 from comlad_server.side_process import SideProcess
@@ -114,6 +115,8 @@ class Dashboard:
             "keys": None if self._keys is None else str(self._keys.absolute()),
         }
 
+        owned = RunDirectory(run or root)
+
         def state() -> dict[str, Any]:
             return {"is_healthy": not self._is_over and is_healthy(), "status": status()}
 
@@ -121,7 +124,7 @@ class Dashboard:
             _send(link, settings)
             while link.recv(64):
                 _send(link, state())
-            _send(link, state() | {"exit_now": self._exit_now})
+            _send(link, state() | {"exit_now": self._exit_now, "is_ours": owned.is_ours()})
 
         def warn(reason: str) -> None:
             """Log why the dashboard has failed.
@@ -199,6 +202,11 @@ class RunLink:
                 self._state["status"] |= {"state": "stopped", "reason": "the server was killed"}
         self.exit_now = self._state.get("exit_now", True)
         self.is_over.set()
+
+    @property
+    def has_lost_directory(self) -> bool:
+        """True if the run has ended because its directory was moved or replaced."""
+        return not self._state.get("is_ours", True)
 
     def is_healthy(self) -> bool:
         return bool(self._fetch_state()["is_healthy"])

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from comlad.errors import MessageError, Status
 from comlad.rounds import describe_build
+from comlad.system.run_directory import RunDirectory
 from comlad.wire import ReadyClaims
 from comlad_server.audit import (
     Auditor,
@@ -79,6 +80,7 @@ class AuditEnforcement(ServerHook):
         self._observe = observe
         self._peers = peers
         self._directory = directory
+        self._owned = RunDirectory(directory)
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._build = describe_build()
         self._enforced: set[Finding] = set()  # the final bans
@@ -156,7 +158,7 @@ class AuditEnforcement(ServerHook):
     def work_after_close(self) -> Iterable[Work]:
         """Save and enforce the results of the round's audit; raises OSError if the disk is full."""
         # Write first, so that a server that dies from here on finds the bans when it resumes.
-        findings = write_audit(self._directory, self._auditor, self._keys)
+        findings = write_audit(self._owned.checked(), self._auditor, self._keys)
         for finding in findings:
             self._announce(finding)
         if any(finding.lifts_ban for finding in findings):

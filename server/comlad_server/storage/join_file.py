@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from comlad.system.files import write_record
+from comlad.system.run_directory import RunDirectory
 from comlad_server.records import (
     JoinedDevices,
     JoinRecord,
@@ -27,6 +28,7 @@ class JoinFile:
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / JOIN_FILE
+        self._directory = RunDirectory(directory)
 
     def read(self) -> dict[int, JoinRecord]:
         """Return the records by device ID; empty if the file is missing or unreadable."""
@@ -43,11 +45,13 @@ class JoinFile:
 
     def append(self, records: Mapping[int, JoinRecord]) -> None:
         """Add the new records of some devices."""
+        self._directory.checked()
         with self.path.open("ab") as file:
             file.write(_encode(records))
 
     def rewrite(self, records: Mapping[int, JoinRecord]) -> None:
         """Replace the file with the records of all devices."""
+        self._directory.checked()
         write_record(self.path, _encode(records))
 
 
