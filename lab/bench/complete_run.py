@@ -26,7 +26,7 @@ import comlad
 from bench.harness import Rows, describe_machine, markdown
 from bench.large_models import Workload, free_address, server_arguments, write_inputs
 from bench.large_script import INITIAL_VALUE, TENSOR_VALUES, tensor_name
-from comlad_server.storage.checkpoint_files import checkpoint_path
+from comlad_server.records.checkpoint_files import checkpoint_path
 
 _LAB = Path(__file__).resolve().parents[1]
 _ROUNDS = 4

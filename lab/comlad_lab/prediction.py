@@ -25,6 +25,7 @@ from comlad.config import (
     require_packages,
 )
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
+from comlad.experiment import absolute_from
 from comlad.problems import (
     PROBLEMS,
     LinearProblem,
@@ -342,7 +343,7 @@ class ModelDescription:
             description = json.loads(file.read_text("utf-8"))
             encoding = Encoding.from_json(description)
 
-        table = read_saved_tables(directory).get("problem", {})
+        table = absolute_from(directory, read_saved_tables(directory)).get("problem", {})
         settings = {key: value for key, value in table.items() if key not in _DATA_KEYS}
         if settings.get("device") == "cuda":  # this machine may have no GPU
             settings["device"] = "auto"

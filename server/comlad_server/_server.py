@@ -44,7 +44,7 @@ from comlad_server.storage.checkpoints import (
     with_checkpoint_scales,
 )
 from comlad_server.storage.output_directory import finished_summary
-from comlad_server.storage.result_files import ResultFiles
+from comlad_server.storage.result_files import ResultFiles, restore_models
 from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
@@ -131,11 +131,12 @@ async def serve(
 
     async with endpoint.serving(), AsyncExitStack() as stack:
         if earlier_summary is not None:
+            restored = restore_models(options.out, prepared, earlier_summary)
             responder = FinishedRunResponder(prepared, options.out, earlier_summary, observe, peers)
             with suppress(ConfigError):  # rounds.jsonl is needed only for the status
                 tracker.restore(RunReader(options.out).read(), earlier_summary)
             await endpoint.start(responder, stop)
-            responder.announce()
+            responder.announce(restored)
             await endpoint.stay_for(responder.unnotified)
             return earlier_summary
 

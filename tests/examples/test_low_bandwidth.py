@@ -11,8 +11,8 @@ from comlad.config import parse_overrides
 from comlad.experiment import read_experiment_file
 from comlad.problems.datasets import _sources
 from comlad_lab.engines.run import Engine, RunSettings, run_prepared
+from comlad_server.records.checkpoint_files import checkpoint_path
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.storage.checkpoint_files import checkpoint_path
 
 DIGITS = EXAMPLES / "digits" / "low-bandwidth.toml"
 NETWORK = EXAMPLES / "neural-network" / "low-bandwidth.toml"

@@ -20,7 +20,7 @@ from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.cli import main
 from comlad_lab.commands.split import split_data
-from comlad_server.storage import checkpoint_files
+from comlad_server.records import checkpoint_files
 from comlad_server.storage.result_files import write_experiment_file
 
 PREPARED = small("rounds=4", "name='small'")

@@ -35,8 +35,8 @@ from comlad.config import format_ids
 from comlad.experiment import read_experiment
 from comlad.rounds import process_groups
 from comlad_lab.engines.run import Engine, RunSettings, run_prepared
+from comlad_server.records.checkpoint_files import checkpoint_path, read_checkpoint
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.storage.checkpoint_files import checkpoint_path, read_checkpoint
 
 pytestmark = pytest.mark.integration
 

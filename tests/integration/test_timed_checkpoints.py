@@ -13,9 +13,9 @@ from comlad.experiment import read_experiment
 from comlad_lab.engines.run import Engine, RunSettings, run_prepared
 from comlad_lab.output.text import describe_outcome
 from comlad_server.records import Summary
+from comlad_server.records.checkpoint_files import checkpoint_path, list_checkpoints
 from comlad_server.setup import prepare
 from comlad_server.storage import checkpoint_schedule
-from comlad_server.storage.checkpoint_files import checkpoint_path, list_checkpoints
 
 pytestmark = pytest.mark.integration
 

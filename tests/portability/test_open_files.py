@@ -26,7 +26,8 @@ from comlad_device.client import Client, ClientOptions
 from comlad_device.connection.downloads import Datasets, FinalModelRequest
 from comlad_device.storage.state_files import StateFiles
 from comlad_server.events.training import CheckpointFailed
-from comlad_server.storage import checkpoint_files, result_files
+from comlad_server.records import checkpoint_files
+from comlad_server.storage import result_files
 
 EXPERIMENT = SMALL | {"rounds": 4, "devices": SMALL["devices"] | {"count": 1}}
 _ERROR_SHARING_VIOLATION = 32

@@ -47,8 +47,8 @@ from comlad_server._server import serve
 from comlad_server.advice import before_run
 from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.events import Event, measurements
+from comlad_server.records.checkpoint_files import checkpoint_path
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.storage.checkpoint_files import checkpoint_path
 from simulator.attackers import Attacker
 from simulator.buffers import trained_buffers
 from simulator.datasets import draw_sample_sources

@@ -63,6 +63,7 @@ from comlad.config._names import OptionParser, unknown_name_error
 from comlad.config._origins import (
     absolute_path,
     file_origins,
+    normalized_path,
     origin_of,
     without_origins,
     written_in,
@@ -147,6 +148,7 @@ __all__ = [
     "load_server_references",
     "loaded_function",
     "need",
+    "normalized_path",
     "normalized_source",
     "origin_of",
     "overrides_without",

@@ -19,7 +19,7 @@ class _Written(str):
 
 def written_in(tables: Any, directory: PurePath) -> Any:
     """Copy nested tables, with `directory` as the origin of each string that has none yet."""
-    origin = Path(directory).absolute()
+    origin = Path(directory).resolve()
 
     def mark(text: str) -> str:
         if isinstance(text, _Written):
@@ -38,7 +38,19 @@ def origin_of(value: object) -> Path:
 
 def absolute_path(text: str) -> str:
     """The path that a string of a file or of the command line refers to."""
-    return str(origin_of(text) / text)
+    return normalized_path(origin_of(text) / text)
+
+
+def normalized_path(path: str | PurePath) -> str:
+    """Remove the ".." from an absolute path, which then outlives the folder that it started from.
+
+    Symbolic links after the last ".." are kept.
+    """
+    parts = PurePath(path).parts
+    if ".." not in parts:
+        return str(PurePath(path))
+    end = len(parts) - parts[::-1].index("..")
+    return str(Path(*parts[:end]).resolve().joinpath(*parts[end:]))
 
 
 def file_origins(tables: Any) -> set[Path]:

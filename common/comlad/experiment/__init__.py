@@ -34,6 +34,7 @@ from comlad.experiment._files import (
 from comlad.experiment._paths import with_absolute_paths
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._saved_defaults import read_rerun_tables, with_saved_defaults
+from comlad.experiment._saved_paths import absolute_from, relative_to, without_locations
 from comlad.experiment._toml_tables import (
     as_control,
     changed_tables,
@@ -57,6 +58,7 @@ __all__ = [
     "HeldOutEvaluator",
     "ProgramAsAttack",
     "Setup",
+    "absolute_from",
     "aggregator_line",
     "as_control",
     "attack_claim",
@@ -82,6 +84,7 @@ __all__ = [
     "read_experiment",
     "read_experiment_file",
     "read_rerun_tables",
+    "relative_to",
     "replaces_table",
     "robust_aggregator",
     "secrets_of",
@@ -89,6 +92,7 @@ __all__ = [
     "suggest_default_defense",
     "with_absolute_paths",
     "with_saved_defaults",
+    "without_locations",
     "worker_momentum",
     "write_experiment",
 ]

@@ -1,12 +1,13 @@
 """Read an experiment from a file, and encode the two files in which a run saves it.
 
-experiment.toml has only the settings that the user chose, with absolute paths. comlad derives the
-rest again whenever it reads the file, so changing a key of it equals changing that key in the
-original.
+experiment.toml has only the settings that the user chose. comlad derives the rest again whenever
+it reads the file, so changing a key of it equals changing that key in the original.
 
 resolved.toml is the record of the run: its table `chosen` repeats experiment.toml, and `resolved`
 has every setting that the run used. Reports, replays and resumed runs rely on it. It can be run as
 it is, even if defaults have changed since, but it accepts no changes.
+
+_saved_paths.py explains the paths in both files.
 """
 
 from collections.abc import Mapping, Sequence
@@ -32,6 +33,7 @@ from comlad.config import (
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._saved_defaults import read_rerun_tables, rerun_tables
+from comlad.experiment._saved_paths import absolute_from, absolute_paths_in, relative_to
 from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
 from comlad.problems.datasets import is_table_file
 from comlad.version import __version__
@@ -56,15 +58,21 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
             if without_removed_keys(tables["chosen"]) != tables["chosen"]:
                 read_experiment(tables["chosen"], directory)  # raises the error about the key
             experiment = read_experiment(rerun_tables(tables, directory), directory)
-        return replace(experiment.with_model_kept_in(directory), chosen=tables["chosen"])
+        return replace(
+            experiment.with_model_kept_in(directory),
+            chosen=absolute_from(directory, tables["chosen"], experiment),
+            absolute_paths=frozenset(tables.get("absolute_paths", ())),
+        )
 
     changed = changed_tables(written_in(tables, directory), overrides)
     with error_context(f"{path}:"):
         experiment = read_experiment(changed)
+    experiment = replace(experiment, absolute_paths=absolute_paths_in(tables, experiment))
 
     has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
     if has_record and changed == tables and not was_edited(directory):
-        return replace(experiment, recorded=read_rerun_tables(directory))
+        recorded = absolute_from(directory, read_rerun_tables(directory), experiment)
+        return replace(experiment, recorded=recorded)
     return replace(experiment, override_warnings=override_warnings(tables, overrides))
 
 
@@ -95,16 +103,19 @@ def override_warnings(tables: Mapping[str, Any], overrides: Sequence[Override]) 
     return [notice]
 
 
-def encode_chosen(experiment: Experiment) -> bytes:
-    """The contents of experiment.toml."""
-    return (CHOSEN_HEADER + tomli_w.dumps(experiment.chosen)).encode()
+def encode_chosen(experiment: Experiment, directory: Path) -> bytes:
+    """The contents of experiment.toml in this directory."""
+    chosen = relative_to(directory, experiment.chosen, experiment)
+    return (CHOSEN_HEADER + tomli_w.dumps(chosen)).encode()
 
 
-def encode_resolved(experiment: Experiment) -> bytes:
-    """The contents of resolved.toml."""
-    record = {
+def encode_resolved(experiment: Experiment, directory: Path) -> bytes:
+    """The contents of resolved.toml in this directory."""
+    record: dict[str, Any] = {
         "version": __version__,
-        "resolved": write_experiment(experiment),
-        "chosen": experiment.chosen,
+        "resolved": relative_to(directory, write_experiment(experiment), experiment),
+        "chosen": relative_to(directory, experiment.chosen, experiment),
     }
+    if experiment.absolute_paths:
+        record["absolute_paths"] = sorted(experiment.absolute_paths)
     return (_RECORD_HEADER + tomli_w.dumps(record)).encode()

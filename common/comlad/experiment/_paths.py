@@ -21,6 +21,7 @@ from comlad.config import (
     error_context,
     file_origins,
     load_references,
+    normalized_path,
     origin_of,
     require,
     without_origins,
@@ -100,7 +101,7 @@ def _problem_paths(written: Table, loaded: Table) -> Table:
                 requirement = "must not combine paths from files in different folders"
                 hint = "write the whole table in one file"
                 require(is_from_one_folder, f"problem.{key}", written.get(key), requirement, hint)
-                paths[key] = value
+                paths[key] = normalized_path(value) if isinstance(value, str) else value
     return paths
 
 
@@ -108,7 +109,7 @@ def _device_paths(table: Table) -> Table:
     paths: Table = {}
     directory = table.get("directory", "")
     if "command" in table and isinstance(directory, str):
-        paths["directory"] = str(command_origin(table) / directory)
+        paths["directory"] = normalized_path(command_origin(table) / directory)
     if files := _strings(table.get("files")):
         paths["files"] = [_listed(entry) for entry in files]
     return paths

@@ -11,8 +11,7 @@ import tomli_w
 from numpy.typing import NDArray
 
 from comlad.arrays.tensor_files import write_tensors
-from comlad.problems import PROBLEMS
-from comlad.problems._interface import Objective, Problem
+from comlad.problems._interface import Objective
 from comlad.system.files import replacing
 from comlad.system.portability import if_supported
 
@@ -26,7 +25,7 @@ BEST = "best"
 
 def write_model_directory(
     directory: Path,
-    problem: Problem,
+    problem: Mapping[str, Any],
     objective: Objective,
     model: NDArray[Any],
     buffers: NDArray[Any],
@@ -37,14 +36,14 @@ def write_model_directory(
 
     Args:
         directory: The directory to write to, which is created if necessary.
-        problem: The settings to record in experiment.toml.
+        problem: The [problem] table to record in experiment.toml.
         objective: The objective that exports the model if it is a neural network.
         model: The parameters, shape (Q,).
         buffers: The buffers, such as BatchNorm's statistics, shape (B,). They may be empty.
         description: The contents of model.json, or None if the model predicts no labels.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    tables = tomli_w.dumps({"problem": PROBLEMS.write(problem)})
+    tables = tomli_w.dumps({"problem": problem})
     experiment_file = directory / "experiment.toml"
     experiment_file.write_text(tables, "utf-8")
     if description:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comlad.errors import ConfigError
-from comlad.problems import Arrays
+from comlad.problems import PROBLEMS, Arrays
 from comlad.problems.model_files import BEST, write_model_directory
 from comlad.rounds.stages import LocalUpdate, Scripts, TrainedModel
 from comlad.system.files import remove, writing
@@ -64,7 +64,7 @@ class BestModelChoice(NamedTuple):
             path = self.directory / BEST
             with writing(path, "--save"):
                 shutil.rmtree(path, ignore_errors=True)  # a killed process may have begun it
-                problem = self.welcome.problem
+                problem = PROBLEMS.write(self.welcome.problem)
                 write_model_directory(
                     path, problem, objective, model, buffers, description=description
                 )

@@ -23,7 +23,7 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from comlad.errors import ConfigError, MessageError, Notice, log_notice
-from comlad.problems import Arrays
+from comlad.problems import PROBLEMS, Arrays
 from comlad.problems.model_files import BEST, EXPORTED, write_model_directory
 from comlad.rounds.stages import LocalUpdate, Scripts
 from comlad.system.files import discard, is_held_open, open_private, remove, writing
@@ -465,7 +465,7 @@ class FinalModelRequest:
                 directory = self._begin_saving(self.directory, offer, welcome)
                 write_model_directory(
                     directory,
-                    welcome.problem,
+                    PROBLEMS.write(welcome.problem),
                     local.objective,
                     model,
                     buffers,

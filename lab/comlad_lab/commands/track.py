@@ -205,7 +205,7 @@ def _wait_for(directory: Path) -> WaitForEnd:
 
     A stopped run does not count as ended if it has a checkpoint, because it may still be resumed.
     """
-    from comlad_server.storage.checkpoint_files import (
+    from comlad_server.records.checkpoint_files import (
         checkpoint_path,  # keeps the side process small
     )
 

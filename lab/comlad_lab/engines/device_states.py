@@ -15,8 +15,8 @@ from comlad.experiment import Experiment, ExternalAttack
 from comlad_deploy.launch import device_processes
 from comlad_device.storage.state_files import has_saved_checkpoint
 from comlad_lab.engines.replay import attackers_have_state
+from comlad_server.records.checkpoint_files import DEVICE_STATES, list_checkpoints
 from comlad_server.setup import PreparedRun
-from comlad_server.storage.checkpoint_files import DEVICE_STATES, list_checkpoints
 from comlad_server.storage.checkpoints import Checkpoint
 from comlad_server.storage.output_directory import summary_in
 

@@ -51,6 +51,11 @@ from comlad_server.events.startup import (
 )
 from comlad_server.events.training import RoundProgress
 from comlad_server.records import EngineFacts, Participation, RoundRecord, Summary
+from comlad_server.records.checkpoint_files import (
+    drop_sent_model,
+    list_checkpoints,
+    remove_device_states,
+)
 from comlad_server.records.notices import RunNotices
 from comlad_server.setup import (
     PreparedRun,
@@ -60,18 +65,18 @@ from comlad_server.setup import (
     with_remote_data,
 )
 from comlad_server.storage.audit_files import write_audits
-from comlad_server.storage.checkpoint_files import (
-    drop_sent_model,
-    list_checkpoints,
-    remove_device_states,
-)
 from comlad_server.storage.checkpoints import (
     Checkpoint,
     find_checkpoint,
     with_checkpoint_scales,
 )
 from comlad_server.storage.output_directory import check_no_results, finished_summary, summary_in
-from comlad_server.storage.result_files import ResultFiles, identify_run, write_summary
+from comlad_server.storage.result_files import (
+    ResultFiles,
+    identify_run,
+    restore_models,
+    write_summary,
+)
 from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
@@ -241,7 +246,8 @@ def _start_or_resume(
     if settings.resume and settings.resume_from is None:
         summary = finished_summary(directory, prepared)
         if summary:
-            log_notice(logger, RunAlreadyFinished(str(directory)).message())
+            restored = restore_models(directory, prepared, summary)
+            log_notice(logger, RunAlreadyFinished(str(directory), tuple(restored)).message())
             return summary
 
     resumed = None

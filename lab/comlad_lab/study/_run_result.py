@@ -26,7 +26,7 @@ from comlad.config import (
     without_removed_keys,
 )
 from comlad.errors import ConfigError, Notice, describe_exception
-from comlad.experiment import Experiment, write_experiment
+from comlad.experiment import Experiment, absolute_from, without_locations, write_experiment
 from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
@@ -490,6 +490,8 @@ def result_key(
     data_files += _initial_files(tables["problem"])
     if data_files:
         content["data_files"] = [digest_of(path) for path in data_files]
+    with_digests = {name: tables[name] for name in ("problem", "network") if name in tables}
+    tables |= without_locations(with_digests, experiment)
 
     serialized = json.dumps(content, sort_keys=True).encode()
     return sha256(serialized).hexdigest()[:_KEY_HEX_DIGITS]
@@ -729,7 +731,7 @@ def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     if summary.engine == "processes":
         absences = describe_absences(summary.experiment, RunReader(directory).read())
         result = replace(result, absences=absences)
-    return without_removed_keys(summary.experiment), result
+    return absolute_from(directory, without_removed_keys(summary.experiment)), result
 
 
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """Serve a run that had already finished when the server started with --resume."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -18,12 +19,12 @@ from comlad_server.events.startup import RunAlreadyFinished
 from comlad_server.events.training import WarningIssued
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.records import Summary, standing_bans
+from comlad_server.records.checkpoint_files import last_accepted_in
 from comlad_server.records.notices import RunNotices
 from comlad_server.security.admission import Peers
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.audit_files import read_findings
-from comlad_server.storage.checkpoint_files import last_accepted_in
 from comlad_server.storage.checkpoints import ServerTotals
 from comlad_server.storage.run_file import RunInfo
 
@@ -75,9 +76,9 @@ class FinishedRunResponder:
             notices=notices,
         )
 
-    def announce(self) -> None:
-        """Report the outcome of the run again."""
-        self._observe(RunAlreadyFinished(directory=str(self._out)))
+    def announce(self, restored: Sequence[str]) -> None:
+        """Report the outcome of the run again, and the result of `restore_models`."""
+        self._observe(RunAlreadyFinished(directory=str(self._out), restored=tuple(restored)))
         self._observe(VerdictReached.of(self._summary))
         self._observe(RunFinished(directory=str(self._out)))
 

@@ -5,7 +5,7 @@ from typing import Any, Self
 
 from msgspec import structs
 
-from comlad.errors import Notice
+from comlad.errors import Notice, join_names
 from comlad_server.events._base import Event
 from comlad_server.events._text import format_devices, with_advice
 from comlad_server.records import from_json_values
@@ -94,9 +94,12 @@ class RunAlreadyFinished(Event, frozen=True, tag="already_finished"):
     """
 
     directory: str
+    restored: tuple[str, ...] = ()  # the model files that were missing or damaged
 
     def message(self) -> Notice:
         text = f"the run in {self.directory} has already finished; keeping its results"
+        if self.restored:
+            text += f", and restoring {join_names(self.restored)} from the last checkpoint"
         return Notice("already-finished", text)
 
 

@@ -8,30 +8,40 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import reduce
+from operator import getitem
+from os.path import isabs, isfile
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from comlad.algorithms.optimizers import ENDED_DECAY, ENDED_SCHEDULE
-from comlad.config import OUTDATED, refuse_outdated_run, without_removed_keys
+from comlad.config import OUTDATED, import_root, refuse_outdated_run, without_removed_keys
 from comlad.errors import ConfigError, Notice
-from comlad.experiment import Experiment, fixed_settings, python_files
-from comlad.problems import NeuralNetwork
+from comlad.experiment import (
+    Experiment,
+    ExternalAttack,
+    fixed_settings,
+    python_files,
+    without_locations,
+)
+from comlad.problems import NeuralNetwork, runs_scripts
 from comlad.problems.datasets import columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
-from comlad_server.records.restarts import Restart
-from comlad_server.session import Snapshot
-from comlad_server.setup import PreparedRun, check_membership_change, with_earlier_scales
-from comlad_server.storage.audit_files import added_rounds
-from comlad_server.storage.checkpoint_files import (
+from comlad_server.records.checkpoint_files import (
     checkpoint_path,
     discard_checkpoints,
     list_checkpoints,
     read_checkpoint,
     write_checkpoint,
 )
+from comlad_server.records.restarts import Restart
+from comlad_server.session import Snapshot
+from comlad_server.setup import PreparedRun, check_membership_change, with_earlier_scales
+from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoint_schedule import CheckpointSchedule
 from comlad_server.storage.run_file import RunInfo
 
@@ -108,6 +118,7 @@ class Checkpoints:
             "experiment": fixed_settings(prepared.experiment),
             "files": file_digests(prepared.experiment),
             "data_crc32": None if every == 0 else _training_data_crc32(prepared),
+            "input_crc32": {} if every == 0 else _input_crc32(prepared),
         }
         self._schedule = None if every == 0 else CheckpointSchedule(every, start, time.monotonic())
         self._last_saved_round = 0  # the round of the last checkpoint that this process has written
@@ -118,6 +129,7 @@ class Checkpoints:
         self._run_identity["experiment"] = fixed_settings(prepared.experiment)
         # The scales also change the encoded validation samples.
         self._run_identity["data_crc32"] = _training_data_crc32(prepared)
+        self._run_identity["input_crc32"] = _input_crc32(prepared)
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
         """Return True if a checkpoint should be written after this many rounds.
@@ -221,16 +233,29 @@ def find_checkpoint(
         path = paths[0]
 
     try:
-        checkpoint, data_crc32 = _read_matching_checkpoint(path, prepared.experiment)
+        checkpoint, header = _read_matching_checkpoint(path, prepared.experiment)
     except ConfigError as error:
         message = f"checkpoint {path} {error}{older_checkpoint_hint(path, prepared.experiment)}"
         raise ConfigError(message, key=error.key, code=error.code) from error
-    if data_crc32 != _training_data_crc32(prepared):
+    if header["data_crc32"] != _training_data_crc32(prepared):
         message = f"checkpoint {path} was written with different training data"
         if prepared.data.validation:
             message += " or validation samples"
-        raise ConfigError(message, code="mismatch")
+        raise ConfigError(message, key="problem.data", code="mismatch")
+    _check_moved_inputs(path, header, prepared)
     return checkpoint
+
+
+def _check_moved_inputs(path: Path, header: Mapping[str, Any], prepared: PreparedRun) -> None:
+    """Raise ConfigError if an input of `_input_crc32` has both a new path and new contents."""
+    settings = json.loads(json.dumps(fixed_settings(prepared.experiment)))
+    for key, checksum in _input_crc32(prepared).items():
+        old = reduce(getitem, key.split("."), header["experiment"])
+        new = reduce(getitem, key.split("."), settings)
+        if old != new and checksum != header.get("input_crc32", {}).get(key):
+            problem = f"was written with {key} = {old!r}, whose contents differ from {new!r}"
+            fix = "restore the old value, or choose a different --out"
+            raise ConfigError(f"checkpoint {path} {problem}; {fix}", key=key, code="mismatch")
 
 
 def with_checkpoint_scales(
@@ -270,21 +295,52 @@ def newer_checkpoint_files(directory: Path, rounds: int) -> Iterator[Path]:
 
 
 def file_digests(experiment: Experiment) -> dict[str, str]:
-    """Map the path of each Python file of an experiment to its hexadecimal SHA-256."""
-    return {str(path): digest.hex() for path, digest in python_files(experiment).items()}
+    """Map each Python file of an experiment, as it is imported, to its hexadecimal SHA-256."""
+    return {
+        path.relative_to(import_root(path)).as_posix(): digest.hex()
+        for path, digest in python_files(experiment).items()
+    }
 
 
 def _training_data_crc32(prepared: PreparedRun) -> int:
     data = prepared.data
     checksum = zlib.crc32(np.array(list(prepared.data_digests.values()), "<u8").data)
     for arrays in (data.train, data.validation):  # both affect the model
-        for name in sorted(arrays):
-            checksum = zlib.crc32(np.ascontiguousarray(arrays[name]).data, checksum)
+        checksum = _arrays_crc32(arrays, checksum)
     return checksum
 
 
-def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
-    """Read and validate a checkpoint; also return the checksum of its training data."""
+def _input_crc32(prepared: PreparedRun) -> dict[str, int]:
+    """The checksums of the files that are neither training data nor plugins, by their keys."""
+    experiment = prepared.experiment
+    problem = experiment.problem
+    checksums = {}
+    if experiment.start_from:
+        checksums["start_from"] = _arrays_crc32({"model": prepared.initial_model()})
+    elif runs_scripts(problem) and problem.initial:
+        checksums["problem.initial"] = _arrays_crc32({"model": prepared.initial_model()})
+    if getattr(problem, "test", None):
+        checksums["problem.test"] = _arrays_crc32(prepared.data.held_out)
+
+    if isinstance(experiment.attack, ExternalAttack):
+        checksum = 0
+        for word in experiment.attack.command:
+            contents = Path(word).read_bytes() if isabs(word) and isfile(word) else word.encode()
+            checksum = zlib.crc32(contents, checksum)
+        checksums["attack.command"] = checksum
+    return checksums
+
+
+def _arrays_crc32(arrays: Mapping[str, NDArray[Any]], checksum: int = 0) -> int:
+    for name in sorted(arrays):
+        checksum = zlib.crc32(np.ascontiguousarray(arrays[name]).data, checksum)
+    return checksum
+
+
+def _read_matching_checkpoint(
+    path: Path, experiment: Experiment
+) -> tuple[Checkpoint, Mapping[str, Any]]:
+    """Read a checkpoint and its header, and compare its settings and plugins."""
     header, arrays = read_checkpoint(path)
     # Version 0.5.0 added the ledger to the totals, a JSON text, without changing the format.
     if '"ledger":' not in header["values"]["totals"]:
@@ -292,7 +348,8 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
 
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
-    earlier = without_removed_keys(header["experiment"])
+    settings = without_locations(settings, experiment)
+    earlier = without_locations(without_removed_keys(header["experiment"]), experiment)
     if "split" in settings["problem"]:
         # A default split is not recorded. The checksum of the data shows whether it was the same.
         earlier["problem"].setdefault("split", settings["problem"]["split"])
@@ -302,8 +359,8 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     snapshot = Snapshot(header["round"], arrays, header["values"])
     devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())
     _check_settings({**earlier, "devices": devices}, settings, experiment)
-    for file, digest in file_digests(experiment).items():
-        if header["files"].get(file) != digest:
+    for file, digest in python_files(experiment).items():
+        if digest.hex() not in header["files"].values():
             raise ConfigError(f"was written with a different version of {file}", code="mismatch")
 
     try:
@@ -328,7 +385,7 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
         path=path,
         run=RunInfo.from_table(header),
     )
-    return checkpoint, header["data_crc32"]
+    return checkpoint, header
 
 
 def _check_settings(

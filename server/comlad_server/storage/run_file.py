@@ -21,7 +21,7 @@ from typing import Any, Self
 from msgspec import Struct
 
 from comlad.errors import Notice
-from comlad.experiment import Experiment, fixed_settings
+from comlad.experiment import Experiment, fixed_settings, without_locations
 from comlad.system.files import write_record
 from comlad.wire import RUN_ID_BYTES, is_run_id
 from comlad_server.coordinator import Membership
@@ -92,7 +92,7 @@ class StartFacts(Struct, frozen=True):
         parameters: Q, the number of model parameters; None if the run has not written it.
         warnings: The texts of `notices`, which need not be passed.
         notices: The warnings about the experiment's settings and data.
-        python_files: Maps the path of each custom Python file to its hexadecimal SHA-256.
+        python_files: Maps the name of each custom Python file to its hexadecimal SHA-256.
     """
 
     parameters: int | None = None
@@ -147,7 +147,7 @@ def write_run_file(
 
 
 def _settings_digest(experiment: Experiment) -> str:
-    tables = fixed_settings(experiment)
+    tables = without_locations(fixed_settings(experiment), experiment)
     if experiment.has_device_data:  # a run stays the same run if devices are added or retired
         for key in fields(Membership):
             tables["devices"].pop(key.name, None)

@@ -6,7 +6,7 @@ from typing import Any
 
 from comlad.config import read_saved_tables
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, write_experiment
+from comlad.experiment import Experiment, without_locations, write_experiment
 from comlad_server.session import Selection
 from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoints import Checkpoint
@@ -39,7 +39,9 @@ def check_changes_are_used(checkpoint: Checkpoint | None, experiment: Experiment
     earlier = read_saved_tables(file.parent)
     # The round trip through JSON turns tuples into lists, as in the file.
     current = json.loads(json.dumps(write_experiment(experiment)))
-    changed = _changed_keys(earlier, current)
+    changed = _changed_keys(
+        without_locations(earlier, experiment), without_locations(current, experiment)
+    )
     snapshot = checkpoint.snapshot
     rounds = snapshot.round
     has_rounds_left = rounds < experiment.rounds + added_rounds(experiment, snapshot.totals())

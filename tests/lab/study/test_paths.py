@@ -173,7 +173,7 @@ def set_for_study(key: str, value: Any) -> Experiment:
 
 
 def saved_by_run(key: str, value: Any) -> Experiment:
-    Path("saved.toml").write_bytes(encode_chosen(set_for_run(key, value)))
+    Path("saved.toml").write_bytes(encode_chosen(set_for_run(key, value), Path.cwd()))
     return read_experiment_file(Path("saved.toml"))
 
 

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Self, TypeGuard
 import numpy as np
 
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
-from comlad.config import Validated, require
+from comlad.config import Validated, normalized_path, require
 from comlad.errors import AttackError, ConfigError
 from comlad.system.filters import FilterError, FilterPrograms
 from comlad.system.paths import expand_home, is_path
@@ -88,7 +88,7 @@ class Filter(Validated):
     def resolve_paths(self, directory: PurePath) -> Self:
         """Return a copy with an absolute `directory`; a relative one starts from the argument."""
         path = Path(directory, self.directory or "")
-        return replace(self, directory=str(path.absolute()))
+        return replace(self, directory=normalized_path(path.absolute()))
 
     def check_program(self) -> None:
         """Raise ConfigError unless this machine has the program."""
