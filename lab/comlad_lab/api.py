@@ -106,7 +106,7 @@ def run(
         report: Make honest devices hold out part of `data`, and report their metrics on it.
         out: The directory for results and checkpoints. By default, no files are kept. Samples
             that are passed as objects are saved in its subdirectory inputs/.
-        start_from: A run directory or a .npy file with the initial model.
+        start_from: A run directory, a checkpoint or a .npy file with the initial model.
         resume: Continue the run in `out` from its last checkpoint.
         overwrite: Replace the results in `out` instead of raising an error.
         progress: Show a progress bar in a notebook or terminal.

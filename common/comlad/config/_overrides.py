@@ -121,7 +121,7 @@ def add_change_options(parser: ArgumentParser, note: str = _DEFAULT_SET_NOTE) ->
         action="append",
         type=lambda path: Override("start_from", str(Path(path).absolute())),
         metavar="RUN",
-        help="load the initial model from a run directory or a .npy file",
+        help="load the initial model from a run directory, a checkpoint or a .npy file",
     )
 
 

@@ -1,4 +1,4 @@
-"""The key `start_from`: initialize the model from an earlier run or a .npy file."""
+"""The key `start_from`: initialize the model from an earlier run, a checkpoint or a .npy file."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -10,11 +10,13 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.arrays.tensor_files import TensorFiles
-from comlad.arrays.tensors import equal_up_to_rounding, views
-from comlad.config import read_saved_tables, refuse_outdated_run
+from comlad.arrays.tensors import equal_up_to_rounding, read_tensors, views
+from comlad.config import INITIAL_FILE, read_saved_tables, refuse_outdated_run
 from comlad.errors import ConfigError, brief
+from comlad.experiment import absolute_from
 from comlad.problems import Objective, ScriptObjective
 from comlad.problems.datasets import SCALE_KEYS
+from comlad_server.records.checkpoint_files import list_checkpoints, read_checkpoint
 
 
 def model_file(start_from: str) -> Path:
@@ -23,15 +25,47 @@ def model_file(start_from: str) -> Path:
     return path / "model.npy" if path.is_dir() else path
 
 
+def _is_checkpoint(start_from: str) -> bool:
+    return model_file(start_from).suffix == ".npz"
+
+
+def _run_directory(start_from: str) -> Path:
+    """The directory of the run that saved the model, unless that is a standalone file."""
+    folder = model_file(start_from).parent
+    return folder.parent if _is_checkpoint(start_from) else folder
+
+
+def _read_checkpoint_arrays(start_from: str) -> dict[str, NDArray[Any]]:
+    try:
+        _, arrays = read_checkpoint(Path(start_from))
+    except ConfigError as error:
+        message = f"start_from = {brief(start_from)} {error}"
+        raise ConfigError(message, key="start_from", code="unreadable") from error
+    return arrays
+
+
+def _read_vector(start_from: str) -> NDArray[Any]:
+    if _is_checkpoint(start_from):
+        return _read_checkpoint_arrays(start_from)["model"]
+
+    path = model_file(start_from)
+    checkpoints = list_checkpoints(Path(start_from, "checkpoints"))
+    if checkpoints and not path.exists():
+        problem = f"the run in {start_from} has no final model"
+        fix = f"start from its last checkpoint, {checkpoints[0]}"
+        raise ConfigError(f"{problem}; {fix}", key="start_from", code="unreadable")
+    with path.open("rb") as file:
+        return np.lib.format.read_array(file)
+
+
 def read_start(
     start_from: str, dimension: int | None = None, dtype: DTypeLike = np.float64
 ) -> NDArray[Any]:
     """Read the model, shape (Q,); raises ConfigError unless it has `dimension` finite values."""
     refuse_outdated_run(model_file(start_from).parent)
     try:
-        with model_file(start_from).open("rb") as file, np.errstate(over="ignore"):
-            model = np.lib.format.read_array(file)
-            model = model.astype(dtype, casting="same_kind", copy=False)
+        with np.errstate(over="ignore"):
+            model = _read_vector(start_from).astype(dtype, casting="same_kind", copy=False)
     except (OSError, TypeError, ValueError) as error:
         message = f"start_from = {brief(start_from)} is not a finished run or a .npy file ({error})"
         raise ConfigError(message, key="start_from", code="unreadable") from error
@@ -48,13 +82,20 @@ def check_start(start_from: str, objective: Objective) -> None:
     """Raise ConfigError unless a run can start from this model.
 
     model.npy has neither names nor frozen parameters. For a script, it is therefore compared with
-    the model.safetensors of its run, if there is one.
+    the model.safetensors of its run, if there is one. For a checkpoint, the initial file of its run
+    is compared instead.
     """
     model = read_start(start_from, objective.dimension)
+    if not isinstance(objective, ScriptObjective):
+        return
+
+    if _is_checkpoint(start_from):
+        _check_initial_file(start_from, objective)
+        return
+
     path = model_file(start_from)
     named_path = path.with_name("model.safetensors")
-    has_names = path.name == "model.npy" and named_path.exists()
-    if not (has_names and isinstance(objective, ScriptObjective)):
+    if path.name != "model.npy" or not named_path.exists():
         return
 
     if name := _first_unrestored(objective, model, saved=TensorFiles(named_path)):
@@ -63,6 +104,22 @@ def check_start(start_from: str, objective: Objective) -> None:
             "trainable or frozen tensors"
         )
         fix = f"remove start_from, and load {named_path} in the script before comlad.join"
+        raise ConfigError(f"{problem}; {fix}", key="start_from", code="mismatch")
+
+
+def _check_initial_file(checkpoint: str, objective: ScriptObjective) -> None:
+    """Raise ConfigError unless the checkpoint's run had the same names and frozen tensors."""
+    initial = start_tables(checkpoint).get("problem", {}).get("initial")
+    path = _run_directory(checkpoint) / (initial or INITIAL_FILE)
+    if not path.exists():
+        return
+
+    earlier, _ = read_tensors(path)
+    current = objective.layout
+    has_same_names = list(earlier.parameters.items()) == list(current.parameters.items())
+    if not has_same_names or earlier.unsent != current.unsent:
+        problem = f"the run of {checkpoint} had different trainable or frozen tensors"
+        fix = f"build that run's model in the script, and load {path} before comlad.join"
         raise ConfigError(f"{problem}; {fix}", key="start_from", code="mismatch")
 
 
@@ -86,10 +143,16 @@ def _first_unrestored(
 
 
 def read_start_buffers(start_from: str, like: NDArray[Any]) -> NDArray[Any]:
-    """Read buffers.npy next to the model; raises ConfigError unless it has the shape of `like`."""
+    """Read the buffers of the model; raises ConfigError unless they have the shape of `like`."""
     path = model_file(start_from).with_name("buffers.npy")
     if not len(like):
         return like
+    if _is_checkpoint(start_from):
+        buffers = _read_checkpoint_arrays(start_from).get("buffers", like[:0])
+        if buffers.shape != like.shape:
+            message = f"{start_from} has {len(buffers)} buffer values instead of {len(like)}"
+            raise ConfigError(message, key="start_from", code="mismatch")
+        return buffers.astype(like.dtype, copy=False)
     if not path.exists():
         message = f"the model has buffers, such as BatchNorm statistics, but {path} is missing"
         hint = "copy it from the run that saved the model"
@@ -100,7 +163,8 @@ def read_start_buffers(start_from: str, like: NDArray[Any]) -> NDArray[Any]:
 def start_tables(start_from: str) -> dict[str, Any]:
     """The tables of the run that saved the model; empty if the model is a standalone file."""
     with suppress(ConfigError):
-        return read_saved_tables(model_file(start_from).parent)
+        run = _run_directory(start_from)
+        return absolute_from(run, read_saved_tables(run))
     return {}
 
 
