@@ -1,9 +1,9 @@
 """Collect the tensors of a user's model, and decide which of them are buffers or frozen.
 
 A module's tensors are named as in its `state_dict`, but are classified by identity. Wrappers such
-as `checkpoint_wrapper` give one tensor different names in `state_dict` and `named_parameters`. The
-arrays of a dict are classified by their names and dtypes. A module in a dict is classified as
-usual, and its key becomes the prefix of its names, as in `nn.ModuleDict`.
+as `checkpoint_wrapper` give one tensor different names in `state_dict` and `named_parameters`. A
+module or an `nn.Parameter` in a dict is classified as usual, and a module's key becomes the prefix
+of its names, as in `nn.ModuleDict`. The other arrays of a dict are classified by name and dtype.
 """
 
 import sys
@@ -55,11 +55,7 @@ def classify(model: Any, buffers: Iterable[str] | None) -> ClassifiedTensors:
         raise ConfigError(message, key="buffers", code="conflict")
 
     of_modules = _classify_modules(modules) if modules else _unclassified({})
-    of_arrays = _classify_arrays(arrays, buffers)
-    return of_modules._replace(
-        by_name=of_modules.by_name | of_arrays.by_name,
-        buffer_names=of_modules.buffer_names | of_arrays.buffer_names,
-    )
+    return _add_arrays(of_modules, arrays, buffers) if arrays else of_modules
 
 
 def is_module(value: Any) -> bool:
@@ -148,14 +144,41 @@ def _require_saved(parameters: Mapping[str, Any], saved: Mapping[str, Any]) -> N
             raise ConfigError(message, key="model", code="missing")
 
 
-def _classify_arrays(model: Mapping[str, Any], buffers: Iterable[str] | None) -> ClassifiedTensors:
-    tensors = {name: _to_real_tensor(name, value) for name, value in model.items()}
+def _add_arrays(
+    of_modules: ClassifiedTensors, arrays: Mapping[str, Any], buffers: Iterable[str] | None
+) -> ClassifiedTensors:
+    """Classify the entries of a dict that are not modules."""
+    tensors = {name: _to_real_tensor(name, value) for name, value in arrays.items()}
+
+    # A detached alias, such as an entry of `state_dict()`, is tied to its original.
+    candidates = filter(is_torch, (*tensors.values(), *of_modules.by_name.values()))
+    originals = {_identity(each): each for each in sorted(candidates, key=_is_parameter)}
+    tensors |= {
+        name: originals[_identity(tensor)] for name, tensor in tensors.items() if is_torch(tensor)
+    }
+
+    plain = {name: tensor for name, tensor in tensors.items() if not _is_parameter(tensor)}
     if buffers is None:
-        buffer_names = {name for name, tensor in tensors.items() if is_buffer(name, tensor)}
+        buffer_names = {name for name, tensor in plain.items() if is_buffer(name, tensor)}
     else:
-        integers = {name for name, tensor in tensors.items() if not is_floating(tensor)}
+        integers = {name for name, tensor in plain.items() if not is_floating(tensor)}
         buffer_names = integers | matching_names(list(tensors), buffers, argument="buffers")
-    return _unclassified(tensors)._replace(buffer_names=buffer_names)
+    frozen_names = {name for name, tensor in tensors.items() if _is_frozen(tensor)} - buffer_names
+
+    return of_modules._replace(
+        by_name=of_modules.by_name | tensors,
+        buffer_names=of_modules.buffer_names | buffer_names,
+        frozen_names=of_modules.frozen_names | frozen_names,
+    )
+
+
+def _is_parameter(tensor: Any) -> bool:
+    return is_torch(tensor) and isinstance(tensor, sys.modules["torch"].nn.Parameter)
+
+
+def _is_frozen(tensor: Any) -> bool:
+    """Return False for a plain tensor, such as a master weight, even if it has no gradients."""
+    return _is_parameter(tensor) and not tensor.requires_grad
 
 
 def _wrapped_module_paths(model: Any) -> list[str]:
@@ -213,7 +236,7 @@ def _to_real_tensor(name: object, value: Any) -> Any:
 
     if is_torch(value):
         tensor = value
-        is_real = not value.is_complex()
+        is_real = not value.is_complex() or _is_frozen(value)
     else:
         tensor = np.asarray(value)
         is_real = is_floating(tensor) or tensor.dtype.kind in "iub"  # integer, unsigned or boolean

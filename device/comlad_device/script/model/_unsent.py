@@ -1,6 +1,6 @@
 """Compare the tensors that are never sent with those of the initial model.
 
-These are a module's frozen parameters and non-persistent buffers, unless they are local.
+These are a model's frozen parameters and non-persistent buffers, unless they are local.
 `comlad.save_initial` summarizes them, and the server passes that text on in `Layout.unsent`.
 
 A non-persistent buffer may be a cache that is built lazily, or that grows with the input. It is
@@ -40,7 +40,7 @@ class _TensorSummary(NamedTuple):
 
 def summarize_unsent(tensors: ModelTensors) -> str | None:
     """Summarize the tensors that are never sent; None for arrays, which do not show them."""
-    if not tensors.modules:
+    if not (tensors.modules or tensors.unsent):
         return None
 
     parts_by_id: dict[int, list[Any]] = {}  # a tied tensor is read once

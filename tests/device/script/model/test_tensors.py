@@ -294,3 +294,39 @@ def test_measures_the_change_from_the_rounded_weights(dtype: str, monkeypatch: A
 
     expected = [0, 0, 0, 0, 0, 0.6, 0]
     assert tensors.subtract_from(shapes, vector) == pytest.approx(expected, rel=1e-3, abs=0)
+
+
+@pytest.mark.torch
+def test_classifies_the_parameters_of_a_dict_as_those_of_a_module() -> None:
+    torch = pytest.importorskip("torch")
+    module = torch.nn.Module()
+    module.running_mean = torch.nn.Parameter(torch.ones(2))  # trained, despite its name
+    for name in ("float32", "int8", "complex64"):
+        values = torch.ones(2, dtype=getattr(torch, name))
+        module.register_parameter(name, torch.nn.Parameter(values, requires_grad=False))
+
+    for buffers in (None, ()):
+        tensors = ModelTensors(dict(module.named_parameters()), [], buffers)
+
+        assert tensors.frozen == ModelTensors(module, []).frozen == {"float32", "int8", "complex64"}
+        assert tensors.sent_names == [["running_mean"]]
+        assert not tensors.buffers
+
+
+@pytest.mark.torch
+def test_a_detached_alias_is_frozen_but_a_master_copy_and_a_declared_buffer_are_sent() -> None:
+    torch = pytest.importorskip("torch")
+    layer = torch.nn.Linear(2, 2).requires_grad_(False)
+    table = torch.nn.Parameter(torch.ones(2), requires_grad=False)
+    model = {
+        "layer": layer,
+        "layer_alias": layer.weight.detach(),
+        "table": table,
+        "table_alias": table.detach(),
+        "master": layer.weight.detach().clone(),
+        "declared": torch.nn.Parameter(torch.ones(2), requires_grad=False),
+    }
+
+    tensors = ModelTensors(model, [], buffers=["declared"])
+
+    assert tensors.sent_names == [["master"], ["declared"]]
