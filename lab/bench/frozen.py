@@ -1,6 +1,6 @@
 """Measure how far harmless and harmful differences move the tensors that are never sent.
 
-These measurements determine the tolerances of the warning `frozen-tensors-differ`. Each line has
+These measurements determine the tolerances for comparing frozen tensors. Each line has
 the largest relative distance of any tensor, and the number of tensors that a device would report.
 """
 

@@ -456,24 +456,42 @@ def test_all_ranks_refuse_a_frozen_tensor_that_one_of_them_has_changed() -> None
 
 def _load_a_different_base(rank: int) -> None:
     init_process_group()
-    network = Network()
-    model = wrap(network, "fsdp")
+    model = wrap(Network(), "fsdp")
     if rank == 1:
         model.first.bias.to_local()[-1] += 1
-        network.table.neg_()
-
-    with comlad.join(model, keep_local=KEEP_LOCAL) as run:
-        for round in run:
-            train(model, new_optimizer(model), run.device)
-            round.send(samples=24)
+    comlad.join(model, keep_local=KEEP_LOCAL)
 
 
-def test_compares_every_shard_with_the_initial_model() -> None:
-    leader, other = run_one_device(_load_a_different_base, rounds=1)
+def _build_a_different_table(rank: int) -> None:
+    init_process_group()
+    network = Network()
+    network.table += rank
+    comlad.join(wrap(network, "fsdp"), keep_local=KEEP_LOCAL)
 
-    assert other.log == []
-    [warning] = leader.log
-    assert "'first.bias' has different values (the first of 2)" in warning
+
+def _set_a_table_after_joining(rank: int) -> None:
+    init_process_group()
+    network = Network()
+    with comlad.join(wrap(network, "fsdp"), keep_local=KEEP_LOCAL) as run:
+        network.table += rank
+        next(run)
+
+
+@pytest.mark.parametrize(
+    ("script", "problem"),
+    [
+        (_load_a_different_base, "'first.bias' has different values"),
+        (_build_a_different_table, "'table' has different values"),
+        (_set_a_table_after_joining, "changed 'table' between"),
+    ],
+)
+def test_compares_every_rank_with_the_initial_model(script: Any, problem: str) -> None:
+    with server_for(rounds=1) as server:
+        variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
+        outcomes = run_ranks(script, variables=variables)
+
+    for outcome in outcomes:
+        assert problem in str(outcome.error)
 
 
 def _shard_after_joining(rank: int) -> None:

@@ -359,6 +359,7 @@ def test_weights_that_are_loaded_after_the_join_are_refused() -> None:
 
         assert done.returncode == 1
         assert "changed 'pretrained' between comlad.join and its loop" in done.stderr
+        assert "Traceback" not in done.stderr
 
 
 @pytest.mark.long

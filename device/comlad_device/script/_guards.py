@@ -1,9 +1,11 @@
-"""Warn about a training script that runs without an error, but trains the wrong thing.
+"""Detect a training script that runs without an error, but trains the wrong thing.
 
 The guards only read the model. Checks that must perturb it belong to `comlad check`.
 """
 
-from typing import Any, NamedTuple
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -11,7 +13,13 @@ from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad.errors import ConfigError, Notice, join_names
 from comlad_device.script._communicator import Communicator
-from comlad_device.script.model import FrozenCopies, ModelTensors, bit_patterns, unsent_differences
+from comlad_device.script._failures import refuse_model
+from comlad_device.script.model import (
+    ModelTensors,
+    bit_patterns,
+    modules_of_frozen_copy,
+    unsent_differences,
+)
 
 # `comlad check` recognizes the warnings about frozen tensors by the name of their logger.
 FROZEN_LOGGER = "comlad.frozen"
@@ -41,8 +49,6 @@ class Guards:
         self._has_warned_of_no_change = False
         self._magnitudes: dict[str, Array] = {}  # a sample of each 16-bit tensor's start values
         self._changed_frozen: list[str] = []
-        self._copies: FrozenCopies | None = None  # watched until the first update
-        self._copy_differences: dict[str, str] = {}
 
     def unused_warning(self, tensors: ModelTensors) -> Notice | None:
         """Warn if the server's model has tensors that this script never updates.
@@ -64,53 +70,31 @@ class Guards:
             "the initial file with comlad.save_initial",
         )
 
-    def initial_frozen_warning(self, tensors: ModelTensors) -> Notice | None:
-        """Warn if a tensor that is never sent differs from the initial model's, on any rank.
+    def require_initial_model(self, tensors: ModelTensors, hooks: ExitStack) -> set[str]:
+        """Raise ConfigError if a tensor that is never sent differs from the initial model's.
 
-        Frozen copies of trainable tensors are left to `used_copy_warning`.
+        A frozen copy of a trainable tensor may differ, so the error is raised when it is called.
+
+        Args:
+            tensors: The model as it was passed to `comlad.join`.
+            hooks: Removes the forward hooks of these copies.
+
+        Returns:
+            The names of the copies that differ.
         """
         differences = unsent_differences(tensors, self._layout)
-        self._copies = FrozenCopies(tensors, candidates=differences)
-        for name in list(differences):
-            if name in self._copies:
-                self._copy_differences[name] = differences.pop(name)
-        return self._describe_differences(differences)
+        refused = []
+        for name, difference in differences.items():
+            modules = modules_of_frozen_copy(tensors, name)
+            for module in modules:
+                hook = partial(_refuse_difference, name, difference)  # unlike a closure, it pickles
+                hooks.enter_context(module.register_forward_pre_hook(hook))
+            if not modules:
+                refused.append((name, difference))
 
-    def used_copy_warning(self) -> Notice | None:
-        """After the first training: warn if it has used a frozen copy that differs."""
-        if self._copies is None:
-            return None
-        used = self._copies.stop()
-        self._copies = None
-        differences = self._copy_differences.items()
-        return self._describe_differences(
-            {name: text for name, text in differences if name in used}
-        )
-
-    def _describe_differences(self, own: dict[str, str]) -> Notice | None:
-        """Name the first difference of the rank that has the most.
-
-        Warns:
-            frozen-tensors-differ: A frozen parameter or a non-persistent buffer differs from the
-                initial model's by more than rounding, and is never synchronized.
-                Fix: Load the same pretrained weights, or use the same seed, on every device. If
-                the tensor may differ, add it to `keep_local`.
-        """
-        by_rank = self._communicator.exchange(own)
-        differences = max(by_rank, key=len)
-        if not differences:
-            return None
-
-        name = next(iter(differences))
-        found = f"{name!r} {differences[name]}"
-        if len(differences) > 1:
-            found += f" (the first of {len(differences)})"
-        return Notice(
-            "frozen-tensors-differ",
-            "the frozen tensors differ from those of the initial model and are never sent: "
-            f"{found}; load the same pretrained weights, or seed their initialization, on every "
-            "device; if the tensor may differ, add it to keep_local",
-        )
+        if first := max(self._communicator.exchange(refused[:1])):
+            _refuse_difference(*first[0])
+        return set(differences)
 
     def begin_round(self, tensors: ModelTensors, start: Array) -> None:
         """Remember what the warnings need of the model, whose flat weights are `start`."""
@@ -211,6 +195,16 @@ class Guards:
             f"{share:.0%} of the trained values did not move, because the optimizer's steps are "
             f"too small for 16-bit weights; {_AUTOCAST_HINT}",
         )
+
+
+def _refuse_difference(name: str, difference: str, *_hook_arguments: object) -> NoReturn:
+    problem = f"the frozen tensors differ from the initial model's: {name!r} {difference}"
+    fix = (
+        "load the same pretrained weights, or call torch.manual_seed(0) before you build the "
+        "model, on every device and for any problem.initial file. If the tensor is private, add it "
+        "to keep_local"
+    )
+    refuse_model(f"{problem}; {fix}", code="mismatch")
 
 
 def _describe_changed_frozen(names: list[str]) -> Notice:

@@ -117,9 +117,9 @@ def join(
         A `Run`. Iterating over it gives a `Round` for each round of training.
 
     Raises:
-        ConfigError: The model does not match the server's, a pattern matches no tensor, or
-            `state` contains an unsupported value, a privacy accountant, or an optimizer that
-            trains a tensor outside the model.
+        ConfigError: The model does not match the server's, a frozen tensor differs from the initial
+            model's, a pattern matches no tensor, or `state` contains an unsupported value, a
+            privacy accountant, or an optimizer that trains a tensor outside the model.
         ComladError: The server cannot be reached or refuses the device. Iterating over the run and
             `Round.send` raise this too.
     """
@@ -190,6 +190,7 @@ class Run:
 
         self._communicator = find_communicator(options)
         self._cleanup = ExitStack()
+        self._hooks = self._cleanup.enter_context(ExitStack())
         try:
             self._scores = Scores(model, keep_local, evaluate, warn=self._warn)
             tensors = ModelTensors(model, keep_local, buffers)
@@ -219,9 +220,16 @@ class Run:
             signs = welcome["signs"] and Signs(**welcome["signs"])
             self._sign_guard = SignGuard(signs, self._layout.parameters, self._cleanup)
             notes = NoteSender(self._communicator, message.vectors)
+            tensors.check(self._layout)
+            unused_copies = self._guards.require_initial_model(tensors, self._hooks)
             self._send_ready(tensors, state_signature=self._state.welcome(notes))
             self._late_weights = LateWeights(
-                self._communicator, self._layout, tensors, notes=notes, directory=self._directory
+                self._communicator,
+                self._layout,
+                tensors,
+                notes=notes,
+                directory=self._directory,
+                unused_copies=unused_copies,
             )
         except BaseException as error:
             self._close(error)
@@ -269,13 +277,10 @@ class Run:
         return message
 
     def _send_ready(self, tensors: ModelTensors, state_signature: str) -> None:
-        """Check the model against the server's layout, and send its weights to the device."""
+        """Send the model's weights to the device."""
         layout = self._layout
-        tensors.check(layout)
         if warning := self._guards.unused_warning(tensors):
             self._warn(warning)
-        if warning := self._guards.initial_frozen_warning(tensors):
-            self._warn(warning, frozen_logger)
 
         weights = self._communicator.initial_vector(layout.parameters, layout.dtype)
         self._communicator.read(ModelTensors.read_into, tensors, layout.parameters, weights)
@@ -299,7 +304,8 @@ class Run:
         """Wait for the next round, and load its global weights into the model.
 
         Raises:
-            ConfigError: The script has loaded weights since `comlad.join`, which would be lost.
+            ConfigError: The script has set weights or buffers since `comlad.join`, which would be
+                lost.
         """
         if self._round is not None and self._round.is_open:
             self._round.skip("round.send() was not called")
@@ -332,7 +338,7 @@ class Run:
         weights, buffers = message.vectors
         if self._round is None:
             is_initial = message.fields.get("number") == 0 or self._facts.facts.rounds == 0
-            self._late_weights.require_none_lost(self._tensors(), weights, is_initial=is_initial)
+            self._late_weights.require_none_lost(weights, buffers, is_initial=is_initial)
 
         is_global = message.fields["is_global"]
         self._has_final_model = message.event == "final"
@@ -387,6 +393,7 @@ class Run:
 
     def _end_loop(self) -> NoReturn:
         self._has_final_model = True
+        self._hooks.close()  # the script may now pickle its model
         # An error would keep the script from saving a tensor that it changed after its last update.
         if warning := self._guards.frozen_warning(self._tensors()):
             self._warn(warning, frozen_logger)
@@ -572,8 +579,6 @@ class Round:
         run._communicator.check_replicas(tensors)
         if warning := run._guards.update_warning(tensors, change):
             self._warn(warning)
-        if warning := run._guards.used_copy_warning():
-            self._warn(warning, frozen_logger)
         frozen_warning = run._guards.frozen_warning(tensors)
         if run._inspection is None:  # `comlad check` reports it with its other findings
             run._guards.require_initial_frozen_values(tensors)

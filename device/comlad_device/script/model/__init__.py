@@ -9,7 +9,7 @@ from comlad_device.script.model._accelerators import (
     has_accelerator,
 )
 from comlad_device.script.model._classification import is_module, modules_by_prefix
-from comlad_device.script.model._frozen_copies import FrozenCopies
+from comlad_device.script.model._frozen_copies import modules_of_frozen_copy
 from comlad_device.script.model._sharded import full_value, is_sharded, local_shard, shard_position
 from comlad_device.script.model._side_effects import without_side_effects
 from comlad_device.script.model._tensors import (
@@ -22,7 +22,6 @@ from comlad_device.script.model._tensors import (
 from comlad_device.script.model._unsent import summarize_unsent, unsent_differences
 
 __all__ = [
-    "FrozenCopies",
     "ModelTensors",
     "Reader",
     "accelerator_states",
@@ -35,6 +34,7 @@ __all__ = [
     "is_sharded",
     "local_shard",
     "modules_by_prefix",
+    "modules_of_frozen_copy",
     "plain_parts",
     "shard_position",
     "summarize_unsent",

@@ -1,58 +1,44 @@
-"""Find out whether a model uses its frozen copies of trainable tensors.
+"""Recognize the frozen copies of trainable tensors.
 
 Libraries that make a layer trainable may keep its frozen original, as PEFT does with a new
 classification head. Without a seed, that original differs between the sites. This is harmless
 unless the model calls it, as it would call a frozen reference network.
 """
 
-from collections.abc import Iterable
+import sys
 from typing import Any
 
+from comlad.arrays.tensors import is_torch
 from comlad_device.script.model._tensors import ModelTensors, is_plain
 
 
-class _CallFlag:
-    """A forward hook. Unlike a closure, it lets the script pickle its model."""
-
-    was_called = False
-
-    def __call__(self, module: Any, inputs: Any) -> None:
-        self.was_called = True
-
-
-class FrozenCopies:
-    """Watches the modules of the frozen parameters that equal a trainable one.
+def modules_of_frozen_copy(tensors: ModelTensors, name: str) -> list[Any]:
+    """The modules whose forward hooks show the use of a frozen copy; empty for any other tensor.
 
     Args:
         tensors: The model, before it has received the server's weights.
-        candidates: The names of the tensors to consider.
+        name: The name of a tensor, which the model may lack.
     """
+    if name not in tensors.frozen:
+        return []
+    tensor = tensors.by_name[name]
+    if not any(_are_equal(tensor, tensors.by_name[sent]) for sent, *_ in tensors.sent_names):
+        return []
 
-    def __init__(self, tensors: ModelTensors, candidates: Iterable[str]) -> None:
-        self._flags: dict[str, _CallFlag] = {}
-        self._hooks: list[Any] = []
-
-        trained = [tensors.by_name[name] for name, *_ in tensors.sent_names]
-        for name in tensors.frozen.intersection(candidates):
-            tensor = tensors.by_name[name]
-            if not any(_are_equal(tensor, other) for other in trained):
-                continue
-            for module in tensors.modules_with(tensor):
-                flag = self._flags.setdefault(name, _CallFlag())
-                self._hooks.append(module.register_forward_pre_hook(flag))
-
-    def __contains__(self, name: str) -> bool:
-        return name in self._flags
-
-    def stop(self) -> set[str]:
-        """Remove the hooks, and return the names of the copies whose modules have been called."""
-        for hook in self._hooks:
-            hook.remove()
-        return {name for name, flag in self._flags.items() if flag.was_called}
+    torch = sys.modules["torch"]
+    without_hooks = (torch.jit.ScriptModule, torch.nn.ParameterDict, torch.nn.ParameterList)
+    return [
+        module
+        for outermost in tensors.modules
+        for module in outermost.modules()
+        if not isinstance(module, without_hooks)
+        and any(each is tensor for each in module.parameters(recurse=False))
+    ]
 
 
 def _are_equal(first: Any, second: Any) -> bool:
-    if not (is_plain(first) and is_plain(second)) or first.is_meta or first.is_sparse:
+    are_plain = is_torch(second) and is_plain(first) and is_plain(second)
+    if not are_plain or first.is_meta or first.is_sparse:
         return False
     properties = [(each.shape, each.dtype, each.device, each.layout) for each in (first, second)]
     return properties[0] == properties[1] and bool(first.equal(second))

@@ -88,17 +88,6 @@ class ModelTensors:
         sent = (self.by_name[names[0]] for names in self.sent_names)
         return next((str(tensor.device) for tensor in sent if is_torch(tensor)), "cpu")
 
-    def modules_with(self, parameter: Any) -> list[Any]:
-        """The modules that hold a parameter themselves, and that can take a forward hook."""
-        script_module = sys.modules["torch"].jit.ScriptModule
-        return [
-            module
-            for outermost in self.modules
-            for module in outermost.modules()
-            if not isinstance(module, script_module)
-            and any(each is parameter for each in module.parameters(recurse=False))
-        ]
-
     def check(self, layout: Layout) -> None:
         """Raise ConfigError unless the model has the server's tensors, and trains no others."""
         shapes = {**layout.parameters, **layout.buffers}

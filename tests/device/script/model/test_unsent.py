@@ -5,6 +5,7 @@ import pickle
 import zlib
 from base64 import b64encode
 from collections.abc import Callable
+from contextlib import ExitStack
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +18,7 @@ from support.expected_errors import raises
 
 import comlad
 from comlad.arrays.tensors import Layout, read_layout
+from comlad.errors import ConfigError
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._guards import Guards
 from comlad_device.script.model import ModelTensors, summarize_unsent, unsent_differences
@@ -288,16 +290,13 @@ class TestNames:
 
 
 class TestInitialFile:
-    def test_the_warning_names_the_first_tensor_that_differs(self, tmp_path: Path) -> None:
+    def test_the_error_names_the_first_tensor_that_differs(self, tmp_path: Path) -> None:
         comlad.save_initial(with_frozen(z=normal(3), y=normal(3), x=normal(3)), tmp_path / "file")
         site = with_frozen(z=normal(3), y=-normal(3), x=-normal(3))
         guards = Guards(Communicator(), read_layout(tmp_path / "file"))
 
-        warning = guards.initial_frozen_warning(ModelTensors(site, []))
-
-        assert warning is not None
-        assert warning.code == "frozen-tensors-differ"
-        assert "'y' has different values (the first of 2)" in warning.text
+        with pytest.raises(ConfigError, match="'y' has different values"):
+            guards.require_initial_model(ModelTensors(site, []), ExitStack())
 
     def test_a_file_of_version_0_4_keeps_its_layout_and_causes_no_alarm(
         self, tmp_path: Path
@@ -344,21 +343,40 @@ class TestInitialFile:
             unsent_differences(ModelTensors(model, []), replace(layout_of(model), unsent=text))
 
 
-@pytest.mark.parametrize("is_called", [False, True])
-def test_a_frozen_copy_of_an_unseeded_head_matters_only_if_it_is_called(is_called: bool) -> None:
-    def build_model(seed: int) -> Any:
+class TestFrozenCopyOfUnseededHead:
+    @staticmethod
+    def new_model(seed: int) -> dict[str, Any]:
         torch.manual_seed(seed)
         head = nn.Linear(2, 1)
-        return nn.ModuleDict({"head": head, "original": deepcopy(head).requires_grad_(False)})
+        original = deepcopy(head).requires_grad_(False)
+        return {"offset": np.zeros(1), "head": head, "original": original}
 
-    site = build_model(seed=1)
-    guards = Guards(Communicator(), layout_of(build_model(seed=0)))
+    @staticmethod
+    def join(model: Any, initial: Any) -> None:
+        guards = Guards(Communicator(), layout_of(initial))
+        guards.require_initial_model(ModelTensors(model, []), ExitStack())
 
-    at_start = guards.initial_frozen_warning(ModelTensors(site, []))
-    pickle.dumps(site)  # as by torch.save
-    site["original" if is_called else "head"](torch.ones(2))
-    warning = guards.used_copy_warning()
+    def test_is_refused_only_if_it_is_called(self) -> None:
+        model = self.new_model(seed=1)
 
-    assert at_start is None
-    assert ("'original.weight' has different values" in str(warning)) == is_called
-    assert guards.used_copy_warning() is None
+        self.join(model, initial=self.new_model(seed=0))
+        pickle.dumps(model)  # as by torch.save
+        model["head"](torch.ones(2))
+
+        with pytest.raises(ConfigError, match=r"'original\.weight' has different values"):
+            model["original"](torch.ones(2))
+
+    def test_is_refused_at_once_if_no_hook_could_see_its_use(self) -> None:
+        initial, model = self.new_model(seed=0), self.new_model(seed=1)
+        for each in (initial, model):
+            each["original"] = nn.ParameterList(each["original"].parameters())
+
+        with pytest.raises(ConfigError, match=r"'original\.0' has different values"):
+            self.join(model, initial)
+
+    def test_is_refused_at_once_if_it_equals_no_trainable_tensor(self) -> None:
+        model = self.new_model(seed=1)
+        model["head"].reset_parameters()
+
+        with pytest.raises(ConfigError, match=r"'original\.weight' has different values"):
+            self.join(model, initial=self.new_model(seed=0))
