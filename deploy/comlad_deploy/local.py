@@ -68,7 +68,7 @@ class LocalDevices:
             data=prepared.device_source or None,
             reports=bool(prepared.held_out_by_device),
             cache="none",  # so that every run sends the same number of bytes during setup
-            files_home=str(self.directory.absolute()),
+            files_home=str(self.directory.absolute()) if prepared.experiment.uses_scripts else None,
             options=[*options, *_slowdown_options(prepared, ids)],
         )
 

@@ -7,8 +7,6 @@ neither write there nor report the other run's results as its own.
 import os
 from pathlib import Path
 
-from comlad.system.files import FILES_HOME
-
 
 class RunDirectory:
     """The output directory of a run that has started.
@@ -46,6 +44,9 @@ class RunDirectory:
             return None
 
 
-def launching_run(default: Path) -> RunDirectory:
-    """The directory of the local run that has started this device, or otherwise `default`."""
-    return RunDirectory(Path(os.environ.get(FILES_HOME, default)))
+def run_containing(state: Path) -> RunDirectory:
+    """The run that has this state directory as its checkpoints/devices, as with `comlad run`.
+
+    Any other state directory has no rounds.jsonl there, so its result always `is_ours`.
+    """
+    return RunDirectory(state.parent.parent)

@@ -23,7 +23,7 @@ from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
 from comlad.errors import ConfigError, describe_exception
 from comlad.system.files import replacing
-from comlad.system.run_directory import launching_run
+from comlad.system.run_directory import run_containing
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._serialization import to_bytes
 
@@ -45,7 +45,7 @@ class ScriptNotes:
 
     def __init__(self, parent: Path | None = None, run_id: str = "", device: int = 0) -> None:
         self._directory = None if parent is None else parent / "notes"
-        self._run_directory = launching_run(parent or Path())
+        self._run_directory = run_containing(parent or Path())
         self._owner = sha256(f"{run_id} {device}".encode()).hexdigest()[:16]
         self._latest: dict[str, bytes] = {}
         self._writing = Lock()  # the thread that saves the states also writes deleted notes

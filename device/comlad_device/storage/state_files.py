@@ -44,7 +44,7 @@ from comlad.rounds import DeviceStates, StateHistory
 from comlad.system.files import discard, move, open_synced, state_home, write_record
 from comlad.system.locks import lock, lock_if_supported
 from comlad.system.portability import PAGE_BYTES, write_uncached
-from comlad.system.run_directory import launching_run
+from comlad.system.run_directory import run_containing
 from comlad.wire import Welcome
 
 logger = logging.getLogger(__name__)
@@ -146,7 +146,7 @@ class StateFiles:
 
     def __init__(self, parent: Path, run: str) -> None:
         self.directory = _subdirectory(parent, run)
-        self._run_directory = launching_run(parent)
+        self._run_directory = run_containing(parent)
         if not self.directory.exists():
             _delete_earlier_runs(parent)
         self._lock = ExitStack()
