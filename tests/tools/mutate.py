@@ -64,6 +64,7 @@ AREAS = {
         f"{SERVER}/storage/checkpoints.py",
     ],
     "host-files": [
+        "deploy/comlad_deploy/device_files.py",
         "deploy/comlad_deploy/hosts/_bundles.py",
         "deploy/comlad_deploy/hosts/_files.py",
         "deploy/comlad_deploy/hosts/_imports.py",

@@ -31,6 +31,7 @@ from comlad.problems import Pretrained
 from comlad.problems.datasets import is_on_devices
 from comlad.system.paths import is_path
 from comlad_deploy.agent.messages import FILES, HOME_DIRECTORY, RUN_DIRECTORY
+from comlad_deploy.device_files import refuse_private_key
 from comlad_deploy.hosts._listed_files import listed_paths
 from comlad_deploy.script_code import code_of, named_code, real_path
 from comlad_server.messages import shared_welcome
@@ -106,7 +107,7 @@ def select_files(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> H
     """The files for a host that runs these attacking processes, if any, and honest ones.
 
     Raises:
-        ConfigError: `devices.files` cannot be sent.
+        ConfigError: `devices.files` cannot be sent, or a file contains a private key.
     """
     experiment = prepared.experiment
     entries = set(listed_paths(experiment.devices.files or ()))
@@ -123,6 +124,9 @@ def select_files(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> H
         needed.update(_attack_files(experiment))
     if attackers and isinstance(experiment.attack, ExternalAttack):
         folders.add(Path.cwd())
+
+    for path in sorted(needed):
+        refuse_private_key(path)
     return HostFiles.of(needed, listed, folders)
 
 

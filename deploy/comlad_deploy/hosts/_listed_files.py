@@ -4,16 +4,16 @@ Hosts are untrusted, so these rules hold:
 
 - A link is followed only if its target is listed too, or lies in a listed folder.
 - A folder's hidden entries, such as .env and .git, are left out unless they are listed themselves.
-- comlad's own secrets are refused: keys, and experiment files and results, which have a seed.
+- Private keys are refused, and so are experiment files and results, which have a seed.
 """
 
 import os
-import tomllib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from comlad.config import RESOLVED_FILE, unreadable_file_error
+from comlad.config import unreadable_file_error
 from comlad.errors import ConfigError
+from comlad_deploy.device_files import refuse_private_key, refuse_seed
 
 _KEY = "devices.files"
 
@@ -55,7 +55,8 @@ def _walk(path: Path, listed: Sequence[Path], parents: tuple[Path, ...]) -> Iter
         _check_link(path, target, listed, parents)
 
     if path.is_file():
-        _check_is_not_secret(target)
+        refuse_private_key(target)
+        refuse_seed(target)
         yield path
     elif path.is_dir():
         yield path
@@ -87,24 +88,3 @@ def _is_covered_by(entry: Path, path: Path) -> bool:
 
 def _is_left_out(name: str) -> bool:
     return name.startswith(".") or name == "__pycache__"
-
-
-def _check_is_not_secret(file: Path) -> None:
-    if file.name in ("ca.key", "key.pem") or file.suffix == ".invitation":
-        secret = "a private key"
-    elif file.name == RESOLVED_FILE or _is_experiment_file(file):
-        secret = "the seed of an experiment"
-    else:
-        return
-    problem = f"{_KEY} includes {file}, which would give the hosts {secret}"
-    raise ConfigError(f"{problem}; list only the files that they need", key=_KEY)
-
-
-def _is_experiment_file(file: Path) -> bool:
-    if file.suffix != ".toml":
-        return False
-    try:
-        tables = tomllib.loads(file.read_text("utf-8-sig"))
-    except ValueError:
-        return False
-    return tables.keys() >= {"rounds", "devices", "problem"}

@@ -3,6 +3,8 @@
 In a clone with umask 027 or 077, these users cannot read the files on the host, and get a copy.
 Byzantine devices can read the copy too. So it contains a private file only if the experiment needs
 it: its TOML files, the files that they name, and Python source code.
+
+No container may be able to read a private key, either in the copy or in the mounted directory.
 """
 
 import os
@@ -14,7 +16,11 @@ from typing import Any
 
 from comlad.config import DEVICE_ID, is_reference
 from comlad.errors import join_names
+from comlad_deploy.device_files import refuse_private_key
 from comlad_lab.cluster._volumes import OutsideRootError, Volumes
+
+# Installed packages include the keys of their own tests.
+_PACKAGE_DIRECTORIES = {"site-packages", "node_modules"}
 
 
 def share_experiment(
@@ -32,6 +38,7 @@ def share_experiment(
 
     Raises:
         OutsideRootError: The experiment names a file above `volumes.experiment`.
+        ConfigError: The devices could read a private key.
     """
     source = volumes.experiment
     target = volumes.copies / "experiment"
@@ -47,6 +54,8 @@ def share_experiment(
 
     public = {path for path in files if _is_public(source, path)}
     needed = {path for path in files if path.suffix == ".py" or named & {path, *path.parents}}
+    for path in sorted({*needed, *_public_files(source)}):
+        refuse_private_key(source / path)
     if needed <= public:
         return source, []
 
@@ -114,6 +123,17 @@ def _files_in(root: Path, path: Path) -> Iterator[Path]:
             file = Path(parent, name)
             if name[0] != "." and file.is_file():
                 yield file.relative_to(root)
+
+
+def _public_files(root: Path) -> Iterator[Path]:
+    """Yield the nonempty files that every user can read, even hidden ones, relative to `root`."""
+    for parent, subdirectories, names in os.walk(root):
+        subdirectories[:] = set(subdirectories) - _PACKAGE_DIRECTORIES
+        for name in names:
+            file = Path(parent, name).relative_to(root)
+            has_contents = os.path.isfile(root / file) and os.path.getsize(root / file) > 0
+            if has_contents and _is_public(root, file):
+                yield file
 
 
 def _is_public(root: Path, file: Path) -> bool:

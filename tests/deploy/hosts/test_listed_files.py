@@ -97,7 +97,7 @@ def test_refuses_the_folder_of_the_experiment_file(project: Path, entry: str) ->
 def test_refuses_the_private_key_of_the_authority_and_of_each_member(
     keys: Path, entry: str
 ) -> None:
-    with pytest.raises(ConfigError, match="which would give the hosts a private key"):
+    with pytest.raises(ConfigError, match="which contains a private key"):
         listed_paths([str(keys / entry)])
 
 
@@ -116,7 +116,7 @@ def test_refuses_the_secrets_of_comlad(project: Path, name: str, text: str) -> N
     (project / "src/a-link").symlink_to(name)
 
     for entries in (["src"], ["src/a-link", f"src/{name}"]):
-        with pytest.raises(ConfigError, match=f"{name}, which would give the hosts"):
+        with pytest.raises(ConfigError, match=f"{name}, which contains"):
             selected(project, *entries)
 
 
