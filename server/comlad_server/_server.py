@@ -221,6 +221,7 @@ class _Endpoint:
         )
         self._monitors.append(asyncio.create_task(certificate_monitor))
         self._monitors.append(asyncio.create_task(self._slots.monitor()))
+        self._monitors.append(asyncio.create_task(run.clock.monitor()))
         stop.add_done_callback(lambda _: run.stop(stop.result()))
         await self._operations.start(self._server, self._address)
 

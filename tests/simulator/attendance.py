@@ -11,7 +11,7 @@ from itertools import chain
 from comlad.rounds import Devices
 from comlad_server.coordinator import Cohort, Coordinator, inputs, outputs
 from simulator.limits import Requirement
-from simulator.machine import now
+from simulator.machine import running_time
 
 
 @dataclass
@@ -56,7 +56,7 @@ class RoundFacts:
 
     @property
     def seconds(self) -> float:
-        return now() - self.opened_at
+        return running_time() - self.opened_at
 
 
 class Attendance:
@@ -142,7 +142,7 @@ class Attendance:
 
     def working(self, within_s: float) -> set[int]:
         """The ready devices that owe a reply, and have recently got it or shown a sign of life."""
-        recent = now() - within_s
+        recent = running_time() - within_s
         return {
             device
             for device in self.ready & self._sent_at.keys()
@@ -160,7 +160,7 @@ class Attendance:
         absent = set(self.devices.members) - available - self.banned
         self.round = RoundFacts(
             cohort,
-            now(),
+            running_time(),
             is_calm,
             lagging=set(self._sent_at),
             absent=absent,
@@ -183,7 +183,7 @@ class Attendance:
             if isinstance(action, outputs.Send):
                 assert self.round is not None
                 self.round.sent.update(*action.processes)
-                self._sent_at |= dict.fromkeys(chain(*action.processes), now())
+                self._sent_at |= dict.fromkeys(chain(*action.processes), running_time())
             elif isinstance(action, outputs.Abandon):
                 for device in action.process:
                     self._sent_at.pop(device, None)
@@ -198,15 +198,15 @@ class Attendance:
                     self._unconfirmed.update(set(process) - self._confirmed)
             case inputs.Ready(processes):
                 self.ready.update(*processes)
-                self._alive_at |= dict.fromkeys(chain(*processes), now())
+                self._alive_at |= dict.fromkeys(chain(*processes), running_time())
             case inputs.Active(devices):
-                self._alive_at |= dict.fromkeys(devices, now())
+                self._alive_at |= dict.fromkeys(devices, running_time())
             case inputs.Left(devices) | inputs.Dismissed(devices):
                 self.joined.difference_update(devices)
                 self.ready.difference_update(devices)
             case inputs.Replied(processes):
                 for device in self._sent_at.keys() & chain(*processes):
-                    self.latest_reply_s[device] = now() - self._sent_at.pop(device)
+                    self.latest_reply_s[device] = running_time() - self._sent_at.pop(device)
             case inputs.Published():
                 self.is_delivering = True
             case inputs.Confirmed(process):
@@ -236,6 +236,6 @@ def _note_reply(round: RoundFacts, event: inputs.Input) -> None:
         case inputs.Replied(processes):
             round.answered.update(round.sent & set(chain(*processes)))
         case inputs.Active(devices):
-            round.alive_at |= dict.fromkeys(devices, now())
+            round.alive_at |= dict.fromkeys(devices, running_time())
         case inputs.Ready(processes):
-            round.alive_at |= dict.fromkeys(chain(*processes), now())
+            round.alive_at |= dict.fromkeys(chain(*processes), running_time())

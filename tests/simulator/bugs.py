@@ -19,6 +19,7 @@ from comlad_server.audit import Rollback
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
 from comlad_server.connections._refusals import Refusals
+from comlad_server.connections.clock import RunningClock
 from comlad_server.coordinator import ReplyStatus, TallyPolicy, TooFew
 from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._final import FinalWait
@@ -334,6 +335,10 @@ def _every_absence_stalls() -> _Patch:
     return patch.object(TallyPolicy, "shortfall_despite", return_value=TooFew("too few"))
 
 
+def _suspension_counts_as_silence() -> _Patch:
+    return patch.object(RunningClock, "__call__", lambda clock: clock._source())
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -379,4 +384,5 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "advice-raises": _advice_raises,
     "unreported-stall": _unreported_stall,
     "every-absence-stalls": _every_absence_stalls,
+    "suspension-counts-as-silence": _suspension_counts_as_silence,
 }

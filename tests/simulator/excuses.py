@@ -7,7 +7,7 @@ from collections.abc import Set
 
 from simulator.attendance import Attendance, RoundFacts
 from simulator.limits import PATIENCE_S, Reason, wait_for_needed_device_s, why_attackers_are_needed
-from simulator.machine import now
+from simulator.machine import running_time
 from simulator.members import MemberOracle
 from simulator.time_bound import SLACK_S
 
@@ -138,5 +138,7 @@ class Excuses:
 
 def _recently_alive(round: RoundFacts) -> set[int]:
     """The missing devices that show signs of life."""
-    alive = {device for device, time in round.alive_at.items() if now() - time < PATIENCE_S}
+    alive = {
+        device for device, time in round.alive_at.items() if running_time() - time < PATIENCE_S
+    }
     return (alive & round.drawn) - round.accepted

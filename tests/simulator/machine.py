@@ -20,7 +20,6 @@ from uuid import uuid4
 from threadpoolctl import threadpool_info, threadpool_limits
 
 from comlad.rounds import describe_build
-from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.streams import Stream
 from comlad_server.storage.result_files import versions
 
@@ -75,6 +74,13 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
+def running_time() -> float:
+    """The virtual seconds in which the server was not suspended."""
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    return loop.running_time()
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop without I/O, which jumps to its next timer instead of waiting for it."""
 
@@ -84,9 +90,40 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._thread_s: float | None = None  # the time that the running thread has slept
         self._iterations = 0
         self._selector = self
+        self._suspensions: list[tuple[float, float]] = []  # the start and the end of each
 
     def time(self) -> float:
         return self._now + (self._thread_s or 0.0)
+
+    def running_time(self) -> float:
+        time = self.time()
+        return time - sum(min(end, time) - start for start, end in self._suspensions)
+
+    def suspend_all(self, seconds: float) -> None:
+        self._suspensions.append((self._now, self._now + seconds))
+        self._now += seconds
+
+    async def suspend(self, process: Process, seconds: float, rng: random.Random) -> None:
+        """Hold back the callbacks of a process, and then run them in a random order."""
+        held: list[Any] = []
+        run = asyncio.Handle._run
+
+        def run_or_hold(handle: Any) -> None:
+            if process.is_alive and handle._context.get(_PROCESS) is process:
+                held.append(handle)
+            else:
+                run(handle)
+
+        start = self._now
+        self._suspensions.append((start, start + seconds))
+        try:
+            with patch.object(asyncio.Handle, "_run", run_or_hold):
+                while process.is_alive and self._now < start + seconds:
+                    await asyncio.sleep(min(start + seconds - self._now, 0.1))
+        finally:
+            self._suspensions[-1] = (start, self._now)
+            rng.shuffle(held)
+            vars(self)["_ready"].extend(held)
 
     def sleep(self, seconds: float) -> None:
         """Replace `time.sleep`. Outside of threads, computations take no time."""
@@ -148,7 +185,7 @@ def virtual_machine(seed: int) -> Iterator[VirtualLoop]:
     replacements: dict[str, Any] = {
         "time.monotonic": loop.time,
         "time.perf_counter": loop.time,
-        "time.thread_time": loop.time,
+        "time.thread_time": loop.running_time,
         "time.sleep": loop.sleep,
         "random.uniform": entropy.uniform,
         "secrets.randbits": entropy.getrandbits,
@@ -176,7 +213,6 @@ def virtual_machine(seed: int) -> Iterator[VirtualLoop]:
                 stack.enter_context(patch.object(module, original.__name__, replacement))
         for name, replacement in replacements.items():
             stack.enter_context(patch(name, replacement))
-        stack.enter_context(patch.dict(Dispatcher.__init__.__kwdefaults__ or {}, clock=loop.time))
         # Otherwise the order of a set of streams would depend on their addresses in memory.
         stack.enter_context(patch.object(Stream, "__hash__", _hash_token))
         yield loop

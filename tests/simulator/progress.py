@@ -23,7 +23,7 @@ from simulator.limits import (
     Outcome,
     Reason,
 )
-from simulator.machine import now
+from simulator.machine import now, running_time
 from simulator.members import MemberOracle
 from simulator.scenario import Scenario
 from simulator.time_bound import FIRST_BALANCE_S, TimeOracle, promised_budget
@@ -73,7 +73,7 @@ class ProgressOracle:
     def server_started(self, experiment: Experiment, *, is_first_start: bool) -> None:
         self._devices = experiment.devices
         self._is_first_start = is_first_start
-        self._started_at = now()
+        self._started_at = running_time()
         self._left_out: set[int] = set()
         self._attackers_delay_s = 0.0
         self.has_reported_delay = False
@@ -155,7 +155,7 @@ class ProgressOracle:
             self._violate("promise 5", f"no warning explains a delay of {delay_s:.0f} s")
 
     def succeeded(self) -> None:
-        seconds = now() - self.time.stopped_at
+        seconds = running_time() - self.time.stopped_at
         if seconds > _EXIT_S:
             self._violate("promise 5", f"the server exited {seconds:.0f} s after its last wait")
 
@@ -179,11 +179,13 @@ class ProgressOracle:
         limit_s = needed_s + max(balance_s, PATIENCE_S) + 2 * SILENCE_S
         if self._is_first_start and not self.time.has_started:
             # The last f devices also get b times the wait for the others.
-            limit_s += (self.time.budget or 0) * (now() - self._started_at)
+            limit_s += (self.time.budget or 0) * (running_time() - self._started_at)
 
         self._progressed.clear()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._progressed.wait(), limit_s)
+        end = running_time() + limit_s
+        while not self._progressed.is_set() and running_time() < end:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._progressed.wait(), max(end - running_time(), 1))
         return self._progressed.is_set() or self.calm.begins_at != calm_since
 
     def _start_clock(self) -> None:

@@ -25,6 +25,7 @@ from simulator.methods import prepare_in
 from simulator.oracles import Oracles
 from simulator.programs import Device, Server
 from simulator.scenario import VERY_SLOW_S, Scenario, draw_scenario
+from simulator.suspensions import suspend_sometimes
 from simulator.trace import Trace
 
 # A file system in memory, where there is one.
@@ -96,7 +97,12 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace, coverage: Coverage
             oracles.crashed("a callback", context["exception"])
 
     async def disturb_and_watch() -> None:
-        await asyncio.gather(inject_faults(world), auditor.inject(), oracles.watch_progress())
+        await asyncio.gather(
+            inject_faults(world),
+            auditor.inject(),
+            suspend_sometimes(scenario.tables["seed"], world),
+            oracles.watch_progress(),
+        )
 
     asyncio.get_running_loop().set_exception_handler(on_exception)
     ending = crash_after_last_round(scenario.tables["seed"], world)

@@ -6,7 +6,7 @@ from comlad_server.events import Event
 from comlad_server.events.startup import RunStarted, ServerListening
 from comlad_server.events.training import TrainingContinued, TrainingStalled
 from simulator.attendance import Attendance, RoundFacts
-from simulator.machine import now
+from simulator.machine import running_time
 
 # A working device shows a sign of life every 10 s, so it is silent after two or three intervals.
 _SURELY_ALIVE_S = 20.0
@@ -62,7 +62,9 @@ class StallOracle:
     ) -> None:
         working = attendance.working(within_s=_SURELY_ALIVE_S) & attendance.owing
         if unneeded := set(stall.devices) - (attendance.owing - working):
-            self._violate(f"devices {sorted(unneeded)} are named at {now():.1f} s, but not absent")
+            self._violate(
+                f"devices {sorted(unneeded)} are named at {running_time():.1f} s, but not absent"
+            )
 
         # With f = 0, a round waits for silent devices. An outage raises the f of a draw.
         if attendance.devices.awaits_everybody or round.cohort.absent_at_draw:

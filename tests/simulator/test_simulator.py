@@ -28,6 +28,7 @@ _FIRST_SEEDS = {
     "resume-waits-for-everybody": 279,
     "script-enters-next-run": 29,
     "slow-site-dropped": 49,
+    "suspension-counts-as-silence": 38,
     "unconfirmed-ban": 52,
     "unlimited-alarms": 45,
     "unnoticed-skips": 854,
@@ -46,6 +47,13 @@ _FIRST_SEEDS = {
 def test_the_promises_hold(seed: int) -> None:
     result = simulate(seed)
     assert result.violation is None, result.report()
+
+
+def test_a_suspended_server_does_not_blame_its_devices() -> None:
+    seed = _FIRST_SEEDS["suspension-counts-as-silence"]
+
+    assert "no device replied" in str(simulate(seed, "suspension-counts-as-silence").violation)
+    assert simulate(seed).violation is None
 
 
 @pytest.mark.long

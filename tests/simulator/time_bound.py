@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 from comlad.experiment import Experiment
 from simulator.attendance import Attendance
-from simulator.machine import now
+from simulator.machine import running_time
 
 FIRST_BALANCE_S = 60.0
 _SHARED_DATA_BUDGET = 1.0
@@ -64,12 +64,12 @@ class TimeOracle:
         self.needed_s = 0.0
         self.delay_s = 0.0
         self.has_started = False
-        self.stopped_at = now()
+        self.stopped_at = running_time()
         self._attendance = attendance
         self._violate = violate
         self._is_running = False
         self._is_needed = False  # the time since the last update belongs to T
-        self._updated_at = now()
+        self._updated_at = running_time()
         self._after_replies_s = 0.0  # the time since the open round has had all replies
         self._limit_after_replies_s = math.inf
 
@@ -88,7 +88,7 @@ class TimeOracle:
     def stop(self) -> None:
         self.check()
         self._is_running = False
-        self.stopped_at = now()
+        self.stopped_at = running_time()
 
     @contextmanager
     def own_work(self) -> Iterator[None]:
@@ -117,8 +117,8 @@ class TimeOracle:
         self._limit_after_replies_s = limit_s
 
     def check(self) -> None:
-        seconds = now() - self._updated_at
-        self._updated_at = now()
+        seconds = running_time() - self._updated_at
+        self._updated_at = running_time()
         if not self._is_running:
             return
 

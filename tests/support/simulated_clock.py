@@ -5,6 +5,8 @@ from collections.abc import Coroutine
 from selectors import SelectSelector
 from typing import Any
 
+from comlad_server.connections.clock import RunningClock
+
 
 class SkippingSelector(SelectSelector):
     """Advances a clock instead of waiting."""
@@ -25,6 +27,17 @@ class FakeClock:
 
     def __call__(self) -> float:
         return self.now
+
+
+def loop_clock() -> RunningClock:
+    """A clock that follows the running loop, and thus the time of `simulate`."""
+    return RunningClock(lambda: asyncio.get_running_loop().time())
+
+
+def suspend(seconds: float) -> None:
+    """Let time pass in `simulate` without running anything, like SIGSTOP."""
+    loop: Any = asyncio.get_running_loop()
+    loop._selector.now += seconds
 
 
 def simulate(coroutine: Coroutine[Any, Any, Any]) -> float:

@@ -17,5 +17,5 @@ The other modules follow the life of a process:
     device_feedback  tells devices about checkpoints and unused updates
     ending           the final model, and Finished
 
-`assembly.py` creates the objects.
+`assembly.py` creates the objects, and `clock.py` has the clock of their timeouts.
 """

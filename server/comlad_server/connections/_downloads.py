@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
 from comlad.errors import MessageError, Notice, Status
+from comlad_server.connections.clock import RunningClock
 from comlad_server.connections.streams import Stream
 from comlad_server.events import Observer, format_devices
 from comlad_server.events.startup import DatasetDownloading
@@ -47,21 +48,18 @@ class _Progress:
     offsets: Counter[int] = field(default_factory=Counter)
     dataset_bytes: int = 0  # the size of the latest download
 
-    def expire_at(self, when: float) -> None:
-        for timeout in self.timeouts:
-            if not timeout.expired():
-                timeout.reschedule(when)
-
 
 class Downloads:
     """Sends the downloads of all streams, and ends those that stall.
 
     Args:
         observe: Receives the "downloading" and "warning" events.
+        clock: The clock of the timeouts.
     """
 
-    def __init__(self, observe: Observer) -> None:
+    def __init__(self, observe: Observer, clock: RunningClock) -> None:
         self._observe = observe
+        self._clock = clock
         self._streams: dict[Stream, _Progress] = {}  # only while they download or are not ready
         self._active_transfers = 0  # the number of transfers in progress
         # A fetch allocates memory for an untrusted peer, so each peer gets one at a time.
@@ -82,14 +80,16 @@ class Downloads:
                 Fix: Check the device's link.
         """
         doublings = min(self._timeout_counts[stream.devices[0]], _MAX_DOUBLINGS)
-        timer = ProgressTimer(_now(), _SILENCE_S * 2**doublings, _MIN_BYTES_PER_S)
+        timer = ProgressTimer(self._clock(), _SILENCE_S * 2**doublings, _MIN_BYTES_PER_S)
         progress = self._streams.setdefault(stream, _Progress(timer))
-        timeout = asyncio.timeout_at(progress.timer.expires_at)
 
         try:
-            async with timeout:
+            async with self._clock.timeout(progress.timer.expires_at - self._clock()) as timeout:
                 progress.timeouts.add(timeout)
-                yield progress
+                try:
+                    yield progress
+                finally:
+                    progress.timeouts.discard(timeout)
         except TimeoutError as error:
             reason = (
                 "the device was silent for too long, or downloaded more slowly than "
@@ -103,14 +103,13 @@ class Downloads:
                 self._observe(WarningIssued(notice))
             raise MessageError(reason, Status.UNAVAILABLE, code="stopped") from error
         finally:
-            progress.timeouts.discard(timeout)
             if not progress.timeouts and self._streams.get(stream) is progress:
                 del self._streams[stream]
 
     def close(self, stream: Stream) -> None:
         """End the downloads of a stream that has ended, so that they free their call slots."""
         if progress := self._streams.pop(stream, None):
-            progress.expire_at(_now())
+            self._expire_at(progress, self._clock())
 
     async def send(
         self,
@@ -149,16 +148,20 @@ class Downloads:
                         progress.offsets[dataset.stop] = dataset.start + sent
                     # The server's own link may be the bottleneck, so the minimum rate is divided
                     # among the concurrent transfers.
-                    progress.timer.advance(size * self._active_transfers, _now())
+                    progress.timer.advance(size * self._active_transfers, self._clock())
                     if stream in self._streams:
-                        progress.expire_at(progress.timer.expires_at)
+                        self._expire_at(progress, progress.timer.expires_at)
             finally:
                 self._active_transfers -= 1
                 self._fetched_bytes.update(dict.fromkeys(stream.devices, sent))
 
+    def _expire_at(self, progress: _Progress, deadline: float) -> None:
+        for timeout in progress.timeouts:
+            self._clock.reschedule(timeout, deadline)
+
     def _throttle(self, stream: Stream, size: int) -> None:
         """Refuse a fetch during a pause, and start a pause if the device fetches too much."""
-        seconds = self._backoff.remaining(stream.devices, _now())
+        seconds = self._backoff.remaining(stream.devices, self._clock())
         if seconds > 0:
             reason = f"the device fetched its dataset too often; try again in {seconds:.0f} s"
             raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
@@ -168,7 +171,7 @@ class Downloads:
         largest = max(size, self._largest_bytes.get(stream.devices[0], 0))
         self._largest_bytes[stream.devices[0]] = largest
         if fetched > _FREE_COPIES * largest + _SPARE_BYTES:
-            self._backoff.suspend(stream.devices, _now())
+            self._backoff.suspend(stream.devices, self._clock())
 
     def _schedule_report(self, seconds: float) -> None:
         if self._next_report is None:
@@ -189,7 +192,3 @@ class Downloads:
 
         self._observe(DatasetDownloading(devices=sorted(devices), mb=sent / 1e6, of_mb=total / 1e6))
         self._schedule_report(_REPORT_INTERVAL_S)
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

@@ -10,6 +10,7 @@ from comlad_server.connections._fetches import Fetches
 from comlad_server.connections._receiver import Receiver
 from comlad_server.connections._refusals import Refusals
 from comlad_server.connections._train_call import TrainCall
+from comlad_server.connections.clock import RunningClock
 from comlad_server.connections.device_claims import ClaimStore
 from comlad_server.connections.device_feedback import (
     DeviceFeedback,
@@ -58,15 +59,21 @@ class Connections:
         self._observe = observe
         self._call_limit = CallLimit(limit_clock)
 
+        self.clock = RunningClock(time.monotonic)
         self.coordinator = coordinator
         self.traffic = traffic
         self.streams = StreamTable(coordinator)
         self.dispatcher = Dispatcher(
-            coordinator, self.streams, traffic, session.downloads, call_limit=self._call_limit
+            coordinator,
+            self.streams,
+            traffic,
+            session.downloads,
+            call_limit=self._call_limit,
+            clock=self.clock,
         )
         self.claims = ClaimStore(coordinator, session.device_notes, observe, attackers)
         self.feedback = DeviceFeedback(self.streams, self.dispatcher)
-        self.unnotified = UnnotifiedDevices(observe)
+        self.unnotified = UnnotifiedDevices(observe, self.clock)
         self.final = FinalModelSender(coordinator, self.dispatcher, self.unnotified)
         self.receiver = Receiver(
             dispatcher=self.dispatcher,
@@ -106,11 +113,12 @@ class Connections:
     ) -> TrainingService:
         """Create the gRPC service; raises ConfigError if the training data cannot be sent."""
         datasets = DatasetCache(prepared)
-        downloads = Downloads(self._observe)
+        downloads = Downloads(self._observe, self.clock)
         handshake = Handshake(
             prepared,
             run_id,
             hooks=hooks,
+            clock=self.clock,
             streams=self.streams,
             dispatcher=self.dispatcher,
             claims=self.claims,

@@ -40,6 +40,7 @@ class ExchangeTraffic:
     base: int | None  # the id of the model from which a delta starts; None for the full model
     down_bytes: int  # the size of the Round
     broadcast: Broadcast | None  # None once a download can no longer continue
+    began_at: float  # from `time.monotonic`, which includes the server's suspensions
     purpose: Purpose = Purpose.ROUNDS  # of the Round
     sent_bytes: int = 0  # the furthest position in the Round that any stream was sent
     up_bytes: int = 0  # the size of the reply's messages so far
@@ -57,7 +58,7 @@ class Dispatcher:
         traffic: Counts the bytes of the rounds that are sent.
         purposes: Decides the purpose of those bytes.
         call_limit: Is renewed with each round.
-        clock: Returns monotonic seconds.
+        clock: Returns the time of the coordinator, in monotonic seconds.
 
     Attributes:
         opened: The round that accepts replies; None between rounds.
@@ -73,7 +74,7 @@ class Dispatcher:
         purposes: DownloadPurposes,
         *,
         call_limit: CallLimit,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float],
     ) -> None:
         self.opened: OpenRound | None = None
         self.are_rounds_over = False
@@ -83,7 +84,7 @@ class Dispatcher:
         self._traffic_counter = traffic
         self._purposes = purposes
         self._call_limit = call_limit
-        self._clock = clock
+        self.clock = clock
 
         self._changed = asyncio.Event()
         self._stop_reason: str | None = None
@@ -95,7 +96,7 @@ class Dispatcher:
 
     def handle(self, fact: inputs.Input) -> list[Action]:
         """Pass on an input, send or abandon rounds as told, and return all actions."""
-        now = self._clock()
+        now = self.clock()
         actions = self._coordinator.handle(fact, now)
         for action in actions:
             if isinstance(action, outputs.Send):
@@ -116,7 +117,7 @@ class Dispatcher:
         self.download_limit.begin_round()
 
         self.opened = opened
-        self._opened_at = self._clock()
+        self._opened_at = self.clock()
         self._uploads = opened.inbox.uploads
         self.handle(inputs.Planned())  # the coordinator answers with `Send`
 
@@ -145,7 +146,7 @@ class Dispatcher:
     @property
     def elapsed(self) -> float:
         """The seconds since the last round was sent."""
-        return self._clock() - self._opened_at
+        return self.clock() - self._opened_at
 
     @property
     def round_bytes(self) -> int | None:
@@ -161,7 +162,7 @@ class Dispatcher:
 
     def wake_if_due(self) -> None:
         """Wake the round loop if an input, or a verdict on a reply, may end its wait."""
-        if self._coordinator.next_wakeup() <= self._clock():
+        if self._coordinator.next_wakeup() <= self.clock():
             self.wake()
 
     async def wait_for_change(self, timeout_s: float | None = None) -> bool:
@@ -204,7 +205,7 @@ class Dispatcher:
         traffic = self._owed.get(stream.devices)
         assert self.opened is not None
         if traffic is not None and traffic.exchange.round != self.opened.plan.round:
-            return self._clock() - traffic.exchange.sent_at
+            return self.clock() - traffic.exchange.sent_at
         return self.elapsed
 
     def joined(self, stream: Stream) -> pb.Resume | None:
@@ -240,13 +241,13 @@ class Dispatcher:
 
     def working(self, traffic: ExchangeTraffic) -> None:
         """Pass on a Working message; raises MessageError for more than one per second."""
-        exchange = traffic.exchange
         traffic.working_messages += 1
-        max_messages = 1 + self._clock() - exchange.sent_at  # one per elapsed second
+        # One per elapsed second. They pile up while the server is suspended.
+        max_messages = 1 + time.monotonic() - traffic.began_at
         if traffic.working_messages > max_messages:
             reason = "too many Working messages; send one every 10 s"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
-        self.handle(inputs.Active(exchange.process))
+        self.handle(inputs.Active(traffic.exchange.process))
 
     def replied(self, process: Process, *, has_parts: bool = False) -> None:
         """Announce the last message of a reply."""
@@ -256,7 +257,7 @@ class Dispatcher:
 
     def _measure_activity(self) -> None:
         """Tell the coordinator which devices have transferred data since the last measurement."""
-        now = self._clock()
+        now = self.clock()
         elapsed_s = now - self._measured_at
         deadline_s = self._coordinator.devices.deadline_s or math.inf
         if elapsed_s < min(MEASUREMENT_INTERVAL_S, deadline_s):
@@ -284,6 +285,7 @@ class Dispatcher:
             base=base,
             down_bytes=broadcast.size(process, base),
             broadcast=broadcast,
+            began_at=time.monotonic(),
             purpose=self._purposes.begin(process, broadcast, base),
         )
         self._down_bytes[process] = self._owed[process].down_bytes

@@ -18,6 +18,7 @@ from comlad.system.tcp import ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ModelDownload, encode_final_model, encode_final_offer, with_last_accepted
 from comlad_server.connections._refusals import IGNORE_LOST_PEER, Context
+from comlad_server.connections.clock import RunningClock
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.streams import Stream
 from comlad_server.coordinator import Coordinator, inputs
@@ -190,9 +191,10 @@ class FinalModelSender:
 class UnnotifiedDevices:
     """The devices that do not know yet that the run is over."""
 
-    def __init__(self, observe: Observer) -> None:
+    def __init__(self, observe: Observer, clock: RunningClock) -> None:
         self.finished: bytes | None = None  # the encoded `Finished`; None during the run
         self._observe = observe
+        self._clock = clock
         self._devices: set[int] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._changed = asyncio.Event()
@@ -210,8 +212,9 @@ class UnnotifiedDevices:
             self._devices.update(stream.devices)
             self._tasks.append(asyncio.create_task(self._deliver_finished(stream, sockets)))
         if streams:
-            timeout_s = _FINISH_S + _FINISH_PER_STREAM_S * len(streams)
-            await asyncio.wait(self._tasks, timeout=timeout_s)
+            with suppress(TimeoutError):
+                async with self._clock.timeout(_FINISH_S + _FINISH_PER_STREAM_S * len(streams)):
+                    await asyncio.wait(self._tasks)
 
     def notify_in_background(self, stream: Stream) -> None:
         """Send Finished to a stream that was still receiving the final model."""
@@ -258,7 +261,7 @@ class UnnotifiedDevices:
             self._observe(ServerStaying(devices=unnotified, seconds=seconds))
 
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
+            async with self._clock.timeout(seconds):
                 while (self._devices or seconds is None) and not self._is_stopped:
                     self._changed.clear()
                     await self._changed.wait()

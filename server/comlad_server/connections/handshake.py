@@ -29,6 +29,7 @@ from comlad_server.connections._refusals import (
     Context,
     protocol_error,
 )
+from comlad_server.connections.clock import RunningClock
 from comlad_server.connections.device_claims import ClaimStore, Fingerprints, check_data_digests
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
@@ -77,6 +78,7 @@ class Handshake:
         run_id: str,
         *,
         hooks: Sequence[ServerHook],
+        clock: RunningClock,
         streams: StreamTable,
         dispatcher: Dispatcher,
         claims: ClaimStore,
@@ -86,6 +88,7 @@ class Handshake:
         self._prepared = prepared
         self._run_id = run_id
         self._hooks = hooks
+        self._clock = clock
         self._streams = streams
         self._dispatcher = dispatcher
         self._claims = claims
@@ -208,7 +211,7 @@ class Handshake:
         """Return the first message of a new call, or raise MessageError."""
         lock = self._join_locks.setdefault(context.peer(), asyncio.Lock())
         try:
-            async with asyncio.timeout(_JOIN_TIMEOUT_S), lock:
+            async with self._clock.timeout(_JOIN_TIMEOUT_S), lock:
                 data = await context.read()
         except TimeoutError as error:  # the link may be down, so the device should try again
             reason = f"no Join arrived within {_JOIN_TIMEOUT_S:.0f} s"

@@ -50,6 +50,7 @@ class FinishedRunResponder:
             observe=observe,
         )
         self._dispatcher = parts.dispatcher
+        self.clock = parts.clock
         self.lifecycle = parts.lifecycle
         self.unnotified = parts.unnotified
 

@@ -1,6 +1,5 @@
 """A networked run from start to end: wait for the devices, run the rounds, write the results."""
 
-import asyncio
 import secrets
 import time
 from collections.abc import Sequence
@@ -50,6 +49,7 @@ class TrainingRun:
     """Trains a `PreparedRun` over the network. It creates and owns all objects of the run.
 
     Attributes:
+        clock: The clock of the waits for devices. The caller runs its monitor.
         service: The gRPC service for the devices.
         lifecycle: Excludes the devices whose certificates are revoked.
         unnotified: The devices that have missed the end of the run.
@@ -100,6 +100,7 @@ class TrainingRun:
             attackers=fixed_attackers(experiment.devices, experiment.seed),
         )
         self._connections = connections
+        self.clock = connections.clock
         self.lifecycle = connections.lifecycle
         self.unnotified = connections.unnotified
 
@@ -259,7 +260,7 @@ class TrainingRun:
     async def _wait_for_reporters(self, max_connections: int) -> None:
         """Let the devices reconnect, because the verdict needs their metrics of the final model."""
         with suppress(TimeoutError, RoundError):  # all rounds are done, so nothing can fail the run
-            async with asyncio.timeout(_FINAL_REPORT_WAIT_S):
+            async with self.clock.timeout(_FINAL_REPORT_WAIT_S):
                 await self._waiter.wait_for_start(self._connections.streams, max_connections)
 
     async def _write_results(self, transport: str) -> Summary:
@@ -402,7 +403,7 @@ class TrainingRun:
             joined=self._join_log.summary(),
             absent_at_end=self._session.coordinator.absent(),
             strangers=totals.strangers,
-            collected_at=time.monotonic(),
+            collected_at=self.clock(),
             warnings=self._congestion.warnings,
         )
         return self._results.finish(self._session, facts, self._after_run)

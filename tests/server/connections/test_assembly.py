@@ -175,7 +175,7 @@ def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.Mo
     connections, opened, (both, one) = connect((0, 2), (1,))
     opened.is_measured = True
     now = 0.0
-    monkeypatch.setattr(connections.dispatcher, "_clock", lambda: now)
+    monkeypatch.setattr(connections.dispatcher, "clock", lambda: now)
     monkeypatch.setattr(opened.inbox, "receive", lambda *_: [])
     connections.dispatcher.open_round(opened)
     for stream in (one, both, one):  # a reply in two chunks, and one between them
@@ -212,7 +212,7 @@ def test_awaits_devices_that_have_left_only_in_an_outage(
 ) -> None:
     session = Session(small(devices={"count": 5} | devices, attack=None))
     connections = parts_of(session)
-    monkeypatch.setattr(connections.dispatcher, "_clock", lambda: 0.0)
+    monkeypatch.setattr(connections.dispatcher, "clock", lambda: 0.0)
     monkeypatch.setattr(Stream, "send_round", lambda *_: None)
     streams = [Stream((device,), write, PEER) for device in range(5)]
     for stream in streams:

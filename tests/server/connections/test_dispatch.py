@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 from support.expected_errors import raises
 from support.samples import small
+from support.simulated_clock import FakeClock
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
@@ -191,14 +192,29 @@ class TestSignsOfLife:
         # The others have replied at once, so the account has only its initial 60 s.
         assert server.waits_for(1000, partial(transfer.count_received, 300_000)) == 60
 
-    def test_refuses_a_flood_of_working_messages(self) -> None:
+    def test_refuses_a_flood_of_working_messages(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        real_clock = FakeClock()
+        monkeypatch.setattr("comlad_server.connections.dispatch.time", Mock(monotonic=real_clock))
         server = Server()
-        server.now = 0.5
+        real_clock.now = 0.5
         server.dispatcher.working(server.owed_by(0))
 
-        server.now = 0.6
+        real_clock.now = 0.6
         with raises("unexpected", error=MessageError):
             server.dispatcher.working(server.owed_by(0))
+
+    def test_accepts_the_working_messages_that_pile_up_during_a_suspension(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        real_clock = FakeClock()
+        monkeypatch.setattr("comlad_server.connections.dispatch.time", Mock(monotonic=real_clock))
+        server = Server()
+
+        real_clock.now = 100.0  # the server's own clock stands still
+        for _ in range(10):
+            server.dispatcher.working(server.owed_by(0))
+
+        assert server.owed_by(0).working_messages == 10
 
 
 class TestDisconnectedProcess:

@@ -5,7 +5,7 @@ from collections.abc import Coroutine, Iterator
 from typing import Any
 
 import pytest
-from support.simulated_clock import simulate
+from support.simulated_clock import loop_clock, simulate
 
 from comlad.errors import MessageError, Status
 from comlad_server.connections._downloads import Downloads
@@ -37,7 +37,7 @@ async def times_out(coroutine: Coroutine[Any, Any, Any]) -> None:
 
 @pytest.mark.parametrize("devices", [1, 20])
 def test_waits_for_ready_while_the_servers_link_carries_the_minimum_rate(devices: int) -> None:
-    downloads = Downloads(lambda _: None)
+    downloads = Downloads(lambda _: None, loop_clock())
 
     async def set_up(stream: Stream) -> None:
         async with downloads.while_progressing(stream):
@@ -51,13 +51,13 @@ def test_waits_for_ready_while_the_servers_link_carries_the_minimum_rate(devices
 
 
 def test_ends_a_trickle() -> None:
-    trickle = fetch(Downloads(lambda _: None), stream_of(0), 10**7, MIN_RATE / 10)
+    trickle = fetch(Downloads(lambda _: None, loop_clock()), stream_of(0), 10**7, MIN_RATE / 10)
 
     assert simulate(times_out(trickle)) < 700
 
 
 def test_repeated_bytes_are_not_progress() -> None:
-    downloads = Downloads(lambda _: None)
+    downloads = Downloads(lambda _: None, loop_clock())
     stream = stream_of(0)
 
     async def repeat() -> None:
@@ -69,7 +69,7 @@ def test_repeated_bytes_are_not_progress() -> None:
 
 
 def test_a_device_that_loads_slowly_succeeds_on_a_later_attempt() -> None:
-    downloads = Downloads(lambda _: None)
+    downloads = Downloads(lambda _: None, loop_clock())
 
     async def load() -> None:
         async with downloads.while_progressing(stream_of(0)):
@@ -84,7 +84,7 @@ def test_a_device_that_loads_slowly_succeeds_on_a_later_attempt() -> None:
 
 def test_closing_a_stream_ends_its_download_without_a_warning() -> None:
     events: list[Event] = []
-    downloads = Downloads(events.append)
+    downloads = Downloads(events.append, loop_clock())
     stream = stream_of(0)
 
     async def close() -> None:
@@ -95,7 +95,7 @@ def test_closing_a_stream_ends_its_download_without_a_warning() -> None:
 
 
 def test_throttles_a_device_that_rejoins_to_fetch_again() -> None:
-    downloads = Downloads(lambda _: None)
+    downloads = Downloads(lambda _: None, loop_clock())
 
     async def repeat() -> None:
         for _ in range(9):
@@ -113,7 +113,7 @@ def test_the_log_tells_downloading_devices_from_absent_ones(
     caplog.set_level("INFO")
     log = EventLog(2)
 
-    simulate(fetch(Downloads(log.observe), stream_of(1), 2 * CHUNK, MIN_RATE))
+    simulate(fetch(Downloads(log.observe, loop_clock()), stream_of(1), 2 * CHUNK, MIN_RATE))
     log.observe(DevicesAwaited(devices=[0, 1]))
 
     lines = [vars(record) for record in caplog.records]

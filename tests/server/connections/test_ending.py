@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from support.cluster import PATIENCE_S
-from support.simulated_clock import simulate
+from support.simulated_clock import loop_clock, simulate
 
 from comlad_server.connections import ending
 from comlad_server.connections.streams import Stream
@@ -28,7 +28,7 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
 
         stream = Stream((3,), fill_buffers, f"ipv4:127.0.0.1:{peer.getsockname()[1]}")
         stream.transfer.tcp = MagicMock(is_remote=True)
-        unnotified = ending.UnnotifiedDevices(events.append)
+        unnotified = ending.UnnotifiedDevices(events.append, loop_clock())
         unnotified.expect([], b"the end")
         await unnotified.notify_and_wait([stream])
         staying = asyncio.create_task(unnotified.wait(10 * PATIENCE_S))
@@ -56,7 +56,7 @@ def test_limits_the_wait_for_a_device_that_does_not_read(reads_at: float, exits_
 
     async def finish() -> None:
         stream = MagicMock(devices=(0,), transfer=MagicMock(tcp=None), flush_and_end=deliver)
-        unnotified = ending.UnnotifiedDevices(observe=MagicMock())
+        unnotified = ending.UnnotifiedDevices(MagicMock(), loop_clock())
         unnotified.expect([], b"the end")
         await unnotified.notify_and_wait([stream])
         await unnotified.wait(60)

@@ -12,7 +12,6 @@ from support.coordinator_driver import Driver
 
 from comlad.errors import RoundError
 from comlad_server.coordinator import Process, inputs, outputs
-from comlad_server.event_loop import _waiting
 from comlad_server.event_loop._waiting import Waiter
 from comlad_server.events import Event
 from comlad_server.events.measurements import DelayMeasured, ReplyOverdue, WaitContinues
@@ -42,7 +41,7 @@ class Server:
         streamless: The processes for which the dispatcher has no transfer.
     """
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, count: int = 5, **keys: Any) -> None:
+    def __init__(self, count: int = 5, **keys: Any) -> None:
         self.driver = Driver(count, **keys)
         self.changes: dict[float, Callable[[], object]] = {}
         self.events: list[Event] = []
@@ -57,7 +56,6 @@ class Server:
         parts: Any = self
         session = Mock(coordinator=self.driver.coordinator, progress=parts)
         self.waiter = Waiter(session, parts, parts, self.observe)
-        monkeypatch.setattr(_waiting, "time", parts)
 
     def observe(self, event: Event) -> None:
         if isinstance(event, WaitContinues):
@@ -65,7 +63,7 @@ class Server:
         else:
             self.events.append(event)
 
-    def monotonic(self) -> float:
+    def clock(self) -> float:
         return self.driver.now
 
     def tick(self) -> list[outputs.Action]:
@@ -109,17 +107,9 @@ class Server:
         self.is_stopped = True
 
 
-NewServer = Callable[..., Server]
-
-
-@pytest.fixture
-def new_server(monkeypatch: pytest.MonkeyPatch) -> NewServer:
-    return partial(Server, monkeypatch)
-
-
 class TestRound:
-    def test_saves_once_a_second_and_closes_at_its_deadline(self, new_server: NewServer) -> None:
-        server = new_server(tolerate=1, deadline_s=3.25)
+    def test_saves_once_a_second_and_closes_at_its_deadline(self) -> None:
+        server = Server(tolerate=1, deadline_s=3.25)
         server.driver.open().reply(0, 1, 2)
         server.changes[1.5] = partial(server.driver.reply, 3)
 
@@ -128,16 +118,16 @@ class TestRound:
         assert server.saved_at == [1, 2, 3]
         assert server.waits == [(0, {3, 4}), (0, {4}), (0, {4})]
 
-    def test_does_not_wait_for_a_script_that_has_declined(self, new_server: NewServer) -> None:
-        server = new_server(tolerate=1, deadline_s=1.5)
+    def test_does_not_wait_for_a_script_that_has_declined(self) -> None:
+        server = Server(tolerate=1, deadline_s=1.5)
         server.driver.open().reply(0, 1, 2)
         server.driver.decline(3)
 
         assert server.wait()
         assert server.waits == [(0, {4})]
 
-    def test_names_no_round_while_the_next_one_cannot_open(self, new_server: NewServer) -> None:
-        server = new_server(connected=())
+    def test_names_no_round_while_the_next_one_cannot_open(self) -> None:
+        server = Server(connected=())
         server.changes[1.5] = server.stop
 
         with pytest.raises(RoundError, match="stopped"):
@@ -145,8 +135,8 @@ class TestRound:
 
         assert server.waits == [(None, set())]
 
-    def test_reports_a_configured_deadline_even_during_a_stall(self, new_server: NewServer) -> None:
-        server = new_server(quorum=5, deadline_s=3.0, connected=range(4))
+    def test_reports_a_configured_deadline_even_during_a_stall(self) -> None:
+        server = Server(quorum=5, deadline_s=3.0, connected=range(4))
         server.driver.open().reply(0, 1, 2, 3)
         server.changes[4] = server.stop
 
@@ -156,16 +146,16 @@ class TestRound:
         assert isinstance(server.events[0], TrainingStalled)
         assert RepliesLate(round=0, devices=[4]) in server.events
 
-    def test_is_abandoned_if_an_evaluation_ends_the_run(self, new_server: NewServer) -> None:
-        server = new_server()
+    def test_is_abandoned_if_an_evaluation_ends_the_run(self) -> None:
+        server = Server()
         server.driver.open()
         server.finish_evaluation = partial(setattr, server, "is_over", True)
 
         assert not server.wait()
         assert server.woke_at == [1]
 
-    def test_reports_its_overdue_replies(self, new_server: NewServer) -> None:
-        server = new_server(7, tolerate=2, deadline_s=3.0)
+    def test_reports_its_overdue_replies(self) -> None:
+        server = Server(7, tolerate=2, deadline_s=3.0)
         server.driver.open().reply(0, 1, 2, 3, 4)
         server.streamless.add((5,))
 
@@ -177,8 +167,8 @@ class TestRound:
             RepliesLate(round=0, devices=[5, 6]),
         ]
 
-    def test_reports_the_wait_for_a_silent_device(self, new_server: NewServer) -> None:
-        server = new_server(tolerate=1)
+    def test_reports_the_wait_for_a_silent_device(self) -> None:
+        server = Server(tolerate=1)
         server.driver.open().reply(0, 1, 2, 3)
         server.streamless.add((4,))
 
@@ -190,8 +180,8 @@ class TestRound:
             RepliesLate(round=0, devices=[4], waited_s=60),
         ]
 
-    def test_reports_its_extensions_and_then_stops_the_run(self, new_server: NewServer) -> None:
-        server = new_server(quorum=5, connected=range(4))
+    def test_reports_its_extensions_and_then_stops_the_run(self) -> None:
+        server = Server(quorum=5, connected=range(4))
         server.driver.open().reply(0, 1, 2, 3)
 
         with pytest.raises(RoundError, match="the quorum is 5"):
@@ -203,8 +193,8 @@ class TestRound:
         assert server.events[1] == extended  # after the stall
         assert server.driver.now == 600
 
-    def test_reports_its_pause(self, new_server: NewServer) -> None:
-        server = new_server(quorum=5, too_few="wait", connected=range(4))
+    def test_reports_its_pause(self) -> None:
+        server = Server(quorum=5, too_few="wait", connected=range(4))
         server.driver.open().reply(0, 1, 2, 3)
         server.changes[20] = server.stop
 
@@ -217,8 +207,8 @@ class TestRound:
             RoundPaused(round=0, devices=[4], reason=reason, seconds=10),
         ]
 
-    def test_reports_each_change_of_a_stall_once(self, new_server: NewServer) -> None:
-        server = new_server(tolerate=2)
+    def test_reports_each_change_of_a_stall_once(self) -> None:
+        server = Server(tolerate=2)
         driver = server.driver.open()
         server.changes[0.5] = partial(driver.leave, 4)
         server.changes[1.5] = partial(driver.reply, 0, 1, 2)
@@ -237,10 +227,8 @@ class TestRound:
             TrainingContinued(),
         ]
 
-    def test_names_a_device_that_is_lost_after_replying_to_a_stalled_round(
-        self, new_server: NewServer
-    ) -> None:
-        server = new_server(tolerate=2)
+    def test_names_a_device_that_is_lost_after_replying_to_a_stalled_round(self) -> None:
+        server = Server(tolerate=2)
         driver = server.driver.open()
         driver.reply(0, 1, 2, 3)
         driver.leave(4)
@@ -258,8 +246,8 @@ class TestRound:
 
 
 class TestStart:
-    def test_names_the_absent_devices_until_they_join(self, new_server: NewServer) -> None:
-        server = new_server(connected=range(4))
+    def test_names_the_absent_devices_until_they_join(self) -> None:
+        server = Server(connected=range(4))
         server.changes[15] = partial(server.driver.join, 4)
 
         server.wait_for_start()
@@ -268,33 +256,29 @@ class TestStart:
         assert server.events == [DevicesAwaited(devices=[4], advice=advice)]
         assert server.woke_at == [10, 15]
 
-    def test_ends_with_the_error_of_the_first_evaluation(self, new_server: NewServer) -> None:
-        server = new_server(connected=())
+    def test_ends_with_the_error_of_the_first_evaluation(self) -> None:
+        server = Server(connected=())
         server.finish_evaluation = lambda: 1 / 0
 
         with pytest.raises(ZeroDivisionError):
             server.wait_for_start()
 
     @pytest.mark.parametrize("keys", [{}, {"quorum": 4}])
-    def test_fails_if_needed_devices_cannot_connect(
-        self, new_server: NewServer, keys: dict[str, int]
-    ) -> None:
-        server = new_server(connected=range(3), **keys)
+    def test_fails_if_needed_devices_cannot_connect(self, keys: dict[str, int]) -> None:
+        server = Server(connected=range(3), **keys)
 
         with pytest.raises(RoundError, match="2 devices cannot join"):
             server.wait_for_start("abc", max_connections=3)
 
-    def test_continues_at_the_limit_of_connections_with_a_quorum(
-        self, new_server: NewServer
-    ) -> None:
-        server = new_server(connected=range(3), quorum=3)
+    def test_continues_at_the_limit_of_connections_with_a_quorum(self) -> None:
+        server = Server(connected=range(3), quorum=3)
 
         server.wait_for_start("abc", max_connections=3)
 
         assert server.driver.now == 10
 
-    def test_counts_a_shared_connection_once(self, new_server: NewServer) -> None:
-        server = new_server(connected=range(3))
+    def test_counts_a_shared_connection_once(self) -> None:
+        server = Server(connected=range(3))
         server.changes[1] = partial(server.driver.join, 3, 4)
 
         server.wait_for_start("aab", max_connections=3)
@@ -303,10 +287,8 @@ class TestStart:
 
 
 class TestFinalModel:
-    def test_measures_transfers_every_second_until_it_is_confirmed(
-        self, new_server: NewServer
-    ) -> None:
-        server = new_server()
+    def test_measures_transfers_every_second_until_it_is_confirmed(self) -> None:
+        server = Server()
         server.changes[2.5] = partial(server.driver.handle, inputs.Confirmed((4,)))
 
         server.wait_for_final_model()
@@ -314,16 +296,16 @@ class TestFinalModel:
         assert server.events == [FinalModelPending(devices=[4])]
         assert server.woke_at == [1, 2, 2.5]
 
-    def test_is_given_up_without_an_error_if_the_server_stops(self, new_server: NewServer) -> None:
-        server = new_server()
+    def test_is_given_up_without_an_error_if_the_server_stops(self) -> None:
+        server = Server()
         server.changes[0.5] = server.stop
 
         server.wait_for_final_model()
 
         assert server.woke_at == [0.5]
 
-    def test_is_not_awaited_by_a_stopped_server(self, new_server: NewServer) -> None:
-        server = new_server()
+    def test_is_not_awaited_by_a_stopped_server(self) -> None:
+        server = Server()
         server.stop()
 
         server.wait_for_final_model()
