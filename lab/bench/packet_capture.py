@@ -27,7 +27,7 @@ from comlad_deploy.namespaces import command_in, create_namespace, run_ip
 
 _REPORT = Path(__file__).parents[1] / "studies/packet-capture/README.md"
 _SECTION = "Comparison with a packet capture"
-_TOOLS = ("ip", "tc", "iptables", "tcpdump", "tshark")
+_TOOLS = ("ip", "ss", "tc", "iptables", "tcpdump", "tshark")
 _PROGRAMS = Path(sys.executable).parent
 _PORT = 5757
 _TIMEOUT_S = 300
@@ -283,6 +283,8 @@ def _train(condition: Condition, hosts: dict[str, int], directory: Path) -> None
         if condition.tls:
             _finish(start("server", "comlad keys keys --devices 1"))
         server = start("server", f"{serve} {shared}")
+        # An early device would test the TLS handshake on a connection that the server cannot count.
+        _wait_until(lambda: _is_listening(hosts["server"]))
         device = start(
             "device", f"comlad-device --server {target} --device 0 --cache none {shared}"
         )
@@ -319,6 +321,12 @@ def _finish(process: subprocess.Popen[bytes]) -> None:
         raise subprocess.CalledProcessError(status, process.args)
 
 
+def _is_listening(holder: int) -> bool:
+    """Return True if the server's port is open. The test sends no packet."""
+    command = command_in(holder, ["ss", "-Hltn", f"sport = :{_PORT}"])
+    return bool(subprocess.check_output(command))
+
+
 def _count_lines(file: Path) -> int:
     return file.read_bytes().count(b"\n") if file.exists() else 0
 
@@ -327,7 +335,7 @@ def _wait_until(is_done: Callable[[], bool]) -> None:
     deadline = time.monotonic() + _TIMEOUT_S
     while not is_done():
         if time.monotonic() > deadline:
-            raise TimeoutError("the run did not reach the round of its fault")
+            raise TimeoutError(f"the run has made no progress within {_TIMEOUT_S} s")
         time.sleep(0.02)
 
 
