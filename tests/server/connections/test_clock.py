@@ -13,6 +13,7 @@ from comlad.errors import MessageError
 from comlad_server.connections._downloads import Downloads
 from comlad_server.connections.clock import RunningClock
 from comlad_server.connections.ending import UnnotifiedDevices
+from comlad_server.connections.handshake import Handshake
 from comlad_server.connections.streams import Stream
 
 SUSPENSION_S = 1000
@@ -102,6 +103,12 @@ async def wait_for_finished(clock: RunningClock) -> None:
     await unnotified.notify_and_wait([stream])
 
 
+async def wait_for_join(clock: RunningClock) -> None:
+    handshake = MagicMock(_clock=clock, _join_locks={})
+    with suppress(MessageError):
+        await Handshake._read_request(handshake, MagicMock(read=asyncio.Event().wait))
+
+
 async def stay(clock: RunningClock) -> None:
     unnotified = UnnotifiedDevices(lambda _: None, clock)
     unnotified.expect([0], b"the end")
@@ -110,7 +117,13 @@ async def stay(clock: RunningClock) -> None:
 
 @pytest.mark.parametrize(
     ("wait", "limit_s"),
-    [(wait_for_timeout, 20), (wait_for_download, 600), (wait_for_finished, 5), (stay, 60)],
+    [
+        (wait_for_timeout, 20),
+        (wait_for_download, 600),
+        (wait_for_finished, 5),
+        (wait_for_join, 20),
+        (stay, 60),
+    ],
 )
 def test_a_wait_gets_its_whole_time_despite_a_suspension(
     wait: Callable[[RunningClock], Awaitable[None]], limit_s: float
@@ -120,6 +133,18 @@ def test_a_wait_gets_its_whole_time_despite_a_suspension(
         await wait(clock)
 
     assert run_monitored(interrupt) == pytest.approx(SUSPENSION_S + limit_s, abs=HEARTBEAT_S)
+
+
+def test_an_expired_timeout_can_be_rescheduled_without_effect() -> None:
+    async def wait(clock: RunningClock) -> None:
+        async with clock.timeout(1) as timeout:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                clock.reschedule(timeout, clock())  # as when its stream closes at the same time
+
+    with pytest.raises(TimeoutError):
+        run_monitored(wait)
 
 
 def test_a_timeout_ends_with_its_block(caplog: pytest.LogCaptureFixture) -> None:
