@@ -5,7 +5,8 @@ network. One seed determines the experiment, the attackers and the faults, so a 
 exactly. Read the modules in this order:
 
 - `scenario` and `methods`: the experiment and the sites of a seed;
-- `faults`, `endings`, `suspensions` and `calm`: accidents, and the calm rounds that follow them;
+- `faults`, `endings`, `suspensions` and `directories`: accidents;
+- `calm`: the calm rounds that follow them;
 - `attackers`, `delays` and `wasted_bytes`: misuses of the protocol;
 - `oracles`, `bans` and `buffers`: the safety promises, as checks;
 - `attendance`, `time_bound` and `progress`: the facts about waiting, and the progress promises;

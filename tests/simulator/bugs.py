@@ -228,6 +228,10 @@ def _script_enters_next_run() -> _Patch:
     return patch.object(ScriptProcess, "welcome", welcome)
 
 
+def _writes_to_a_lost_directory() -> _Patch:
+    return patch("comlad.system.run_directory.RunDirectory.is_ours", lambda *_: True)
+
+
 def _runs_share_a_directory() -> _Patch:
     return patch("comlad.system.files.RUN_ID_DIGITS", 0)
 
@@ -345,6 +349,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "unconfirmed-ban": _unconfirmed_ban,
     "acquittal-keeps-steps": _acquittal_keeps_steps,
     "unlimited-alarms": _unlimited_alarms,
+    "writes-to-a-lost-directory": _writes_to_a_lost_directory,
     "runs-share-a-directory": _runs_share_a_directory,
     "uncapped-counts": _uncapped_counts,
     "unnoticed-skips": _unnoticed_skips,

@@ -28,8 +28,8 @@ _Arguments = TypeVarTuple("_Arguments")
 # Every iteration of the event loop takes this long, so that time advances even if nobody sleeps.
 _ITERATION_S = 1e-6
 _THREAD_START_S = 1e-3
-# A correct run needs a small fraction of this number of iterations.
-_MAX_ITERATIONS = 300_000
+# A correct run needs far fewer, even if the server's clock beats through a hang of ten hours.
+_MAX_ITERATIONS = 600_000
 
 
 class StuckError(Exception):

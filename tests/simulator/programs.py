@@ -146,6 +146,7 @@ class Server(Program):
         super().__init__("server", directory, oracles, trace)
         self.listener = Listener(self.process)
         self.after_event: Callable[[], None] = lambda: None
+        self._replacement: dict[Path, bytes] | None = None  # the files at a lost directory's path
         self._prepared = prepared
         self._before_edits: list[PreparedRun] = []
         self._stop: asyncio.Future[str] = asyncio.Future()
@@ -169,6 +170,14 @@ class Server(Program):
         """Send SIGTERM."""
         if not self._stop.done():
             self._stop.set_result("stopped by SIGTERM")
+
+    def lose_directory(self) -> None:
+        """Replace the directory with a copy, cut all connections, and send SIGTERM."""
+        moved = self.directory.rename(self.directory.with_name(f"{self.directory.name} moved"))
+        shutil.copytree(moved, self.directory, copy_function=shutil.copyfile)
+        self._replacement = _contents(self.directory)
+        self._disconnect(peers_notice_s=0.0)
+        self.terminate()
 
     @contextmanager
     def without_sockets(self) -> Iterator[None]:
@@ -206,6 +215,7 @@ class Server(Program):
     async def _run(self) -> bool:
         self.listener = Listener(self.process)
         self._stop = asyncio.Future()
+        self._replacement = None
         self._oracles.server_started(self.directory, self._prepared.experiment, self.listener)
         options = ServerOptions(
             listen=_ADDRESS,
@@ -217,6 +227,11 @@ class Server(Program):
         try:
             notices = before_run(self._prepared)
             summary = await serve(self._prepared, options, self._observe, self._stop, notices)
+        except OSError:
+            if is_alive():
+                assert self._replacement == _contents(self.directory), "it has changed the copy"
+                self.log("exits with 1: its directory was replaced")
+            return True
         except ConfigError as error:
             # The server refuses an edit that came too late for any round. The operator undoes it.
             last_round = self._prepared.experiment.rounds
@@ -229,6 +244,7 @@ class Server(Program):
             return True
         except RoundError as error:
             if is_alive():
+                assert self._replacement is None, "it has not noticed that its directory is lost"
                 self.log(f"exits with 1: {error}")
                 self._oracles.server_failed(error)
             return True
@@ -250,6 +266,10 @@ class Server(Program):
     def _disconnect(self, peers_notice_s: float) -> None:
         self._oracles.traffic.server_killed()
         self.listener.crash(peers_notice_s)
+
+
+def _contents(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 class Device(Program):

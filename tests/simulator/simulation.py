@@ -17,6 +17,7 @@ from simulator.bugs import BUGS
 from simulator.calm import pausing_before_calm_rounds
 from simulator.coverage import Coverage
 from simulator.datasets import changing_datasets, checking_datasets
+from simulator.directories import replace_directory_sometimes
 from simulator.endings import crash_after_last_round
 from simulator.faults import World, inject_faults
 from simulator.large_models import sometimes_large
@@ -101,6 +102,7 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace, coverage: Coverage
             inject_faults(world),
             auditor.inject(),
             suspend_sometimes(scenario.tables["seed"], world),
+            replace_directory_sometimes(scenario.tables["seed"], world),
             oracles.watch_progress(),
         )
 
