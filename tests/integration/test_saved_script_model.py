@@ -164,7 +164,7 @@ def test_an_unused_frozen_copy_may_differ_and_keeps_no_hook(tmp_path: Path) -> N
     def with_copy(network: Any) -> dict[str, Any]:
         original = nn.Linear(4, 4).requires_grad_(False)
         original.load_state_dict(network[3].state_dict())
-        return {"network": network, "original": original}
+        return {"network": network, "original_module": original}
 
     model = with_copy(new_network(seed=1))
 
@@ -173,5 +173,5 @@ def test_an_unused_frozen_copy_may_differ_and_keeps_no_hook(tmp_path: Path) -> N
             for round in run:
                 model["network"][2].bias.data += 1
                 round.send(samples=1)
-            model["original"](FEATURES)
+            model["original_module"](FEATURES)
         server.finish()

@@ -23,6 +23,7 @@ from comlad_device.script._notes import LATE_WEIGHTS, NoteSender
 from comlad_device.script.model import ModelTensors, full_value, is_sharded, unsent_differences
 
 _SAMPLED_VALUES = 2**10  # of each tensor
+_WHOLE_VALUES = 2**16  # a tensor up to this size is compared completely, since it may be a mask
 # A trial forward pass changes these buffers, and training estimates them again. Names such as
 # "mean" are not listed, because input statistics have them too.
 _RUNNING_STATISTICS = re.compile(
@@ -150,6 +151,7 @@ def _is_running_statistic(name: str, tensors: ModelTensors) -> bool:
 
 def _sample(tensor: Any) -> Array:
     """Copy evenly spaced values, and the last ones, where an embedding has its added tokens."""
-    stride = (prod(tensor.shape) // _SAMPLED_VALUES) | 1  # an odd one varies the column
+    size = prod(tensor.shape)
+    stride = 1 if size <= _WHOLE_VALUES else (size // _SAMPLED_VALUES) | 1  # odd varies the column
     flat = tensor.reshape(-1)
     return np.concatenate([to_numpy(flat[::stride]), to_numpy(flat[-_SAMPLED_VALUES:])])

@@ -163,3 +163,11 @@ HARMLESS: dict[str, Callable[[Any], object]] = {
 @pytest.mark.parametrize("name", HARMLESS)
 def test_accepts_a_change_that_loses_nothing(name: str, tmp_path: Path) -> None:
     begin_round_0(new_model(seed=1), HARMLESS[name], tmp_path)
+
+
+def test_refuses_a_few_late_values_in_a_mask(tmp_path: Path) -> None:
+    model = {"weight": np.ones(2), "mask": np.ones(5000, np.int8)}
+    comlad.save_initial(model, tmp_path / "initial")
+
+    with pytest.raises(ConfigError, match="'mask'"):
+        begin_loop(model, lambda _: model["mask"][1:5].fill(0), tmp_path / "initial")

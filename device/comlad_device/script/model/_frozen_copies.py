@@ -1,8 +1,8 @@
-"""Recognize the frozen copies of trainable tensors.
+"""Recognize PEFT's frozen copies of trainable tensors.
 
-Libraries that make a layer trainable may keep its frozen original, as PEFT does with a new
-classification head. Without a seed, that original differs between the sites. This is harmless
-unless the model calls it, as it would call a frozen reference network.
+PEFT keeps the frozen original of a layer that it makes trainable, such as a new classification
+head. Without a seed, that original differs between the sites. This is harmless unless the model
+calls it. No other copy is exempt, because a script could use its weights without calling it.
 """
 
 import sys
@@ -19,7 +19,7 @@ def modules_of_frozen_copy(tensors: ModelTensors, name: str) -> list[Any]:
         tensors: The model, before it has received the server's weights.
         name: The name of a tensor, which the model may lack.
     """
-    if name not in tensors.frozen:
+    if name not in tensors.frozen or "original_module" not in name.split("."):
         return []
     tensor = tensors.by_name[name]
     if not any(_are_equal(tensor, tensors.by_name[sent]) for sent, *_ in tensors.sent_names):

@@ -349,7 +349,7 @@ class TestFrozenCopyOfUnseededHead:
         torch.manual_seed(seed)
         head = nn.Linear(2, 1)
         original = deepcopy(head).requires_grad_(False)
-        return {"offset": np.zeros(1), "head": head, "original": original}
+        return {"offset": np.zeros(1), "head": head, "original_module": original}
 
     @staticmethod
     def join(model: Any, initial: Any) -> None:
@@ -363,20 +363,28 @@ class TestFrozenCopyOfUnseededHead:
         pickle.dumps(model)  # as by torch.save
         model["head"](torch.ones(2))
 
-        with pytest.raises(ConfigError, match=r"'original\.weight' has different values"):
-            model["original"](torch.ones(2))
+        with pytest.raises(ConfigError, match=r"'original_module\.weight' has different values"):
+            model["original_module"](torch.ones(2))
 
     def test_is_refused_at_once_if_no_hook_could_see_its_use(self) -> None:
         initial, model = self.new_model(seed=0), self.new_model(seed=1)
         for each in (initial, model):
-            each["original"] = nn.ParameterList(each["original"].parameters())
+            each["original_module"] = nn.ParameterList(each["original_module"].parameters())
 
-        with pytest.raises(ConfigError, match=r"'original\.0' has different values"):
+        with pytest.raises(ConfigError, match=r"'original_module\.0' has different values"):
             self.join(model, initial)
 
     def test_is_refused_at_once_if_it_equals_no_trainable_tensor(self) -> None:
         model = self.new_model(seed=1)
         model["head"].reset_parameters()
 
-        with pytest.raises(ConfigError, match=r"'original\.weight' has different values"):
+        with pytest.raises(ConfigError, match=r"'original_module\.weight' has different values"):
             self.join(model, initial=self.new_model(seed=0))
+
+    def test_is_refused_at_once_unless_peft_has_made_it(self) -> None:
+        initial, model = self.new_model(seed=0), self.new_model(seed=1)
+        for each in (initial, model):
+            each["reference"] = each.pop("original_module")
+
+        with pytest.raises(ConfigError, match=r"'reference\.weight' has different values"):
+            self.join(model, initial)
