@@ -15,7 +15,7 @@ from comlad.errors import ConfigError
 _PRIVATE_KEY = re.compile(
     rb"BEGIN [A-Z ]{0,20}(PRIVATE KEY|COMLAD INVITATION)-----.{0,200}?[A-Za-z0-9+/]{40}", re.DOTALL
 )
-_SEARCHED_BYTES = 2**16  # a dataset may be far too large to read
+_SEARCHED_BYTES = 2**20  # all of a ConfigMap, but a dataset may be far too large to read
 
 
 def refuse_private_key(file: Path) -> None:

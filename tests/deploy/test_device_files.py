@@ -164,3 +164,11 @@ def test_compose_refuses_a_readable_key_that_the_experiment_does_not_name(
 
     with pytest.raises(ConfigError, match=REFUSAL) if is_refused else nullcontext():
         share_with_compose(file)
+
+
+def test_a_key_is_found_at_the_end_of_a_certificate_bundle(tmp_path: Path) -> None:
+    bundle = tmp_path / "bundle.pem"
+    bundle.write_text("certificate\n" * 50_000 + "-----BEGIN PRIVATE KEY-----\n" + "A" * 64)
+
+    with pytest.raises(ConfigError, match="private key"):
+        refuse_private_key(bundle)
