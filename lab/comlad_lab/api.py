@@ -23,6 +23,7 @@ from comlad.experiment import (
     Experiment,
     changed_tables,
     describe_filled_in,
+    noting_absolute_paths,
     override_warnings,
     read_experiment,
     read_experiment_file,
@@ -204,7 +205,8 @@ def _read(
         tables = to_toml_value(experiment, is_inprocess)
         changed = changed_tables(tables, overrides)
         warnings = override_warnings(tables, overrides)
-        return replace(read_experiment(changed, Path.cwd()), override_warnings=warnings)
+        read = noting_absolute_paths(read_experiment(changed, Path.cwd()), changed)
+        return replace(read, override_warnings=warnings)
 
     path = Path(experiment)
     overrides = to_overrides(changes, lambda: read_toml(path), is_inprocess=is_inprocess)

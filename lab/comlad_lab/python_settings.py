@@ -61,7 +61,9 @@ def to_toml_value(value: Any, is_inprocess: bool, key: str = "") -> Any:
     if isinstance(value, list | tuple | range):
         return [to_toml_value(item, is_inprocess, key) for item in value]
     if isinstance(value, os.PathLike):
-        return str(Path(value).absolute())
+        path = Path(value)
+        # The prefix tells a relative path from a name, such as "digits".
+        return str(path) if path.is_absolute() else os.path.join(os.curdir, path)
     if isinstance(value, np.generic | np.ndarray):
         return value.tolist()
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import tomli_w
+from support.cluster import run_comlad
 from support.expected_errors import raises
 from support.long_cases import long_except
 
@@ -17,6 +18,7 @@ import comlad
 from comlad.experiment import read_experiment_file
 from comlad_lab.cli import main
 from comlad_lab.study._run_result import result_key
+from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
 
 pytestmark = pytest.mark.integration
 
@@ -251,11 +253,74 @@ def test_runs_from_before_and_after_a_move_are_seeds_of_one_experiment(
     assert "2 seeds" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", EXPERIMENTS)
+@pytest.mark.parametrize("name", [*EXPERIMENTS, "external"])
 def test_a_study_keeps_its_cache(name: str, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    file = write_experiment(EXPERIMENTS[name])
+    file = write_experiment(EXPERIMENTS.get(name, EXTERNAL))
     before = result_key(read_experiment_file(file), "inprocess")
 
     move(project, monkeypatch)
 
     assert result_key(read_experiment_file(file), "inprocess") == before
+
+
+@pytest.mark.parametrize("way", ["option", "dict"])
+def test_only_a_relative_path_of_the_caller_moves(way: str, project: Path) -> None:
+    test = project / "data/test.npz"
+    if way == "option":
+        options = ["--engine=inprocess", "--start-from=start-0.npy", f"--set=problem.test={test}"]
+        main(["run", str(write_experiment({})), "--out=out", *options])
+    else:
+        comlad.run(BASE, {"problem.test": test}, start_from=Path("start-0.npy"), out="out")
+
+    saved = tomllib.loads(Path("out/experiment.toml").read_text())
+    assert (saved["start_from"], saved["problem"]["test"]) == ("../start-0.npy", str(test))
+
+
+def test_python_objects_move_with_their_run(project: Path) -> None:
+    with np.load("data/table.npz") as table:
+        samples = (table["features"], table["labels"])
+    comlad.run(BASE, {"problem.data": samples}, out=project / "out")
+
+    Path("out").rename("data/renamed")
+
+    main(["report", "data/renamed", "--replay"])  # exits if the model differs
+
+
+def test_a_copy_never_executes_a_plugin_of_the_original(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path("moved_parts.py").write_text(PLUGINS + "open('executed.txt', 'a').write(__file__)")
+    file = write_experiment(EXPERIMENTS["plugin"])
+    out = project.parent / "out"
+    comlad.run(file, {"rounds": 2}, out=out)
+    move(project, monkeypatch, copies=True)
+    Path("executed.txt").unlink()
+
+    resumed = run_comlad("run", file, "--engine=inprocess", "--out", out, "--resume")
+
+    assert resumed.returncode == 0, resumed.stderr
+    assert str(project) not in Path("executed.txt").read_text()
+
+
+def test_a_checkpoint_without_checksums_accepts_a_different_spelling_of_a_path(
+    project: Path,
+) -> None:
+    file = write_experiment(EXPERIMENTS["test"])
+    comlad.run(file, {"rounds": 2}, out="out")
+    (checkpoint,) = Path("out/checkpoints").glob("*.npz")
+    header, arrays = read_checkpoint(checkpoint)
+    del header["input_crc32"]  # as in version 0.6.0
+    header["experiment"]["problem"]["test"] = str(project / "data/../data/test.npz")
+    write_checkpoint(checkpoint, header, arrays)
+
+    assert comlad.run(file, out="out", resume=True).summary["rounds"] == 4
+
+
+def test_the_error_about_a_new_input_names_its_path() -> None:
+    file = write_experiment({})
+    comlad.run(file, {"rounds": 2}, out="out")
+
+    with raises("mismatch", "start_from") as caught:
+        comlad.run(file, start_from="start-0.npy", out="out", resume=True)
+
+    assert "start-0.npy" in str(caught.value)

@@ -34,7 +34,12 @@ from comlad.experiment._files import (
 from comlad.experiment._paths import with_absolute_paths
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._saved_defaults import read_rerun_tables, with_saved_defaults
-from comlad.experiment._saved_paths import absolute_from, relative_to, without_locations
+from comlad.experiment._saved_paths import (
+    absolute_from,
+    noting_absolute_paths,
+    relative_to,
+    without_locations,
+)
 from comlad.experiment._toml_tables import (
     as_control,
     changed_tables,
@@ -78,6 +83,7 @@ __all__ = [
     "fixed_settings",
     "is_experiment_key",
     "naming_default_defense",
+    "noting_absolute_paths",
     "override_warnings",
     "python_files",
     "read_attack_options",

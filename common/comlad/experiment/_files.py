@@ -33,7 +33,7 @@ from comlad.config import (
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._saved_defaults import read_rerun_tables, rerun_tables
-from comlad.experiment._saved_paths import absolute_from, absolute_paths_in, relative_to
+from comlad.experiment._saved_paths import absolute_from, noting_absolute_paths, relative_to
 from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
 from comlad.problems.datasets import is_table_file
 from comlad.version import __version__
@@ -67,7 +67,7 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
     changed = changed_tables(written_in(tables, directory), overrides)
     with error_context(f"{path}:"):
         experiment = read_experiment(changed)
-    experiment = replace(experiment, absolute_paths=absolute_paths_in(tables, experiment))
+    experiment = noting_absolute_paths(experiment, changed)
 
     has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
     if has_record and changed == tables and not was_edited(directory):

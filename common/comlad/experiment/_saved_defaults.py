@@ -13,6 +13,7 @@ from comlad.algorithms.compression import Identity, chain_stages
 from comlad.config import read_record, without_removed_keys
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
+from comlad.experiment._saved_paths import with_plugins_of
 from comlad.experiment._toml_tables import read_experiment, write_experiment
 from comlad.problems import LanguageModel
 from comlad.problems.datasets import SampleData, is_on_devices, is_table_file
@@ -31,6 +32,8 @@ def with_saved_defaults(experiment: Experiment, directory: Path) -> Experiment:
     """
     try:
         record = read_record(directory)
+        for name in ("resolved", "chosen"):
+            record[name] = with_plugins_of(experiment, record[name])
         saved = read_experiment(rerun_tables(record, directory), directory)
         # The user's original settings, with today's defaults.
         rederived = read_experiment(without_removed_keys(record["chosen"]), directory)

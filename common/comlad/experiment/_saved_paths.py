@@ -4,10 +4,11 @@ In memory, every path is absolute; see _paths.py. A run saves each path relative
 directory, starting with "./" or "../". There are two exceptions, which stay absolute because they
 do not move with the project:
 
-- The experiment file gives the path as an absolute one.
+- The user has given the path as an absolute one, and it is outside the run's directory.
 - The path has only the root directory in common with the run's directory.
 """
 
+import dataclasses
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path, PurePath
@@ -28,9 +29,9 @@ def relative_to(directory: Path, tables: Mapping[str, Any], experiment: Experime
     start = directory.resolve()
 
     def relative(key: str, path: str) -> str:
-        if not os.path.isabs(path) or path in experiment.absolute_paths:
+        if not os.path.isabs(path) or PurePath(path).parts[:2] != start.parts[:2]:
             return path
-        if PurePath(path).parts[:2] != start.parts[:2]:
+        if path in experiment.absolute_paths and not PurePath(path).is_relative_to(start):
             return path
         if key == _COMMAND and not os.path.isfile(path):  # an ordinary argument
             return path
@@ -68,8 +69,24 @@ def without_locations(tables: Mapping[str, Any], experiment: Experiment) -> Tabl
     return _replace_paths(tables, experiment, name)
 
 
-def absolute_paths_in(tables: Mapping[str, Any], experiment: Experiment) -> frozenset[str]:
-    """The paths that the tables of an experiment file give as absolute ones."""
+def with_plugins_of(experiment: Experiment, tables: Mapping[str, Any]) -> Table:
+    """Point the references in saved tables to the experiment's files of the same names.
+
+    A copied project must not execute the original's plugins when it reads the record of a run.
+    """
+    own: dict[str, str] = {}
+
+    def collect(key: str, path: str) -> str:
+        if is_reference(path):
+            own[PurePath(path).name] = path
+        return path
+
+    _replace_paths(experiment.chosen, experiment, collect)
+    return _replace_paths(tables, experiment, lambda _, path: own.get(PurePath(path).name, path))
+
+
+def noting_absolute_paths(experiment: Experiment, tables: Mapping[str, Any]) -> Experiment:
+    """Fill in `absolute_paths`, given the tables as the user has written them."""
     paths: set[str] = set()
 
     def collect(key: str, path: str) -> str:
@@ -79,7 +96,7 @@ def absolute_paths_in(tables: Mapping[str, Any], experiment: Experiment) -> froz
         return path
 
     _replace_paths(tables, experiment, collect)
-    return frozenset(paths)
+    return dataclasses.replace(experiment, absolute_paths=frozenset(paths))
 
 
 def _replace_paths(

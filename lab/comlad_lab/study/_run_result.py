@@ -26,7 +26,13 @@ from comlad.config import (
     without_removed_keys,
 )
 from comlad.errors import ConfigError, Notice, describe_exception
-from comlad.experiment import Experiment, absolute_from, without_locations, write_experiment
+from comlad.experiment import (
+    Experiment,
+    ExternalAttack,
+    absolute_from,
+    without_locations,
+    write_experiment,
+)
 from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
@@ -465,6 +471,10 @@ def result_key(
     if runs_program(experiment.attack):
         tables["attack"].pop("directory", None)
         tables["attack"]["files"] = [digest_of(path) for path in experiment.attack.files()]
+    elif isinstance(experiment.attack, ExternalAttack):
+        tables["attack"]["command"] = [
+            digest_of(Path(word)) if isfile(word) else word for word in experiment.attack.command
+        ]
     # Replace paths by the digests of their files, so that moving a study keeps its cache valid.
     script_settings = tables.pop("script", None)  # its strings are never references
     tables, digests = without_directories(tables)

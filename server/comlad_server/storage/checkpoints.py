@@ -8,9 +8,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import reduce
-from operator import getitem
-from os.path import isabs, isfile
+from os.path import isabs, isfile, realpath
 from pathlib import Path
 from typing import Any
 
@@ -250,12 +248,23 @@ def _check_moved_inputs(path: Path, header: Mapping[str, Any], prepared: Prepare
     """Raise ConfigError if an input of `_input_crc32` has both a new path and new contents."""
     settings = json.loads(json.dumps(fixed_settings(prepared.experiment)))
     for key, checksum in _input_crc32(prepared).items():
-        old = reduce(getitem, key.split("."), header["experiment"])
-        new = reduce(getitem, key.split("."), settings)
-        if old != new and checksum != header.get("input_crc32", {}).get(key):
+        old = _setting(header["experiment"], key)
+        new = _setting(settings, key)
+        if _real_paths(old) != _real_paths(new) and checksum != header.get("input_crc32", {}).get(
+            key
+        ):
             problem = f"was written with {key} = {old!r}, whose contents differ from {new!r}"
             fix = "restore the old value, or choose a different --out"
             raise ConfigError(f"checkpoint {path} {problem}; {fix}", key=key, code="mismatch")
+
+
+def _setting(tables: Mapping[str, Any], dotted_key: str) -> Any:
+    table, _, key = dotted_key.rpartition(".")
+    return (tables[table] if table else tables).get(key)
+
+
+def _real_paths(value: str | list[str]) -> list[str]:
+    return [realpath(word) for word in ([value] if isinstance(value, str) else value)]
 
 
 def with_checkpoint_scales(
@@ -348,8 +357,7 @@ def _read_matching_checkpoint(
 
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
-    settings = without_locations(settings, experiment)
-    earlier = without_locations(without_removed_keys(header["experiment"]), experiment)
+    earlier = without_removed_keys(header["experiment"])
     if "split" in settings["problem"]:
         # A default split is not recorded. The checksum of the data shows whether it was the same.
         earlier["problem"].setdefault("split", settings["problem"]["split"])
@@ -398,8 +406,8 @@ def _check_settings(
         names.insert(0, "step")
 
     for name in dict.fromkeys(names):
-        old = earlier.get(name)
-        new = current.get(name)
+        old = without_locations(earlier, experiment).get(name)
+        new = without_locations(current, experiment).get(name)
         if old == new:
             continue
 
@@ -408,11 +416,11 @@ def _check_settings(
         if isinstance(old, dict) and isinstance(new, dict):
             entries = ["kind", *new, *old]  # a different kind explains all other differences
             changed = next(entry for entry in entries if old.get(entry) != new.get(entry))
-            old = old.get(changed)
-            new = new.get(changed)
             label = f"[{name}] {changed}"
             key = f"{name}.{changed}"
 
+        old = _setting(earlier, key)
+        new = _setting(current, key)
         old_text = "unset" if old is None else repr(old)
         new_text = "unset" if new is None else repr(new)
         problem = f"was written with {label} = {old_text}, but it is now {new_text}"
