@@ -61,9 +61,7 @@ def to_toml_value(value: Any, is_inprocess: bool, key: str = "") -> Any:
     if isinstance(value, list | tuple | range):
         return [to_toml_value(item, is_inprocess, key) for item in value]
     if isinstance(value, os.PathLike):
-        path = Path(value)
-        # The prefix tells a relative path from a name, such as "digits".
-        return str(path) if path.is_absolute() else os.path.join(os.curdir, path)
+        return str(Path(value).absolute())
     if isinstance(value, np.generic | np.ndarray):
         return value.tolist()
 

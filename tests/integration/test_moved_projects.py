@@ -264,8 +264,8 @@ def test_a_study_keeps_its_cache(name: str, project: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("way", ["option", "dict"])
-def test_only_a_relative_path_of_the_caller_moves(way: str, project: Path) -> None:
-    test = project / "data/test.npz"
+def test_a_path_of_the_caller_moves_only_inside_the_project(way: str, project: Path) -> None:
+    test = Path("data/test.npz").rename(project.parent / "shared.npz")
     if way == "option":
         options = ["--engine=inprocess", "--start-from=start-0.npy", f"--set=problem.test={test}"]
         main(["run", str(write_experiment({})), "--out=out", *options])
@@ -289,7 +289,8 @@ def test_python_objects_move_with_their_run(project: Path) -> None:
 def test_a_copy_never_executes_a_plugin_of_the_original(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Path("moved_parts.py").write_text(PLUGINS + "open('executed.txt', 'a').write(__file__)")
+    trace = "with open('executed.txt', 'a') as file: file.write(__file__)"
+    Path("moved_parts.py").write_text(PLUGINS + trace)
     file = write_experiment(EXPERIMENTS["plugin"])
     out = project.parent / "out"
     comlad.run(file, {"rounds": 2}, out=out)

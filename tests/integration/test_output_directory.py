@@ -47,6 +47,7 @@ with comlad.join(model, state=state, never_undo={"uses": 0}) as run:
         while round.number == 3 and Path("pause").exists():
             Path("paused").touch()
             time.sleep(0.01)
+        (run.directory / "round.txt").write_text(str(round.number))
         state["steps"] += 1
         model["weight"] += state["steps"]
         round.send(samples=1)
@@ -174,7 +175,7 @@ WITH_BEST = TABLES | {"evaluation": {"every": 1, "maximize": "loss"}}
 
 class TestFinishedRun:
     @pytest.mark.parametrize("damage", DAMAGES)
-    @pytest.mark.parametrize("name", ["model.npy", "model.json", "best/model.npy", "model.sha256"])
+    @pytest.mark.parametrize("name", ["model.npy", "model.json", "best/model.npy"])
     def test_gets_its_model_back(self, name: str, damage: str) -> None:
         comlad.run(WITH_BEST, out=OUT)
         before = contents(OUT)
@@ -223,8 +224,33 @@ class TestFinishedRun:
         with raises("unreadable", "--resume") as caught:
             comlad.run(TABLES, out=OUT, resume=True)
 
-        assert "--overwrite" in str(caught.value)
-        assert np.array_equal(comlad.run(TABLES, out=OUT, overwrite=True).model, model)
+        assert "different --out" in str(caught.value)
+        assert np.array_equal(comlad.run(TABLES, out="again").model, model)
+
+    @pytest.mark.parametrize("damage", DAMAGES)
+    def test_without_checksums_is_compared_with_its_summary(self, damage: str) -> None:
+        comlad.run(TABLES, out=OUT)
+        (OUT / "model.sha256").unlink()
+        before = contents(OUT)
+
+        comlad.run(TABLES, out=OUT, resume=True)
+        assert contents(OUT) == before
+
+        DAMAGES[damage](OUT / "model.npy")
+        comlad.run(TABLES, out=OUT, resume=True)
+        assert before.items() <= contents(OUT).items()
+
+    @pytest.mark.parametrize("line", ["0", f"{'0' * 64}  ../iris.toml\n"])
+    def test_replaces_invalid_checksums(self, line: str) -> None:
+        comlad.run(TABLES, out=OUT)
+        before = contents(OUT)
+        with (OUT / "model.sha256").open("a") as file:
+            file.write(line)
+
+        comlad.run(TABLES, out=OUT, resume=True)
+
+        assert before.items() <= contents(OUT).items()
+        assert Path("iris.toml").exists()
 
     def test_lists_its_checksums_as_sha256sum_does(self) -> None:
         comlad.run(TABLES, out=OUT)

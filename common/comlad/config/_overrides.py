@@ -10,6 +10,7 @@ from argparse import ArgumentParser
 from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from comlad.config._checks import invalid_value_error, require
@@ -118,7 +119,7 @@ def add_change_options(parser: ArgumentParser, note: str = _DEFAULT_SET_NOTE) ->
         "--start-from",
         dest="set",
         action="append",
-        type=lambda path: Override("start_from", path),
+        type=lambda path: Override("start_from", str(Path(path).absolute())),
         metavar="RUN",
         help="load the initial model from a run directory, a checkpoint or a .npy file",
     )

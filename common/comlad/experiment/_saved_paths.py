@@ -4,7 +4,8 @@ In memory, every path is absolute; see _paths.py. A run saves each path relative
 directory, starting with "./" or "../". There are two exceptions, which stay absolute because they
 do not move with the project:
 
-- The user has given the path as an absolute one, and it is outside the run's directory.
+- The user has given an absolute path that lies outside the run's directory, and outside the folder
+  from which a relative path would start.
 - The path has only the root directory in common with the run's directory.
 """
 
@@ -15,7 +16,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from comlad.algorithms.attacks import runs_program
-from comlad.config import is_reference, normalized_path
+from comlad.config import is_reference, normalized_path, origin_of
 from comlad.experiment._experiment import Experiment, ExternalAttack
 
 Table = dict[str, Any]
@@ -90,8 +91,8 @@ def noting_absolute_paths(experiment: Experiment, tables: Mapping[str, Any]) -> 
     paths: set[str] = set()
 
     def collect(key: str, path: str) -> str:
-        if os.path.isabs(path):
-            written = normalized_path(path)
+        written = normalized_path(path) if os.path.isabs(path) else None
+        if written and not PurePath(written).is_relative_to(origin_of(path)):
             paths.update([written, written.replace("{seed}", str(experiment.seed))])
         return path
 

@@ -20,6 +20,7 @@ from comlad.config import require
 from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.rounds.stages import Failure, FailureReason, Signs
 from comlad.system.files import writing
+from comlad.system.run_directory import RunDirectory
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, Readings, RunConfig, ScriptFacts
 from comlad_device.script._failures import failure_of_error, is_clean_exit
@@ -213,6 +214,8 @@ class Run:
             self.config: Mapping[str, Any] = RunConfig(self._facts)
             self.seed: int = welcome["seed"]
             self._directory: str | None = welcome["directory"]
+            # With `comlad run`, this folder is files/RUN/DEVICE in the run's output directory.
+            self._output = RunDirectory(Path(self._directory or "").parent.parent.parent)
             self._layout = Layout.from_json(welcome["layout"])
             self._is_weighted = welcome["weighs"]
             self._subsets = SubsetReader(self._communicator, is_coded=welcome["is_coded"])
@@ -249,11 +252,13 @@ class Run:
 
         Raises:
             ConfigError: The folder cannot be created.
+            OSError: The run's output directory was moved or replaced.
         """
         if self._directory is None:
             problem = "run.directory needs a home directory, but this user has none"
             raise ConfigError(f"{problem}; set XDG_STATE_HOME", key="--state", code="missing")
         path = Path(self._directory)
+        self._output.checked()
         with writing(path, key="--state"):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
         return path

@@ -468,13 +468,8 @@ def result_key(
     tables["devices"].pop("directory", None)
     if tables["devices"].pop("files", None):
         tables["devices"]["files"] = _listed_digests(experiment.devices, digest_of)
-    if runs_program(experiment.attack):
-        tables["attack"].pop("directory", None)
-        tables["attack"]["files"] = [digest_of(path) for path in experiment.attack.files()]
-    elif isinstance(experiment.attack, ExternalAttack):
-        tables["attack"]["command"] = [
-            digest_of(Path(word)) if isfile(word) else word for word in experiment.attack.command
-        ]
+    if experiment.attack is not None:
+        tables["attack"] = _attack_with_digests(experiment, tables["attack"], digest_of)
     # Replace paths by the digests of their files, so that moving a study keeps its cache valid.
     script_settings = tables.pop("script", None)  # its strings are never references
     tables, digests = without_directories(tables)
@@ -505,6 +500,20 @@ def result_key(
 
     serialized = json.dumps(content, sort_keys=True).encode()
     return sha256(serialized).hexdigest()[:_KEY_HEX_DIGITS]
+
+
+def _attack_with_digests(
+    experiment: Experiment, table: Mapping[str, Any], digest_of: Callable[[Path], str]
+) -> dict[str, Any]:
+    """Copy the [attack] table, with the contents of a program's files instead of their location."""
+    attack = experiment.attack
+    table = dict(table)
+    if runs_program(attack):
+        table.pop("directory", None)
+        table["files"] = [digest_of(path) for path in attack.files()]
+    elif isinstance(attack, ExternalAttack):
+        table["command"] = [digest_of(Path(arg)) if isfile(arg) else arg for arg in attack.command]
+    return table
 
 
 def _listed_digests(devices: Devices, digest_of: Callable[[Path], str]) -> list[list[str]]:

@@ -3,12 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-import numpy as np
-
-from comlad.arrays.memory import load_mapped
-from comlad.problems import NO_BUFFERS
 from comlad.problems.model_files import BEST
-from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import CongestionControl
 from comlad.wire import encode_finished
 from comlad_server.connections.assembly import Connections
@@ -26,6 +21,7 @@ from comlad_server.session import Session
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.checkpoints import ServerTotals
+from comlad_server.storage.result_files import read_saved_model
 from comlad_server.storage.run_file import RunInfo
 
 
@@ -62,8 +58,8 @@ class FinishedRunResponder:
         parts.dispatcher.end_rounds()
         parts.traffic.close()  # the summary is final
 
-        final = _saved_model(out, rounds) if summary.stopped is None else None
-        best = None if best_rounds is None else _saved_model(out / BEST, best_rounds)
+        final = read_saved_model(out, rounds) if summary.stopped is None else None
+        best = None if best_rounds is None else read_saved_model(out / BEST, best_rounds)
         if final is not None:  # otherwise, devices are only told that the run is over
             parts.final.publish(prepared, final, best, last_accepted_in(out, rounds))
 
@@ -88,14 +84,3 @@ class FinishedRunResponder:
         self._dispatcher.stop(reason)
         self.unnotified.stop()
         self._observe(StopRequested(reason=reason))
-
-
-def _saved_model(directory: Path, rounds: int) -> TrainedModel | None:
-    """The model in a directory of results; None if it cannot be read."""
-    try:
-        model = load_mapped(directory / "model.npy")
-        path = directory / "buffers.npy"
-        buffers = np.load(path) if path.exists() else NO_BUFFERS
-    except (OSError, ValueError):
-        return None
-    return TrainedModel(rounds, model, buffers)

@@ -1,5 +1,6 @@
 """The key `start_from`: initialize the model from an earlier run, a checkpoint or a .npy file."""
 
+import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -10,8 +11,8 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.arrays.tensor_files import TensorFiles
-from comlad.arrays.tensors import equal_up_to_rounding, read_tensors, views
-from comlad.config import INITIAL_FILE, read_saved_tables, refuse_outdated_run
+from comlad.arrays.tensors import equal_up_to_rounding, views
+from comlad.config import read_saved_tables, refuse_outdated_run
 from comlad.errors import ConfigError, brief
 from comlad.experiment import absolute_from
 from comlad.problems import Objective, ScriptObjective
@@ -27,12 +28,6 @@ def model_file(start_from: str) -> Path:
 
 def _is_checkpoint(start_from: str) -> bool:
     return model_file(start_from).suffix == ".npz"
-
-
-def _run_directory(start_from: str) -> Path:
-    """The directory of the run that saved the model, unless that is a standalone file."""
-    folder = model_file(start_from).parent
-    return folder.parent if _is_checkpoint(start_from) else folder
 
 
 def _read_checkpoint_arrays(start_from: str) -> dict[str, NDArray[Any]]:
@@ -82,15 +77,14 @@ def check_start(start_from: str, objective: Objective) -> None:
     """Raise ConfigError unless a run can start from this model.
 
     model.npy has neither names nor frozen parameters. For a script, it is therefore compared with
-    the model.safetensors of its run, if there is one. For a checkpoint, the initial file of its run
-    is compared instead.
+    the model.safetensors of its run, if there is one. A checkpoint has a checksum of its tensors.
     """
     model = read_start(start_from, objective.dimension)
     if not isinstance(objective, ScriptObjective):
         return
 
     if _is_checkpoint(start_from):
-        _check_initial_file(start_from, objective)
+        _check_layout(start_from, objective)
         return
 
     path = model_file(start_from)
@@ -107,19 +101,16 @@ def check_start(start_from: str, objective: Objective) -> None:
         raise ConfigError(f"{problem}; {fix}", key="start_from", code="mismatch")
 
 
-def _check_initial_file(checkpoint: str, objective: ScriptObjective) -> None:
-    """Raise ConfigError unless the checkpoint's run had the same names and frozen tensors."""
-    initial = start_tables(checkpoint).get("problem", {}).get("initial")
-    path = _run_directory(checkpoint) / (initial or INITIAL_FILE)
-    if not path.exists():
-        return
+def _check_layout(checkpoint: str, objective: ScriptObjective) -> None:
+    """Raise ConfigError unless the script of the checkpoint's run had the same tensors.
 
-    earlier, _ = read_tensors(path)
-    current = objective.layout
-    has_same_names = list(earlier.parameters.items()) == list(current.parameters.items())
-    if not has_same_names or earlier.unsent != current.unsent:
+    The training data of a script is its layout, which also summarizes the frozen tensors.
+    """
+    header, _ = read_checkpoint(Path(checkpoint))
+    is_from_script = header["experiment"]["problem"]["kind"] == "script"
+    if is_from_script and header["data_crc32"] != zlib.crc32(objective.layout.to_json().encode()):
         problem = f"the run of {checkpoint} had different trainable or frozen tensors"
-        fix = f"build that run's model in the script, and load {path} before comlad.join"
+        fix = "build that run's model in the script, and load its initial file before comlad.join"
         raise ConfigError(f"{problem}; {fix}", key="start_from", code="mismatch")
 
 
@@ -163,7 +154,8 @@ def read_start_buffers(start_from: str, like: NDArray[Any]) -> NDArray[Any]:
 def start_tables(start_from: str) -> dict[str, Any]:
     """The tables of the run that saved the model; empty if the model is a standalone file."""
     with suppress(ConfigError):
-        run = _run_directory(start_from)
+        folder = model_file(start_from).parent
+        run = folder.parent if _is_checkpoint(start_from) else folder
         return absolute_from(run, read_saved_tables(run))
     return {}
 

@@ -166,7 +166,7 @@ def test_accepts_a_change_that_loses_nothing(name: str, tmp_path: Path) -> None:
 
 
 def test_refuses_a_few_late_values_in_a_mask(tmp_path: Path) -> None:
-    model = {"weight": np.ones(2), "mask": np.ones(5000, np.int8)}
+    model: dict[str, Any] = {"weight": np.ones(2), "mask": np.ones(5000, np.int8)}
     comlad.save_initial(model, tmp_path / "initial")
 
     with pytest.raises(ConfigError, match="'mask'"):
