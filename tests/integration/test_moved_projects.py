@@ -15,10 +15,12 @@ from support.expected_errors import raises
 from support.long_cases import long_except
 
 import comlad
-from comlad.experiment import read_experiment_file
+from comlad.experiment import encode_chosen, read_experiment_file
 from comlad_lab.cli import main
 from comlad_lab.study._run_result import result_key
 from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
+from comlad_server.setup import prepare
+from comlad_server.storage.run_file import read_run_file
 
 pytestmark = pytest.mark.integration
 
@@ -279,9 +281,9 @@ def test_a_path_of_the_caller_moves_only_inside_the_project(way: str, project: P
 def test_python_objects_move_with_their_run(project: Path) -> None:
     with np.load("data/table.npz") as table:
         samples = (table["features"], table["labels"])
-    comlad.run(BASE, {"problem.data": samples}, out=project / "out")
+    comlad.run(BASE, {"problem.data": samples}, out=project.parent / "out")
 
-    Path("out").rename("data/renamed")
+    (project.parent / "out").rename("data/renamed")
 
     main(["report", "data/renamed", "--replay"])  # exits if the model differs
 
@@ -325,3 +327,42 @@ def test_the_error_about_a_new_input_names_its_path() -> None:
         comlad.run(file, start_from="start-0.npy", out="out", resume=True)
 
     assert "start-0.npy" in str(caught.value)
+
+
+def test_a_run_without_a_checkpoint_keeps_its_id(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = write_experiment({})
+    run_id = comlad.run(file, out="out").summary["run_id"]
+
+    move(project, monkeypatch)
+
+    run = read_run_file(Path("out"), prepare(read_experiment_file(file)).experiment)
+    assert run is not None
+    assert run.id == run_id
+
+
+def test_a_path_that_shares_only_the_root_stays_absolute(project: Path) -> None:
+    experiment = read_experiment_file(write_experiment({}))
+
+    saved = tomllib.loads(encode_chosen(experiment, Path(project.anchor, "results")).decode())
+
+    assert saved["problem"]["data"] == str(project / "data/table.npz")
+
+
+def test_a_string_that_a_custom_problem_reads_itself_is_saved_unchanged(project: Path) -> None:
+    problem = """
+@dataclass(frozen=True)
+class Named:
+    data: str
+
+    def load(self, subsets, seed): ...
+    def objective(self, data): ...
+"""
+    Path("moved_parts.py").write_text(PLUGINS + problem)
+    data = str(project / "data/table.npz")
+    file = write_experiment({"problem": {"kind": "moved_parts.py:Named", "data": data}})
+
+    saved = tomllib.loads(encode_chosen(read_experiment_file(file), Path("out")).decode())
+
+    assert saved["problem"] == {"kind": "../moved_parts.py:Named", "data": data}

@@ -18,10 +18,12 @@ from support.expected_errors import raises
 from support.loopback import loopback_server
 
 import comlad
+from comlad.errors import RoundError
 from comlad.experiment import read_experiment_file
 from comlad_lab.cli import main
 from comlad_server.events.startup import RunAlreadyFinished
 from comlad_server.setup import prepare
+from comlad_server.storage.join_file import JoinFile
 
 pytestmark = pytest.mark.integration
 
@@ -125,6 +127,26 @@ class TestRunningRun:
 
         assert rounds[-1] == round
         assert [contents(OUT)] == left
+
+    def test_on_a_server_stops_after_one_round(self, tmp_path: Path) -> None:
+        with loopback_server(TABLES, tmp_path) as server:
+            replace_run()
+            before = contents(OUT)
+            server.connect(range(3))
+
+            with pytest.raises(OSError, match=LOST):
+                server.finish()
+
+        assert server.rounds() == []
+        assert contents(OUT) == before
+
+    def test_appends_no_join_to_its_successor(self) -> None:
+        comlad.run(TABLES, out=OUT)
+        joins = JoinFile(OUT)
+        replace_log()
+
+        with pytest.raises(OSError, match=LOST):
+            joins.append({})
 
     def test_is_resumed_under_its_new_name(self) -> None:
         with paused_run() as process:
@@ -251,6 +273,19 @@ class TestFinishedRun:
 
         assert before.items() <= contents(OUT).items()
         assert Path("iris.toml").exists()
+
+    def test_that_has_diverged_reports_its_verdict_despite_damaged_files(self) -> None:
+        diverging = TABLES | {
+            "rounds": 200,
+            "problem": {"kind": "linear-regression"},
+            "step": {"learning_rate": 1e6},
+        }
+        with raises("diverged", error=RoundError):
+            comlad.run(diverging, out=OUT)
+        (OUT / "model.sha256").write_text("")
+
+        with raises("diverged", error=RoundError):
+            comlad.run(diverging, out=OUT, resume=True)
 
     def test_lists_its_checksums_as_sha256sum_does(self) -> None:
         comlad.run(TABLES, out=OUT)

@@ -102,4 +102,4 @@ def test_both_engines_run_components_from_a_file(tmp_path: Path) -> None:
     assert again["model_sha256"] == networked["model_sha256"]
     assert networked["bytes"]["up"]["payload"] == again["bytes"]["up"]["payload"]
     kind = read_toml(tmp_path / "b" / "experiment.toml")["attack"]["kind"]
-    assert kind == f"{tmp_path}/code/my_parts.py:Mirror"
+    assert kind == "../code/my_parts.py:Mirror"

@@ -342,3 +342,15 @@ def test_the_mistakes_in_the_files_of_an_earlier_server_do_not_stop_a_restart(
     assert server.banned() == {0, 1, 2}
 
     assert not Server(tmp_path, *settings).banned()
+
+
+def test_writes_no_finding_to_the_directory_of_a_different_run(tmp_path: Path) -> None:
+    (tmp_path / "rounds.jsonl").touch()
+    server = Server(tmp_path)
+    (tmp_path / "rounds.jsonl").rename(tmp_path / "moved.jsonl")
+    (tmp_path / "rounds.jsonl").touch()
+
+    with pytest.raises(OSError, match="moved, deleted or replaced"):
+        server.run_round()
+
+    assert read_findings(tmp_path) == []
