@@ -274,7 +274,7 @@ class TestFinishedRun:
         assert before.items() <= contents(OUT).items()
         assert Path("iris.toml").exists()
 
-    def test_that_has_diverged_reports_its_verdict_despite_damaged_files(self) -> None:
+    def test_that_has_diverged_still_matches_its_summary(self) -> None:
         diverging = TABLES | {
             "rounds": 200,
             "problem": {"kind": "linear-regression"},
@@ -282,7 +282,8 @@ class TestFinishedRun:
         }
         with raises("diverged", error=RoundError):
             comlad.run(diverging, out=OUT)
-        (OUT / "model.sha256").write_text("")
+        (OUT / "model.sha256").unlink()
+        shutil.rmtree(OUT / "checkpoints", ignore_errors=True)
 
         with raises("diverged", error=RoundError):
             comlad.run(diverging, out=OUT, resume=True)
