@@ -26,7 +26,7 @@ from comlad.experiment import (
     without_locations,
 )
 from comlad.problems import NeuralNetwork, runs_scripts
-from comlad.problems.datasets import columns_without_scales
+from comlad.problems.datasets import SampleData, columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
 from comlad_server.records.checkpoint_files import (
@@ -250,9 +250,8 @@ def _check_moved_inputs(path: Path, header: Mapping[str, Any], prepared: Prepare
     for key, checksum in _input_crc32(prepared).items():
         old = _setting(header["experiment"], key)
         new = _setting(settings, key)
-        if _real_paths(old) != _real_paths(new) and checksum != header.get("input_crc32", {}).get(
-            key
-        ):
+        has_moved = _real_paths(old) != _real_paths(new)
+        if has_moved and checksum != header.get("input_crc32", {}).get(key):
             problem = f"was written with {key} = {old!r}, whose contents differ from {new!r}"
             fix = "restore the old value, or choose a different --out"
             raise ConfigError(f"checkpoint {path} {problem}; {fix}", key=key, code="mismatch")
@@ -328,7 +327,7 @@ def _input_crc32(prepared: PreparedRun) -> dict[str, int]:
         checksums["start_from"] = _arrays_crc32({"model": prepared.initial_model()})
     elif runs_scripts(problem) and problem.initial:
         checksums["problem.initial"] = _arrays_crc32({"model": prepared.initial_model()})
-    if getattr(problem, "test", None):
+    if isinstance(problem, SampleData) and problem.test:
         checksums["problem.test"] = _arrays_crc32(prepared.data.held_out)
 
     if isinstance(experiment.attack, ExternalAttack):
