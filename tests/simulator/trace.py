@@ -1,10 +1,13 @@
 """The log of a simulation, with virtual times. Equal seeds give equal traces."""
 
+import re
+
 from comlad_server.events import Event
 from simulator.machine import is_alive, now
 
 # These events and fields depend on the host, or say nothing about the protocol.
 _HIDDEN_EVENTS = {"listening", "arithmetic_match"}
+_TEMPORARY_PATH = re.compile(r"(?<==)[^=]*(?= or its rounds\.jsonl)")  # it differs between runs
 _HIDDEN_FIELDS = {"event", "file", "directory", "peer"}
 
 
@@ -13,6 +16,7 @@ class Trace:
         self.lines: list[str] = []
 
     def add(self, actor: str, text: str) -> None:
+        text = _TEMPORARY_PATH.sub("DIRECTORY", text)
         if is_alive():
             self.lines.append(f"{now():10.3f}  {actor:<12}  {text}")
 
