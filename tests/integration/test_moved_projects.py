@@ -366,3 +366,15 @@ class Named:
     saved = tomllib.loads(encode_chosen(read_experiment_file(file), Path("out")).decode())
 
     assert saved["problem"] == {"kind": "../moved_parts.py:Named", "data": data}
+
+
+def test_a_study_tells_two_data_folders_apart() -> None:
+    # A custom problem may read images from them, which the key has no digests of.
+    keys = set()
+    for name in ("cats", "dogs"):
+        Path(name).mkdir()
+        Path(name, "image.png").write_text(name)
+        file = write_experiment({"problem": TABLE | {"data": name}})
+        keys.add(result_key(read_experiment_file(file), "inprocess"))
+
+    assert len(keys) == 2

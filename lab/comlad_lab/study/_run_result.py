@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from hashlib import file_digest, sha256
-from os.path import isfile
+from os.path import isdir, isfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -495,8 +495,12 @@ def result_key(
     data_files += _initial_files(tables["problem"])
     if data_files:
         content["data_files"] = [digest_of(path) for path in data_files]
+    # A folder keeps its path, because a custom problem may read files there that have no digest.
+    problem = tables["problem"]
+    folders = {key: path for key, path in problem.items() if isinstance(path, str) and isdir(path)}
     with_digests = {name: tables[name] for name in ("problem", "network") if name in tables}
     tables |= without_locations(with_digests, experiment)
+    tables["problem"] |= folders
 
     serialized = json.dumps(content, sort_keys=True).encode()
     return sha256(serialized).hexdigest()[:_KEY_HEX_DIGITS]
