@@ -1,4 +1,4 @@
-"""The JavaScript device of examples/node-device, in a run with Python devices."""
+"""The JavaScript device of examples/attacker, in a run with Python devices."""
 
 import os
 import shutil
@@ -91,7 +91,7 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The device's program with its packages installed."""
-    directory = copy_examples(tmp_path_factory.mktemp("clone")) / "node-device"
+    directory = copy_examples(tmp_path_factory.mktemp("clone")) / "attacker"
     npm = ["npm", "install", "--no-audit", "--no-fund", "--no-package-lock", "--ignore-scripts"]
     done = subprocess.run(npm, cwd=directory, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -121,11 +121,11 @@ def run_honestly(
 
 def test_attacks_like_the_built_in_sign_flip(program: Path, tmp_path: Path) -> None:
     script = """
-        comlad run experiment.toml
-        comlad run experiment.toml --set aggregator.kind=mean --out out/mean
+        comlad run device.toml
+        comlad run device.toml --set aggregator.kind=mean --out out/mean
     """
     out = program.parent / "out"
-    file = program.with_name("experiment.toml")
+    file = program.with_name("device.toml")
 
     run_script(script, program.parent)
 

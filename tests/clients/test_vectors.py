@@ -188,4 +188,4 @@ def test_generates_the_numbers_for_masks_and_initial_models(case: Case) -> None:
 @pytest.mark.long  # the quick tests do not require Node.js
 @pytest.mark.skipif(not shutil.which("node"), reason="Node.js is not installed")
 def test_the_javascript_example_reproduces_the_vectors() -> None:
-    subprocess.run(["node", "--test", EXAMPLES / "node-device" / "compression.test.js"], check=True)
+    subprocess.run(["node", "--test", EXAMPLES / "attacker" / "compression.test.js"], check=True)

@@ -4,7 +4,7 @@ import runpy
 
 import pytest
 from support.document_text import code_blocks, read_page
-from support.example_copies import EXAMPLES
+from support.example_copies import SCRIPTS
 
 
 def test_blocks_of_the_page_run() -> None:
@@ -16,6 +16,6 @@ def test_blocks_of_the_page_run() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.torch)])
 def test_training_loop_converges(library: str, capsys: pytest.CaptureFixture[str]) -> None:
-    runpy.run_path(str(EXAMPLES / "aggregate" / f"{library}_loop.py"))
+    runpy.run_path(str(SCRIPTS / f"{library}_loop.py"))
 
     assert float(capsys.readouterr().out.rpartition(":")[2]) < 1e-3  # "loss: 1.2e-9"

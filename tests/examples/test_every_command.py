@@ -357,7 +357,7 @@ def test_works_or_refuses_before_training(
 def test_the_server_says_that_it_does_not_start_an_external_attacker(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    file = EXAMPLES / "node-device" / "experiment.toml"
+    file = EXAMPLES / "attacker" / "device.toml"
 
     PROGRAMS["comlad-server"]([f"--experiment={file}", "--listen=127.0.0.1:0", f"--out={tmp_path}"])
 

@@ -1,4 +1,4 @@
-"""The scripts in examples/ need few changes, learn, and print nothing."""
+"""The scripts in examples/ and tests/scripts/projects/ learn, and print nothing."""
 
 import ast
 import json
@@ -12,11 +12,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 from support.cluster import run_comlad, summary_in
+from support.example_copies import EXAMPLES, project_folders
 
 import comlad
 from comlad.arrays.tensors import read_layout
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+PROJECTS = project_folders()
 NAMES = sorted(path.parent.name for path in EXAMPLES.glob("*/train.py"))
 TWO_DEVICES = "devices.count=2"  # importing the libraries takes most of the time
 PROGRESS = re.compile(
@@ -48,7 +49,7 @@ def test_the_readme_lists_every_example() -> None:
 
 def train(name: str, directory: Path, *settings: str) -> dict[str, float]:
     """Run a copy of an example as the README says, and return the metrics of the final model."""
-    shutil.copytree(EXAMPLES / name, directory, dirs_exist_ok=True)
+    shutil.copytree(PROJECTS[name], directory, dirs_exist_ok=True)
     run = [str(Path(sys.executable).with_name("comlad")), "run", "experiment.toml", "--json"]
     run += ["--out=result", *(f"--set={setting}" for setting in settings)]
     done = subprocess.run(run, cwd=directory, capture_output=True, text=True, check=False)
@@ -176,9 +177,9 @@ def test_opacus_noise_and_batches_stay_secret_if_the_script_uses_the_seed(tmp_pa
 
 
 @pytest.mark.examples
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", PROJECTS)
 def test_comlad_check_finds_no_problem(name: str, tmp_path: Path) -> None:
-    shutil.copytree(EXAMPLES / name, tmp_path, dirs_exist_ok=True)
+    shutil.copytree(PROJECTS[name], tmp_path, dirs_exist_ok=True)
     command = [str(Path(sys.executable).with_name("comlad")), "check", "--strict"]
     command += ["--experiment=experiment.toml", "--set=rounds=2"]
     if name == "shards":  # the script reads the files that write_shards.py writes

@@ -1,4 +1,4 @@
-"""The examples of SCAFFOLD and federated statistics, compared with their exact results."""
+"""Scripts in numpy: SCAFFOLD and statistics, which have exact results, and coded shards."""
 
 import runpy
 import shutil
@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 from support.cluster import run_comlad, summary_in
-from support.example_copies import EXAMPLES
+from support.example_copies import project_folders
 
 pytestmark = pytest.mark.integration
 
 
 def enter_example(name: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Copy an example, and return the definitions of its script."""
-    shutil.copytree(EXAMPLES / name, directory, dirs_exist_ok=True)
+    shutil.copytree(project_folders()[name], directory, dirs_exist_ok=True)
     monkeypatch.chdir(directory)
     return runpy.run_path("train.py")
 

@@ -9,9 +9,16 @@ from pathlib import Path
 
 import pytest
 
-__all__ = ["EXAMPLES", "copy_examples", "run_script"]
+__all__ = ["EXAMPLES", "SCRIPTS", "copy_examples", "project_folders", "run_script"]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
+SCRIPTS = Path(__file__).parents[1] / "scripts"
+
+
+def project_folders() -> dict[str, Path]:
+    """The folders with a train.py, by name: the examples, and the tests' further projects."""
+    scripts = [*EXAMPLES.glob("*/train.py"), *SCRIPTS.glob("projects/*/train.py")]
+    return {script.parent.name: script.parent for script in sorted(scripts)}
 
 
 def copy_examples(clone: Path, rounds: int | None = None) -> Path:
