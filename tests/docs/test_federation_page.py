@@ -32,8 +32,7 @@ def block_with(language: str, text: str) -> str:
 
 
 def write_files(example: Path) -> None:
-    """Save the guide's study, and as changed.toml the experiment with the changed sites."""
-    (example / "rates.toml").write_text(block_with("toml", "[axis.rate]"))
+    """Save the experiment with the changed sites as changed.toml."""
     experiment = tomllib.loads((example / "experiment.toml").read_text("utf-8"))
     experiment["devices"] |= tomllib.loads(block_with("toml", "retired"))["devices"]
     (example / "changed.toml").write_text(tomli_w.dumps(experiment))
@@ -59,7 +58,6 @@ def test_the_commands_run_the_example(tmp_path: Path) -> None:
     # The influence is estimated from secretly drawn rounds.
     assert DEVICE_TABLE in re.sub(r"(?<=443baed1) +\d+%", "          ?", output)
     assert "accuracy 0.9" in output.partition("federation: evaluation only")[2].splitlines()[2]
-    assert len(list((example / "out/rates/runs").rglob("summary.json"))) == 2
     history = summary_in(example / "out/first")["script_history"]
     assert [period["config"]["learning_rate"] for period in history] == [0.01, 0.001, 0.001]
 

@@ -253,10 +253,13 @@ MODES = {
     "study": Mode(f"comlad study {FILE} {{out}}", {"experiment": "from = "}, check_study),
     "study-from": Mode(
         "comlad study study.toml {out}",
-        {"study": "not an experiment", "no command": "--listen", "external attack": "processes"},
+        {
+            "study": "not an experiment",
+            "no command": "set devices.command",
+            "external attack": "processes",
+        },
         check_study,
     ),
-    "study-of-runs": Mode("comlad study reference {out}", {}, check_study),
     "report-replay": Mode(
         "comlad report reference --replay {data} {out}",
         {"external attack": "remove --replay"},
@@ -277,7 +280,7 @@ MODES = {
     ),
 }
 # The modes for a script whose imports take seconds. The faster scripts cover the other modes.
-SLOW_SCRIPT_MODES = ("bandwidth-loopback", "study-of-runs", "kubernetes", "server")
+SLOW_SCRIPT_MODES = ("bandwidth-loopback", "kubernetes", "server")
 # `comlad run` starts this program with the experiment, so the examples with an attack cover it.
 INDIRECTLY_TESTED = {"comlad-byzantine"}
 

@@ -1,6 +1,5 @@
 """Five sites are set up once, and then run several experiments while processes are killed."""
 
-import json
 import os
 import signal
 import subprocess
@@ -16,7 +15,6 @@ import psutil
 import pytest
 import tomli_w
 from scripts import federation_script
-from support.cluster import comlad as comlad_command
 from support.cluster import free_address, run_comlad, summary_in, wait_until
 
 import comlad
@@ -135,10 +133,6 @@ class Federation:
         command += ["--experiment=experiment.toml", f"--out={name}", "--resume", *options]
         return supervised(command, self.directory, name)
 
-    def study(self) -> Any:
-        command = comlad_command("study", "study.toml", "--out=study", *self._server_options)
-        return supervised(command, self.directory, "study")
-
     def hold(self, name: str, round: int) -> None:
         """Keep a run from closing this round and later ones."""
         write_file(self.directory / f"{name}.gate", str(round))
@@ -198,7 +192,9 @@ def assert_same_run(sites: Federation, reference: Path, name: str, **changes: An
             assert saved["head.bias"] == wanted["head.bias"]
 
 
-def test_kills_change_no_model_of_an_experiment_a_study_and_an_evaluation(tmp_path: Path) -> None:
+def test_kills_change_no_model_of_an_experiment_its_variants_and_an_evaluation(
+    tmp_path: Path,
+) -> None:
     directory = tmp_path / "federation"
     reference = tmp_path / "reference"
     directory.mkdir()
@@ -207,8 +203,6 @@ def test_kills_change_no_model_of_an_experiment_a_study_and_an_evaluation(tmp_pa
     comlad.save_initial(model, tmp_path / "initial.safetensors", keep_local=federation_script.LOCAL)
     (directory / "experiment.toml").write_text(tomli_w.dumps(EXPERIMENT))
     rates = {name: {"script": {"learning_rate": rate}} for name, rate in VARIANTS.items()}
-    study = {"seeds": 1, "experiment": {"from": "experiment.toml"}, "axis": {"rate": rates}}
-    (directory / "study.toml").write_text(tomli_w.dumps(study))
 
     with ExitStack() as stack:
         sites = Federation(directory, stack)
@@ -219,12 +213,11 @@ def test_kills_change_no_model_of_an_experiment_a_study_and_an_evaluation(tmp_pa
             sites.disturb("experiment", server)
             wait_until(server.has_succeeded.is_set, "the end of the experiment")
 
-        with sites.study() as server:
-            for name in VARIANTS:
+        for name, rate in VARIANTS.items():
+            options = [f"--set=name={name}", f"--set=script.learning_rate={rate}"]
+            with sites.serve(name, *options) as server:
                 sites.disturb(name, server)
-            # On a loaded machine, the restart and the plots can exceed a single wait's time limit.
-            wait_until((directory / "study/results.csv").exists, "the results of the study")
-            wait_until(server.has_succeeded.is_set, "the end of the study")
+                wait_until(server.has_succeeded.is_set, f"the end of the variant {name}")
 
         evaluation = ["--set=name=evaluation", "--set=rounds=0", "--start-from=experiment"]
         with sites.serve("evaluation", *evaluation) as server:
@@ -236,7 +229,6 @@ def test_kills_change_no_model_of_an_experiment_a_study_and_an_evaluation(tmp_pa
         assert_same_run(sites, reference, name, **changes)
     assert_same_run(sites, reference, "evaluation", rounds=0, start_from="experiment")
 
-    runs = json.loads((directory / "study" / "results.json").read_text())["runs"]
-    assert len({run["model_sha256"] for run in runs}) == len(VARIANTS)
+    assert len({summary_in(directory / name)["model_sha256"] for name in VARIANTS}) == len(VARIANTS)
     assert summary_in(directory / "experiment")["resumed"]
     assert summary_in(directory / "evaluation")["bytes"]["up"]["payload"] == 0

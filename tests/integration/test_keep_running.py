@@ -198,11 +198,10 @@ def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_re
     with raises("diverged", error=RoundError):
         comlad.run(tables, out="out", progress=False)
 
-    _, result = read_run(Path("out"))
+    result = read_run(Path("out"))
 
     assert result.verdict == "diverged"
     assert "site loss is not finite" in str(result.failure)
-    assert result.script_versions == ["1"]
 
 
 @pytest.mark.long

@@ -242,19 +242,6 @@ def test_an_absolute_path_stays_absolute(
     assert comlad.run("out/resolved.toml").summary["model_sha256"] == expected
 
 
-def test_runs_from_before_and_after_a_move_are_seeds_of_one_experiment(
-    project: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    file = write_experiment(EXPERIMENTS["plugin"])
-    comlad.run(file, out="out/first")
-    move(project, monkeypatch)
-    comlad.run(file, {"seed": 1}, out="second")
-
-    main(["study", "out/first", "second", "--out=both"])
-
-    assert "2 seeds" in capsys.readouterr().out
-
-
 @pytest.mark.parametrize("name", [*EXPERIMENTS, "external"])
 def test_a_study_keeps_its_cache(name: str, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write_experiment(EXPERIMENTS.get(name, EXTERNAL))

@@ -94,6 +94,19 @@ def test_verify_is_refused(arguments: str, capsys: Capture) -> None:
     assert REMOVED["command", "verify"] in refusal(f"comlad verify {arguments}", capsys)
 
 
+def test_a_study_refuses_listen(capsys: Capture) -> None:
+    advice = REMOVED["option", "comlad study --listen"]
+
+    assert advice in refusal("comlad study fig4.toml --listen 0.0.0.0:5757", capsys)
+    assert advice not in refusal("comlad report out --listen 0.0.0.0:5757", capsys)
+
+
+def test_a_study_refuses_a_directory(capsys: Capture) -> None:
+    Path("first").mkdir()
+
+    assert REMOVED["command", "study DIR"] in refusal("comlad study first", capsys)
+
+
 @pytest.mark.parametrize("search", [{}, {"budget": 8, "by": "loss"}])
 def test_a_search_is_refused(search: dict[str, Any], capsys: Capture) -> None:
     Path("study.toml").write_text(tomli_w.dumps({"experiment": ATTACKED, "search": search}))

@@ -50,7 +50,7 @@ def run(
 def savings(out: Path) -> dict[str, float]:
     """The savings that the dashboard and a study show."""
     traffic = RunContents(out).view()["traffic"]
-    _, result = read_run(out)
+    result = read_run(out)
     sent_bits = 8 * result.per_round("up", "payload") / Q
     totals = replace(result, bits=(sent_bits, np.nan)).totals
     return {

@@ -226,21 +226,6 @@ class TestStartFrom:
         comlad.run(experiment, start_from="a")
         assert "set problem.test = 'digits'" in caplog.text
 
-    @pytest.mark.long
-    @pytest.mark.usefixtures("no_figures")
-    @pytest.mark.parametrize("name", ["clean-{size}.npy", "clean-{size}-{seed}.npy"])
-    def test_is_one_row_for_each_saved_model(self, name: str) -> None:
-        losses: dict[int, list[float]] = {0: [], 100: []}
-        for out, size, seed in [("a", 0, 0), ("b", 100, 1), ("c", 100, 0), ("d", 0, 1)]:
-            np.save(start := name.format(size=size, seed=seed), np.full(6, size))
-            run = comlad.run(tables(seed=seed), start_from=start, out=out)
-            losses[size].append(run.metrics["loss"])
-
-        main(["study", *"abcd", "--out", "all"])
-
-        rows = comlad.load_results("all").groupby("experiment")["loss"].sum()
-        assert [*rows] == pytest.approx([*map(sum, losses.values())])
-
     def test_keeps_the_scales_that_devices_stated(self) -> None:
         def means(factor: int, **options: Any) -> Any:
             for device in range(5):

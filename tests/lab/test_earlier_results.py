@@ -15,7 +15,6 @@ import comlad
 from comlad.config import read_toml
 from comlad_lab.cli import main
 from comlad_lab.engines.replay import replay_run
-from comlad_lab.study._run_result import read_run
 from comlad_server.records import RunReader
 
 RECORDED = Path(__file__).parents[1] / "recorded" / "version-0.5.0"
@@ -53,14 +52,6 @@ def test_a_run_is_replayed() -> None:
     # The recorded digest may come from a different CPU.
     assert replayed.model_sha256 == again.summary["model_sha256"]
     assert not replayed.divergence
-
-
-def test_a_study_sees_the_same_experiment_in_a_rerun() -> None:
-    main(["run", "old/resolved.toml", "--engine=inprocess", "--out=again"])
-
-    old_experiment, _ = read_run(OLD)
-    new_experiment, _ = read_run(Path("again"))
-    assert old_experiment == new_experiment
 
 
 def test_a_rerun_refuses_a_removed_key_that_the_user_chose() -> None:

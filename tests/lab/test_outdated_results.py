@@ -52,7 +52,6 @@ def old_files() -> dict[Path, bytes]:
         "comlad run old/experiment.toml --out new",
         "comlad-server --experiment iris.toml --out old --resume --listen 127.0.0.1:0",
         "comlad report old",
-        "comlad study old --out new",
         "comlad report old --replay",
         "comlad run old/resolved.toml --out new",
         "comlad predict old iris",

@@ -84,7 +84,8 @@ def study_of(directory: Path, tables: str = "", **keys: Any) -> Study:
 
 def run_study(path: Path, out: Path, dry_run: bool = False, **options: Any) -> None:
     """`comlad study`, but its exceptions propagate."""
-    run_studies([path], out, dry_run, False, **dict.fromkeys(["jobs", "on", "shard"]) | options)
+    options = dict.fromkeys(["jobs", "on", "shard", "hosts"]) | options
+    run_studies([path], out=out, dry_run=dry_run, as_json=False, **options)
 
 
 def figures(**layers: float) -> dict[str, Figure]:

@@ -134,6 +134,8 @@ class OptionParser(ArgumentParser):
             option, _, _ = word.partition("=")
             is_known = any(name.startswith(option) for name in known)  # it may be abbreviated
             if re.fullmatch(r"--\S+", option) and not is_known:
+                if ("option", f"{self.prog} {option}") in REMOVED:  # only from this command
+                    option = f"{self.prog} {option}"
                 self.error(
                     str(unknown_name_error("option", option, known, settable_keys=self._settings))
                 )

@@ -9,6 +9,12 @@ from typing import Any
 # Maps the category and the name, as in `unknown_name_error`, to the advice that ends the error.
 REMOVED = {
     ("command", "verify"): "to recompute a run and compare its model, use comlad report --replay",
+    ("command", "study DIR"): (
+        "pass a study file, or compare finished runs with comlad dashboard or comlad.load_results"
+    ),
+    ("option", "comlad study --listen"): (
+        "use --hosts, or start comlad-server once for each variant, with its own --set and --out"
+    ),
     ("key", "audit.keep_replies"): "delete it, and recompute a run with comlad report --replay",
     ("key", "audit.alert"): "delete it, and set audit.per_round = 1 for an audit in every round",
     ("key", "audit.lookback"): (

@@ -38,7 +38,6 @@ from comlad.experiment import (
 )
 from comlad_lab.engines.run import Engine
 from comlad_lab.output.listing import REGISTRIES
-from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._options import TableOptions, Tuning
 from comlad_lab.study._run_result import RunResult
 
@@ -110,8 +109,6 @@ class Study(_Settings):
         tune: The `[tune]` table, if any.
         chosen: The outcome of tuning. Maps the labels of a variant to the name of the choice and
             the overrides that apply it.
-        federation: The real federation that computes the runs; None if the study starts its own
-            devices.
         hosts: The entries of --hosts, on which the study starts its devices over SSH. If there are
             none, it starts them on this machine.
 
@@ -126,7 +123,6 @@ class Study(_Settings):
     tables: tuple[TableOptions, ...] = (TableOptions(),)
     tune: Tuning | None = None
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
-    federation: WaitingDevices | None = None
     hosts: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -153,10 +149,6 @@ class Study(_Settings):
         return (self.panels,) if isinstance(self.panels, str) else self.panels
 
     def _check_keys_for_remote_devices(self) -> None:
-        if self.federation is not None and self.data is not None:
-            problem = "the key data cannot be combined with --listen"
-            reason = "each site chooses its own data and program"
-            raise ConfigError(f"{problem}, because {reason}", key="data", code="conflict")
         if self.hosts and self.histogram and self.data is not None:
             problem = "histogram cannot be combined with --hosts, because the data is on the hosts"
             raise ConfigError(f"{problem}; remove the key", key="histogram", code="conflict")

@@ -285,15 +285,9 @@ class StudyReport:
         if partial_runs:
             yield "Runs whose last site metrics do not cover all devices:", partial_runs
 
-        finished = self.results.finished
         unscored_runs = list(self._lines_by_message(_describe_last_score))
-        if unscored_runs and not all(map(_describe_last_score, finished)):
+        if unscored_runs and not all(map(_describe_last_score, self.results.finished)):
             yield "Runs without metrics of their final model:", unscored_runs
-        # The cache key of any other run covers its scripts, so they differ only on purpose.
-        versions = {tuple(run.script_versions) for run in finished}
-        if self.results.study.federation is not None and len(versions) > 1:
-            lines = self._lines_by_message(lambda run: ", ".join(run.script_versions))
-            yield "The devices ran different versions of the script in these runs:", list(lines)
 
     def _lines_by_message(self, message_of: Callable[[RunResult], str | None]) -> Iterator[str]:
         # The affected seeds, indexed as `affected[message][variant]`.

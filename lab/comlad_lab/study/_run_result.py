@@ -23,13 +23,11 @@ from comlad.config import (
     source_digest,
     source_digests,
     without_directories,
-    without_removed_keys,
 )
 from comlad.errors import ConfigError, Notice, describe_exception
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
-    absolute_from,
     without_locations,
     write_experiment,
 )
@@ -138,7 +136,6 @@ class RunResult:
         versions: The versions of the libraries, as in summary.json.
         partial_coverage: The devices that the last site metrics cover, such as "2 of 3 devices". It
             is empty if they cover all devices.
-        script_versions: The distinct versions that the devices' scripts have reported, sorted.
         members: The number of devices from which a round's participants are drawn.
         hosts: Maps the name of each SSH host to the devices that it has run.
         tunneled_hosts: The hosts whose TCP bytes omit the overhead of an SSH tunnel.
@@ -173,7 +170,6 @@ class RunResult:
     closed: int = 0
     versions: Mapping[str, str] = field(default_factory=dict)
     partial_coverage: str = ""
-    script_versions: Sequence[str] = ()
     members: int = 1
     verdict: str = ""
     hosts: Mapping[str, Sequence[int]] = field(default_factory=dict)
@@ -443,7 +439,6 @@ def result_key(
     *,
     digest_of: Callable[[Path], str] = sha256_of,
     report: bool = False,
-    on_federation: bool = False,
     hosts: Sequence[str] = (),
 ) -> str:
     """The cache key of a run: a digest of every setting and file that determines its result.
@@ -454,8 +449,6 @@ def result_key(
         data: The source of the devices' local data, if the study sets one.
         digest_of: Hashes a file; a caching version saves time when runs share their data.
         report: Whether honest devices report metrics on held-out local data.
-        on_federation: Whether a real federation computes the run. The key cannot cover the scripts
-            and the data of its devices.
         hosts: The entries of --hosts. `data` is then a path on the hosts, so the key cannot cover
             the contents of its files.
     """
@@ -480,9 +473,7 @@ def result_key(
     content = {"version": _CACHE_VERSION, "engine": engine, "experiment": tables, "files": files}
     if experiment.network is not None:
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
-    if on_federation:
-        content["on_sites"] = True
-    elif experiment.devices.command is not None:
+    if experiment.devices.command is not None:
         content["scripts"] = [digest_of(path) for path in script_files(experiment.devices)]
     if report:
         content["report"] = True
@@ -617,7 +608,6 @@ class Evaluations:
         network = summary.network
         audit = summary.audit
         exclusions = [finding for finding in audit.caught if finding.is_ban] if audit else []
-        script_versions = {row.version for row in summary.site_table}
         curve = self._curve(summary.initial.by_name())
         attack = summary.attack
         traffic = summary.traffic
@@ -631,7 +621,6 @@ class Evaluations:
             skipped=summary.skipped.rounds if summary.skipped else 0,
             failure=summary.stopped or _divergence_of(summary) or self._interruption_of(curve),
             verdict=summary.verdict.kind,
-            script_versions=sorted(script_versions - {""}),
             partial_coverage=_partial_coverage(sites) if sites else "",
             notices=_notices_of(summary),
             attack_arrived=attack.accepted / attack.expected if attack else None,
@@ -742,8 +731,8 @@ def _partial_coverage(sites: ReportedMetrics) -> str:
     return str(narrowest)
 
 
-def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
-    """Read the experiment and the result from the output directory of a finished run."""
+def read_run(directory: Path) -> RunResult:
+    """Read the result from the output directory of a finished run."""
     run = RunReader(directory, with_device_bytes=True)
     evaluations = Evaluations()
     for record in run.read():
@@ -754,7 +743,7 @@ def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     if summary.engine == "processes":
         absences = describe_absences(summary.experiment, RunReader(directory).read())
         result = replace(result, absences=absences)
-    return absolute_from(directory, without_removed_keys(summary.experiment)), result
+    return result
 
 
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:

@@ -39,7 +39,6 @@ from comlad_deploy.namespaces import check_requirements
 from comlad_lab.engines.interrupts import interrupt_on_signals
 from comlad_lab.engines.run import RunSettings, describe_hardware
 from comlad_lab.output.progress import progress_bar
-from comlad_lab.study._federation import check_variants
 from comlad_lab.study._file import (
     Study,
     Tables,
@@ -163,8 +162,6 @@ class Runner:
             labels, first_error = next(iter(self._errors_by_variant.items()))
             raise _variant_error(self._variants[labels], first_error)
         self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
-        if study.federation is not None:
-            check_variants([job.experiment() for job in self.jobs])
         if study.hosts:
             check_experiments(self.jobs)
         elif self.jobs[0].data is not None:  # it may name a function, which must exist
@@ -247,8 +244,7 @@ class Runner:
         study = self._study
         tables, data = study.run_of(variant, seed)
         experiment = read_experiment(tables)
-        if study.federation is None:
-            _check_own_devices(experiment, study, data)
+        _check_own_devices(experiment, study, data)
         if experiment.needs_script_model:
             initial = str(self._script_models.file_for(experiment))
             tables = {**tables, "problem": {**tables["problem"], "initial": initial}}
@@ -262,15 +258,13 @@ class Runner:
             data,
             digest_of=self._cached_digest,
             report=study.report,
-            on_federation=study.federation is not None,
             hosts=study.hosts,
         )
 
         warnings = planning_warnings(study, experiment)
         self._experiment_warnings += [Occurrence(warning, str(variant)) for warning in warnings]
 
-        has_remote_devices = study.federation is not None or bool(study.hosts)
-        keeps_files = self._options.keep_runs or has_remote_devices
+        keeps_files = self._options.keep_runs or bool(study.hosts)
         return RunJob(
             key=key,
             name=f"{variant}, seed {seed}",
@@ -280,7 +274,6 @@ class Runner:
             out=self._cache_directory / key if keeps_files else None,
             files_home=self._cache_directory / key,
             report=study.report,
-            federation=study.federation,
             hosts=study.hosts,
         )
 
@@ -499,8 +492,7 @@ def _check_own_devices(experiment: Experiment, study: Study, data: str | None) -
     if not study.hosts:  # otherwise the program need not exist on this machine
         experiment.check_attack_program()
     if experiment.uses_scripts and experiment.devices.command is None:
-        fix = 'set devices.command = ["python", "train.py"], or serve real sites with --listen'
-        message = f"the devices need a script; {fix}"
+        message = 'the devices need a script; set devices.command, such as ["python", "train.py"]'
         raise ConfigError(message, key="devices.command", code="missing")
     if is_on_devices(experiment.problem) and data is None:
         fix = 'name their files at the top of the study, as in data = "hospital-{device}.csv"'

@@ -45,11 +45,9 @@ from comlad.system.watchdog import watchdog
 from comlad_deploy.fork_server import ForkServer, libraries_of
 from comlad_deploy.gpus import gpu_variables
 from comlad_deploy.scripts import running_scripts
-from comlad_deploy.supervisor import run_server
 from comlad_lab.engines.inprocess import Simulation
-from comlad_lab.engines.interrupts import interrupt_on_signals, run_until_signal
+from comlad_lab.engines.interrupts import interrupt_on_signals
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
-from comlad_lab.study._federation import WaitingDevices, federation_warnings
 from comlad_lab.study._file import Study
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
@@ -80,8 +78,6 @@ class RunJob:
         out: The directory in which a networked run keeps its files; None discards them.
         files_home: The directory that keeps the `run.directory` of local scripts.
         report: Whether honest devices report metrics on held-out local data.
-        federation: The real federation that computes the run; None if the job starts its own
-            devices.
         hosts: The entries of --hosts, on which the job starts its devices.
     """
 
@@ -93,7 +89,6 @@ class RunJob:
     out: Path | None = None
     files_home: Path | None = None
     report: bool = False
-    federation: WaitingDevices | None = None
     hosts: tuple[str, ...] = ()
 
     def experiment(self) -> Experiment:
@@ -108,8 +103,7 @@ class RunJob:
             elif self.data is not None:
                 prepared = with_local_data(prepared, self.data, report=self.report)
 
-        if self.federation is None:
-            check_device_data(prepared)
+        check_device_data(prepared)
         check_weights(prepared)
         network = prepared.experiment.network
         if network is not None:
@@ -141,8 +135,6 @@ def planning_warnings(study: Study, experiment: Experiment) -> list[Notice]:
         warnings.append(Notice("default-defense", defense))
     if study.engine == "inprocess":
         warnings += simulation_warnings(experiment)
-    if study.federation is not None:
-        warnings += federation_warnings(experiment)
     return warnings
 
 
@@ -174,14 +166,12 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
         job.engine,
         job.data,
         report=job.report,
-        on_federation=job.federation is not None,
         hosts=job.hosts,
     )
     if key != job.key:
         return RunResult(failure="an input file or comlad itself changed since the study began")
 
-    has_local_devices = job.federation is None and not job.hosts
-    if fork_server and job.engine == "processes" and has_local_devices:
+    if fork_server and job.engine == "processes" and not job.hosts:
         fork_server.warm_up(libraries_of(experiment))  # while this process loads the data
     prepared = job.prepare()
     if job.engine == "processes":
@@ -261,24 +251,19 @@ def _simulate(prepared: PreparedRun) -> RunResult:
 def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer | None) -> RunResult:
     with TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
         directory = job.out or Path(scratch)
-        if job.federation is None:
-            # Overwriting is safe: a job runs only if it has no stored result.
-            settings = RunSettings(
-                "processes",
-                hosts=job.hosts,
-                report=job.report,
-                overwrite=True,
-                strict=True,
-                fork_server=fork_server,
-            )
-            run_prepared(prepared, directory, settings)
-        else:
-            run_until_signal(run_server(prepared.experiment, directory, job.federation.options()))
+        settings = RunSettings(
+            "processes",
+            hosts=job.hosts,
+            report=job.report,
+            overwrite=True,  # a job runs only if it has no stored result
+            strict=True,
+            fork_server=fork_server,
+        )
+        run_prepared(prepared, directory, settings)
         files = Path(scratch, FILES_FOLDER)
         if job.files_home is not None and files.exists():
             shutil.copytree(files, job.files_home / FILES_FOLDER, symlinks=True, dirs_exist_ok=True)
-        _, result = read_run(directory)
-        return result
+        return read_run(directory)
 
 
 def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, RunResult]]:

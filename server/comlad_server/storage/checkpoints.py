@@ -114,7 +114,7 @@ class Checkpoints:
         self._directory = directory / "checkpoints"
         self._run_identity = {
             "experiment": fixed_settings(prepared.experiment),
-            "files": file_digests(prepared.experiment),
+            "files": _file_digests(prepared.experiment),
             "data_crc32": None if every == 0 else _training_data_crc32(prepared),
             "input_crc32": {} if every == 0 else _input_crc32(prepared),
         }
@@ -302,7 +302,7 @@ def newer_checkpoint_files(directory: Path, rounds: int) -> Iterator[Path]:
             yield path
 
 
-def file_digests(experiment: Experiment) -> dict[str, str]:
+def _file_digests(experiment: Experiment) -> dict[str, str]:
     """Map each Python file of an experiment, as it is imported, to its hexadecimal SHA-256."""
     return {
         path.relative_to(import_root(path)).as_posix(): digest.hex()

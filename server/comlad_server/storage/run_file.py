@@ -92,13 +92,11 @@ class StartFacts(Struct, frozen=True):
         parameters: Q, the number of model parameters; None if the run has not written it.
         warnings: The texts of `notices`, which need not be passed.
         notices: The warnings about the experiment's settings and data.
-        python_files: Maps the name of each custom Python file to its hexadecimal SHA-256.
     """
 
     parameters: int | None = None
     warnings: tuple[str, ...] = ()
     notices: tuple[Notice, ...] = ()
-    python_files: dict[str, str] = {}
 
     def __post_init__(self) -> None:
         align_warnings(self, self.notices)

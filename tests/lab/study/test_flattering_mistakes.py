@@ -13,7 +13,6 @@ import comlad
 from comlad.config import parse_overrides
 from comlad.errors import Notice
 from comlad_lab.study import Cells, Changes, RunOptions, StudyReport, complete_study, read_study
-from comlad_lab.study._command import compare_runs
 from comlad_lab.study._result_tables import caption
 from comlad_lab.study._runner import Runner
 
@@ -28,17 +27,6 @@ EXPERIMENT: dict[str, Any] = {
 WITH_NNM = EXPERIMENT | {"aggregator": {"kind": "median", "before": [{"kind": "nnm"}]}}
 IPM = {"attack": {"kind": "ipm"}}
 ATTACKERS = {"devices": {"byzantine": 2}}
-SCALED_MEAN = """
-from dataclasses import dataclass
-
-@dataclass(frozen=True)
-class Scaled:
-    def shortfall(self, n, f):
-        pass
-
-    def __call__(self, vectors, context):
-        return {factor} * vectors.mean(axis=0)
-"""
 FRAGILE_MEDIAN = """
 from dataclasses import dataclass
 
@@ -188,36 +176,6 @@ def test_a_study_warns_of_an_inherited_preaggregator(caplog: pytest.LogCaptureFi
     Changes(parse_overrides(["aggregator.kind=krum"])).read_checked({"experiment": WITH_NNM})
 
     assert codes(caplog) == ["preaggregator-kept"]
-
-
-@pytest.mark.usefixtures("no_figures")
-def test_compared_directories_keep_their_warnings(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    comlad.run(EXPERIMENT, {"attack.schedule.first": 80}, out=tmp_path / "a", progress=False)
-    caplog.clear()
-
-    compare_runs([tmp_path / "a"], tmp_path / "out")
-
-    assert "attack-schedule-empty" in codes(caplog)
-    assert "(attack idle)" in (tmp_path / "out" / "table.md").read_text("utf-8")
-
-
-@pytest.mark.parametrize("second_factor", [1, 0.5])
-@pytest.mark.usefixtures("no_figures")
-def test_seeds_of_an_edited_plugin_get_a_warning(
-    second_factor: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    file = tmp_path / "scaled_mean.py"
-    directories = [tmp_path / "0", tmp_path / "1"]
-    for seed, factor in enumerate([1, second_factor]):
-        file.write_text(SCALED_MEAN.format(factor=factor))
-        changes = {"seed": seed, "rounds": 1, "aggregator.kind": f"{file}:Scaled"}
-        comlad.run(EXPERIMENT, changes, out=directories[seed], progress=False)
-
-    compare_runs(directories, tmp_path / "out")
-
-    assert ("seeds-mix-versions" in codes(caplog)) == (second_factor != 1)
 
 
 def test_an_attack_that_crashes_the_defense_fails_the_run(tmp_path: Path) -> None:

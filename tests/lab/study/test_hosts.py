@@ -26,11 +26,8 @@ def plan(file: Path, *hosts: str) -> Runner:
 @pytest.mark.parametrize(
     ("options", "key"),
     [
-        ({"engine": "inprocess"}, "--engine"),
-        ({"on": "dask://localhost:1"}, "--on"),
-        ({"listen": "127.0.0.1:5757"}, "--listen"),
-        ({"keys": Path("keys")}, "--keys"),
-        ({"insecure": True}, "--insecure"),
+        ({"engine": "inprocess"}, "--hosts"),
+        ({"on": "dask://localhost:1"}, "--hosts"),
         ({"overrides": [Override("network.profile", "lte")]}, "network"),
         ({"hosts": "a,a"}, "--hosts"),
     ],

@@ -103,7 +103,7 @@ def test_a_finished_run_has_the_same_numbers_in_a_study_and_in_its_report(tmp_pa
     tables = FLOAT32 | {"attack": {"kind": "non-finite", "schedule": {"first": 5}}}
     run_simulated(prepare(read_experiment(tables)), tmp_path)
 
-    _, result = read_run(tmp_path)
+    result = read_run(tmp_path)
     main(["report", str(tmp_path)])
 
     assert result.per_round("up", "payload") == result.per_round("down", "payload") == 80

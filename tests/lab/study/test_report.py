@@ -3,7 +3,6 @@
 import csv
 import json
 import math
-import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,17 +10,13 @@ from typing import Any
 import pytest
 from support import study_samples
 from support.expected_errors import raises
-from support.parity import run_simulated
 from support.study_samples import AXES, made_up, result, study_of
 
 from comlad.config import parse_overrides
 from comlad.errors import RoundError
-from comlad.experiment import read_experiment
-from comlad_lab.study import RunResult, Study, StudyReport, StudyResults, _runner
+from comlad_lab.study import RunResult, StudyReport, StudyResults, _runner
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._command import compare_runs
 from comlad_lab.study._result_tables import to_latex
-from comlad_server.setup import prepare
 
 PNG = b"\x89PNG"
 CLAIMS = """
@@ -218,81 +213,15 @@ def test_escapes_names_for_latex(tmp_path: Path) -> None:
     assert r"30 \% \& more\_, $-$2\^{}3 & 8 \\" in latex
 
 
-class TestFinishedRuns:
-    @pytest.fixture(scope="class")
-    @staticmethod
-    def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-        """Run directories for two variants with two seeds each."""
-        directory = tmp_path_factory.mktemp("runs")
-        study: Study = study_of(
-            directory, '[axis.load]\n"d = 1" = {}\n"d = 2" = { coding.load = 2 }\n'
-        )
-        directories = []
-        for variant in study.variants():
-            for seed in study.seeds:
-                tables = {**variant.tables, "seed": seed, "name": str(variant)}
-                directories.append(directory / f"{variant} {seed}")
-                run_simulated(prepare(read_experiment(tables)), directories[-1])
-        return directories
+@pytest.mark.parametrize("closed", [0, 1000])
+def test_lists_a_run_whose_metrics_precede_its_end(tmp_path: Path, closed: int) -> None:
+    study = study_of(tmp_path, "[axis.x]\na = {}\nb = { rounds = 7 }", seeds=1)
+    usual = result(loss=[2.0, 1.0])
+    runs: Any = {("a",): [usual], ("b",): [replace(usual, closed=closed)]}
 
-    @pytest.mark.long
-    def test_are_tabulated_by_experiment(self, runs: list[Path], tmp_path: Path) -> None:
-        compare_runs(runs, tmp_path / "out")
+    page = StudyReport(StudyResults(study, runs)).page()
 
-        lines = (tmp_path / "out" / "table.md").read_text("utf-8").splitlines()
-        assert [line.split(" | ")[0] for line in lines[2:]] == ["| d = 1", "| d = 2"]
-        assert " ± " in lines[2]
-
-    @pytest.mark.long
-    def test_have_the_names_of_directories_if_theirs_are_equal(
-        self, runs: list[Path], tmp_path: Path
-    ) -> None:
-        copies = [tmp_path / "one", tmp_path / "other"]
-        for copy, run in zip(copies, runs[::2], strict=True):
-            shutil.copytree(run, copy)
-            summary = json.loads((copy / "summary.json").read_text("utf-8"))
-            summary["experiment"]["name"] = "same"
-            (copy / "summary.json").write_text(json.dumps(summary))
-
-        compare_runs(copies, tmp_path / "out")
-
-        lines = (tmp_path / "out" / "table.md").read_text("utf-8").splitlines()
-        assert [line.split(" | ")[0] for line in lines[2:]] == [f"| {copy}" for copy in copies]
-
-    @pytest.mark.long
-    def test_are_different_rows_if_their_names_differ(
-        self, runs: list[Path], tmp_path: Path
-    ) -> None:
-        copies = [tmp_path / "one", tmp_path / "other"]
-        for copy in copies:
-            shutil.copytree(runs[0], copy)
-            summary = json.loads((copy / "summary.json").read_text("utf-8"))
-            summary["experiment"]["name"] = copy.name
-            (copy / "summary.json").write_text(json.dumps(summary))
-
-        compare_runs(copies, tmp_path / "out")
-
-        lines = (tmp_path / "out" / "table.md").read_text("utf-8").splitlines()
-        assert [line.split(" | ")[0] for line in lines[2:]] == ["| one", "| other"]
-
-    @pytest.mark.long
-    def test_are_all_kept_if_name_and_seed_are_equal(
-        self, runs: list[Path], tmp_path: Path
-    ) -> None:
-        copy = shutil.copytree(runs[0], tmp_path / "copy")
-
-        compare_runs([runs[0], copy], tmp_path)
-
-        rows = read_csv(tmp_path / "results.csv")
-        assert [row["experiment"] for row in rows] == [str(runs[0]), str(copy)]
-
-    def test_must_have_the_same_seeds(self, runs: list[Path], tmp_path: Path) -> None:
-        with raises("mismatch", "seeds"):
-            compare_runs(runs[:3], tmp_path / "out")
-
-    def test_must_be_there(self, tmp_path: Path) -> None:
-        with raises("unreadable"):
-            compare_runs([tmp_path], tmp_path / "out")
+    assert ("- b (seed 0): measured after" in page) == (closed == 1000)
 
 
 def test_ends_with_an_error_if_every_run_failed(

@@ -12,7 +12,6 @@ import comlad
 from comlad.config import Override, parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment._toml_tables import changed_tables
-from comlad_lab.cli import main
 from comlad_lab.python_settings import to_overrides
 from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._cells import Cells
@@ -71,16 +70,6 @@ def test_a_command_replaces_an_attack_but_not_the_devices() -> None:
 def test_refuses_an_axis_that_a_result_column_would_overwrite(axis: str) -> None:
     with pytest.raises(ConfigError, match=f"rename .axis.{axis}"):
         read_study({"experiment": EXPERIMENT, "axis": {axis: {"a": {}}}})
-
-
-@pytest.mark.parametrize("option", ["--dry-run", "--seeds=2", "--set=rounds=3"])
-def test_a_comparison_of_runs_refuses_options_that_it_would_ignore(
-    tmp_path: Path, option: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit):
-        main(["study", str(tmp_path), option])
-
-    assert "can only be compared" in capsys.readouterr().err
 
 
 def test_refuses_an_axis_that_a_metric_would_overwrite(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ FLOAT32 = ['compressor={kind="identity",dtype="float32"}', "downlink.dtype=float
 def test_has_the_saving_of_a_study(settings: list[str], tmp_path: Path) -> None:
     prepared = small(*settings)
     run_simulated(prepared, tmp_path)
-    _, result = read_run(tmp_path)
+    result = read_run(tmp_path)
     result = replace(result, bits=_payload_bits(prepared, result))
 
     traffic = RunContents(tmp_path).view()["traffic"]

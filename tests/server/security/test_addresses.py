@@ -16,7 +16,6 @@ from comlad.errors import ConfigError
 from comlad_deploy.emulation import emulate
 from comlad_deploy.local import module_command
 from comlad_deploy.namespaces import check_requirements, run_ip
-from comlad_lab.study._federation import WaitingDevices
 from comlad_server.dashboard import Dashboard
 from comlad_server.security.listener import choose_transport
 
@@ -43,13 +42,10 @@ def test_warns_about_each_address(
 def test_does_not_claim_that_other_hosts_can_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     resolve_names(monkeypatch, "127.0.1.1")
 
-    with raises("missing", "--keys") as by_server:
+    with raises("missing", "--keys") as caught:
         choose_transport("lab:5757", None, insecure=False)
-    with raises("missing", "--keys") as by_study:
-        WaitingDevices("lab:5757")
 
-    for caught in (by_server, by_study):
-        assert "pass --listen 0.0.0.0:5757 and --keys DIR" in str(caught.value)
+    assert "pass --listen 0.0.0.0:5757 and --keys DIR" in str(caught.value)
 
 
 @pytest.mark.long
