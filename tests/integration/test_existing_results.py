@@ -14,7 +14,7 @@ from support.loopback import loopback_server
 from support.samples import small
 
 import comlad
-from comlad.config import parse_overrides
+from comlad.config import RUN_FORMAT, parse_overrides
 from comlad.errors import ComladError
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.reconnect import ServerRefusedError
@@ -198,9 +198,7 @@ class TestDamagedRun:
         self.assert_refused(resume=True)
 
     def test_survives_an_old_checkpoint_format(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(
-            checkpoint_files, "_FORMAT_VERSION", checkpoint_files._FORMAT_VERSION + 1
-        )
+        monkeypatch.setattr(checkpoint_files, "RUN_FORMAT", RUN_FORMAT + 1)
 
         self.assert_refused("rounds=8", resume=True)
 

@@ -18,7 +18,6 @@ import comlad
 from comlad.experiment import encode_chosen, read_experiment_file
 from comlad_lab.cli import main
 from comlad_lab.study._run_result import result_key
-from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
 from comlad_server.setup import prepare
 from comlad_server.storage.run_file import read_run_file
 
@@ -290,20 +289,6 @@ def test_a_copy_never_executes_a_plugin_of_the_original(
 
     assert resumed.returncode == 0, resumed.stderr
     assert str(project) not in Path("executed.txt").read_text()
-
-
-def test_a_checkpoint_without_checksums_accepts_a_different_spelling_of_a_path(
-    project: Path,
-) -> None:
-    file = write_experiment(EXPERIMENTS["test"])
-    comlad.run(file, {"rounds": 2}, out="out")
-    (checkpoint,) = Path("out/checkpoints").glob("*.npz")
-    header, arrays = read_checkpoint(checkpoint)
-    del header["input_crc32"]  # as in version 0.6.0
-    header["experiment"]["problem"]["test"] = str(project / "data/../data/test.npz")
-    write_checkpoint(checkpoint, header, arrays)
-
-    assert comlad.run(file, out="out", resume=True).summary["rounds"] == 4
 
 
 def test_the_error_about_a_new_input_names_its_path() -> None:

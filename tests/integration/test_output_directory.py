@@ -250,16 +250,14 @@ class TestFinishedRun:
         assert np.array_equal(comlad.run(TABLES, out="again").model, model)
 
     @pytest.mark.parametrize("damage", DAMAGES)
-    def test_without_checksums_is_compared_with_its_summary(self, damage: str) -> None:
+    def test_without_checksums_is_restored_from_its_checkpoint(self, damage: str) -> None:
         comlad.run(TABLES, out=OUT)
-        (OUT / "model.sha256").unlink()
         before = contents(OUT)
-
-        comlad.run(TABLES, out=OUT, resume=True)
-        assert contents(OUT) == before
-
+        (OUT / "model.sha256").unlink()
         DAMAGES[damage](OUT / "model.npy")
+
         comlad.run(TABLES, out=OUT, resume=True)
+
         assert before.items() <= contents(OUT).items()
 
     @pytest.mark.parametrize("line", ["0", f"{'0' * 64}  ../iris.toml\n"])
@@ -274,7 +272,7 @@ class TestFinishedRun:
         assert before.items() <= contents(OUT).items()
         assert Path("iris.toml").exists()
 
-    def test_that_has_diverged_still_matches_its_summary(self) -> None:
+    def test_that_has_diverged_still_matches_its_checksums(self) -> None:
         diverging = TABLES | {
             "rounds": 200,
             "problem": {"kind": "linear-regression"},
@@ -282,7 +280,6 @@ class TestFinishedRun:
         }
         with raises("diverged", error=RoundError):
             comlad.run(diverging, out=OUT)
-        (OUT / "model.sha256").unlink()
         shutil.rmtree(OUT / "checkpoints", ignore_errors=True)
 
         with raises("diverged", error=RoundError):

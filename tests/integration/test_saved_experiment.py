@@ -11,7 +11,6 @@ import tomli_w
 from support.overrides import with_assignments
 
 import comlad
-from comlad.algorithms.compression import Identity
 from comlad.config import parse_overrides, read_toml
 from comlad.errors import ConfigError
 from comlad.experiment import (
@@ -20,11 +19,8 @@ from comlad.experiment import (
     _toml_tables,
     read_experiment,
     read_experiment_file,
-    with_saved_defaults,
     write_experiment,
 )
-from comlad.problems.datasets import SampleData
-from comlad_lab.cli import main
 from comlad_lab.study._file import merge_tables
 from comlad_server.setup import prepare
 from comlad_server.storage.result_files import write_experiment_file
@@ -204,107 +200,10 @@ class TestChangedDefault:
         assert np.array_equal(again.model, first.model)
         assert read_toml(Path("again/experiment.toml")) == BASE
 
-    @pytest.mark.parametrize("source", [BASE, "out/experiment.toml"])
-    def test_does_not_affect_a_resume(self, first: Any, source: Any) -> None:
-        expected = comlad.run(first.summary["experiment"], {"rounds": 5})
-
-        comlad.run(source, {"rounds": 4}, out="out", resume=True)
-        resumed = comlad.run(source, {"rounds": 5}, out="out", resume=True)
-
-        assert np.array_equal(resumed.model, expected.model)
-
     @pytest.mark.usefixtures("first")
-    @pytest.mark.parametrize("changes", [{"seed": 4}, {"audit": {}}])
-    def test_applies_to_a_different_run_in_the_same_directory(self, changes: Tables) -> None:
-        experiment = read_experiment(BASE | changes)
-
-        assert with_saved_defaults(experiment, Path("out")) == experiment
-
-    @pytest.mark.usefixtures("first")
-    def test_is_refused_in_a_resume_if_the_user_asks_for_it(self) -> None:
+    def test_is_refused_in_a_resume(self) -> None:
         with pytest.raises(ConfigError, match="aggregator"):
-            comlad.run(BASE | MEDIAN, {"rounds": 5}, out="out", resume=True)
-
-
-class TestRunOfVersion050:
-    """That version sorted images by label without recording it, and added no momentum."""
-
-    @pytest.fixture(params=[("digits", "label"), ("iris", "iid")], ids=["images", "table"])
-    def expected(self, request: pytest.FixtureRequest) -> Any:
-        """Save three rounds of such a run in out/, and return its model after five rounds."""
-        data, split = request.param
-        problem = {"kind": "softmax-regression", "data": data}
-        attack = {"kind": "sign-flip"}
-        tables = BASE | {"problem": problem, "attack": attack, "sampling": {"batch_size": 4}}
-        Path("own.toml").write_text(tomli_w.dumps(tables))
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(SampleData, "split_kind", split)
-            patch.setattr(_toml_tables, "gradient_estimator", lambda *_: {})
-            comlad.run(tables, out="out")
-
-        record = read_toml(Path("out/resolved.toml"))
-        del record["version"]
-        Path("out/resolved.toml").write_text(tomli_w.dumps(record))
-        changes = {"rounds": 5, "problem.split": split, "estimator.kind": "plain"}
-        return comlad.run(tables, changes).model
-
-    @pytest.mark.parametrize(
-        "engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)]
-    )
-    def test_resumes_with_its_own_defaults(self, expected: Any, engine: str) -> None:
-        command = ["run", "own.toml", f"--engine={engine}", "--out=out", "--resume"]
-
-        main([*command, "--set=rounds=4"])
-        main([*command, "--set=rounds=5"])
-
-        assert np.array_equal(np.load("out/model.npy"), expected)
-
-    @pytest.mark.usefixtures("expected")
-    def test_is_repeated_by_its_record(self) -> None:
-        assert np.array_equal(comlad.run("out/resolved.toml").model, np.load("out/model.npy"))
-
-    @pytest.mark.usefixtures("expected")
-    def test_refuses_a_different_split(self) -> None:
-        changes = {"rounds": 5, "problem.split": "similarity"}
-
-        with pytest.raises(ConfigError, match="different training data"):
-            comlad.run("own.toml", changes, out="out", resume=True)
-
-
-def test_a_run_resumes_with_the_float_type_that_was_its_default(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    tables = {
-        "rounds": 2,
-        "devices": {"count": 3},
-        "problem": {"kind": "softmax-regression"},
-        "step": {"learning_rate": 0.5},
-    }
-    with monkeypatch.context() as earlier_version:
-        earlier_version.setattr(
-            "comlad_server.setup._prepare.with_default_dtype", lambda *_: Identity("float64")
-        )
-        comlad.run(tables, out="old")
-
-    resumed = comlad.run(tables, {"rounds": 4}, out="old", resume=True)
-
-    uninterrupted = comlad.run(tables, {"rounds": 4, "compressor.dtype": "float64"})
-    assert resumed.model.tobytes() == uninterrupted.model.tobytes()
-
-
-def test_a_new_run_on_images_resumes_with_its_iid_split() -> None:
-    experiment = read_experiment(BASE | {"problem": {"kind": "softmax-regression"}})
-    write_experiment_file(Path("out"), experiment)
-
-    assert with_saved_defaults(experiment, Path("out")) == experiment
-
-
-def test_a_problem_without_the_key_split_can_resume() -> None:
-    problem = {"kind": "language-model", "model": "owner/model", "data": "notes.txt"}
-    experiment = read_experiment(BASE | {"problem": problem}, Path.cwd())
-    write_experiment_file(Path("out"), experiment)
-
-    assert with_saved_defaults(experiment, Path("out")) == experiment
+            comlad.run(BASE, {"rounds": 5}, out="out", resume=True)
 
 
 def test_refuses_to_change_the_record() -> None:

@@ -1,7 +1,4 @@
-"""A run from before version 0.5.0 gets one error, and its files stay as they are.
-
-tests/recorded/version-* has the output of those versions for the experiment `TABLES`.
-"""
+"""A run of a different format gets one error, and its files stay as they are."""
 
 import shutil
 from collections.abc import Callable
@@ -14,9 +11,10 @@ from support.command_lines import PROGRAMS
 from support.expected_errors import raises
 
 import comlad
-from comlad.config import OUTDATED
+from comlad.config import RUN_FORMAT, read_toml
+from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
 
-RECORDED = Path(__file__).parents[1] / "recorded"
+OUTDATED = f"but this version reads format {RUN_FORMAT}); use the version that wrote it"
 CHECKPOINT = "old/checkpoints/round-0000000004.npz"
 TABLES: dict[str, Any] = {
     "rounds": 4,
@@ -28,13 +26,24 @@ TABLES: dict[str, Any] = {
 }
 
 
-@pytest.fixture(autouse=True, params=["0.3.0", "0.4.0"])
-def _in_a_copy(
+@pytest.fixture(autouse=True, params=["record without a format", "no record"])
+def _with_an_old_run(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    shutil.copytree(RECORDED / f"version-{request.param}", "old")
     Path("iris.toml").write_text(tomli_w.dumps(TABLES))
+    comlad.run(TABLES, out="old", progress=False)
+    header, arrays = read_checkpoint(Path(CHECKPOINT))
+    write_checkpoint(Path(CHECKPOINT), header | {"format": RUN_FORMAT - 1}, arrays)
+
+    record = read_toml(Path("old/resolved.toml"))
+    del record["format"]
+    record["resolved"]["problem"]["removed_key"] = True
+    if request.param == "no record":
+        Path("old/resolved.toml").unlink()
+        Path("old/experiment.toml").write_text(tomli_w.dumps(record["resolved"]))
+    else:
+        Path("old/resolved.toml").write_text(tomli_w.dumps(record))
 
 
 def old_files() -> dict[Path, bytes]:

@@ -7,6 +7,7 @@ from typing import Any
 
 import tomli_w
 
+from comlad.config import RUN_FORMAT
 from comlad.experiment import write_experiment
 from comlad_server.records import RunReader, to_json_values
 from support.run_events import experiment_of, round_event
@@ -37,7 +38,7 @@ class RunFiles:
     def configure(self, **tables: Any) -> None:
         """Replace top-level keys of the resolved settings."""
         self._tables |= tables
-        record = {"resolved": self._tables, "chosen": {}}
+        record = {"format": RUN_FORMAT, "resolved": self._tables, "chosen": {}}
         (self.directory / "resolved.toml").write_text(tomli_w.dumps(record), "utf-8")
         (self.directory / "experiment.toml").touch()
 

@@ -83,13 +83,13 @@ from comlad.config._plugin_files import (
     without_directories,
 )
 from comlad.config._registry import Registry
-from comlad.config._removed import without_removed_keys
 from comlad.config._reuse import is_plugin
 from comlad.config._saved import (
     CHOSEN_HEADER,
     INITIAL_FILE,
-    OUTDATED,
     RESOLVED_FILE,
+    RUN_FORMAT,
+    format_error,
     is_record,
     is_saved_by_run,
     read_record,
@@ -104,8 +104,8 @@ __all__ = [
     "DEVICE_ID",
     "INITIAL_FILE",
     "NOT_A_KEY",
-    "OUTDATED",
     "RESOLVED_FILE",
+    "RUN_FORMAT",
     "Capabilities",
     "ComponentCopies",
     "ErrorCollector",
@@ -130,6 +130,7 @@ __all__ = [
     "describe_devices",
     "error_context",
     "file_origins",
+    "format_error",
     "format_ids",
     "format_ranges",
     "fresh_copy",
@@ -179,7 +180,6 @@ __all__ = [
     "with_overrides",
     "without_directories",
     "without_origins",
-    "without_removed_keys",
     "write_fields",
     "written_in",
 ]

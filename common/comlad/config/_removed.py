@@ -3,9 +3,6 @@
 `unknown_name_error` reads the table, so a row applies wherever a user can write the name.
 """
 
-from collections.abc import Mapping
-from typing import Any
-
 # Maps the category and the name, as in `unknown_name_error`, to the advice that ends the error.
 REMOVED = {
     ("command", "verify"): "to recompute a run and compare its model, use comlad report --replay",
@@ -38,12 +35,3 @@ REMOVED = {
     ("key", "devices.final_wait_s"): "devices.wait_budget now limits the wait for slow devices",
     ("key", "devices.repeats"): "devices.too_few now decides about a round with too few replies",
 }
-
-
-def without_removed_keys(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run's saved settings without the [audit] keys that version 0.5.0 always recorded."""
-    audit = tables.get("audit")
-    if not isinstance(audit, Mapping):
-        return dict(tables)
-    current = {key: value for key, value in audit.items() if ("key", f"audit.{key}") not in REMOVED}
-    return {**tables, "audit": current}

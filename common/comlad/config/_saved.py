@@ -1,4 +1,4 @@
-"""Read the settings that a run has saved, and refuse the runs of unsupported versions.
+"""Read the settings that a run has saved, and refuse a run that has a different format.
 
 A run saves the user's settings in experiment.toml, and records all its settings in resolved.toml;
 see comlad/experiment/_files.py. A directory with only a model, such as best/, has no resolved.toml.
@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config._checks import read_file
-from comlad.config._removed import without_removed_keys
 from comlad.config._toml import read_toml
 from comlad.errors import ConfigError
 
@@ -20,18 +19,16 @@ RESOLVED_FILE = "resolved.toml"
 INITIAL_FILE = "initial.safetensors"
 # The first line of a saved experiment.toml. It tells the file apart from one with all settings.
 CHOSEN_HEADER = f"# The settings that you chose. {RESOLVED_FILE} also records the derived ones.\n"
-# The end of the error about a run or a checkpoint that is too old. It follows the path.
-OUTDATED = (
-    "was written by a version of comlad before 0.5.0; read it with that version, or train again "
-    "from your original experiment file, with a different --out"
-)
+# resolved.toml and every checkpoint state this number. Increase it whenever the current code would
+# misread the files of an existing run, for example after a key is removed or a default changes.
+RUN_FORMAT = 9
 
 
 def read_saved_tables(directory: Path) -> dict[str, Any]:
     """Read all settings of a run or a saved model; raises ConfigError if they are unreadable."""
     refuse_outdated_run(directory)
     if (directory / RESOLVED_FILE).exists():
-        return without_removed_keys(read_record(directory)["resolved"])
+        return dict(read_record(directory)["resolved"])
 
     file = directory / "experiment.toml"
     if _has_chosen_header(file):
@@ -41,9 +38,20 @@ def read_saved_tables(directory: Path) -> dict[str, Any]:
 
 
 def refuse_outdated_run(directory: Path) -> None:
-    """Raise ConfigError if a directory contains a run of a version before 0.5.0."""
-    if _is_outdated(directory):
-        raise ConfigError(f"{directory} {OUTDATED}", code="unreadable")
+    """Raise ConfigError if a directory contains a run whose format is not `RUN_FORMAT`."""
+    found = _format_of(directory)
+    if found != RUN_FORMAT:
+        raise format_error(found, subject=f"{directory} ")
+
+
+def format_error(found: object, subject: str = "") -> ConfigError:
+    """Build the error for a run or a checkpoint that has the format `found`."""
+    return ConfigError(
+        f"{subject}was written by a different version of comlad (format {found}, but this version "
+        f"reads format {RUN_FORMAT}); use the version that wrote it, or train again from your "
+        "original experiment file with a different --out",
+        code="unreadable",
+    )
 
 
 def was_edited(directory: Path) -> bool:
@@ -74,21 +82,24 @@ def is_saved_by_run(path: Path) -> bool:
     return path.name == "experiment.toml" and path.with_name("rounds.jsonl").exists()
 
 
-def _is_outdated(directory: Path) -> bool:
-    """Recognize an old run by its settings, because an unfinished one does not name its version.
+def _format_of(directory: Path) -> object:
+    """The format of the run in a directory; "unknown" if the run does not state it.
 
-    Version 0.4.0 always recorded `devices.repeats`. Earlier versions wrote neither resolved.toml
-    nor the header of experiment.toml. An unreadable file is left to the code that reads the run.
+    If there is no run, or its record is unreadable, the result is `RUN_FORMAT`. The code that reads
+    the run reports these problems.
     """
     # Unlike `Path.exists`, `os.path.exists` raises no permission error.
     if os.path.exists(directory / RESOLVED_FILE):
         try:
-            return "repeats" in read_record(directory)["resolved"]["devices"]
-        except (ConfigError, KeyError, TypeError):
-            return False
+            return read_record(directory).get("format", "unknown")
+        except ConfigError:
+            return RUN_FORMAT
 
+    # A run that has only lost its resolved.toml still has the header of experiment.toml.
     file = directory / "experiment.toml"
-    return os.path.exists(file) and _has_results(directory) and not _has_chosen_header(file)
+    if os.path.exists(file) and _has_results(directory) and not _has_chosen_header(file):
+        return "unknown"
+    return RUN_FORMAT
 
 
 def _has_chosen_header(file: Path) -> bool:

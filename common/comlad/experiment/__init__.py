@@ -2,7 +2,7 @@
 
 Read _experiment.py first: an `Experiment` holds every setting of a run. _toml_tables.py reads one
 from TOML tables, and _files.py from a file. `comlad_server.setup` then loads its data, and returns
-a run that is ready to start. _saved_defaults.py gives a resumed run its original defaults.
+a run that is ready to start.
 """
 
 from comlad.experiment._attack_program import ProgramAsAttack
@@ -33,7 +33,6 @@ from comlad.experiment._files import (
 )
 from comlad.experiment._paths import with_absolute_paths
 from comlad.experiment._presets import PRESETS
-from comlad.experiment._saved_defaults import read_rerun_tables, with_saved_defaults
 from comlad.experiment._saved_paths import (
     absolute_from,
     noting_absolute_paths,
@@ -89,7 +88,6 @@ __all__ = [
     "read_attack_options",
     "read_experiment",
     "read_experiment_file",
-    "read_rerun_tables",
     "relative_to",
     "replaces_table",
     "robust_aggregator",
@@ -97,7 +95,6 @@ __all__ = [
     "selects_external_attack",
     "suggest_default_defense",
     "with_absolute_paths",
-    "with_saved_defaults",
     "without_locations",
     "worker_momentum",
     "write_experiment",

@@ -5,7 +5,7 @@ it reads the file, so changing a key of it equals changing that key in the origi
 
 resolved.toml is the record of the run: its table `chosen` repeats experiment.toml, and `resolved`
 has every setting that the run used. Reports, replays and resumed runs rely on it. It can be run as
-it is, even if defaults have changed since, but it accepts no changes.
+it is, but it accepts no changes.
 
 _saved_paths.py explains the paths in both files.
 """
@@ -20,19 +20,20 @@ import tomli_w
 from comlad.config import (
     CHOSEN_HEADER,
     RESOLVED_FILE,
+    RUN_FORMAT,
     Override,
     error_context,
+    format_error,
     is_record,
     is_saved_by_run,
+    read_saved_tables,
     read_toml,
     refuse_outdated_run,
     was_edited,
-    without_removed_keys,
     written_in,
 )
 from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._saved_defaults import read_rerun_tables, rerun_tables
 from comlad.experiment._saved_paths import absolute_from, noting_absolute_paths, relative_to
 from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
 from comlad.problems.datasets import is_table_file
@@ -53,11 +54,11 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
 
     directory = path.parent.absolute()
     tables = read_toml(path)
+    if is_record(tables) and tables.get("format") != RUN_FORMAT:
+        raise format_error(tables.get("format", "unknown"), subject=f"{path} ")
     if is_record(tables) and not overrides:
         with error_context(f"{path}:"):
-            if without_removed_keys(tables["chosen"]) != tables["chosen"]:
-                read_experiment(tables["chosen"], directory)  # raises the error about the key
-            experiment = read_experiment(rerun_tables(tables, directory), directory)
+            experiment = read_experiment(tables["resolved"], directory)
         return replace(
             experiment.with_model_kept_in(directory),
             chosen=absolute_from(directory, tables["chosen"], experiment),
@@ -71,7 +72,7 @@ def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Expe
 
     has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
     if has_record and changed == tables and not was_edited(directory):
-        recorded = absolute_from(directory, read_rerun_tables(directory), experiment)
+        recorded = absolute_from(directory, read_saved_tables(directory), experiment)
         return replace(experiment, recorded=recorded)
     return replace(experiment, override_warnings=override_warnings(tables, overrides))
 
@@ -113,6 +114,7 @@ def encode_resolved(experiment: Experiment, directory: Path) -> bytes:
     """The contents of resolved.toml in this directory."""
     record: dict[str, Any] = {
         "version": __version__,
+        "format": RUN_FORMAT,
         "resolved": relative_to(directory, write_experiment(experiment), experiment),
         "chosen": relative_to(directory, experiment.chosen, experiment),
     }

@@ -70,22 +70,6 @@ def without_locations(tables: Mapping[str, Any], experiment: Experiment) -> Tabl
     return _replace_paths(tables, experiment, name)
 
 
-def with_plugins_of(experiment: Experiment, tables: Mapping[str, Any]) -> Table:
-    """Point the references in saved tables to the experiment's files of the same names.
-
-    A copied project must not execute the original's plugins when it reads the record of a run.
-    """
-    own: dict[str, str] = {}
-
-    def collect(key: str, path: str) -> str:
-        if is_reference(path):
-            own[PurePath(path).name] = path
-        return path
-
-    _replace_paths(experiment.chosen, experiment, collect)
-    return _replace_paths(tables, experiment, lambda _, path: own.get(PurePath(path).name, path))
-
-
 def noting_absolute_paths(experiment: Experiment, tables: Mapping[str, Any]) -> Experiment:
     """Fill in `absolute_paths`, given the tables as the user has written them."""
     paths: set[str] = set()

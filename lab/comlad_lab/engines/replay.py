@@ -16,9 +16,16 @@ from comlad.algorithms.attacks import (
     closing_attack,
     runs_program,
 )
-from comlad.config import RESOLVED_FILE, describe_devices, error_context, format_ids, was_edited
+from comlad.config import (
+    RESOLVED_FILE,
+    describe_devices,
+    error_context,
+    format_ids,
+    read_saved_tables,
+    was_edited,
+)
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.experiment import Experiment, ExternalAttack, read_experiment, read_rerun_tables
+from comlad.experiment import Experiment, ExternalAttack, read_experiment
 from comlad_deploy.scripts import begin_period, running_scripts
 from comlad_device.launcher.process import OutdatedScriptError
 from comlad_lab.engines.inprocess import Simulation
@@ -140,7 +147,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
         text = f"{problem}; the replay uses the settings in {RESOLVED_FILE}"
         log_notice(logger, Notice("experiment-edited", text))
     with error_context(f"the settings of {run.directory}:"):
-        experiment = read_experiment(read_rerun_tables(run.directory), run.directory.absolute())
+        experiment = read_experiment(read_saved_tables(run.directory), run.directory.absolute())
         experiment = experiment.with_model_kept_in(run.directory)
         check_replayable(experiment)
         prepared = prepare(with_former_members(experiment, participation))

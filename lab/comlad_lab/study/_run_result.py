@@ -65,7 +65,7 @@ from comlad_server.records import (
 from comlad_server.setup import read_start
 
 # Increase this whenever the same experiment gives different results than before.
-_CACHE_VERSION = 11
+_CACHE_VERSION = 12
 _KEY_HEX_DIGITS = 20
 _FIGURE_FIELDS = ("round_bytes", "setup_bytes")
 
@@ -413,7 +413,6 @@ def load_result(file: Path) -> RunResult | None:
         for name in _FIGURE_FIELDS:
             table[name] = from_json_values(table[name], dict[str, dict[str, Figure]])
         del table["warnings"]
-        table.pop("has_crashed", None)  # in the cache of version 0.5.0
         return RunResult(**table)
     return None
 

@@ -310,7 +310,7 @@ class History:
         state = ServerState(round, model, sent=sent, discarded=round - position)
         plan = plan_round(method, state)
 
-        # The steps are in the last column, also in the wider rows of version 0.5.0.
+        # The steps are in the last column.
         steps = int(entry["replies"][_row_of(device, entry), -1])
         assignment = plan.assignment_for([device])
         assignment = assignment.with_steps([steps], method.local.settings.steps)

@@ -251,9 +251,6 @@ class DeviceCosts:
     def from_json(cls, table: Mapping[str, Any], devices: int) -> Self:
         """The inverse of `to_json`; raises ValueError if a sum has the wrong shape."""
         costs = cls(devices)
-        # The checkpoints of version 0.5 lack these sums.
-        unknown = np.zeros((len(DIRECTIONS), devices))
-        table = {"regular_attached": unknown, "accepted_attached": unknown, **table}
         sums = {
             name: np.array(table.get(name, ()), float).reshape(zeros.shape)
             for name, zeros in asdict(costs._sums).items()

@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -241,10 +240,4 @@ def translate_read_errors(path: Path) -> Iterator[None]:
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         reason = f"the key {error} is missing" if isinstance(error, KeyError) else error
         message = f"{path} is not a valid comlad result file ({reason})"
-        # Version 0.5.0 wrote these values if an audit had asked a device for its state.
-        if re.match(r"Invalid enum value '(audits|unanswered|overdue|suspended)'", str(error)):
-            message = (
-                f"{path} is from a run that audited stateful devices, which is no longer "
-                "supported; read it with comlad 0.5.0"
-            )
         raise ConfigError(message, code="unreadable") from error

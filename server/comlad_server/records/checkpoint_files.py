@@ -25,13 +25,11 @@ from numpy.typing import NDArray
 
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import is_large, pooled, recycled
-from comlad.config import OUTDATED
+from comlad.config import RUN_FORMAT, format_error
 from comlad.errors import ConfigError
 from comlad.rounds import LastAccepted
 from comlad.system.files import discard, replacing
 
-_FORMAT_VERSION = 8
-_OUTDATED_FORMATS = range(8)
 _HEADER_KEY = "header"
 _MODEL_KEY = "model"
 _DIGEST_BYTES = 32
@@ -63,7 +61,7 @@ def write_checkpoint(
     path: Path, header: Mapping[str, Any], arrays: Mapping[str, NDArray[np.generic]]
 ) -> None:
     """Write a checkpoint, or raise OSError and leave no partial file."""
-    header = {"format": _FORMAT_VERSION, **header}
+    header = {"format": RUN_FORMAT, **header}
     arrays = dict(arrays)
     try:
         if arrays[_MODEL_KEY].nbytes >= _SEPARATE_MODEL_BYTES:
@@ -109,13 +107,8 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
         problem = f"is corrupt or is not a checkpoint ({error})"
         raise ConfigError(problem, code="unreadable") from error
 
-    if version in _OUTDATED_FORMATS:
-        raise ConfigError(OUTDATED, code="unreadable")
-    if version != _FORMAT_VERSION:
-        message = (
-            f"has format {version!r}, but this version of comlad reads format {_FORMAT_VERSION}"
-        )
-        raise ConfigError(message, code="unreadable")
+    if version != RUN_FORMAT:
+        raise format_error(version)
     return header, arrays
 
 

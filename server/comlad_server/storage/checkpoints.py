@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.optimizers import ENDED_DECAY, ENDED_SCHEDULE
-from comlad.config import OUTDATED, import_root, refuse_outdated_run, without_removed_keys
+from comlad.config import import_root, refuse_outdated_run
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import (
     Experiment,
@@ -251,7 +251,7 @@ def _check_moved_inputs(path: Path, header: Mapping[str, Any], prepared: Prepare
         old = _setting(header["experiment"], key)
         new = _setting(settings, key)
         has_moved = _real_paths(old) != _real_paths(new)
-        if has_moved and checksum != header.get("input_crc32", {}).get(key):
+        if has_moved and checksum != header["input_crc32"].get(key):
             problem = f"was written with {key} = {old!r}, whose contents differ from {new!r}"
             fix = "restore the old value, or choose a different --out"
             raise ConfigError(f"checkpoint {path} {problem}; {fix}", key=key, code="mismatch")
@@ -350,13 +350,10 @@ def _read_matching_checkpoint(
 ) -> tuple[Checkpoint, Mapping[str, Any]]:
     """Read a checkpoint and its header, and compare its settings and plugins."""
     header, arrays = read_checkpoint(path)
-    # Version 0.5.0 added the ledger to the totals, a JSON text, without changing the format.
-    if '"ledger":' not in header["values"]["totals"]:
-        raise ConfigError(OUTDATED, code="unreadable")
 
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
-    earlier = without_removed_keys(header["experiment"])
+    earlier = dict(header["experiment"])
     if "split" in settings["problem"]:
         # A default split is not recorded. The checksum of the data shows whether it was the same.
         earlier["problem"].setdefault("split", settings["problem"]["split"])

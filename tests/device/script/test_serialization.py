@@ -60,7 +60,7 @@ def test_a_block_inside_one_array_is_not_copied() -> None:
     assert np.shares_memory(vector[len(vector) - 10 :], array)
 
 
-def test_reads_the_plain_pickle_of_an_earlier_version() -> None:
+def test_reads_a_plain_pickle() -> None:
     data = pickle.dumps({"moment": np.ones(2)}, pickle.HIGHEST_PROTOCOL)
 
     assert ArrayUnpickler(data, Placement()).load()["moment"].tolist() == [1, 1]

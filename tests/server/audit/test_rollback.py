@@ -1,7 +1,6 @@
 """Rollbacks in one process. The marker attack shows whether a wrong update is left in a model."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -17,7 +16,6 @@ from support.summaries import session_summary
 from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit._array_log import ArrayLog
 from comlad_server.records import (
     Participation,
     RollbackRecord,
@@ -101,22 +99,6 @@ def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
     assert is_marked(simulation)
     summary = Summary.from_json(session_summary(simulation.session))
     assert "may contain wrong" in describe_audits(summary)[-1]
-
-
-def test_searches_a_history_of_version_0_5_0() -> None:
-    """Its rows had a round and a state's round between the device and the local steps."""
-    prepared = caught_in_round_3(2, "local.steps=3", "local.learning_rate=1e-5")
-    first = Simulation(prepared)
-    finish(first, 3)
-    snapshot = first.snapshot()
-    history = ArrayLog(10**6, snapshot.arrays["hooks/rollback/history"])
-    old = ArrayLog(10**6)
-    for round in range(3):
-        rows = np.insert(history[round]["replies"], [1, 1], [round, 0], axis=1)
-        old.append({**history[round], "replies": rows})
-    snapshot = replace(snapshot, arrays={**snapshot.arrays, "hooks/rollback/history": old.data})
-
-    assert [each.restored for each in rollbacks(Simulation(prepared, snapshot=snapshot))] == [2]
 
 
 def test_restores_the_server_optimizer_and_its_schedule() -> None:

@@ -301,14 +301,6 @@ def test_ledgers_are_equal_if_their_records_are() -> None:
     assert ledger != ledger.to_json()
 
 
-def test_reads_a_checkpoint_without_attached_bytes() -> None:
-    ledger = ledger_of(uploads(100, 200))
-    saved = ledger.to_json()
-    del saved["costs"]["regular_attached"], saved["costs"]["accepted_attached"]
-
-    assert Ledger.from_json(saved) == ledger
-
-
 @pytest.mark.parametrize(
     ("change", "reason"),
     [({"devices": 3}, "reshape"), ({"devices": "2"}, "Expected `int`"), ({"x": 1}, "unknown")],

@@ -180,15 +180,3 @@ def test_reads_a_finished_run_in_any_json_formatting(tmp_path: Path) -> None:
     (tmp_path / "rounds.jsonl").write_text(text, "utf-8")
 
     assert status_of(RunReader(tmp_path)) == expected
-
-
-def test_explains_the_record_of_a_stateful_audit(tmp_path: Path) -> None:
-    run = RunFiles(tmp_path)
-    run.add({})
-    finding = {"device": 1, "round": 1, "kind": "unanswered", "reason": ""}
-    run.append(json.dumps(run.lines[0] | {"round": 1, "caught": [finding]}) + "\n")
-
-    with raises("unreadable") as caught:
-        status_of(RunReader(tmp_path))
-
-    assert "audited stateful devices" in str(caught.value)

@@ -1,4 +1,3 @@
-import json
 import math
 
 import pytest
@@ -95,12 +94,6 @@ def test_keeps_the_range_of_each_metric_until_a_rollback_discards_its_models() -
 
     assert kept.metric_ranges == {"accuracy": (0.5, 0.9)}
     assert totals_of(*events).metric_ranges == {"accuracy": (0.7, 0.7)}
-
-
-def test_reads_the_totals_of_version_0_5_0() -> None:
-    saved = json.loads(Totals(3).to_json()) | {"state_bytes": 0, "suspended": []}
-
-    assert Totals.from_json(json.dumps(saved)) == Totals(3)
 
 
 def test_sums_the_costs_of_audits_over_all_rounds() -> None:

@@ -16,7 +16,6 @@ from support.notices import codes
 from support.samples import fresh_rng, small, tables
 from support.systems import needs_posix
 
-from comlad.config import OUTDATED
 from comlad.experiment import read_experiment
 from comlad.problems import Data
 from comlad.problems.datasets import Scales
@@ -194,9 +193,9 @@ def test_a_run_may_name_the_split_that_was_its_default(tmp_path: Path) -> None:
 
 
 def test_the_run_of_an_old_version_is_refused_even_without_a_checkpoint(tmp_path: Path) -> None:
-    (tmp_path / "resolved.toml").write_text("[chosen]\n[resolved.devices]\nrepeats = 0\n")
+    (tmp_path / "resolved.toml").write_text("[chosen]\n[resolved]\n")
 
-    assert OUTDATED in error_of(tmp_path)
+    assert "use the version that wrote it" in error_of(tmp_path)
 
 
 def test_restores_every_field_of_a_checkpoint(tmp_path: Path) -> None:
@@ -368,18 +367,11 @@ class TestDamagedCheckpoint:
         assert "--resume-from" not in error_of(tmp_path, path)
         assert find(tmp_path).path == newer
 
-    @pytest.mark.parametrize(
-        ("totals", "problem"),
-        [("{}", OUTDATED), ('{"ledger": 1}', "invalid totals")],
-        ids=["old", "odd"],
-    )
-    def test_is_rejected_with_unusable_totals(
-        self, tmp_path: Path, totals: str, problem: str
-    ) -> None:
-        snapshot = replace(snapshot_after(2), values={"totals": totals})
+    def test_is_rejected_with_unusable_totals(self, tmp_path: Path) -> None:
+        snapshot = replace(snapshot_after(2), values={"totals": '{"ledger": 1}'})
         Checkpoints(tmp_path, PREPARED, 1).save(Checkpoint(snapshot, 0))
 
-        assert problem in error_of(tmp_path)
+        assert "invalid totals" in error_of(tmp_path)
 
 
 class TestUnsuitableCheckpoint:
@@ -521,7 +513,7 @@ class TestUnsuitableCheckpoint:
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr("comlad_server.records.checkpoint_files._FORMAT_VERSION", 99)
+            patch.setattr("comlad_server.records.checkpoint_files.RUN_FORMAT", 99)
             save(tmp_path, 2)
 
         assert "format 99" in error_of(tmp_path)
