@@ -12,9 +12,7 @@ from pathlib import Path
 from comlad.config import require
 from comlad.system.files import write_generated_file
 from comlad_deploy.launch import DeviceLaunch
-from comlad_deploy.limits import memory_needs, whole_mebibytes
 from comlad_deploy.templates import JINJA
-from comlad_server.setup import PreparedRun
 
 _MAX_DEVICES = 1000  # roughly the number of containers that a Docker network supports
 
@@ -29,33 +27,14 @@ class AttackerServices:
         launches: The external devices by ID, if they run in `image`. That image may lack a shell,
             so it cannot run the start script that the service `setup` writes.
         directory: The working directory of the external devices.
+        is_untrusted: Whether they run a program other than comlad's. Their memory is then limited.
     """
 
     ids: Sequence[int]
     image: str | None = None
     launches: Mapping[int, DeviceLaunch] = field(default_factory=dict)
     directory: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class MemoryLimits:
-    """The containers' memory limits in MiB. DEVICE_MEMORY and SERVER_MEMORY override them."""
-
-    device: int = 1024
-    server: int = 2048
-    report: int = 2048
-
-    @classmethod
-    def for_run(cls, prepared: PreparedRun) -> "MemoryLimits":
-        """Raise the limits as far as the run needs. Unlike a request, a limit reserves nothing."""
-        needs = memory_needs(prepared.experiment, prepared)
-        device = needs.byzantine if prepared.experiment.devices.byzantine_count else needs.device
-        smallest = cls()
-        return cls(
-            device=max(smallest.device, whole_mebibytes(device.limit)),
-            server=max(smallest.server, whole_mebibytes(needs.server.limit)),
-            report=max(smallest.report, whole_mebibytes(needs.replay.limit)),
-        )
+    is_untrusted: bool = False
 
 
 def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
@@ -70,7 +49,6 @@ def compose_file(
     count: int,
     own_data: bool = False,
     attackers: AttackerServices | None = None,
-    memory: MemoryLimits | None = None,
 ) -> str:
     """Render the text of compose.yaml.
 
@@ -78,7 +56,6 @@ def compose_file(
         count: The number of devices.
         own_data: Whether the server and each device get a private data volume.
         attackers: The Byzantine devices, or None for a file that suits any choice of them.
-        memory: The limits that apply unless the user sets a variable (default: for small models).
 
     Raises:
         ConfigError: The number of devices is out of range.
@@ -94,7 +71,6 @@ def compose_file(
         data_owners=owners,
         is_checked=attackers is not None,
         attackers=attackers or AttackerServices(ids=()),
-        memory=memory or MemoryLimits(),
         literal=_literal,
     )
 

@@ -160,7 +160,6 @@ run_check() {
   docker run --rm --init --network none --entrypoint cluster \
     --volume "$EXPERIMENT_ROOT:/experiment:ro" \
     --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,SPLIT,TABLE} \
-    --env={DEVICE_MEMORY,SERVER_MEMORY} \
     --env={ATTACK,ATTACK_PARAMETERS,ATTACKER_IMAGE,ATTACKER_CONFIG} "$@"
 }
 
@@ -352,7 +351,7 @@ handle_exit() {
   local service=$1 status=$2
   case $service in
     server) # Docker does not restart a container after docker kill or docker stop.
-      [[ $status != out-of-memory ]] || fail "the server ran out of memory; increase SERVER_MEMORY"
+      [[ $status != out-of-memory ]] || fail "the server ran out of memory; give Docker more, and raise SERVER_MEMORY if it is set"
       ((++restarts <= 5)) || fail "the server has stopped again, after five restarts"
       say "the server has stopped (status $status); restarting it from its last checkpoint"
       docker start "$server" >/dev/null
@@ -372,7 +371,7 @@ handle_exit() {
       ;;
     report)
       [[ $status != [12] ]] || return 0 # it has printed its reason
-      [[ $status != out-of-memory ]] || fail "the report ran out of memory; increase SERVER_MEMORY"
+      [[ $status != out-of-memory ]] || fail "the report ran out of memory; give Docker more, and raise SERVER_MEMORY if it is set"
       ((++restarts <= 5)) || fail "the report's container has stopped (status $status)"
       say "the report's container has stopped (status $status); restarting it"
       docker start "$report" >/dev/null

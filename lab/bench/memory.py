@@ -1,7 +1,7 @@
-"""Compare the estimated memory and disk space of the server and of a device with their peaks.
+"""Measure the peak memory and disk space of the server and of a device.
 
-Sizes are in float32 models. Memory is the peak resident size, less that of a tiny run. The exit
-status is 1 if an estimate is off by more than a quarter. This benchmark requires Linux.
+Sizes are in float32 models. Memory is the peak resident size, less that of a tiny run. This
+benchmark requires Linux.
 """
 
 import argparse
@@ -20,13 +20,7 @@ from bench import float32_problem, large_models
 from bench.harness import describe_machine, markdown
 from bench.large_models import Workload
 from bench.large_script import status_bytes
-from comlad.config import parse_overrides
-from comlad.experiment import read_experiment_file
-from comlad_deploy.limits import needs_of_device
-from comlad_server.setup import PreparedRun, prepare
-from comlad_server.setup import needs as server_needs
 
-_TOLERANCE = 0.25
 _POLL_S = 0.05
 _RATE = "step.learning_rate=0.01"
 
@@ -64,52 +58,18 @@ JOBS = {
 }
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.memory", description=__doc__)
     parser.add_argument("jobs", nargs="*", metavar="JOB", help=", ".join(JOBS))
     parser.add_argument("--millions", type=int, default=17, help="of parameters")
     options = parser.parse_args()
 
     rows = [("Job", "Devices", "Server's memory", "Device's memory", "Device's disk")]
-    is_off = False
     for name in options.jobs or JOBS:
         job = JOBS[name]
-        pairs = list(
-            zip(measure(job, options.millions), estimate(job, options.millions), strict=True)
-        )
-        is_off |= any(_is_off(guess, peak) for peak, guess in pairs)
-        server, device, disk = (f"{peak:.1f} ({guess:.1f})" for peak, guess in pairs)
+        server, device, disk = (f"{peak:.1f}" for peak in measure(job, options.millions))
         rows.append((name, str(job.devices), server, device, disk))
-    print(f"{markdown(iter(rows))}\n\nEstimates are in parentheses. {describe_machine()}")
-    return int(is_off)
-
-
-def _is_off(guess: float, peak: float) -> bool:
-    """Compare two sizes as they are printed, because peaks vary by a tenth of a model."""
-    peak = round(peak, 1)
-    return not (1 - _TOLERANCE) * peak <= round(guess, 1) <= (1 + _TOLERANCE) * peak
-
-
-def estimate(job: Job, millions: int) -> Sizes:
-    """The needs that the programs expect at their start."""
-    prepared = prepare_job(job, millions)
-    server = server_needs.estimate_needs(prepared)
-    device = needs_of_device(prepared)
-    model_bytes = 4 * prepared.objective.dimension
-    return Sizes(
-        server=(server.memory + server.replies) / model_bytes,
-        device=device.memory / model_bytes,
-        device_disk=device.disk / model_bytes,
-    )
-
-
-def prepare_job(job: Job, millions: int) -> PreparedRun:
-    """Load a job as the server does."""
-    with TemporaryDirectory() as name:
-        write = large_models.write_inputs if job.has_script else _write_inputs
-        write(Path(name), _workload(job, millions))
-        overrides = parse_overrides(job.overrides)
-        return prepare(read_experiment_file(Path(name, "experiment.toml"), overrides))
+    print(f"{markdown(iter(rows))}\n\n{describe_machine()}")
 
 
 def measure(job: Job, millions: int) -> Sizes:
@@ -207,4 +167,4 @@ def _open_file_bytes(pid: int, directory: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -67,8 +67,8 @@ EXTERNAL = DeviceLaunch((1,), None, ("attack", "$HOME"), variables={"COMLAD_DEVI
 ATTACKERS = {
     "unchecked": None,
     "built-in": AttackerServices([1]),
-    "filter": AttackerServices([1], "mine"),
-    "external": AttackerServices([1], "mine", {1: EXTERNAL}, "/attack"),
+    "filter": AttackerServices([1], "mine", is_untrusted=True),
+    "external": AttackerServices([1], "mine", {1: EXTERNAL}, "/attack", is_untrusted=True),
 }
 DEVICES = ["device-0", "device-1", "device-2"]
 
@@ -170,11 +170,20 @@ class TestIsolation:
             "report": ["SETUID", "SETGID"],
         }
 
+    def test_only_a_foreign_attacker_has_a_default_memory_limit(
+        self, attackers: str, own_data: bool
+    ) -> None:
+        limits = setting(services_of(attackers, own_data), "mem_limit")
+        attacker_limit = "1024m" if attackers in ("filter", "external") else "0"
+
+        assert limits["device-0"] == "${DEVICE_MEMORY:-0}"
+        assert limits["device-1"] == f"${{DEVICE_MEMORY:-{attacker_limit}}}"
+        assert limits["setup"] == limits["server"] == limits["report"] == "${SERVER_MEMORY:-0}"
+
     def test_every_container_is_confined(self, attackers: str, own_data: bool) -> None:
         escapes = {"privileged", "pid", "ipc", "userns_mode", "devices", "volumes_from"}
 
         for name, service in services_of(attackers, own_data).items():
-            assert re.search(r"\d+m\}?$", service["mem_limit"]), name
             assert service["read_only"] is True, name
             assert service["tmpfs"] == ["/tmp"], name
             assert service["cap_drop"] == ["ALL"], name

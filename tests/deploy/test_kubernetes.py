@@ -464,7 +464,8 @@ def test_written_experiment_is_the_same_and_runs(written: Path) -> None:
 
 
 def test_page_names_all_files(written: Path) -> None:
-    named = re.findall(r"^\| `([\w.-]+)/?` ", PAGE, re.MULTILINE)
+    first_section, _, _ = PAGE.partition("\n### ")
+    named = re.findall(r"^\| `([\w.-]+)/?` ", first_section, re.MULTILINE)
 
     assert {*named, "kustomization.yaml"} == {file.name for file in written.iterdir()}
 

@@ -451,7 +451,7 @@ def test_a_device_process_fits_its_container() -> None:
         process.terminate()
         process.wait(PATIENCE_S)
 
-    assert memory.rss < 128 * 2**20  # the default DEVICE_MEMORY in deploy/compose
+    assert memory.rss < 128 * 2**20  # the memory that a Kubernetes device pod reserves
 
 
 def test_installs_in_less_than_160_mb() -> None:

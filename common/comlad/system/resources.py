@@ -1,16 +1,12 @@
-"""Compare the memory and the disk space that a process needs with what is available to it."""
+"""The memory and the number of open files that are available to this process."""
 
 import math
-import os
-import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
-
-from comlad.errors import Notice
 
 
 class _CgroupFiles(NamedTuple):
@@ -34,91 +30,6 @@ _CGROUP_V1 = _CgroupFiles(
     usage="memory.usage_in_bytes",
     cache_keys=("total_active_file", "total_inactive_file"),
 )
-_MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
-
-
-def memory_warnings(
-    process: str, needed: int, fix: str, *, directory: Path | None = None, disk: int = 0
-) -> list[Notice]:
-    """Warn if a process, such as "the server", needs more bytes of memory than it can get.
-
-    The process writes up to `disk` bytes to `directory`. They count as memory if that is a tmpfs.
-
-    Warns:
-        low-memory: A process may need more memory than is available.
-            Fix: Provide more memory, or reduce memory use as the message describes.
-    """
-    available = available_memory()
-    if available is None or needed + disk <= available:
-        return []
-
-    detail = ""
-    if disk and directory is not None and is_in_memory(directory):
-        needed += disk
-        available += _replaceable_bytes(directory)
-        detail = f", including {_size(disk)} for its files in the tmpfs directory {directory}"
-        fix = f"move this directory to a disk, or {fix}"
-    if needed <= available:
-        return []
-    return [
-        Notice(
-            "low-memory",
-            f"{process} needs up to about {_size(needed)} of memory{detail}, but only "
-            f"{_size(available)} is available; {fix}",
-        )
-    ]
-
-
-def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[Notice]:
-    """Warn if a directory cannot grow to `needed` bytes. It need not exist yet.
-
-    Warns:
-        low-disk-space: A process may need more disk space than is available.
-            Fix: Free some space, or choose a directory on a larger disk.
-    """
-    try:
-        directory = directory.absolute()
-        existing = next(path for path in (directory, *directory.parents) if path.exists())
-        usage = shutil.disk_usage(existing)
-        if usage.total == 0:  # the file system does not report its size
-            return []
-        available = usage.free
-        if needed > available:
-            available += _replaceable_bytes(directory)
-    except OSError:  # writing to the directory reports this
-        return []
-    if needed <= available:
-        return []
-    return [
-        Notice(
-            "low-disk-space",
-            f"{process} needs up to about {_size(needed)} of disk space in {directory}, but only "
-            f"{_size(available)} is available; {fix}",
-        )
-    ]
-
-
-def is_in_memory(directory: Path) -> bool:
-    """Return True if the files of a directory are known to occupy memory. It need not exist yet."""
-    try:
-        mounts = psutil.disk_partitions(all=True)
-    except OSError:  # a sandbox may hide /proc
-        return False
-    file_systems = {Path(mount.mountpoint): mount.fstype for mount in mounts}  # the last one wins
-
-    resolved = Path(os.path.realpath(directory))
-    for path in (resolved, *resolved.parents):
-        if path in file_systems:
-            return file_systems[path] in _MEMORY_FILE_SYSTEMS
-    return False
-
-
-def _replaceable_bytes(directory: Path) -> int:
-    """The size of the arrays in a directory, which a resumed run replaces; 0 if it is unknown."""
-    try:
-        return sum(file.stat().st_size for file in directory.rglob("*.np[yz]"))
-    except OSError:
-        return 0
 
 
 def available_memory(root: Path = Path("/")) -> int | None:
@@ -157,10 +68,6 @@ def _headroom(directory: Path, files: _CgroupFiles) -> int:
     statistics = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
     cache = sum(int(statistics.get(key, 0)) for key in files.cache_keys)
     return max(limit - usage + cache, 0)
-
-
-def _size(count: int) -> str:
-    return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
 
 
 def raise_open_file_limit(needed: int) -> float:

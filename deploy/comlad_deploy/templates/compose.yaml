@@ -36,7 +36,7 @@ x-device: &device
     setup: {condition: service_completed_successfully}
   restart: on-failure:5
   stop_grace_period: 2m  # time for a training script to save
-  mem_limit: ${DEVICE_MEMORY:-{{ memory.device }}m}
+  mem_limit: ${DEVICE_MEMORY:-0}  # 0 means no limit
 
 services:
   # Checks the settings, and saves them in the volume `plan` for all other containers. Creates
@@ -58,7 +58,7 @@ services:
     user: "0:0"
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     network_mode: none
-    mem_limit: ${SERVER_MEMORY:-{{ memory.server }}m}
+    mem_limit: ${SERVER_MEMORY:-0}
     # A variable without a value is passed on only if it is set.
     environment:
       EXPERIMENT:
@@ -102,7 +102,7 @@ services:
       setup: {condition: service_completed_successfully}
     command: [cluster, server]
     restart: on-failure:5
-    mem_limit: ${SERVER_MEMORY:-{{ memory.server }}m}
+    mem_limit: ${SERVER_MEMORY:-0}
     stop_grace_period: 30s
     environment:
       TABLE:
@@ -144,7 +144,7 @@ services:
     user: "0:0"
     cap_add: [SETUID, SETGID]
     network_mode: none
-    mem_limit: ${SERVER_MEMORY:-{{ memory.report }}m}
+    mem_limit: ${SERVER_MEMORY:-0}
     {% if is_checked %}
     environment:
       OUT:
@@ -212,6 +212,9 @@ services:
     {% set is_attacker = device in attackers.ids %}
     {% if is_attacker %}
     restart: "no"
+    {% endif %}
+    {% if is_attacker and attackers.is_untrusted %}
+    mem_limit: ${DEVICE_MEMORY:-1024m}
     {% endif %}
     {% if is_attacker and attackers.image %}
     image: {{ literal(attackers.image) }}

@@ -34,7 +34,7 @@ x-device: &device
     setup: {condition: service_completed_successfully}
   restart: on-failure:5
   stop_grace_period: 2m  # time for a training script to save
-  mem_limit: ${DEVICE_MEMORY:-1024m}
+  mem_limit: ${DEVICE_MEMORY:-0}  # 0 means no limit
 
 services:
   # Checks the settings, and saves them in the volume `plan` for all other containers. Creates
@@ -56,7 +56,7 @@ services:
     user: "0:0"
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     network_mode: none
-    mem_limit: ${SERVER_MEMORY:-2048m}
+    mem_limit: ${SERVER_MEMORY:-0}
     # A variable without a value is passed on only if it is set.
     environment:
       EXPERIMENT:
@@ -98,7 +98,7 @@ services:
       setup: {condition: service_completed_successfully}
     command: [cluster, server]
     restart: on-failure:5
-    mem_limit: ${SERVER_MEMORY:-2048m}
+    mem_limit: ${SERVER_MEMORY:-0}
     stop_grace_period: 30s
     environment:
       TABLE:
@@ -135,7 +135,7 @@ services:
     user: "0:0"
     cap_add: [SETUID, SETGID]
     network_mode: none
-    mem_limit: ${SERVER_MEMORY:-2048m}
+    mem_limit: ${SERVER_MEMORY:-0}
     volumes:
       - *experiment
       - experiment-copy:/copies/experiment:ro

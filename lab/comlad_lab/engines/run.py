@@ -31,12 +31,12 @@ from comlad_lab.engines.device_states import (
 )
 from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup_seconds
 from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
-from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
 from comlad_server.advice import (
     RunAdvisor,
     after_run,
     before_run,
+    disk_space_warnings,
     sample_weight_warnings,
     simulation_warnings,
 )
@@ -380,7 +380,10 @@ def _run_simulated(
     if resumed is not None and not resumed.snapshot.device_states():
         warn_of_lost_states(prepared, resumed.snapshot.round, are_large=_has_large_states(prepared))
     saves_checkpoints = settings.checkpoint_every != 0
-    log_notices(logger, resource_warnings(prepared, out, saves_checkpoints=saves_checkpoints))
+    disk_warnings = disk_space_warnings(
+        prepared, out, saves_checkpoints=saves_checkpoints, runs_devices=True
+    )
+    log_notices(logger, disk_warnings)
 
     resume = settings.resume
     overwrite = settings.overwrite

@@ -14,7 +14,7 @@ from comlad_server.stages._aggregator_variants import round_aggregator
 from comlad_server.stages._downlink_compression import DownlinkStage
 from comlad_server.stages._method import Method
 from comlad_server.stages._server_optimizer import ServerOptimizer, is_finite
-from comlad_server.stages._sparse import MAX_NONZERO_FRACTION, Columns
+from comlad_server.stages._sparse import Columns
 from comlad_server.stages._streaming import StreamingOptimizer
 from comlad_server.stages._validation_loss import CandidateLoss, ValidationLoss
 from comlad_server.stages._vectors import (
@@ -26,7 +26,6 @@ from comlad_server.stages._vectors import (
 )
 
 __all__ = [
-    "MAX_NONZERO_FRACTION",
     "AggregatorInput",
     "CandidateLoss",
     "Columns",

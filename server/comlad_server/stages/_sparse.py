@@ -17,7 +17,7 @@ from comlad.arrays.blocks import blocks
 _BLOCK_VALUES = 2**16
 _BLOCK_WIDTH = 2**18
 # An aggregate is kept in sparse form if at most this fraction of its coordinates can be nonzero.
-MAX_NONZERO_FRACTION = 1 / 8
+_MAX_NONZERO_FRACTION = 1 / 8
 
 Columns = NDArray[np.integer]  # ascending coordinates of a vector
 
@@ -72,7 +72,7 @@ def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
     if dimension < _BLOCK_WIDTH:
         return False
     value_count = sum(len(vector.indices) for vector in vectors)
-    return value_count <= MAX_NONZERO_FRACTION * dimension
+    return value_count <= _MAX_NONZERO_FRACTION * dimension
 
 
 def join_nonzero(parts: Iterable[tuple[int, Vector]]) -> SparseVector:

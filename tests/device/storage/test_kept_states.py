@@ -18,13 +18,11 @@ from support.notices import codes
 from support.systems import needs_posix
 
 from comlad.arrays.lazy import LazyVector
-from comlad.errors import Notice
 from comlad.rounds import DeviceState, LastAccepted
 from comlad.system.files import FILES_HOME
 from comlad_device.script import ScriptNotes
 from comlad_device.storage import kept_states, state_files
 from comlad_device.storage.kept_states import KeptStates
-from comlad_device.storage.needs import Saving
 from comlad_device.storage.state_files import has_saved_checkpoint, needs_files
 
 Start = Callable[..., KeptStates]
@@ -405,47 +403,20 @@ def test_a_restarted_attacker_reports_its_lost_state_once(
 @pytest.mark.usefixtures("large_model")
 class TestLargeModel:
     @pytest.mark.parametrize(
-        ("option", "may_defer", "saves", "folder"),
+        ("option", "may_defer", "has_folder"),
         [
-            (None, False, Saving.IMPOSSIBLE, None),
-            ("auto", False, Saving.NEVER, "temporary"),
-            ("chosen", True, Saving.AT_CHECKPOINTS, "[0-9a-f]*"),
-            ("chosen", False, Saving.EVERY_ROUND, "[0-9a-f]*"),
+            (None, False, False),
+            ("auto", False, True),
+            ("chosen", True, True),
+            ("chosen", False, False),
         ],
     )
-    def test_its_needs_are_checked_once_for_the_way_in_which_it_is_saved(
-        self,
-        start: Start,
-        root: Path,
-        monkeypatch: pytest.MonkeyPatch,
-        caplog: Any,
-        *,
-        option: str | None,
-        may_defer: bool,
-        saves: Saving,
-        folder: str | None,
+    def test_gets_temporary_files_unless_it_is_saved_in_every_round(
+        self, start: Start, root: Path, *, option: str | None, may_defer: bool, has_folder: bool
     ) -> None:
-        check = Mock(return_value=[Notice("state-not-saved", "any warning")])
-        monkeypatch.setattr(kept_states, "resource_warnings", check)
-        states = start(MOMENTUM, root if option == "chosen" else option, may_defer=may_defer)
+        start(MOMENTUM, root if option == "chosen" else option, may_defer=may_defer)
 
-        states.load(MOMENTUM.welcome, MOMENTUM.group, signature="")
-
-        _, device_count, directory = check.call_args.args
-        assert device_count == len(DEVICES)
-        assert directory == (next(root.glob(folder)) if folder else None)
-        assert check.call_args.kwargs["saves"] == saves
-        assert check.call_args.kwargs["downlink"].bits is None
-        assert len(codes(caplog)) == 1
-        assert (root / "temporary").exists() == (saves in (Saving.NEVER, Saving.AT_CHECKPOINTS))
-
-    def test_its_needs_depend_on_the_downlink(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        check = Mock(return_value=[])
-        monkeypatch.setattr(kept_states, "resource_warnings", check)
-
-        Run("downlink.bits=4").start(None)
-
-        assert check.call_args.kwargs["downlink"].bits == 4
+        assert (root / "temporary").exists() == has_folder
 
     @needs_posix("files without a name")
     def test_leaves_no_file_that_could_outlive_a_crash(self, start: Start, root: Path) -> None:

@@ -25,10 +25,8 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
-from comlad.rounds.stages import Downlink
 from comlad.system.locks import lock
 from comlad_device.storage import state_files
-from comlad_device.storage.needs import Saving, estimate_needs
 from comlad_device.storage.state_files import StateFiles
 from comlad_server.setup import prepare
 
@@ -273,7 +271,9 @@ def test_never_overwrites_a_file_that_is_still_read(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.parametrize("has_spare", [True, False])
-def test_needs_the_estimated_disk_space(has_spare: bool, tmp_path: Path, monkeypatch: Any) -> None:
+def test_keeps_at_most_seven_versions_on_disk(
+    has_spare: bool, tmp_path: Path, monkeypatch: Any
+) -> None:
     method = PREPARED.method
     model_bytes = method.width * method.dtype.itemsize
     if has_spare:
@@ -291,9 +291,8 @@ def test_needs_the_estimated_disk_space(has_spare: bool, tmp_path: Path, monkeyp
     # The server announces each checkpoint together with the two before it.
     replies(tmp_path, range(9), checkpoints=(1, 2, 3))
 
-    needs = estimate_needs(method, devices=1, downlink=Downlink(), saves=Saving.EVERY_ROUND)
     assert any(tmp_path.glob("*/spare")) == has_spare
-    assert max(model_counts) * model_bytes == needs.disk
+    assert max(model_counts) == 7  # three rounds, three checkpoints, and the one being written
 
 
 def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) -> None:

@@ -377,6 +377,23 @@ class TestExperiments:
         with pytest.raises(ConfigError, match="cannot read your home directory"):
             read_plan(volumes, {})
 
+    @pytest.mark.parametrize(
+        ("attack", "is_limited"),
+        [
+            ('kind = "sign-flip"', False),
+            ('kind = "filter", command = ["cat"]', True),
+            ('command = ["cat"]', True),
+        ],
+    )
+    def test_limits_the_memory_of_an_attacker_with_its_own_program(
+        self, volumes: Volumes, capsys: pytest.CaptureFixture[str], attack: str, is_limited: bool
+    ) -> None:
+        write(volumes, SMALL + f"attack = {{ {attack} }}")
+
+        print_compose_file(volumes, {})
+
+        assert ("DEVICE_MEMORY:-1024m" in capsys.readouterr().out) == is_limited
+
     def test_refuses_emulated_links(self, volumes: Volumes) -> None:
         write(volumes, SIGN_FLIP + 'network = { profile = "lte" }')
 

@@ -34,7 +34,6 @@ from comlad.rounds.stages._method import (
     rows_share_mask,
     split_keys,
 )
-from comlad.rounds.stages._running_sums import gradients_at_once
 from comlad.rounds.stages._script_settings import ScriptSettings
 from comlad.rounds.stages._signs import Signs, ignored_setting_notice, skipped_decay_notice
 from comlad.rounds.stages._start import OverlappedStart
@@ -66,7 +65,6 @@ __all__ = [
     "compares_updates",
     "compressor_for_model",
     "device_method",
-    "gradients_at_once",
     "ignored_setting_notice",
     "is_distinctive",
     "model_checksum",

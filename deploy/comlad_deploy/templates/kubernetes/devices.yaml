@@ -123,9 +123,6 @@ spec:
             requests:
               cpu: 50m
               memory: {{ job.memory.request }}
-              {% if job.disk %}
-              ephemeral-storage: {{ job.disk }}  # for the volume `state`
-              {% endif %}
             limits:
               cpu: "1"
               memory: {{ job.memory.limit }}

@@ -28,7 +28,6 @@ from comlad.algorithms.compression import (
     encode_blocks,
     lazy_decoded,
     mask_for,
-    needs_float64_copies,
     read_encoded,
     read_signs,
 )
@@ -275,23 +274,22 @@ def test_rejects_the_signs_of_values_that_overflow_despite_finite_scales(length:
 
 
 @pytest.mark.parametrize(
-    ("stages", "in_blocks", "needs_copies"),
+    ("stages", "in_blocks"),
     [
-        ([Identity("float32")], False, False),
-        ([TopK(2, "float64")], False, False),
-        ([Identity("float16")], False, True),
-        ([Identity("bfloat16")], True, False),
-        ([TopK(2), Qsgd(1)], False, True),
-        ([TopK(2), ChunkQuantization()], True, False),
+        ([Identity("float32")], False),
+        ([TopK(2, "float64")], False),
+        ([Identity("float16")], False),
+        ([Identity("bfloat16")], True),
+        ([TopK(2), Qsgd(1)], False),
+        ([TopK(2), ChunkQuantization()], True),
     ],
 )
 def test_the_last_stage_decides_how_values_are_converted(
-    stages: list[Compressor], in_blocks: bool, needs_copies: bool
+    stages: list[Compressor], in_blocks: bool
 ) -> None:
     compressor = chain_compressors(stages)
 
     assert decodes_in_blocks(compressor) == in_blocks
-    assert needs_float64_copies(compressor) == needs_copies
 
 
 def test_a_lazy_vector_stays_lazy_only_for_compressors_that_index_it() -> None:

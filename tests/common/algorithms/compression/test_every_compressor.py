@@ -27,7 +27,6 @@ from comlad.algorithms.compression import (
     mask_for,
     mask_scope,
     preserved_structure,
-    sent_count,
 )
 from comlad.errors import MessageError
 
@@ -114,7 +113,9 @@ class TestEveryCompressor:
 
                 assert arrived.values.tobytes() == payload.values.tobytes()
                 assert np.array_equal(np.asarray(arrived.indices), np.asarray(payload.indices))
-                assert len(payload.values) == sent_count(compressor, length)
+                first = chain_stages(compressor)[0]
+                kept = first.kept_count(length) if isinstance(first, Sparsifier) else length
+                assert len(payload.values) == kept
 
             values = len(payload.value_bytes)
             indices = len(payload.index_bytes)
