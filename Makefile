@@ -205,7 +205,7 @@ audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 	  "13 --suite pairs --cpu own" "13 --suite pairs --cpu without-avx2"; do \
 	  PYTHONPATH=tests $(BIN)/python -m tools.audit_trials $$trial --python $(VENV)-oldest/bin/python || exit 1; done
 
-check-results: $(VENV)/.torch $(VENV)/.tables
+check-results: $(VENV)/.torch
 	$(BIN)/python -m bench.published_runs $(TOPICS) $(addprefix --runs ,$(RUNS)) \
 	  $(addprefix --seed ,$(SEED)) $(addprefix --max-seconds ,$(MAX_SECONDS))
 
@@ -309,10 +309,6 @@ $(VENV)-docs/.installed: $(VENV)/.python pyproject.toml $(CONSTRAINTS)
 # Skip ByzFL's dependencies, which only its plots and its benchmark need.
 $(VENV)/.bench: $(VENV)/.torch
 	$(BIN)/python -m pip install --quiet --no-deps --group byzfl
-	@touch $@
-
-$(VENV)/.tables: $(VENV)/.dev
-	$(BIN)/python $(INSTALL) --group tables
 	@touch $@
 
 # The comparison with Flower runs in Flower's environment.

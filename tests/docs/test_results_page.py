@@ -134,7 +134,6 @@ def test_quotes_percentages_as_fractions(study: str, label: str, text: str) -> N
         ("flower", r"transfers (\d+%) as", "only {} of the bytes"),
         ("large-models", r"The server needed (\S+ GB)", "the server needed {}"),
         ("non-iid", r"\| curvature \| yes \| – \| −(\S+)", "cost {} points"),
-        ("tables", r"the largest gap is (0\.\d+)", "at most {} in"),
     ],
 )
 def test_quotes_a_report(topic: str, pattern: str, text: str) -> None:
