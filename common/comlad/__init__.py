@@ -27,7 +27,6 @@ __all__ = [
     "attack",
     "errors",
     "join",
-    "load_model",
     "load_results",
     "run",
     "save_initial",
@@ -43,7 +42,6 @@ _SOURCES = {
     "FinishedStudy": "comlad_lab.api",
     "run": "comlad_lab.api",
     "study": "comlad_lab.api",
-    "load_model": "comlad_lab.prediction",
     "load_results": "comlad_lab.results",
     "join": "comlad_device.script",
     "save_initial": "comlad_device.script",
@@ -55,7 +53,6 @@ if TYPE_CHECKING:
     from comlad.algorithms.attacks import attack
     from comlad_device.script import join, save_initial
     from comlad_lab.api import FinishedRun, FinishedStudy, run, study
-    from comlad_lab.prediction import load_model
     from comlad_lab.results import load_results
 else:
 

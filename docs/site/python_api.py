@@ -13,7 +13,6 @@ from docs.site.markup import code_block, document, escaped, prose, table
 import comlad
 from comlad import errors
 from comlad_device.script import Round, Run
-from comlad_lab.prediction import Model, Prediction
 
 # In the order of the page. A class follows the function that returns it.
 ENTRIES: dict[str, Callable[..., Any]] = {
@@ -26,9 +25,6 @@ ENTRIES: dict[str, Callable[..., Any]] = {
     "comlad.study": comlad.study,
     "comlad.FinishedStudy": comlad.FinishedStudy,
     "comlad.load_results": comlad.load_results,
-    "comlad.load_model": comlad.load_model,
-    "Model": Model,
-    "Prediction": Prediction,
     "comlad.aggregate": comlad.aggregate,
     "comlad.attack": comlad.attack,
 }
@@ -50,7 +46,7 @@ _HEAD = """\
 [Your training loop](../guides/own-loop.md) |
 | Run experiments | [`run`](#comlad.run), [`study`](#comlad.study) | \
 [Python and notebooks](../guides/python-api.md) |
-| Read results | [`load_results`](#comlad.load_results), [`load_model`](#comlad.load_model) | \
+| Read results | [`load_results`](#comlad.load_results) | \
 [Result files](result-files.md) |
 | Work on plain arrays | [`aggregate`](#comlad.aggregate), [`attack`](#comlad.attack) | \
 [Python and notebooks](../guides/python-api.md) |

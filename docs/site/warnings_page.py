@@ -24,8 +24,6 @@ TOPICS = {
         "comlad_server/advice/_before/_split",
         "comlad_server/advice/_before/_start",
         "comlad_lab/commands/split",
-        "comlad_lab/commands/predict",
-        "comlad_lab/prediction",
     ],
     "Training settings": [
         "comlad/",

@@ -5,7 +5,7 @@ import os
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
 from html import escape
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import is_reference, read_toml, require, require_packages, unknown_name_error
+from comlad.config import read_toml, require, require_packages, unknown_name_error
 from comlad.errors import ConfigError, Notice, RoundError, log_notices
 from comlad.experiment import (
     Experiment,
@@ -42,7 +42,6 @@ from comlad_lab.engines.run import (
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.output.progress import progress as shown_progress
 from comlad_lab.output.text import describe_summary
-from comlad_lab.prediction import Model, ModelDescription, Prediction
 from comlad_lab.python_objects import PythonObjects
 from comlad_lab.python_settings import to_overrides, to_toml_value
 from comlad_lab.results import data_frame
@@ -314,31 +313,6 @@ class FinishedRun:
         self.best_model: NDArray[np.float64] | None = None
         if self._summary.best is not None:
             self.best_model = np.load(directory / BEST / "model.npy")
-
-        self._description: ModelDescription | None = None
-        with suppress(ConfigError):  # `predictor` raises the error when it is needed
-            self._description = ModelDescription.read(directory)
-            if is_reference(self._description.settings.get("model")):
-                _ = self.predictor  # build it now, because a later cell may redefine the network
-
-    def predict(self, samples: Any) -> Prediction:
-        """Predict with the final model, from an array, a DataFrame or a file of raw samples."""
-        return self.predictor.predict(samples)
-
-    @cached_property
-    def predictor(self) -> Model:
-        """The final model with its preprocessing, as `comlad.load_model` returns it."""
-        if self._description is None:
-            message = "predictions require a classification or regression on samples"
-            raise ConfigError(f"{message}; pass out= to save any other model", code="conflict")
-        model = self._description.build(self.model)
-        if not len(self.buffers):
-            return model
-        return replace(model, objective=model.objective.with_buffers(self.buffers))
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Omit the predictor, whose threads cannot be copied or sent to a different process."""
-        return {name: value for name, value in vars(self).items() if name != "predictor"}
 
     @cached_property
     def rounds(self) -> "DataFrame":

@@ -66,8 +66,6 @@ class PythonObjects:
             message = str(error)
             for file, key in self._keys.items():
                 message = message.replace(str(file), f"the samples passed as {key}")
-            if "comlad init TABLE" in message and self._keys:
-                message += ' First save the DataFrame with to_csv("table.csv", index=False).'
             raise ConfigError(message, key=error.key, code=error.code) from error
         except OSError as error:
             if error.errno != errno.ENAMETOOLONG:
@@ -102,7 +100,7 @@ class PythonObjects:
                 'and pass "./FILE.py:FUNCTION"'
             )
             raise ConfigError(message, key=f"problem.{name}", code="conflict")
-        return function_reference(name, function)
+        return _function_reference(name, function)
 
     def _remove_unused_files(self) -> None:
         """Delete the samples of a run that was refused or overwritten."""
@@ -115,7 +113,7 @@ class PythonObjects:
             (self._out / _INPUTS).rmdir()
 
 
-def function_reference(key: str, function: Callable[..., Any]) -> str:
+def _function_reference(key: str, function: Callable[..., Any]) -> str:
     """Register the value of a key of [problem], such as "model", and return its reference."""
     own_name = getattr(function, "__name__", "")
     name = own_name if own_name.isidentifier() else key

@@ -342,8 +342,11 @@ def train_and_save() -> Any:
 
 
 def load_parameters() -> Any:
-    tensors = comlad.load_model("out").state_dict().values()
-    return torch.cat([tensor.flatten() for tensor in tensors]).numpy()
+    from safetensors.torch import load_file
+
+    module = nn.Sequential(nn.Flatten(), nn.Linear(64, 100), nn.ReLU(), nn.Linear(100, 10))
+    module.load_state_dict(load_file("out/model.safetensors"))
+    return torch.nn.utils.parameters_to_vector(module.parameters()).detach().numpy()
 
 
 def test_a_model_from_a_gpu_loads_without_one(tmp_path: Path) -> None:

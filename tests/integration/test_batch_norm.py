@@ -15,7 +15,6 @@ from support.parity import compare_engines, run_simulated
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad_device.connection.downloads import FinalModelRequest
-from comlad_lab.prediction import load_model
 from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.torch
@@ -100,9 +99,6 @@ def test_equals_fedavg_by_hand_and_reports_the_saved_model() -> None:
     test = run.data.held_out
     singly = [int(module(torch.tensor(x)[None, None]).argmax()) for x in test["features"]]
     assert summary["accuracy"] == np.mean(singly == test["labels"]) > 0.6
-    model = load_model("out")
-    assert model.predict(test["features"]).labels.tolist() == singly
-    assert model.predict(test["features"][-1:]).labels.tolist() == singly[-1:]
 
 
 @pytest.mark.parametrize(
@@ -170,7 +166,3 @@ def test_the_best_model_and_a_device_s_copy_include_the_buffers(tmp_path: Path) 
     for file in ("model.npy", "buffers.npy", "model.safetensors"):
         for directory in ("saved", "out/best"):
             assert Path(directory, file).read_bytes() == Path("out", file).read_bytes()
-    assert (
-        load_model("saved").predict("images.npz").metrics
-        == load_model("out").predict("images.npz").metrics
-    )

@@ -4,14 +4,15 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 from numpy.typing import NDArray
 from support.cluster import free_address, summary_in
 from support.document_text import code_blocks, read_page
 from support.example_copies import copy_examples, run_script
 from support.page_hosts import complete, follow, make_hosts
+from support.saved_models import predicted_labels
 
-from comlad import load_model
 from comlad.experiment import read_experiment
 from comlad_lab.commands.split import split_data
 from comlad_server.setup import prepare, with_device_data
@@ -72,9 +73,9 @@ def test_the_runs_have_the_stated_results(name: str, finding: str, tmp_path: Pat
 def test_early_stopping_selects_the_stated_model(tmp_path: Path) -> None:
     example = run_block("patience", tmp_path)
 
-    test_set = example / "held-out.csv"
-    best = load_model(example / "out/early/best").predict(test_set).metrics["accuracy"]
-    last = load_model(example / "out/early").predict(test_set).metrics["accuracy"]
+    test_set = pd.read_csv(example / "held-out.csv")
+    best = np.mean(predicted_labels(example / "out/early/best", test_set) == test_set.label)
+    last = np.mean(predicted_labels(example / "out/early", test_set) == test_set.label)
     assert f"accuracy of {best:.2f}, and the last model {last:.2f}" in PAGE
     assert "no better model in 20 evaluations" in run_script("comlad report out/early", example)
 

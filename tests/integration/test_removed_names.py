@@ -107,6 +107,10 @@ def test_a_study_refuses_a_directory(capsys: Capture) -> None:
     assert REMOVED["command", "study DIR"] in refusal("comlad study first", capsys)
 
 
+def test_predict_is_refused(capsys: Capture) -> None:
+    assert REMOVED["command", "predict"] in refusal("comlad predict out new.csv", capsys)
+
+
 @pytest.mark.parametrize("search", [{}, {"budget": 8, "by": "loss"}])
 def test_a_search_is_refused(search: dict[str, Any], capsys: Capture) -> None:
     Path("study.toml").write_text(tomli_w.dumps({"experiment": ATTACKED, "search": search}))

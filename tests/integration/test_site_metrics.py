@@ -22,7 +22,6 @@ from comlad_device.connection import downloads, rpc
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_lab.cli import main
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
-from comlad_lab.prediction import load_model
 from comlad_server.coordinator import _final
 from comlad_server.setup import PreparedRun, prepare
 
@@ -90,7 +89,7 @@ def test_both_engines_and_a_replay_stop_early_alike(
         assert layers["message"] == networked["bytes"][way]["message"]
     shorter = comlad.run(tables(data, rounds=local["best"]["rounds"]), data=data, report=True)
     for directory in (out, tmp_path / "local"):
-        assert np.array_equal(load_model(directory / "best").parameters, shorter.model)
+        assert np.array_equal(np.load(directory / "best/model.npy"), shorter.model)
 
 
 @pytest.mark.long
@@ -181,7 +180,6 @@ def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
         for file in ("model.npy", "model.json"):
             assert (tmp_path / name / file).read_bytes() == (server.out / file).read_bytes()
         assert "seed" not in (tmp_path / name / "experiment.toml").read_text()
-        assert load_model(tmp_path / name).predict(data.format(device=0)).metrics
     with raises("exists", "--save"):
         FinalModelRequest(tmp_path / "a")
 

@@ -1,5 +1,6 @@
 """Feature scales that devices report to a server whose own samples differ from theirs."""
 
+import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,13 +11,13 @@ from support.cluster import PATIENCE_S
 from support.loopback import loopback_server, run_on_loopback
 from support.notices import only_notice
 from support.own_tables import experiment_on, patients, run_on
+from support.saved_models import predicted_labels
 
 from comlad.errors import MessageError
 from comlad.experiment import read_experiment
 from comlad.problems.datasets import Scales
 from comlad.wire import ReadyClaims, encode_ready, parse_ready
 from comlad_lab.cli import main as comlad
-from comlad_lab.prediction import load_model
 from comlad_server.events.training import WarningIssued
 from comlad_server.setup import PreparedRun, prepare
 
@@ -48,7 +49,7 @@ def test_a_column_that_is_constant_at_the_server_is_learnt(
     comlad(["report", "out", "--replay", "--data", "{device}.csv"])
 
     table = patients(seed=10)
-    assert ((load_model("out").predict(table).labels == 1) == (table.label == "Yes")).mean() > 0.95
+    assert ((predicted_labels("out", table) == 1) == (table.label == "Yes")).mean() > 0.95
     assert "smoker: " in only_notice(caplog, "column-constant-only-in-test-set").text
     assert "the same model, bit for bit" in capsys.readouterr().out
 
@@ -94,7 +95,8 @@ def test_a_column_counts_however_it_is_spread(
 
     run_on(tmp_path, problem, "--data", "{device}.csv", devices=DEVICES, aggregator={"kind": rule})
 
-    assert load_model("out").to_sklearn().coef_[0, 0] > 1
+    model = json.loads(Path("out/model.json").read_text())
+    assert np.diff(model["weights"][0]) * model["factors"][0] > 1
     assert ("smoker: not scaled" in caplog.text) == is_warned
 
 

@@ -383,7 +383,7 @@ def test_a_saved_model_keeps_the_servers_numbers_of_samples(tmp_path: Path) -> N
 @pytest.mark.torch
 def test_page_runs_as_a_script_without_a_main_guard() -> None:
     page, _, _ = (ROOT / "docs/guides/python-api.md").read_text("utf-8").partition("## Flower")
-    checks = ["assert search.best_value > 0.8", "assert not result.predict(X[:3]).labels.any()"]
+    checks = ["assert search.best_value > 0.8", "assert result.metrics['accuracy'] > 0.8"]
     script = "\n".join([*code_blocks(page, "python"), *checks])
     Path("script.py").write_text(script.replace('"rounds": 100', '"rounds": 10'))
 

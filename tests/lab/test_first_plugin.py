@@ -91,17 +91,6 @@ def test_a_misplaced_class_is_told_how_to_pass_an_instance(changes: dict[str, An
     assert custom.model == pytest.approx(comlad.run(EXPERIMENT, progress=False).model)
 
 
-def test_a_single_sample_is_told_to_become_a_row() -> None:
-    features = np.random.default_rng(0).normal(size=(50, 4))
-    problem = {"kind": "logistic-regression", "data": (features, features[:, 0] > 0)}
-    result = comlad.run(EXPERIMENT, {"problem": problem}, progress=False)
-
-    with pytest.raises(ConfigError, match=r"for one sample, use reshape\(1, -1\)"):
-        result.predict(features[0])
-
-    assert len(result.predict(features[0].reshape(1, -1)).labels) == 1
-
-
 def test_a_data_frame_gets_one_problem_for_each_fix() -> None:
     pandas = pytest.importorskip("pandas")
     columns = {"city": "a", "plan": "x", "age": None, "income": None, "label": [0, 1] * 10}

@@ -63,7 +63,6 @@ def old_files() -> dict[Path, bytes]:
         "comlad report old",
         "comlad report old --replay",
         "comlad run old/resolved.toml --out new",
-        "comlad predict old iris",
         "comlad dashboard old",
     ],
 )
@@ -87,12 +86,11 @@ def test_commands_refuse_it(
 @pytest.mark.parametrize(
     "call",
     [
-        lambda: comlad.load_model("old"),
         lambda: comlad.load_results("old"),
         lambda: comlad.study({"experiment": TABLES | {"start_from": "old"}}, out="new", jobs=1),
         lambda: comlad.study({"experiment": {"from": "old/experiment.toml"}}, out="new", jobs=1),
     ],
-    ids=["load_model", "load_results", "study", "study with from"],
+    ids=["load_results", "study", "study with from"],
 )
 def test_the_python_api_refuses_it(call: Callable[[], object]) -> None:
     with raises("unreadable") as caught:

@@ -13,10 +13,12 @@ import numpy as np
 import pandas as pd
 import pytest
 from support.expected_errors import raises
+from support.saved_models import predicted_labels
 from support.study_samples import thread
 
 import comlad
 from comlad.errors import ConfigError
+from comlad.experiment import read_experiment_file
 from comlad_lab.cli import main
 from comlad_lab.python_objects import PythonObjects
 from comlad_lab.study import _runner
@@ -97,24 +99,25 @@ class TestSamples:
             "aggregator": {"kind": "validated-weights"},
         }
 
-        result = comlad.run(experiment(data="iris"), changes)
+        result = comlad.run(experiment(data="iris"), changes, out="a")
 
-        assert result.metrics["accuracy"] == np.mean(result.predict(X[60:90]).labels == Y[60:90])
+        assert result.metrics["accuracy"] == np.mean(predicted_labels("a", X[60:90]) == Y[60:90])
 
     def test_match_columns_by_name(self) -> None:
         reordered = TABLE[[*"dcba"]][80:]
+        tables = experiment(data=(TABLE[:80], NAMES[:80]), test=(reordered, NAMES[80:]))
 
-        result = train(data=(TABLE[:80], NAMES[:80]), test=(reordered, NAMES[80:]))
+        result = comlad.run(tables, out="a")
 
         assert result.metrics == train(data=(X[:80], Y[:80], X[80:], Y[80:])).metrics
-        assert result.metrics["accuracy"] == np.mean(result.predict(reordered).labels == NAMES[80:])
+        assert result.metrics["accuracy"] == np.mean(predicted_labels("a", reordered) == NAMES[80:])
 
     def test_predict_regression_targets_in_their_unit(self) -> None:
         targets = 1000 + 50 * X[:, 0]
 
-        result = comlad.run(experiment(kind="ridge-regression", data=(X, targets)), {"rounds": 40})
+        comlad.run(experiment(kind="ridge-regression", data=(X, targets)), {"rounds": 40}, out="a")
 
-        assert result.predict(X).labels == pytest.approx(targets, abs=5)
+        assert predicted_labels("a", X) == pytest.approx(targets, abs=5)
 
     @pytest.mark.parametrize(
         "data", [X, (X, Y[1:]), (X * np.nan, Y), {"X": X}, TABLE, lambda: None, lambda rows: rows]
@@ -124,13 +127,6 @@ class TestSamples:
             train(data=data)
 
         assert "samples-" not in str(caught.value)
-
-    def test_may_have_ids_and_text_if_the_columns_are_listed(self) -> None:
-        table = TABLE.assign(id=range(len(Y)), answer=NAMES, outcome=Y)
-
-        result = train(data=table, label="outcome", columns=["answer=no", "answer=yes"])
-
-        assert result.predict(table).metrics["accuracy"] == 1  # the answer names the outcome
 
     def test_are_refused_as_the_files_of_devices(self) -> None:
         with raises("wrong-type", "data"):
@@ -221,17 +217,18 @@ class TestNetworks:
             torch.testing.assert_close(module.state_dict(), before, rtol=0, atol=0)
             assert not module.training
 
-    def test_state_dict_reproduces_the_predictions(self) -> None:
+    def test_the_saved_tensors_reproduce_the_accuracy(self) -> None:
         import torch
+        from safetensors.torch import load_file
 
         module = notebook()["Net"]().eval()
         inputs = torch.tensor(X, dtype=torch.float32, requires_grad=True)
-        result = train(model=module, data=(inputs, torch.tensor(Y)), standardize=False)
+        tables = experiment(model=module, data=(inputs, torch.tensor(Y)) * 2, standardize=False)
+        result = comlad.run(tables, out="a")
 
-        module.load_state_dict(result.predictor.state_dict())
+        module.load_state_dict(load_file("a/model.safetensors"))
 
-        expected = module(inputs).softmax(dim=1).detach().numpy()
-        assert result.predict(inputs).probabilities == pytest.approx(expected, abs=1e-6)
+        assert result.metrics["accuracy"] == np.mean(module(inputs).argmax(dim=1).numpy() == Y)
 
     def test_takes_images_a_loss_and_a_metric(self) -> None:
         from torch import nn
@@ -245,19 +242,14 @@ class TestNetworks:
         result = train(model=module, data=(images, NAMES), loss=nn.CrossEntropyLoss(), metric=count)
 
         assert result.metrics["count"] == 24  # a fifth of the samples is held out
-        assert set(result.predict(images).labels) <= {"no", "yes"}
 
     def test_a_redefined_class_never_gets_the_old_weights(self) -> None:
         variables = notebook()
         tables = experiment(model=variables["build"])
-        result = comlad.run(tables, out="a")
-        expected = comlad.load_model("a").predict(X).probabilities
+        comlad.run(tables, out="a")
 
         exec(CELL.replace("relu", "tanh"), variables)
 
-        np.testing.assert_array_equal(result.predict(X).probabilities, expected)
-        with raises("missing", "model"):
-            comlad.load_model("a")
         with raises("mismatch", "problem.model"):
             comlad.run(tables, out="a", resume=True)
 
@@ -273,31 +265,16 @@ class TestNetworks:
             assert result.metrics["loss"] < result.summary["initial"]["loss"]
             assert all(parameter.grad is None for parameter in module.parameters())
 
-    def test_a_classifier_with_a_custom_loss_needs_its_classes(self) -> None:
-        from torch import nn
-
-        problem = {"model": lambda: nn.Linear(4, 2), "loss": nn.CrossEntropyLoss()}
-
-        with pytest.raises(ConfigError, match=r"set problem\.classes"):
-            train(**problem).predict(X)
-        assert set(train(**problem, classes=2).predict(X).labels) == {0, 1}
-
-    def test_loads_no_model_with_different_frozen_weights(self) -> None:
+    def test_the_saved_tensors_include_frozen_weights(self) -> None:
+        import torch
         from safetensors.torch import load_file
         from torch import nn
 
-        def build() -> Any:
-            return nn.Sequential(nn.Linear(4, 8).requires_grad_(False), nn.Linear(8, 2))
+        frozen = nn.Linear(4, 8).requires_grad_(False)
 
-        expected = comlad.run(experiment(model=build()), out="a").predict(X)
-        module = build()
+        comlad.run(experiment(model=nn.Sequential(frozen, nn.Linear(8, 2))), out="a")
 
-        with raises("mismatch", "model"):
-            comlad.load_model("a", model=module)
-        module.load_state_dict(load_file("a/model.safetensors"))
-
-        loaded = comlad.load_model("a", model=module).predict(X)
-        np.testing.assert_array_equal(loaded.probabilities, expected.probabilities)
+        assert torch.equal(load_file("a/model.safetensors")["0.weight"], frozen.weight)
 
     def test_result_can_be_pickled(self) -> None:
         result = train(model=notebook()["build"])
@@ -305,7 +282,7 @@ class TestNetworks:
         assert pickle.loads(pickle.dumps(result)).metrics == result.metrics
 
     @pytest.mark.long
-    def test_loads_and_resumes_in_a_new_process(self) -> None:
+    def test_resumes_in_a_new_process(self) -> None:
         tables = experiment(data=(X.tolist(), Y.tolist()), kind="torch")
         call = f"comlad.run({tables}, {{'problem.model': Net, 'rounds': 2}}, out='a')"
         cell = CELL.replace("width=8", "width=5")  # no other test has registered this network
@@ -314,8 +291,7 @@ class TestNetworks:
 
         main(["report", "a"])
         with raises("missing", "model"):
-            comlad.load_model("a")
-        assert comlad.load_model("a", model=net).predict(X).labels.shape == Y.shape
+            read_experiment_file(Path("a/experiment.toml"))
         resumed = comlad.run(experiment(model=net), out="a", resume=True)
         assert np.array_equal(resumed.model, train(model=net).model)
 

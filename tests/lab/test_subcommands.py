@@ -42,7 +42,7 @@ def test_options_match_the_parameters_of_the_function(
 ) -> None:
     function = create_autospec(resolve_name(command.function), return_value=None)
     monkeypatch.setattr(command.function.replace(":", "."), function)
-    required = {"compose": "--devices 2", "split": "x --devices 2", "predict": "x y"}
+    required = {"compose": "--devices 2", "split": "x --devices 2"}
     required |= {"completion": "bash", "demo": "", "kubernetes": ""}
 
     main([command.name, *required.get(command.name, "x").split()])

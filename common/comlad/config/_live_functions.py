@@ -57,10 +57,10 @@ def check_live_reference(key: str, reference: str) -> None:
     if entry is not None and _digest(entry.definition) == entry.digest:
         return
 
-    state = "is not defined in this process" if entry is None else "has changed since"
     message = (
-        f"{key} was passed as a Python object, which {state}; pass it again to comlad.run or "
-        "comlad.load_model. The comlad command needs a run that names it as FILE.py:FUNCTION"
+        f"{key} was passed as a Python object, which has changed or is not defined in this "
+        "process; pass it again to comlad.run. The comlad command needs a run that names it as "
+        "FILE.py:FUNCTION"
     )
     raise ConfigError(message, key=key, code="missing")
 

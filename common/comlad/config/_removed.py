@@ -12,6 +12,7 @@ REMOVED = {
     ("option", "comlad study --listen"): (
         "use --hosts, or start comlad-server once for each variant, with its own --set and --out"
     ),
+    ("command", "predict"): "apply the run's model.json in Python, as in docs/guides/own-data.md",
     ("key", "audit.keep_replies"): "delete it, and recompute a run with comlad report --replay",
     ("key", "audit.alert"): "delete it, and set audit.per_round = 1 for an audit in every round",
     ("key", "audit.lookback"): (

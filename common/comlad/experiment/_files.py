@@ -44,7 +44,10 @@ _RECORD_HEADER = "# The record of all settings of a run. To change one, use expe
 
 def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Experiment:
     """Read a TOML file and apply overrides; raises ConfigError if it cannot be used."""
-    if path.suffix == ".py" or is_table_file(path.name):
+    if is_table_file(path.name):
+        message = f"{path} is not an experiment file; write one as in docs/guides/own-data.md"
+        raise ConfigError(message, code="wrong-type")
+    if path.suffix == ".py":
         message = f"{path} is not an experiment file; comlad init {path} writes one for it"
         raise ConfigError(message, code="wrong-type")
 

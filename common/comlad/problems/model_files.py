@@ -32,7 +32,7 @@ def write_model_directory(
     *,
     description: Mapping[str, Any] | None,
 ) -> None:
-    """Write a model so that `load_model` and `start_from` accept its directory.
+    """Write a model so that `start_from` accepts its directory.
 
     Args:
         directory: The directory to write to, which is created if necessary.

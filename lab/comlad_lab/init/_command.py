@@ -1,7 +1,5 @@
 """The function behind `comlad init`. It never replaces a file."""
 
-import logging
-import shlex
 import tomllib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -9,14 +7,10 @@ from pathlib import Path
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from comlad.config import inline_toml, read_file, require_packages
-from comlad.errors import ConfigError, join_names, log_notice
+from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
-from comlad.problems.datasets import is_table_file
 from comlad.system.files import write_file
 from comlad_deploy.script_model import inspect_script
-from comlad_lab.init._table import plan_table
-
-logger = logging.getLogger(__name__)
 
 _EXPERIMENT = Path("experiment.toml")
 _TEMPLATES = Path(__file__).with_name("templates")
@@ -31,65 +25,35 @@ _WRAPPED_LOOP = """
 """
 
 
-def init_experiment(
-    source: Path | None, arguments: Sequence[str], label: str | None
-) -> Iterator[str]:
+def init_experiment(script: Path | None, arguments: Sequence[str]) -> Iterator[str]:
     """Write experiment.toml to the current directory, and yield the lines to print.
 
     Args:
-        source: A table or a training script; None for the handwritten digits.
+        script: A training script; None for the handwritten digits.
         arguments: The command-line arguments of the script.
-        label: The column of the table that the model predicts.
 
     Raises:
-        ConfigError: The source cannot be used, or a file would be replaced.
+        ConfigError: The script cannot be used, or a file would be replaced.
         ScriptError: The script has failed before it called `comlad.join`.
     """
-    is_script = source is not None and source.suffix == ".py"
-    if label is not None and (source is None or is_script):
-        message = "--label names a column; use it as in comlad init TABLE.csv --label COLUMN"
-        raise ConfigError(message, key="--label", code="conflict")
-    if arguments and not is_script:
-        message = f"only a script takes arguments; remove {shlex.join(arguments)}"
-        raise ConfigError(message, key="ARGUMENT", code="conflict")
+    if script is not None and script.suffix != ".py":
+        problem = f"{script} is not a Python script"
+        fix = "to train on a data file, write an experiment as in docs/guides/own-data.md"
+        raise ConfigError(f"{problem}; {fix}", key="FILE", code="wrong-type")
     if _EXPERIMENT.exists():
         message = f"{_EXPERIMENT} already exists; rename or delete it, or use a different directory"
         raise ConfigError(message, code="exists")
 
-    if source is None:
+    if script is None:
         yield from _init_digits()
-    elif is_script:
-        yield from _init_script(source, arguments)
-    elif is_table_file(source.name):
-        yield from _init_table(source, label)
     else:
-        problem = f"{source} is neither a table (.csv, .tsv, .parquet) nor a script (.py)"
-        fix = "for other data, run comlad init without a file, and then change problem.data"
-        raise ConfigError(f"{problem}; {fix}", key="FILE", code="wrong-type")
+        yield from _init_script(script, arguments)
     yield f"Next: comlad run {_EXPERIMENT}"
 
 
 def _init_digits() -> Iterator[str]:
     write_file(_EXPERIMENT, _render("digits.toml.in"))
     yield f"Wrote {_EXPERIMENT}: ten devices learn handwritten digits, and three of them attack."
-
-
-def _init_table(path: Path, label: str | None) -> Iterator[str]:
-    plan = plan_table(path, label)
-    # With forward slashes, the experiment also works on a different system.
-    text = _render("table.toml.in", name=path.stem, data=path.as_posix(), plan=plan)
-    write_file(_EXPERIMENT, text)
-
-    yield f"Wrote {_EXPERIMENT}: a linear model predicts {plan.label!r} ({plan.task})."
-    if plan.classes is None:
-        yield '  If its values are classes, set problem.kind = "softmax-regression".'
-    for column in plan.columns:
-        if column.note:
-            yield f"  {column.name!r} {column.note}"
-    if unchanged := [repr(column.name) for column in plan.columns if not column.note]:
-        yield f"  used as numbers: {join_names(unchanged, max_count=30)}"
-    for warning in plan.warnings:
-        log_notice(logger, warning.with_prefix("warning: "))
 
 
 def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:

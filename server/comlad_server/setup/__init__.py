@@ -17,7 +17,7 @@ from comlad_server.setup._on_devices import (
 )
 from comlad_server.setup._prepare import load_objective, method_for_layout, prepare
 from comlad_server.setup._prepared import PreparedRun
-from comlad_server.setup._start import model_file, read_start, read_start_buffers, start_tables
+from comlad_server.setup._start import model_file, read_start, start_tables
 
 __all__ = [
     "PreparedRun",
@@ -32,7 +32,6 @@ __all__ = [
     "model_file",
     "prepare",
     "read_start",
-    "read_start_buffers",
     "sends_model_changes",
     "sgd_step",
     "start_tables",

@@ -1,4 +1,4 @@
-"""Describe a trained model in model.json, so that `comlad.load_model` can rebuild it."""
+"""Describe a trained model in model.json, so that it can be applied without comlad."""
 
 from math import prod
 from typing import Any
@@ -22,14 +22,10 @@ def describe_model(prepared: PreparedRun, parameters: NDArray[np.float64]) -> di
     if encoding is None or not isinstance(prepared.objective, PredictingObjective):
         return None
 
-    means, factors = means_and_factors(encoding)
+    means, factors = _means_and_factors(encoding)
     classes = encoding.class_values.tolist() if encoding.classes else None
     label_scale = np.concatenate(encoding.label_scale).tolist() if encoding.label_scale else None
     deviations = encoding.scales.deviations.tolist() if encoding.scales else None
-    held_out = prepared.data.held_out
-    largest = None
-    if held_out and not encoding.scales:
-        largest = largest_magnitude(held_out["features"])
 
     description = {
         "kind": PROBLEMS.kind_of(problem),
@@ -41,7 +37,6 @@ def describe_model(prepared: PreparedRun, parameters: NDArray[np.float64]) -> di
         "means": means.tolist(),
         "deviations": deviations,
         "factors": factors.tolist(),
-        "largest": largest,
     }
     if isinstance(problem, LinearProblem) and np.isfinite(parameters).all():
         coefficients = problem.coefficients(parameters, prod(encoding.shape))
@@ -51,13 +46,7 @@ def describe_model(prepared: PreparedRun, parameters: NDArray[np.float64]) -> di
     return description
 
 
-def largest_magnitude(inputs: NDArray[Any]) -> float:
-    """The largest absolute value, with uint8 pixels scaled to [0, 1]."""
-    largest = max(float(inputs.max()), -float(inputs.min()))
-    return largest / 255 if inputs.dtype == np.uint8 else largest
-
-
-def means_and_factors(encoding: Encoding) -> tuple[NDArray[Any], NDArray[Any]]:
+def _means_and_factors(encoding: Encoding) -> tuple[NDArray[Any], NDArray[Any]]:
     """The means and factors that encode a sample x as (x − means) × factors."""
     if encoding.scales is None:
         return np.array(0.0), np.array(1.0)

@@ -13,7 +13,6 @@ from support.samples import fresh_rng
 
 from comlad.config import loaded_function
 from comlad.experiment import read_experiment
-from comlad_lab.prediction import load_model
 from comlad_server.setup import prepare, with_device_data
 
 pytestmark = pytest.mark.torch
@@ -68,7 +67,10 @@ def test_metric_of_a_regression_gets_the_original_unit() -> None:
 
     error = run_simulated(run, Path("out"))["metrics"]["l1"]
 
-    assert error == pytest.approx(np.abs(load_model("out").predict(X).labels - AGES).mean(), 1e-4)
+    inputs = (X - X.mean(axis=0)) / X.std(axis=0)
+    outputs = run.objective.outputs(np.load("out/model.npy"), inputs.astype(np.float32))
+    predicted = AGES.mean() + AGES.std() * outputs[:, 0]
+    assert error == pytest.approx(np.abs(predicted - AGES).mean(), 1e-4)
 
 
 @pytest.mark.parametrize("micro_batch", [64, 300])
@@ -84,7 +86,6 @@ def test_cox_loss_reaches_the_maximum_of_the_partial_likelihood(micro_batch: int
     best = minimize(loss, np.zeros(2))
     assert np.load("out/model.npy") == pytest.approx(best.x, abs=1e-3)
     assert summary["metrics"] == {"held_out_loss": pytest.approx(best.fun, rel=1e-5)}
-    assert load_model("out").predict(X).labels == pytest.approx(X @ best.x, abs=1e-2)
 
 
 @pytest.mark.parametrize(

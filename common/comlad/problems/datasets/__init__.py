@@ -23,10 +23,9 @@ from comlad.problems.datasets._device_data import (
     with_test_scales,
 )
 from comlad.problems.datasets._encoding import Encoding, Scales, normalized_label
-from comlad.problems.datasets._features import InputFeature
 from comlad.problems.datasets._in_memory import encode_samples
 from comlad.problems.datasets._local_copy import CopyFormat, read_local_copy
-from comlad.problems.datasets._plausibility import class_warnings, far_columns, regression_hint
+from comlad.problems.datasets._plausibility import class_warnings, regression_hint
 from comlad.problems.datasets._sample_data import (
     SCALE_KEYS,
     SPLIT_KEYS,
@@ -45,20 +44,17 @@ from comlad.problems.datasets._samples import (
 from comlad.problems.datasets._sources import (
     NAMED,
     PACKAGED,
-    read_new_samples,
     read_samples,
     source_files,
 )
 from comlad.problems.datasets._splits import dirichlet_split
-from comlad.problems.datasets._table_files import INDEX_HEADERS
-from comlad.problems.datasets._table_formats import Table, is_table_file, open_table
+from comlad.problems.datasets._table_formats import is_table_file
 from comlad.problems.datasets._tokens import IGNORED, PADDING, is_json_file, read_lines, read_tokens
 from comlad.problems.datasets._unused import describe_unused_arrays, unused_warnings
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
 __all__ = [
     "IGNORED",
-    "INDEX_HEADERS",
     "MISSING_VALUES",
     "NAMED",
     "PACKAGED",
@@ -69,11 +65,9 @@ __all__ = [
     "CopyFormat",
     "Data",
     "Encoding",
-    "InputFeature",
     "SampleData",
     "Samples",
     "Scales",
-    "Table",
     "UnusedPart",
     "class_warnings",
     "columns_without_scales",
@@ -86,19 +80,16 @@ __all__ = [
     "encode_samples",
     "encode_training_data",
     "evaluation_data",
-    "far_columns",
     "hold_out",
     "is_json_file",
     "is_number",
     "is_on_devices",
     "is_table_file",
     "normalized_label",
-    "open_table",
     "read_arrays",
     "read_device_samples",
     "read_lines",
     "read_local_copy",
-    "read_new_samples",
     "read_samples",
     "read_test_samples",
     "read_tokens",

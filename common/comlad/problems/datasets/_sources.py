@@ -1,19 +1,17 @@
 """Data sources: everything that the key `data` can name."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
-from os import PathLike, fspath
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from comlad.config import DEVICE_ID, install_advice, is_reference, load_references, loaded_function
+from comlad.config import DEVICE_ID, install_advice, is_reference, loaded_function
 from comlad.errors import ConfigError
 from comlad.problems.datasets._array_files import (
     idx_files,
@@ -21,10 +19,9 @@ from comlad.problems.datasets._array_files import (
     read_libsvm,
     read_npz,
 )
-from comlad.problems.datasets._samples import Array, Samples, check_data, data_error, to_typed_array
+from comlad.problems.datasets._samples import Array, Samples, check_data, data_error
 from comlad.problems.datasets._table_files import read_table
-from comlad.problems.datasets._table_formats import data_frame_table, is_table_file, open_table
-from comlad.problems.datasets._unused import only_test_set
+from comlad.problems.datasets._table_formats import is_table_file, open_table
 
 # The datasets that ship with scikit-learn.
 PACKAGED = ("breast-cancer", "diabetes", "digits", "iris", "wine")
@@ -78,54 +75,6 @@ def _read_path(
     if is_table_file(source):
         return read_table(open_table(source), label, owner, columns)
     return read_libsvm(source)
-
-
-def read_new_samples(data: Any, label: str, columns: Sequence[str] | None) -> tuple[str, Samples]:
-    """Read the samples for a prediction, which need no labels.
-
-    Args:
-        data: A data source, a DataFrame or an array. If a source has a test set, only that is used.
-        label: The name of the label column in a table.
-        columns: The model's features; None if it was trained without column names.
-
-    Returns:
-        The name of the source for error messages, and its samples.
-    """
-    if isinstance(data, str | PathLike):
-        source = load_references({"data": fspath(data)})["data"]
-        is_file = Path(source).is_file()
-        if is_file and is_table_file(source):
-            problem = "the model was trained without column names; use an .npz file"
-            check_data(columns is not None, source, problem, "mismatch")
-            table = open_table(source, min_columns=0)
-            return source, read_table(table, label, None, columns, needs_labels=False)
-        if is_file and source.lower().endswith(".npz"):
-            return source, only_test_set(read_npz(source, needs_labels=False), source)
-        return source, only_test_set(read_samples(source), source)
-
-    source = "samples"
-    if columns is not None and hasattr(data, "columns"):
-        return source, _read_data_frame(source, data, label, columns)
-
-    features = to_typed_array(data)
-    problem = f"expected one row per sample, but the shape is {features.shape}"
-    fix = "for one sample, use reshape(1, -1) or df.iloc[[0]]; for one feature, reshape(-1, 1)"
-    check_data(features.ndim >= 2, source, f"{problem}; {fix}", "mismatch")
-    return source, Samples.unlabelled(source, features)
-
-
-def _read_data_frame(source: str, table: Any, label: str, columns: Sequence[str]) -> Samples:
-    is_pandas = hasattr(table, "iloc")
-    if is_pandas and not set(columns) <= set(table.columns):
-        table = table.rename(columns=lambda name: str(name).strip())  # as in a file's header
-    if not set(columns) <= set(table.columns):  # features such as "plan=basic" need the cells
-        return read_table(data_frame_table(source, table), label, None, columns, needs_labels=False)
-
-    features = np.asarray(table[list(columns)])
-    if label in table.columns:
-        with suppress(ConfigError):  # if some labels are missing, ignore all of them
-            return Samples.checked(source, features, table[label])
-    return Samples.unlabelled(source, features)
 
 
 def source_files(source: str) -> list[Path]:
