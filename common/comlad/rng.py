@@ -55,7 +55,6 @@ class DeviceRandomStream(IntEnum):
     COMPRESSION = 0
     ATTACK = 1
     SAMPLING = 2
-    HELD_OUT = 4  # the local samples that are held out for evaluation
     SCHEDULE = 6  # whether a Byzantine device attacks in a round
     SCRIPT = 7  # `round.seed` of a training script
 

@@ -1,7 +1,7 @@
 """`comlad compose`: generate the Docker Compose file for a server and N devices.
 
-Each device is a separate service rather than a replica, so that it mounts only its own key, state
-and data. The file works with both docker-compose 1.29 and `docker compose`.
+Each device is a separate service rather than a replica, so that it mounts only its own key and
+state. The file works with both docker-compose 1.29 and `docker compose`.
 """
 
 import json
@@ -37,38 +37,31 @@ class AttackerServices:
     is_untrusted: bool = False
 
 
-def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
+def write_compose(devices: int, out: Path | None) -> None:
     """Write the Compose file to `out`, or print it if `out` is None."""
     if out is None:
-        print(compose_file(devices, own_data), end="")
+        print(compose_file(devices), end="")
     else:
-        write_generated_file(out, compose_file(devices, own_data))
+        write_generated_file(out, compose_file(devices))
 
 
 def compose_file(
     count: int,
-    own_data: bool = False,
     attackers: AttackerServices | None = None,
 ) -> str:
     """Render the text of compose.yaml.
 
     Args:
         count: The number of devices.
-        own_data: Whether the server and each device get a private data volume.
         attackers: The Byzantine devices, or None for a file that suits any choice of them.
 
     Raises:
         ConfigError: The number of devices is out of range.
     """
     require(1 <= count <= _MAX_DEVICES, "--devices", count, f"must be from 1 to {_MAX_DEVICES}")
-    owners = []
-    if own_data:
-        owners = ["server", *(f"device-{device}" for device in range(count))]
     template = JINJA.get_template("compose.yaml")
     return template.render(
         count=count,
-        own_data=own_data,
-        data_owners=owners,
         is_checked=attackers is not None,
         attackers=attackers or AttackerServices(ids=()),
         literal=_literal,

@@ -35,8 +35,6 @@ class Placement:
         training_data: A file from which attackers read the loaded training data, or None if they
             read the experiment's data source.
         code: The directories with the experiment's Python files and models.
-        data: The path of the devices' local data, with {device} in place of the device ID.
-        reports: Whether honest devices hold out a part of `data`, and report metrics on it.
         cache: The directory for downloaded datasets, "none", or None for the default.
         state_home: The directory for the state that a run needs to keep, or None for the default.
         files_home: The directory that contains `run.directory`, or None for the state's directory.
@@ -49,8 +47,6 @@ class Placement:
     experiment_file: str = "experiment.toml"
     training_data: str | None = None
     code: Sequence[str] = ()
-    data: str | None = None
-    reports: bool = False
     cache: str | None = None
     state_home: str | None = None
     files_home: str | None = None
@@ -102,8 +98,6 @@ def device_launch(experiment: Experiment, ids: Sequence[int], placement: Placeme
         command.append(f"--experiment={placement.experiment_file}")
         if placement.training_data is not None:
             command.append(f"--training-data={placement.training_data}")
-    elif placement.reports:
-        command.append("--report")
 
     # The variables alone would not do, because only options override the arguments of comlad.join.
     command.append(f"--device={format_ids(ids)}")
@@ -112,8 +106,6 @@ def device_launch(experiment: Experiment, ids: Sequence[int], placement: Placeme
     command.append("--insecure" if placement.keys is None else f"--keys={placement.keys}")
 
     command += [f"--code={directory}" for directory in placement.code]
-    if placement.data is not None and not experiment.uses_scripts:  # a script reads its own data
-        command.append(f"--data={placement.data}")
     command += placement.options
 
     script = experiment.devices.command
@@ -143,7 +135,6 @@ def container_placement(
     server: str,
     experiment_file: str,
     code: Sequence[str],
-    data: str | None,
     script_directory: str,
     options: Sequence[str],
 ) -> Placement:
@@ -156,7 +147,6 @@ def container_placement(
         keys="/keys",
         experiment_file=experiment_file,
         code=code,
-        data=data,
         cache="/state/datasets",
         state_home="/state",
         options=options,

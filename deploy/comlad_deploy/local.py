@@ -65,8 +65,6 @@ class LocalDevices:
             keys=None if keys is None else str(keys.absolute()),
             experiment_file=str(self.directory.absolute() / RESOLVED_FILE),
             code=[str(path) for path in code_directories(prepared.experiment)],
-            data=prepared.device_source or None,
-            reports=bool(prepared.held_out_by_device),
             cache="none",  # so that every run sends the same number of bytes during setup
             files_home=str(self.directory.absolute()) if prepared.experiment.uses_scripts else None,
             options=[*options, *_slowdown_options(prepared, ids)],

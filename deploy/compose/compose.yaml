@@ -62,7 +62,6 @@ services:
       ATTACK:
       ATTACK_PARAMETERS:
       ATTACKER_IMAGE:
-      DATA:
     volumes:
       - plan:/plan
       - results:/results

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # make cluster-demo: builds the image, checks the settings, runs a cluster, and prints its report.
-# .env lists the variables. DATA=own runs the five hospitals in hospitals/ instead.
+# .env lists the variables.
 # On a terminal, the dashboard then stays up until Ctrl-C.
 #
 # The host needs no Python, so the decisions are made in the image, by lab/comlad_lab/cluster.
@@ -55,8 +55,9 @@ warn_about_unknown_variables() {
   for word in ${words[@]+"${words[@]}"}; do
     [[ $word =~ ^([A-Za-z_][A-Za-z0-9_]*):?= ]] || continue
     name=${BASH_REMATCH[1]}
-    [[ $name = LIMIT ]] \
-      || grep -qE "^#?$name=|\\$\\{${name}[:}-]|- $name\$" "$(dirname "$0")"/{,hospitals/}{.env,compose.yaml} \
+    # `run_check` refuses DATA.
+    [[ $name = LIMIT || $name = DATA ]] \
+      || grep -qE "^#?$name=|\\$\\{${name}[:}-]|- $name\$" "$(dirname "$0")"/{.env,compose.yaml} \
       || say "ignoring the unknown variable $name; deploy/compose/.env lists the variables" >&2
   done
 }
@@ -75,10 +76,6 @@ read_settings() {
   fi
 
   cd "$(dirname "$0")"
-  if [[ ${DATA-} = own ]]; then
-    cd hospitals
-    say "DATA=own takes its settings from $PWD/.env"
-  fi
   local line name value
   while IFS= read -r line || [[ -n $line ]]; do
     [[ $line =~ ^([A-Z_]+)=(.*)$ ]] || continue
@@ -159,7 +156,7 @@ inspect_attacker_image() {
 run_check() {
   docker run --rm --init --network none --entrypoint cluster \
     --volume "$EXPERIMENT_ROOT:/experiment:ro" \
-    --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,SPLIT,TABLE} \
+    --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,TABLE} \
     --env={ATTACK,ATTACK_PARAMETERS,ATTACKER_IMAGE,ATTACKER_CONFIG} "$@"
 }
 

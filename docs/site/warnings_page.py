@@ -23,7 +23,6 @@ TOPICS = {
         "comlad/problems/",
         "comlad_server/advice/_before/_split",
         "comlad_server/advice/_before/_start",
-        "comlad_lab/commands/split",
     ],
     "Training settings": [
         "comlad/",

@@ -1,4 +1,4 @@
-"""Measure how `weights = "scaled"` helps IPM; see lab/studies/hospitals.
+"""Measure how `weights = "scaled"` helps IPM.
 
 Byz-DM21 trains a logistic regression on a Dirichlet split, whose subsets differ greatly in size.
 """

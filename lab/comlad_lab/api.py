@@ -35,8 +35,8 @@ from comlad_deploy.script_model import with_script_model
 from comlad_lab.engines.run import (
     Engine,
     RunSettings,
+    check_ready,
     describe_hardware,
-    ready_to_run,
     run_prepared,
 )
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
@@ -84,8 +84,6 @@ def run(
     changes: Mapping[str, Any] | None = None,
     *,
     engine: Engine = "inprocess",
-    data: str | os.PathLike[str] | None = None,
-    report: bool = False,
     out: str | os.PathLike[str] | None = None,
     start_from: str | os.PathLike[str] | None = None,
     resume: bool = False,
@@ -102,8 +100,6 @@ def run(
             `model`, `loss` and `metric` may be functions, and `model` may be a `torch.nn.Module`.
         changes: Overrides by key, as with --set: `{"step.learning_rate": 0.1}`.
         engine: "inprocess", or "processes" for a server and devices that communicate over gRPC.
-        data: The devices' local data, such as "hospital-{device}.csv".
-        report: Make honest devices hold out part of `data`, and report their metrics on it.
         out: The directory for results and checkpoints. By default, no files are kept. Samples
             that are passed as objects are saved in its subdirectory inputs/.
         start_from: A run directory, a checkpoint or a .npy file with the initial model.
@@ -123,14 +119,6 @@ def run(
     require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
     if resume and out is None:
         raise ConfigError("resume=True requires out=DIRECTORY", key="out", code="missing")
-    if report and data is None:
-        raise ConfigError("report=True requires data=PATH", key="data", code="missing")
-    if not isinstance(data, str | os.PathLike | None):
-        message = (
-            'data= names the devices\' own files, such as "hospital-{device}.csv"; to train on '
-            'arrays, pass {"problem.data": (features, labels)} as the second argument'
-        )
-        raise ConfigError(message, key="data", code="wrong-type")
     if start_from is not None:
         changes = {**(changes or {}), "start_from": Path(start_from)}
     is_inprocess = engine == "inprocess"
@@ -139,8 +127,6 @@ def run(
 
     settings = RunSettings(
         engine=engine,
-        data=None if data is None else os.fspath(data),
-        report=report,
         checkpoint_every=0 if out is None else None,
         resume=resume,
         overwrite=overwrite,
@@ -166,7 +152,7 @@ def _train(
     progress: bool,
     on_round: Callable[[int, Mapping[str, float | None]], object] | None,
 ) -> "FinishedRun":
-    prepared, start_notices = ready_to_run(prepared, directory, settings)
+    start_notices = check_ready(prepared, settings)
     line = describe_filled_in(prepared.experiment)
     if line and (progress or line.is_surprising):
         print(line.text, file=sys.stderr)
@@ -183,7 +169,7 @@ def _train(
                 on_round(event.round + 1, metrics)
 
         summary = run_prepared(prepared, directory, settings, watch, start_notices=start_notices)
-        classes = count_classes(prepared.experiment, prepared.all_data)
+        classes = count_classes(prepared.experiment, prepared.data)
         finished = FinishedRun(directory, describe_data(prepared), classes)
 
     if error := summary.error():

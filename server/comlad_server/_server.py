@@ -12,11 +12,10 @@ import grpc
 
 from comlad.config import split_address
 from comlad.errors import ConfigError, Notice
-from comlad.problems.datasets import columns_without_scales
 from comlad.system.signals import exit_in_time, handle_signals
 from comlad.system.tcp import AcceptedConnections, CongestionControl
 from comlad_server._options import ServerOptions
-from comlad_server.advice import RunAdvisor, after_run, before_run, with_device_advice
+from comlad_server.advice import RunAdvisor, after_run, with_device_advice
 from comlad_server.connections.ending import UnnotifiedDevices
 from comlad_server.console.log import EventLog
 from comlad_server.dashboard import Dashboard
@@ -37,12 +36,8 @@ from comlad_server.security.listener import (
     server_credentials,
 )
 from comlad_server.security.slots import ConnectionSlots
-from comlad_server.setup import PreparedRun, with_earlier_scales
-from comlad_server.storage.checkpoints import (
-    Checkpoint,
-    find_checkpoint,
-    with_checkpoint_scales,
-)
+from comlad_server.setup import PreparedRun
+from comlad_server.storage.checkpoints import Checkpoint, find_checkpoint
 from comlad_server.storage.output_directory import finished_summary
 from comlad_server.storage.result_files import ResultFiles, restore_models
 from comlad_server.storage.unused_changes import check_changes_are_used
@@ -56,7 +51,6 @@ _GRACE_S = 5.0
 class _EarlierRun(NamedTuple):
     """The run that --resume continues."""
 
-    prepared: PreparedRun  # the experiment, with the feature scales of that run
     checkpoint: Checkpoint | None = None  # set if the run is unfinished
     summary: Summary | None = None  # set if the run is finished
 
@@ -113,10 +107,7 @@ async def serve(
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
 
-    with_scales, checkpoint, earlier_summary = _find_earlier_run(prepared, options)
-    if checkpoint is not None and columns_without_scales(prepared.experiment.problem):
-        start_notices = before_run(with_scales)  # some warnings depend on the feature scales
-    prepared = with_scales
+    checkpoint, earlier_summary = _find_earlier_run(prepared, options)
 
     experiment = prepared.experiment
     tracker = StatusTracker(experiment, checkpoint, annotate=with_device_advice)
@@ -237,20 +228,18 @@ class _Endpoint:
 
 
 def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _EarlierRun:
-    """Find the run that --resume continues. Without one, only `prepared` is set."""
+    """Find the run that --resume continues. Without one, both fields are None."""
     if not options.resume:
-        return _EarlierRun(prepared)
+        return _EarlierRun()
 
     if options.resume_from is None:
         summary = finished_summary(options.out, prepared)
         if summary is not None:
-            prepared = with_earlier_scales(prepared, summary.experiment["problem"])
-            return _EarlierRun(prepared, summary=summary)
+            return _EarlierRun(summary=summary)
 
-    prepared = with_checkpoint_scales(options.out, prepared, options.resume_from)
     checkpoint = find_checkpoint(options.out, prepared, options.resume_from)
     check_changes_are_used(checkpoint, prepared.experiment)
-    return _EarlierRun(prepared, checkpoint=checkpoint)
+    return _EarlierRun(checkpoint=checkpoint)
 
 
 async def _wait_for_calls() -> None:

@@ -61,7 +61,7 @@ def write_experiment(project: Path, text: str) -> Path:
 
 def share_with_compose(file: Path) -> None:
     volumes = Volumes(file.parents[1])
-    share_experiment(volumes, Path(file.name), read_toml(file), data=None)
+    share_experiment(volumes, Path(file.name), read_toml(file))
 
 
 def write_manifests(file: Path, **options: list[Path]) -> None:

@@ -181,7 +181,7 @@ def test_fingerprint_reveals_nothing_about_device_data(tmp_path: Path, kind: str
     }
     at_server = prepare(read_experiment(SMALL | {"problem": problem}))
     own = with_device_data(at_server, str(tmp_path / "{device}.csv"))
-    probe = ArithmeticProbe(own.experiment.problem, own.method.local)
+    probe = ArithmeticProbe(own.method.local)
 
     fingerprint = probe.fingerprint(probe.subset_for([2]))
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from comlad_lab.commands.split import split_data
 from support.clients import new_client
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
@@ -19,7 +20,6 @@ from comlad.errors import ComladError
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.cli import main
-from comlad_lab.commands.split import split_data
 from comlad_server.records import checkpoint_files
 from comlad_server.storage.result_files import write_experiment_file
 

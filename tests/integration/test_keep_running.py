@@ -176,10 +176,10 @@ class TestChangedSettings:
         )
         assert started_scripts() == [f"{first.summary['run_id']} first"] * 2
         if mode == "loop":
-            assert replay_run(reader, None).is_exact
+            assert replay_run(reader).is_exact
         else:
             with raises("conflict", "--replay"):
-                replay_run(reader, None)
+                replay_run(reader)
 
 
 @pytest.mark.long

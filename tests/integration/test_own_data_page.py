@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from comlad_lab.commands.split import split_data
 from numpy.typing import NDArray
 from support.cluster import free_address, summary_in
 from support.document_text import code_blocks, read_page
@@ -14,7 +15,6 @@ from support.page_hosts import complete, follow, make_hosts
 from support.saved_models import predicted_labels
 
 from comlad.experiment import read_experiment
-from comlad_lab.commands.split import split_data
 from comlad_server.setup import prepare, with_device_data
 
 pytestmark = pytest.mark.integration

@@ -52,7 +52,7 @@ class Killed:
 def assert_is_clean_and_repeatable(out: Path) -> None:
     assert not np.load(out / "model.npy")[MARKED].any()
     list((run := RunReader(out)).read())
-    assert replay_run(run, None).is_exact
+    assert replay_run(run).is_exact
     assert SENTENCE in status_line(run.status())
 
 
@@ -150,4 +150,4 @@ def test_rolls_back_a_model_on_which_all_honest_updates_overflow(tmp_path: Path)
     assert summary["model_sha256"] == run_simulated(prepared, tmp_path / "alone")["model_sha256"]
     run = RunReader(server.out)
     list(run.read())
-    assert replay_run(run, None).is_exact
+    assert replay_run(run).is_exact

@@ -222,7 +222,7 @@ def test_explains_why_a_restarted_attacker_cannot_be_replayed(tmp_path: Path) ->
         server.stop()
     list((run := RunReader(server.out)).read())
 
-    replayed = replay_run(run, None)
+    replayed = replay_run(run)
 
     assert not replayed.equal
     assert "restarted" in str(replayed)

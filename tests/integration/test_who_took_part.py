@@ -31,7 +31,7 @@ ENDLESS = SMALL | {"rounds": 10**6, "devices": {"count": 1}}
 
 
 def report_of(out: Path) -> str:
-    report(out, None, replay=False, data=None, as_json=False)
+    report(out, None, replay=False, as_json=False)
     return (out / "report.txt").read_text("utf-8")
 
 

@@ -83,7 +83,7 @@ def check(
     assert_accuses_no_honest_device(case, whole, home / "whole")
     assert_can_be_repeated(case, home, "whole")
     assert_can_be_resumed(case, home, whole, evaluated)
-    saved = comlad.run(home / "whole" / "experiment.toml", data=data_of(case, home), progress=False)
+    saved = comlad.run(home / "whole" / "experiment.toml", progress=False)
     assert_same(whole, saved.summary)
     if "evaluation" in case:
         assert_same(whole, run({k: v for k, v in case.items() if k != "evaluation"}, home, "other"))
@@ -123,13 +123,9 @@ def first_that_runs(
 def run(case: Table, home: Path, out: str, **options: Any) -> Summary:
     (file := home / "case.toml").write_text(tomli_w.dumps(case))
     options |= {"overwrite": not options.get("resume"), "progress": False}
-    return comlad.run(file, out=home / out, data=data_of(case, home), **options).summary
+    return comlad.run(file, out=home / out, **options).summary
 
 
-def data_of(case: Table, home: Path) -> str | None:
-    if case["problem"].get("data") != "devices":
-        return None
-    return str(home / f"{LABELS[case['problem']['kind']]}-{{device}}.csv")
 
 
 def assert_same(one: Summary, other: Summary, *, same_bytes: bool = True) -> None:
@@ -153,7 +149,7 @@ def assert_accuses_no_honest_device(case: Table, summary: Summary, directory: Pa
 def assert_can_be_repeated(case: Table, home: Path, out: str) -> None:
     reader = RunReader(home / out)
     list(reader.read())
-    assert replay_run(reader, data_of(case, home)).is_exact
+    assert replay_run(reader).is_exact
 
 
 class InterruptedRunError(Exception):

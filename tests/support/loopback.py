@@ -163,12 +163,9 @@ class LoopbackServer:
     def _client_options(self, group: tuple[int, ...], keys: Path | None) -> ClientOptions:
         experiment = self._prepared.experiment
         code = tuple(code_directories(experiment))
-        data = self._prepared.device_source or None
         if keys is not None and group:
             keys = read_keys(keys, PeerIdentity.of_devices(group)).directory
-        options = ClientOptions(self.address, group, keys=keys, code=code, data=data)
-        if self._prepared.held_out_by_device.keys() & {*group}:
-            options = replace(options, reports=True, final=FinalModelRequest())
+        options = ClientOptions(self.address, group, keys=keys, code=code)
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
             assert experiment.attack is not None

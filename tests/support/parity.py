@@ -126,4 +126,4 @@ def is_replayed(out: Path) -> bool:
     """Return True if `comlad report --replay` reproduces the model of a run."""
     run = RunReader(out)
     list(run.read())
-    return replay_run(run, None).is_exact
+    return replay_run(run).is_exact

@@ -184,9 +184,6 @@ def draw_problem(dice: Dice, count: int, has_torch: bool) -> Table:
     if kind != "ridge-regression":
         table |= dice.some(0.15, class_weights=["balanced"])
     table |= dice.some(0.25, weights=["samples"])
-    if dice.chance(0.3):
-        table |= {"data": "devices", "test": f"{name}-test.csv"}
-        return table | dice.some(0.5, standardize=["test", False])
     splits = ["iid"] if name == "number" else ["iid", "label", "dirichlet", "similarity"]
     sizes = [[dice.randint(6, 22) for _ in range(count)]]
     table |= {"data": f"{name}-all.csv", **dice.some(0.5, split=splits)}
@@ -242,7 +239,7 @@ def draw_case(number: int, has_torch: bool) -> Table:
     case["step"] |= dice.some(0.12, **SCHEDULES, weight_decay=[1e-3])
     if case["step"]["kind"] == "sgd" and dice.chance(0.25):
         case["step"] |= {"momentum": 0.5, **dice.some(0.5, nesterov=[True])}
-    if dice.chance(0.3) and problem.get("data") != "devices" and "weights" not in problem:
+    if dice.chance(0.3) and "weights" not in problem:
         codes: dict[str, Table] = {"cyclic": {"load!": [1, 2, 3], "tasks": ["fixed", "redrawn"]}}
         if dice.chance(0.3):
             codes = {"draco-cyclic": {"load!": [3]}, "draco-repetition": {"load!": [3]}}
@@ -304,7 +301,7 @@ def draw_options(dice: Dice, case: Table) -> None:
         case["downlink"] = dice.some(0.6, dtype=["float32", "float16"], delta=[True])
     if dice.chance(0.1):
         case.setdefault("downlink", {})["permutation"] = "own"
-    if dice.chance(0.4) and case["problem"].get("data") != "devices":
+    if dice.chance(0.4):
         case["audit"] = dice.some(0.7, per_round=[0.5, 2, 3])
         case["audit"] |= dice.some(0.25, revoke=[False], closing=[0, 3], reassign=[False])
         case["audit"] |= dice.some(0.2, rollback=[False], history_mb=[0, 0.005])

@@ -8,7 +8,7 @@ from comlad_lab.commands import watch as watch_command
 
 __all__ = ["report", "watch"]
 
-report = partial(report_command.report, out=None, replay=False, data=None, as_json=False)
+report = partial(report_command.report, out=None, replay=False, as_json=False)
 
 
 def watch(server: str, keys: Path | None = None, *, once: bool = False) -> None:

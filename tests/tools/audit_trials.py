@@ -173,7 +173,7 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[PreparedRun]:
 
 
 def _arithmetic(prepared: PreparedRun) -> Arithmetic:
-    probe = ArithmeticProbe(prepared.experiment.problem, prepared.method.local)
+    probe = ArithmeticProbe(prepared.method.local)
     return Arithmetic(probe.fingerprint(0), describe_build())
 
 

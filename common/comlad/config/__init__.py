@@ -59,7 +59,7 @@ from comlad.config._fields import (
 )
 from comlad.config._installation import install_advice
 from comlad.config._live_functions import register_function
-from comlad.config._names import OptionParser, unknown_name_error
+from comlad.config._names import OptionParser, refuse_removed, unknown_name_error
 from comlad.config._origins import (
     absolute_path,
     file_origins,
@@ -166,6 +166,7 @@ __all__ = [
     "read_toml",
     "referenced_files",
     "refuse_outdated_run",
+    "refuse_removed",
     "register_function",
     "require",
     "require_packages",

@@ -42,6 +42,16 @@ class _Hint(NamedTuple):
     replacement: str | None = None  # the known name that the text suggests
 
 
+def refuse_removed(category: str, name: str, *, key: str) -> None:
+    """Raise ConfigError if `name` is in `REMOVED`, in a place where any other name is allowed."""
+    if advice := REMOVED.get((category, name)):
+        raise _removal_error(category, name, advice, key=key)
+
+
+def _removal_error(category: str, name: str, advice: str, *, key: str) -> ConfigError:
+    return ConfigError(f"the {category} {name!r} was removed; {advice}", key=key, code="removed")
+
+
 def unknown_name_error(
     category: str,
     name: str,
@@ -65,9 +75,7 @@ def unknown_name_error(
     key = name if category in ("key", "option") else "kind"
     full_name = f"{table}.{name}" if table else name
     if advice := REMOVED.get((category, full_name)):
-        return ConfigError(
-            f"the {category} {name!r} was removed; {advice}", key=key, code="removed"
-        )
+        return _removal_error(category, name, advice, key=key)
 
     code, hint = _diagnose(category, name, sorted(known), table=table, settable_keys=settable_keys)
     return ConfigError(f"unknown {category} {brief(name)}; {hint.text}", key=key, code=code)

@@ -3,6 +3,9 @@
 `unknown_name_error` reads the table, so a row applies wherever a user can write the name.
 """
 
+_OWN_DATA = "load each device's data in a training script, as in examples/hospitals"
+_OWN_SCALES = "scale the features in a training script, as in examples/hospitals"
+
 # Maps the category and the name, as in `unknown_name_error`, to the advice that ends the error.
 REMOVED = {
     ("command", "verify"): "to recompute a run and compare its model, use comlad report --replay",
@@ -13,6 +16,18 @@ REMOVED = {
         "use --hosts, or start comlad-server once for each variant, with its own --set and --out"
     ),
     ("command", "predict"): "apply the run's model.json in Python, as in docs/guides/own-data.md",
+    ("data source", "devices"): _OWN_DATA,
+    ("command", "split"): _OWN_DATA,
+    ("option", "--data"): _OWN_DATA,
+    ("option", "--own-data"): _OWN_DATA,
+    ("option", "--report"): "pass evaluate= to comlad.join in a training script",
+    ("variable", "DATA"): _OWN_DATA,
+    ("key", "data"): _OWN_DATA,
+    ("key", "report"): "pass evaluate= to comlad.join in a training script",
+    ("key", "problem.shape"): _OWN_DATA,
+    ("key", "problem.means"): _OWN_SCALES,
+    ("key", "problem.deviations"): _OWN_SCALES,
+    ("key", "problem.label_scale"): _OWN_SCALES,
     ("key", "audit.keep_replies"): "delete it, and recompute a run with comlad report --replay",
     ("key", "audit.alert"): "delete it, and set audit.per_round = 1 for an audit in every round",
     ("key", "audit.lookback"): (

@@ -23,7 +23,6 @@ from comlad.experiment._descriptions import (
     describe_surprises,
     suggest_default_defense,
 )
-from comlad.experiment._device_data import HeldOutEvaluator, can_evaluate, secrets_of
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._files import (
     encode_chosen,
@@ -39,6 +38,7 @@ from comlad.experiment._saved_paths import (
     relative_to,
     without_locations,
 )
+from comlad.experiment._secrets import secrets_of
 from comlad.experiment._toml_tables import (
     as_control,
     changed_tables,
@@ -59,7 +59,6 @@ __all__ = [
     "DescriptionLine",
     "Experiment",
     "ExternalAttack",
-    "HeldOutEvaluator",
     "ProgramAsAttack",
     "Setup",
     "absolute_from",
@@ -68,7 +67,6 @@ __all__ = [
     "attack_claim",
     "attack_settings",
     "audited_aggregator",
-    "can_evaluate",
     "changed_tables",
     "check_compatibility",
     "code_directories",

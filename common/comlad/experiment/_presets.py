@@ -22,7 +22,7 @@ from comlad.config import Registry, error_context, invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.experiment._defense import audited_aggregator, expects_attackers, robust_aggregator
 from comlad.problems import Problem, runs_scripts
-from comlad.problems.datasets import SampleData, is_on_devices
+from comlad.problems.datasets import SampleData
 from comlad.rounds import Devices
 from comlad.rounds.stages import Local
 
@@ -477,13 +477,6 @@ def _check_changing_tasks(preset: str, settings: UserSettings) -> None:
     if coding.get("load") == 1 and coding.get("tasks") == "fixed":
         return
 
-    if is_on_devices(settings.problem):
-        message = (
-            f'{preset} shares the data among the devices, but data = "devices" keeps it '
-            'private; use preset = "validated-fedavg" for non-IID data; for IID data, use '
-            'preset = "byz-dm21", or set coding = { load = 1, tasks = "fixed" }'
-        )
-        raise ConfigError(message, key="kind", code="conflict")
     if settings.devices.overlap:
         message = (
             f"{preset} changes the tasks, but with overlap a device must know its next task "
@@ -495,7 +488,7 @@ def _check_changing_tasks(preset: str, settings: UserSettings) -> None:
 def _can_redraw_subsets(settings: UserSettings) -> bool:
     """Return True if the server has the samples, and no setting ties a subset to one device."""
     problem = settings.problem
-    if not isinstance(problem, SampleData) or is_on_devices(problem):
+    if not isinstance(problem, SampleData):
         return False
     has_owners = problem.owner is not None or problem.split == "owner"
     needs_fixed_subsets = problem.weights == "samples" or problem.split_among == "honest"

@@ -15,14 +15,7 @@ from comlad.errors import ConfigError
 from comlad.problems._interface import Objective
 from comlad.problems._neural_network import NeuralNetwork, importing_extra
 from comlad.problems._pretrained import Pretrained
-from comlad.problems.datasets import (
-    Arrays,
-    Data,
-    Encoding,
-    Samples,
-    is_on_devices,
-    read_tokens,
-)
+from comlad.problems.datasets import Arrays, Data, Encoding, Samples, read_tokens
 
 _HubNameOrDirectory = Annotated[
     str, lambda name: not is_reference(name), "must be a name on the Hub or a directory"
@@ -101,26 +94,20 @@ class LanguageModel(Pretrained):
         data: A text file; a .json or .jsonl file of chats, instructions or texts; an .npz file with
             `input_ids` and optionally `attention_mask` and `labels`; or FILE.py:FUNCTION, which
             returns a dictionary of these arrays. Sequences are split among the subsets at random.
-            If the name contains {device}, each subset has its own source instead. "devices" means
-            federated data, which never leaves the devices.
-        test: The held-out text, in any form that `data` accepts (default: a fraction of `data`;
-            with "devices", the server does not evaluate the model).
-        held_out: The fraction of sequences to hold out if there is no `test`. With "devices", each
-            device that reports metrics holds out this fraction (default: 0.2).
+            If the name contains {device}, each subset has its own source instead.
+        test: The held-out text, in any form that `data` accepts (default: a fraction of `data`).
+        held_out: The fraction of sequences to hold out if there is no `test`.
         tokenizer: A name on the Hub, or a directory (default: `model`).
         length: The sequence length in tokens. Text is cut into sequences of this length, each with
             the tokenizer's BOS token if it adds one. Chats and token ids must not be longer.
     """
 
-    data: str = "devices"
+    data: str = ""
     model: str = "HuggingFaceTB/SmolLM2-135M"
     tokenizer: _HubNameOrDirectory | None = None
     length: _SequenceLength = 128
 
-    # Unlike in other problems, `data` is sent to the devices. Otherwise they would assume its
-    # default, "devices", and expect their own data. `announced` removes the path from it.
     SERVER_ONLY: ClassVar[tuple[str, ...]] = ("split_among", "sizes", "held_out", "data_seed")
-    DEVICE_KEYS: ClassVar[tuple[str, ...]] = ()
     # These inherited keys do not apply to text, so they are fixed or derived from other keys.
     alpha: ClassVar[float] = 0.5
     similarity: ClassVar[float] = 0.5
@@ -131,13 +118,13 @@ class LanguageModel(Pretrained):
 
     def announced(self) -> Self:
         """Return the settings that the server sends to devices, without its local paths."""
-        data = self.data if is_on_devices(self) else ""  # hide the server's path
+        data = ""  # hide the server's path
         return replace(Pretrained.announced(self), data=data)
 
     def on_device(self, code: Sequence[Path]) -> Self:
         requirement = "must not be a path when a server sends it"
         hint = "ask its operator to run an unmodified version of comlad"
-        require(not self.data or is_on_devices(self), "data", self.data, requirement, hint)
+        require((not self.data), "data", self.data, requirement, hint)
         return Pretrained.on_device(self, code)
 
     def read_source(self, source: str) -> Samples:

@@ -22,20 +22,16 @@ from comlad.algorithms.optimizers import LocalStep, Optimizer
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.config import fresh_copy, plugins_in
 from comlad.problems import (
-    Arrays,
     FiniteSumObjective,
     Objective,
     ObjectiveCapabilities,
     PartialObjective,
-    Problem,
 )
-from comlad.problems.datasets import described_encoding, evaluation_data, is_on_devices
 from comlad.rng import keyed_numbers
 from comlad.rounds.stages import LocalUpdate, optimizer_tensors
 
 logger = logging.getLogger(__name__)
 
-_SYNTHETIC_SAMPLES = 16
 # An odd number of coordinates, so that the tail after the full SIMD registers is covered too.
 _PROBED_COORDINATES = 1023
 # To save memory, a longer model repeats its values, and only a part of its gradient is computed.
@@ -55,13 +51,10 @@ class Arithmetic:
 class ArithmeticProbe:
     """Computes a gradient at a fixed model on fixed samples, and two local optimizer steps."""
 
-    problem: Problem
     local: LocalUpdate
 
     def subset_for(self, devices: Sequence[int]) -> int:
         """Return a data subset that both the server and the process of these devices have."""
-        if is_on_devices(self.problem):
-            return 0
         subsets = possible_subsets(self.local.coding, devices, self.local.device_count)
         return int(subsets[0])
 
@@ -79,7 +72,7 @@ class ArithmeticProbe:
         return array_digest(gradient)
 
     def _gradient(self, subset: int) -> NDArray[np.floating]:
-        objective = self._objective()
+        objective = self.local.objective
         model = _fixed_model(objective)
         subsets = np.array([subset])
 
@@ -95,16 +88,6 @@ class ArithmeticProbe:
             partial = cast("PartialObjective", objective)
             return partial.gradients_at(model, subsets, np.arange(_PROBED_COORDINATES))
         return objective.gradients(model, subsets)
-
-    def _objective(self) -> Objective:
-        """The objective to probe. Synthetic samples replace private data, so that nothing leaks."""
-        problem = self.problem
-        if not is_on_devices(problem):
-            return self.local.objective
-        encoding = described_encoding(problem)
-        example = evaluation_data(problem, encoding, {}, 1).train
-        data = evaluation_data(problem, encoding, _synthetic(example), 1)
-        return self.problem.objective(data)
 
 
 def array_digest(array: NDArray[Any]) -> bytes:
@@ -157,17 +140,6 @@ def _two_steps(template: Optimizer, objective: Objective) -> NDArray[Any]:
     for done, gradient in enumerate(gradients):
         optimizer.step(LocalStep(model, gradient, moments, done, optimizer.learning_rate, tensors))
     return np.concatenate([model, *moments])
-
-
-def _synthetic(example: Arrays) -> Arrays:
-    """Fixed samples with the shape and the label of one example."""
-    if example["features"].dtype == np.int64:  # any token has an embedding that looks random
-        return {name: example[name] for name in ("features", "labels")}
-    shape = (_SYNTHETIC_SAMPLES, *example["features"].shape[1:])
-    return {
-        "features": _fixed_numbers(math.prod(shape)).reshape(shape),
-        "labels": example["labels"].repeat(_SYNTHETIC_SAMPLES, axis=0),
-    }
 
 
 def _fixed_numbers(count: int) -> NDArray[np.float64]:

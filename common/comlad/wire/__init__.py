@@ -62,7 +62,6 @@ from comlad.wire._control import (
     parse_ready,
     parse_report,
     parse_response,
-    report_bound,
 )
 from comlad.wire._dataset_index import (
     SAMPLE_ARRAYS,
@@ -113,7 +112,7 @@ from comlad.wire._round_fields import (
 )
 from comlad.wire._run_id import RUN_ID_BYTES, UNRECORDED_RUN_ID, is_run_id
 from comlad.wire._views import MIN_VIEWED_BYTES, NO_VIEWS, Views, parse_large, parse_with_views
-from comlad.wire._welcome import T, Welcome, decode_welcome, server_only_keys, with_scaled_problem
+from comlad.wire._welcome import T, Welcome, decode_welcome, server_only_keys
 
 __all__ = [
     "BYTE_UNITS",
@@ -207,7 +206,6 @@ __all__ = [
     "parse_with_views",
     "readable_bytes",
     "reply_messages",
-    "report_bound",
     "require_size",
     "server_only_keys",
     "small_chunks",
@@ -219,5 +217,4 @@ __all__ = [
     "varint_sizes",
     "view_chunk",
     "with_last_accepted",
-    "with_scaled_problem",
 ]

@@ -154,7 +154,6 @@ class Agent:
             versions=dict(imports.versions),
             gpu_count=len(gpus),
             missing_programs=_checks.missing_programs(request.programs),
-            missing_data=_checks.missing_data(request.data),
         )
 
     async def _run(self, index: int, request: ProcessRequest, delay_s: float) -> None:

@@ -1,4 +1,4 @@
-"""Check before a run that a host has the necessary packages, programs, data and route."""
+"""Check before a run that a host has the necessary packages, programs and route."""
 
 import asyncio
 import os
@@ -13,8 +13,6 @@ from importlib import metadata
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import NamedTuple
-
-from comlad.problems.datasets import NAMED, source_files
 
 # A firewall may drop a probe without an answer. This leaves time for a retry on a slow link.
 _PROBE_TIMEOUT_S = 5.0
@@ -67,10 +65,6 @@ async def import_modules(modules: Sequence[str], variables: Mapping[str, str]) -
 
 def missing_programs(programs: Sequence[str]) -> list[str]:
     return [program for program in programs if shutil.which(os.path.expanduser(program)) is None]
-
-
-def missing_data(sources: Sequence[str]) -> list[str]:
-    return [source for source in sources if source not in NAMED and not source_files(source)]
 
 
 def is_reachable(host: str, port: int, greeting: bytes) -> bool:

@@ -62,7 +62,6 @@ class Prepare(Message, frozen=True):
     experiment: str | None  # the text of experiment.toml, which only attackers need
     modules: list[str]  # to import from the host's own environment
     programs: list[str]
-    data: list[str]  # the data sources of the devices
 
 
 class Prepared(Message, frozen=True):
@@ -70,7 +69,6 @@ class Prepared(Message, frozen=True):
     import_error: str  # empty if all modules can be imported
     versions: dict[str, str]  # of the modules
     missing_programs: list[str]
-    missing_data: list[str]
     gpu_count: int = 0  # the GPUs that the devices may use
 
 

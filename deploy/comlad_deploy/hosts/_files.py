@@ -28,7 +28,6 @@ from comlad.experiment import (
     write_experiment,
 )
 from comlad.problems import Pretrained
-from comlad.problems.datasets import is_on_devices
 from comlad.system.paths import is_path
 from comlad_deploy.agent.messages import FILES, HOME_DIRECTORY, RUN_DIRECTORY
 from comlad_deploy.device_files import refuse_private_key
@@ -149,8 +148,6 @@ def needs_training_data(prepared: PreparedRun, attackers: Sequence[Sequence[int]
     experiment = prepared.experiment
     attack = experiment.attack
     if not attackers or attack is None or isinstance(attack, ExternalAttack):
-        return False
-    if is_on_devices(experiment.problem):
         return False
     if getattr(attack, "trigger", None) is not None:  # a backdoor needs the data's encoding
         return True

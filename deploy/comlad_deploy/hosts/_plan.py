@@ -13,10 +13,10 @@ from itertools import chain
 from pathlib import Path
 
 from comlad.algorithms.attacks import runs_program
-from comlad.config import DEVICE_ID, describe_devices, require
+from comlad.config import describe_devices, require
 from comlad.errors import ConfigError, Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
-from comlad.problems.datasets import PACKAGED, Data
+from comlad.problems.datasets import Data
 from comlad_deploy.agent.messages import (
     AGENT_DIRECTORY,
     HOME_DIRECTORY,
@@ -55,13 +55,11 @@ class DeviceOptions:
 
     Attributes:
         per_process: The largest number of devices that one process runs.
-        reports: Whether honest devices hold out a part of their data, and report metrics on it.
         saves_states: Whether devices save their states, so that they can restart.
         caches_datasets: Whether devices keep the server's dataset for the next run.
     """
 
     per_process: int = 1
-    reports: bool = False
     saves_states: bool = False
     caches_datasets: bool = True
 
@@ -80,7 +78,6 @@ class HostPlan:
         packages: The packages that the host gets in addition to comlad's dependencies.
         modules: The modules that the host's own Python environment must have.
         programs: The programs that the host must have.
-        data: The data sources that the host must have.
         deals_gpus: Whether the host deals its GPUs out among the processes.
     """
 
@@ -95,7 +92,6 @@ class HostPlan:
     packages: frozenset[str]
     modules: frozenset[str]
     programs: tuple[str, ...]
-    data: tuple[str, ...]
     deals_gpus: bool
     placement: Placement
 
@@ -230,24 +226,12 @@ def _plan_host(
         attacker_experiment = _files.attacker_experiment(experiment, files)
     needs_data = _files.needs_training_data(prepared, attackers)
 
-    # Devices without a script start in the home directory.
-    source = prepared.device_source.removeprefix("~/")
-    data = []
-    if source:
-        data = [source.replace(DEVICE_ID, str(device)) for device in chain(*processes)]
     packages, modules = _python_needs(remote, files)
-    for name in data:
-        if name in PACKAGED:
-            packages.add("scikit-learn")
-        elif name.endswith(".parquet"):
-            packages.add("pyarrow")
 
     placement = Placement(
         experiment_file=f"{AGENT_DIRECTORY}/experiment.toml",
         training_data=f"{RUN_DIRECTORY}/{TRAINING_DATA}" if needs_data else None,
         code=_files.remote_code_directories(experiment, files),
-        data=source or None,
-        reports=options.reports,
         cache=None if options.caches_datasets else "none",
         options=[f"--state={STATE_DIRECTORY if options.saves_states else 'none'}"],
     )
@@ -263,7 +247,6 @@ def _plan_host(
         packages=frozenset(packages),
         modules=frozenset(modules),
         programs=_host_programs(remote, files, has_attackers=bool(attackers)),
-        data=tuple(dict.fromkeys(data)),
         deals_gpus=not gpu_choice(experiment),
         placement=placement,
     )

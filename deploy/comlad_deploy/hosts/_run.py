@@ -95,7 +95,6 @@ async def run_on_hosts(
     watch: Observer = lambda _: None,
     *,
     per_process: int = 1,
-    reports: bool = False,
     saves_states: bool = False,
     server_options: Sequence[str] = ("--checkpoint-every", "0"),
     is_resumed: bool = False,
@@ -106,12 +105,11 @@ async def run_on_hosts(
     No process stays on any host when this coroutine returns or is cancelled.
 
     Args:
-        prepared: The run. Its `device_source` is a path on the hosts.
+        prepared: The run.
         directory: The output directory. The logs of the server and the hosts are in its logs/.
         hosts: The result of `parse_hosts`.
         watch: Called with each server event.
         per_process: The largest number of devices that one process runs.
-        reports: Whether honest devices hold out a part of their data, and report metrics on it.
         saves_states: Whether devices save their states on their hosts, so that they can restart.
         server_options: Additional options of comlad-server.
         is_resumed: Whether the server continues from a checkpoint.
@@ -124,7 +122,7 @@ async def run_on_hosts(
         ProcessError: The server failed, or the devices could not start or continue.
     """
     experiment = prepared.experiment
-    options = DeviceOptions(per_process, reports, saves_states, caches_datasets=not strict)
+    options = DeviceOptions(per_process, saves_states, caches_datasets=not strict)
     supervision = Supervision(experiment.devices, is_resumed=is_resumed)
 
     def observe(event: Event) -> None:

@@ -201,7 +201,6 @@ class HostSetup:
             experiment=plan.attacker_experiment,
             modules=sorted(plan.modules),
             programs=list(plan.programs),
-            data=list(plan.data),
         )
         connection.send(request)
         timeout_s = _slow_step_s() if plan.modules else _connection.SILENCE_S
@@ -299,8 +298,6 @@ def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
 
     if programs := _join_reported(plan.programs, reply.missing_programs):
         problems.append(f"it has no program {programs}; install it there")
-    if data := _join_reported(plan.data, reply.missing_data):
-        problems.append(f"it has no data at {data}; --data starts from its home directory")
     return problems
 
 

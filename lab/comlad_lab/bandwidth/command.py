@@ -11,7 +11,7 @@ from comlad_lab.bandwidth.links import require_distinct_links
 from comlad_lab.subcommands import BANDWIDTH_OUT, STUDY_PACKAGES
 
 # The options that only apply to training runs.
-_MEASUREMENT_OPTIONS = ("hosts", "data", "loopback", "accuracy", "target", "out", "rounds", "seed")
+_MEASUREMENT_OPTIONS = ("hosts", "loopback", "accuracy", "target", "out", "rounds", "seed")
 
 
 def bandwidth(

@@ -12,13 +12,11 @@ from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment
 from comlad.problems import as_launcher
-from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad_deploy.local import check_can_run
 from comlad_lab.bandwidth._comparison import Goal, comparison_json, print_comparison
 from comlad_lab.bandwidth._files import files_by_label, read_method
 from comlad_lab.bandwidth.links import network_table, require_distinct_links
-from comlad_lab.engines.run import with_local_data
 from comlad_lab.study import (
     Best,
     Cells,
@@ -33,7 +31,7 @@ from comlad_lab.study import (
     report_results,
     study_file,
 )
-from comlad_server.setup import check_device_data, check_weights, prepare, with_remote_data
+from comlad_server.setup import check_device_data, check_weights, prepare
 
 # The metrics that the tables of bandwidth.toml name.
 _USUAL_METRICS = ("loss", "accuracy")
@@ -90,7 +88,6 @@ def bandwidth_study(
     overrides: Sequence[Override] = (),
     links: Sequence[str] = (),
     hosts: str | None = None,
-    data: str | None = None,
     loopback: bool = False,
     accuracy: float | None = None,
     target: float | None = None,
@@ -105,7 +102,6 @@ def bandwidth_study(
         links: The links to compare. Each is a profile name, a comma-separated list of [network]
             settings, or a TOML file with a [network] table.
         hosts: The value of --hosts. The real links to these hosts replace the emulated ones.
-        data: The devices' local data, as in `comlad run`. With `hosts`, it is a path on the hosts.
         loopback: Whether to compare only bytes, without emulated links.
         accuracy: The accuracy to reach, in (0, 1].
         target: The loss to reach. Without either goal, custom experiments are compared at the
@@ -127,10 +123,9 @@ def bandwidth_study(
         message = f"--hosts measures real links, so it cannot be combined with {other}"
         raise ConfigError(f"{message}; remove one of them", key=other, code="conflict")
 
-    if (data is not None or overrides) and not files:
-        option = "--set" if overrides else "--data"
-        message = f"the built-in methods are fixed; pass experiment files with {option}"
-        raise ConfigError(message, key=option, code="conflict")
+    if overrides and not files:
+        message = "the built-in methods are fixed; pass experiment files with --set"
+        raise ConfigError(message, key="--set", code="conflict")
 
     new_rounds = []
     if rounds is not None:
@@ -167,7 +162,7 @@ def bandwidth_study(
     if (files or has_goal) and not loopback:
         table_target: Any = goal if has_goal else "common"
         tables = tuple(replace(table, value=metric, target=table_target) for table in tables)
-    return replace(study, axes=axes, tables=tables, data=data)
+    return replace(study, axes=axes, tables=tables)
 
 
 def _built_in_study(changes: Changes, *, loopback: bool) -> Study:
@@ -193,27 +188,17 @@ def _check_methods(study: Study, script_models: ScriptModels, *, needs_accuracy:
     # One link per method suffices.
     variants = {variant.labels["method"]: variant for variant in study.variants()}
     for method, variant in variants.items():
-        tables, data = study.run_of(variant, study.seeds[0])
+        tables = study.run_of(variant, study.seeds[0])
         with error_context(f"{method}:"):
             experiment = read_experiment(tables)
             if experiment.needs_script_model:
                 experiment = replace(experiment, script_model=script_models.file_for(experiment))
-            _check_method(experiment, data, is_local=not study.hosts, needs_accuracy=needs_accuracy)
+            _check_method(experiment, is_local=not study.hosts, needs_accuracy=needs_accuracy)
 
 
 @as_launcher()
-def _check_method(
-    experiment: Experiment, data: str | None, *, is_local: bool, needs_accuracy: bool
-) -> None:
-    if is_on_devices(experiment.problem) and data is None:
-        fix = "name their files, as in --data 'hospital-{device}.csv'"
-        raise ConfigError(f"the devices hold their own data; {fix}", key="--data", code="missing")
-
+def _check_method(experiment: Experiment, *, is_local: bool, needs_accuracy: bool) -> None:
     prepared = prepare(experiment)
-    if data is not None and is_local:
-        prepared = with_local_data(prepared, data, report=False)
-    elif data is not None:
-        prepared = with_remote_data(prepared, data)
     check_device_data(prepared)
     check_weights(prepared)
     if is_local:  # hosts are checked before their first run

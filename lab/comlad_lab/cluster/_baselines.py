@@ -58,7 +58,7 @@ def plan_baselines(volumes: Volumes, experiment: Experiment, *, has_attacker_ima
     Baselines(runs, note=_NOTE if runs else "").write(volumes.results)
 
 
-def simulate_baselines(volumes: Volumes, data: str | None) -> list[str]:
+def simulate_baselines(volumes: Volumes) -> list[str]:
     """Run the baselines that have no result yet; return a sentence for each omission."""
     baselines = Baselines.read(volumes.results)
     if not baselines.runs:
@@ -72,8 +72,6 @@ def simulate_baselines(volumes: Volumes, data: str | None) -> list[str]:
             continue
 
         options = ["--engine=inprocess", f"--out={volumes.comparison / name}", "--overwrite"]
-        if data is not None:
-            options.append(f"--data={data}")
         file = volumes.plan / name / "experiment.toml"
         try:
             run_comlad("run", str(file), *options, timeout_s=deadline - time.monotonic())

@@ -24,14 +24,13 @@ _PACKAGE_DIRECTORIES = {"site-packages", "node_modules"}
 
 
 def share_experiment(
-    volumes: Volumes, file: Path, tables: Mapping[str, Any], data: str | None
+    volumes: Volumes, file: Path, tables: Mapping[str, Any]
 ) -> tuple[Path, list[str]]:
     """Copy the experiment's files, but only if a needed file is private.
 
     Args:
         file: The experiment file, relative to `volumes.experiment`.
         tables: Its contents, with the user's changes.
-        data: The path of the devices' local data with {device}, relative to the experiment file.
 
     Returns:
         The directory from which the containers read the files, and lines for the user.
@@ -44,7 +43,7 @@ def share_experiment(
     target = volumes.copies / "experiment"
     _remove_contents(target)
 
-    named = {file, *_named_paths(source, file, tables, data)}
+    named = {file, *_named_paths(source, file, tables)}
     files = set(_files_in(source, file.parent))
     for path in named:
         files.update(_files_in(source, path))
@@ -75,13 +74,9 @@ def share_metrics_settings(volumes: Volumes) -> None:
         _copy_file(metrics / file, volumes.copies / file)
 
 
-def _named_paths(
-    root: Path, file: Path, tables: Mapping[str, Any], data: str | None
-) -> Iterator[Path]:
+def _named_paths(root: Path, file: Path, tables: Mapping[str, Any]) -> Iterator[Path]:
     """Yield each string of the experiment as a path relative to `root`."""
     texts = list(_strings_in({name: tables[name] for name in tables if name != "name"}))
-    if data is not None:
-        texts.append(data)
 
     for text in texts:
         name = text.rpartition(":")[0] if is_reference(text) else text

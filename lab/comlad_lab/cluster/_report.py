@@ -12,12 +12,11 @@ from pathlib import Path
 from textwrap import fill
 
 from comlad.algorithms.attacks import runs_program
-from comlad.config import DEVICE_ID, RESOLVED_FILE, Override
-from comlad.errors import ComladError, ConfigError
+from comlad.config import RESOLVED_FILE
+from comlad.errors import ComladError
 from comlad.experiment import Experiment, read_experiment_file
 from comlad.system.files import device_directory
 from comlad_lab.cluster._baselines import obstacle_to_simulation, simulate_baselines
-from comlad_lab.cluster._cli import run_comlad
 from comlad_lab.cluster._server import ABSENCE_LIMIT_S
 from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
 from comlad_lab.commands.report import ReplayOutcome, write_report
@@ -27,11 +26,9 @@ from comlad_server.console.closing import closing_lines
 from comlad_server.dashboard import (
     BASELINES_FILE,
     compare_with_baselines,
-    main_metric,
     write_dashboard,
 )
 from comlad_server.records import RunReader, read_summary
-from comlad_server.records.metric_names import format_score
 from comlad_server.storage.result_files import write_summary
 from comlad_server.storage.run_file import RUN_FILE
 
@@ -60,7 +57,7 @@ def report_run(volumes: Volumes, variables: Variables) -> None:
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # PID 1 ignores it
     _become_owner(volumes.out)
     settings = json.loads((volumes.plan / "report.json").read_text("utf-8"))
-    omissions = simulate_baselines(volumes, settings["data"])
+    omissions = simulate_baselines(volumes)
 
     failure = wait_for_outcome(volumes, ABSENCE_LIMIT_S)
     if failure and read_summary(volumes.results) is None:
@@ -76,7 +73,7 @@ def report_run(volumes: Volumes, variables: Variables) -> None:
     elif obstacle:
         replay = f"not replayed: {obstacle}"
     else:
-        replay = replay_if_possible(experiment, volumes.results, settings["data"])
+        replay = replay_if_possible(experiment, volumes.results)
 
     run = RunReader.of_all_rounds(volumes.out / "run")
     _print_outcome(run, replay)
@@ -88,11 +85,6 @@ def report_run(volumes: Volumes, variables: Variables) -> None:
     _print_baselines(run)
     for sentence in omissions:
         print(sentence)
-    if settings["data"] is not None:
-        try:
-            _compare_with_local_training(volumes, experiment, settings["data"])
-        except ConfigError as error:  # the comparison is optional
-            print(f"The comparison with local training was skipped, because {error}")
 
     # Unlike the dashboard of `write_report`, this one also has the curves of the other runs.
     summaries = sorted((volumes.out / "comparison").glob("*/summary.json"))
@@ -112,13 +104,13 @@ def wait_for_outcome(volumes: Volumes, absence_limit_s: float) -> str:
     return volumes.outcome.read_text("utf-8")
 
 
-def replay_if_possible(experiment: Experiment, results: Path, data: str | None) -> ReplayOutcome:
+def replay_if_possible(experiment: Experiment, results: Path) -> ReplayOutcome:
     """Replay a run, or explain why a different model would not indicate an error."""
     if experiment.uses_scripts:
         return "not replayed: only the devices run the training script"
 
     run = RunReader.of_all_rounds(results)
-    replayed = replay_run(run, data)
+    replayed = replay_run(run)
     if replayed.equal:
         return replayed
 
@@ -126,7 +118,7 @@ def replay_if_possible(experiment: Experiment, results: Path, data: str | None) 
     if was_interrupted and replayed.limitation:
         return f"inconclusive: {replayed.limitation}"
     is_filter = runs_program(experiment.attack)
-    if is_filter and replay_run(run, data).model_sha256 != replayed.model_sha256:
+    if is_filter and replay_run(run).model_sha256 != replayed.model_sha256:
         return "inconclusive: the filter is not deterministic, because two replays differ"
     return replayed
 
@@ -211,30 +203,3 @@ def _copy_run(source: Path, target: Path) -> None:
         for path in source.glob(pattern):
             copy = shutil.copytree if path.is_dir() else shutil.copyfile
             copy(path, target / path.name)
-
-
-def _compare_with_local_training(volumes: Volumes, experiment: Experiment, data: str) -> None:
-    """Train each honest device alone for the same number of rounds."""
-    honest = [device for device in experiment.devices.members if device not in experiment.byzantine]
-    runs = [volumes.out / "comparison" / f"device-{device}-alone" for device in honest]
-    for device, run in zip(honest, runs, strict=True):
-        overrides = [
-            Override("devices", {"count": 1, "byzantine": 0, "tolerate": 0}),
-            Override("aggregator", {"kind": "mean"}),
-            # No device attacks, but the run's own attack may require several devices.
-            Override("attack", {"kind": "sign-flip"}),
-            Override("name", f"device {device} alone"),
-        ]
-        run_comlad(
-            "run",
-            str(volumes.plan / "experiment.toml"),
-            "--engine=inprocess",
-            f"--out={run}",
-            f"--data={data.replace(DEVICE_ID, str(device))}",
-            *(f"--set={override}" for override in overrides),
-        )
-
-    statuses = [RunReader.of_all_rounds(run).status() for run in (volumes.results, *runs)]
-    if metric := main_metric(statuses[0].metrics):
-        rows = [[each.name, format_score(metric, each.metrics.get(metric))] for each in statuses]
-        print(Table(["joint or local training", metric], rows).to_text(), end="\n\n")

@@ -33,7 +33,6 @@ class Volumes:
         self.copies = root / "copies"
         self.plan = root / "plan"
         self.keys = root / "keys"
-        self.data = root / "data"
         self.results = root / "results"
         self.comparison = root / "comparison"
         self.out = root / "out"

@@ -22,13 +22,13 @@ from comlad_lab.engines.replay import (
     undecoded_in,
     with_former_members,
 )
-from comlad_lab.engines.run import RunSettings, describe_hardware, ready_to_run, run_prepared
+from comlad_lab.engines.run import RunSettings, check_ready, describe_hardware, run_prepared
 from comlad_lab.output.progress import progress
 from comlad_server.console.closing import NewSummary, closing_lines
 from comlad_server.events import Event, Observer
 from comlad_server.events.startup import DashboardServed
 from comlad_server.records import Summary
-from comlad_server.setup import PreparedRun, describe_run, prepare, with_earlier_scales
+from comlad_server.setup import PreparedRun, describe_run, prepare
 from comlad_server.storage.output_directory import (
     default_directory,
     has_script_model,
@@ -104,7 +104,6 @@ def _run(
             code in different rounds.
             Fix: Replay with the settings and the attack of the original run.
     """
-    saved_settings = experiment.recorded
     name = experiment.name
     rounds = experiment.rounds
     if replay is not None:
@@ -118,10 +117,7 @@ def _run(
 
     with error_context(f"{path}:"):
         prepared = prepare(experiment)
-    if replay is not None and saved_settings is not None:
-        # The devices that reported the feature scales need not be those that the replay loads.
-        prepared = with_earlier_scales(prepared, saved_settings["problem"])
-    prepared, start_notices = ready_to_run(prepared, out, settings)
+    start_notices = check_ready(prepared, settings)
     _print_description(prepared, settings, as_json=as_json)
     if experiment.uses_scripts and experiment.devices.count > 1 and not (settings.hosts or as_json):
         print(_SHARED_DIRECTORY_NOTE, flush=True)
@@ -198,8 +194,6 @@ def _check_options(settings: RunSettings, replay: Path | None) -> None:
 
     if replay and settings.engine != "inprocess":
         raise ConfigError("--replay requires --engine inprocess", key="--replay", code="conflict")
-    if settings.report and settings.data is None:
-        raise ConfigError("--report requires --data", key="--report", code="conflict")
     if settings.keys and settings.engine != "processes":
         raise ConfigError("--keys requires --engine processes", key="--keys", code="conflict")
     if settings.hosts and settings.engine != "processes":

@@ -37,7 +37,7 @@ from comlad_server.records import (
     read_participation,
     translate_read_errors,
 )
-from comlad_server.setup import PreparedRun, prepare, with_device_data
+from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
@@ -127,12 +127,11 @@ class _ReplayedRounds:
     norms: Sequence[Mapping[int, float]]
 
 
-def replay_run(run: RunReader, data: str | None) -> ReplayResult:
+def replay_run(run: RunReader) -> ReplayResult:
     """Replay a finished run, and compare the resulting model with the recorded one.
 
     Args:
         run: A reader that has already read all rounds, so that its totals are complete.
-        data: The devices' local data, such as "hospital-{device}.csv", if the run used any.
 
     Warns:
         experiment-edited: A run's `experiment.toml` was edited afterwards, and the replay ignores
@@ -156,8 +155,6 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
         command = f"comlad run EXPERIMENT.toml --engine inprocess --replay {file}"
         message = f"{problem}; set devices.command in its experiment file, and use {command}"
         raise ConfigError(message, key="devices.command", code="missing")
-    if data is not None:
-        prepared = with_recorded_data(prepared, data, participation)
 
     recorded_run = RunInfo.of_summary(run.final_summary())
     try:
@@ -252,7 +249,7 @@ def _devices_with_changed_data(
     prepared: PreparedRun, participation: Sequence[Participation]
 ) -> list[int]:
     """The devices whose sample count in the replay differs from a recorded count."""
-    counts = dict(enumerate(prepared.all_data.train.get("sizes", ())))
+    counts = dict(enumerate(prepared.data.train.get("sizes", ())))
     changed = {
         device
         for recorded in participation
@@ -297,26 +294,6 @@ def with_former_members(
     if first is None or first.retired == experiment.devices.retired:
         return experiment
     return experiment.with_device_keys(retired=first.retired)
-
-
-def with_recorded_data(
-    prepared: PreparedRun, source: str, participation: Sequence[Participation]
-) -> PreparedRun:
-    """Load the local data that a replay needs from `source`.
-
-    Only the devices with an accepted reply are loaded, because the others may never have connected.
-    If the attack uses the honest vectors, all devices are loaded.
-    """
-    accepted: set[int] = set()
-    holding_out: set[int] = set()
-    for recorded in participation:
-        accepted.update(recorded.accepted(prepared.experiment.devices.count))
-        holding_out.update(recorded.held_out)
-    reporting = frozenset(holding_out & accepted)
-
-    is_omniscient = AttackCapabilities.of(prepared.experiment.attack).uses_honest_vectors
-    devices = None if is_omniscient else sorted(accepted)  # None loads every device
-    return with_device_data(prepared, source, reporting, devices)
 
 
 def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participation, ...]:

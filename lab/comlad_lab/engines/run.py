@@ -6,9 +6,8 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from threadpoolctl import threadpool_limits
 
@@ -16,7 +15,6 @@ from comlad.algorithms.attacks import closing_attack
 from comlad.errors import Notice, RoundError, log_notice, log_notices
 from comlad.experiment import Experiment
 from comlad.problems import NeuralNetwork
-from comlad.rounds import process_groups
 from comlad.system.files import device_directory
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.gpus import gpu_choice, local_gpus, visible_gpus
@@ -31,7 +29,6 @@ from comlad_lab.engines.device_states import (
 )
 from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup_seconds
 from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
-from comlad_lab.engines.replay import with_recorded_data
 from comlad_server.advice import (
     RunAdvisor,
     after_run,
@@ -57,18 +54,11 @@ from comlad_server.records.checkpoint_files import (
     remove_device_states,
 )
 from comlad_server.records.notices import RunNotices
-from comlad_server.setup import (
-    PreparedRun,
-    check_device_data,
-    check_weights,
-    with_device_data,
-    with_remote_data,
-)
+from comlad_server.setup import PreparedRun, check_device_data, check_weights
 from comlad_server.storage.audit_files import write_audits
 from comlad_server.storage.checkpoints import (
     Checkpoint,
     find_checkpoint,
-    with_checkpoint_scales,
 )
 from comlad_server.storage.output_directory import check_no_results, finished_summary, summary_in
 from comlad_server.storage.result_files import (
@@ -96,8 +86,6 @@ class RunSettings:
         engine: "inprocess" simulates the devices; "processes" runs them over gRPC.
         per_process: The number of devices that one process runs.
         hosts: The SSH hosts on which the device processes run (default: this machine).
-        data: The devices' local data, such as "hospital-{device}.csv".
-        report: Whether honest devices hold out part of `data` and report metrics on it.
         checkpoint_every: The largest number of rounds between checkpoints. None selects the default
             schedule, and 0 disables checkpoints.
         resume: Whether to continue from a checkpoint.
@@ -113,8 +101,6 @@ class RunSettings:
     engine: Engine = "inprocess"
     per_process: int = 1
     hosts: Sequence[str] = ()
-    data: str | None = None
-    report: bool = False
     checkpoint_every: int | None = 0
     resume: bool = False
     resume_from: Path | None = None
@@ -126,43 +112,25 @@ class RunSettings:
     fork_server: ForkServer | None = None
 
 
-class ReadyRun(NamedTuple):
-    """The arguments that `ready_to_run` provides for `run_prepared`."""
+def check_ready(prepared: PreparedRun, settings: RunSettings) -> list[Notice]:
+    """Check that an experiment can run with these settings, and log its warnings.
 
-    prepared: PreparedRun  # with the devices' data
-    start_notices: list[Notice]  # the warnings about the settings, which have been logged
-
-
-def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) -> ReadyRun:
-    """Complete a prepared experiment for these settings, check it, and log its warnings.
-
-    The result includes the devices' local data and, for a resumed run, the feature scales that are
-    stored in the checkpoint.
+    Returns:
+        The `start_notices` for `run_prepared`.
 
     Raises:
-        ConfigError: The data or the checkpoint cannot be used with the experiment.
+        ConfigError: The devices cannot start, or the attackers may hold half of the weight.
     """
-    data = settings.data
-    recorded = settings.participation
-    if settings.resume:
-        prepared = with_checkpoint_scales(directory, prepared, settings.resume_from)
-    if data is not None and recorded is not None:
-        prepared = with_recorded_data(prepared, data, recorded)
-    elif data is not None and settings.hosts:
-        prepared = with_remote_data(prepared, data)
-    elif data is not None:
-        prepared = with_local_data(prepared, data, report=settings.report)
-
     check_device_data(prepared)
     weight_warnings = []
-    if recorded is None:  # a replay uses the recorded weights, which need no check
+    if settings.participation is None:  # a replay uses the recorded weights, which need no check
         check_weights(prepared)
         weight_warnings = sample_weight_warnings(prepared)
 
     start_notices = before_run(prepared)
     for warning in (*start_notices, *weight_warnings):
         log_notice(logger, warning.with_prefix("warning: "))
-    return ReadyRun(prepared, start_notices)
+    return start_notices
 
 
 def describe_hardware(
@@ -182,15 +150,6 @@ def describe_hardware(
     return f"hardware: GPUs {', '.join(gpus)} are dealt out among the processes"
 
 
-def with_local_data(prepared: PreparedRun, data: str, *, report: bool) -> PreparedRun:
-    """Load the devices' local data. With `report`, honest devices hold out evaluation samples."""
-    honest_groups, _ = process_groups(
-        prepared.experiment.devices, prepared.experiment.seed, per_process=1
-    )
-    reporting = chain.from_iterable(honest_groups) if report else ()
-    return with_device_data(prepared, data, frozenset(reporting))
-
-
 def run_prepared(
     prepared: PreparedRun,
     directory: Path,
@@ -201,7 +160,7 @@ def run_prepared(
 ) -> Summary:
     """Run an experiment, write its results to `directory`, and return its summary.
 
-    Call `ready_to_run` first. `watch` receives the run's events, such as one for each round. A
+    Call `check_ready` first. `watch` receives the run's events, such as one for each round. A
     bad verdict on the model raises no error here; see `Summary.error`.
 
     The in-process engine saves `start_notices` in run.json. A server process finds its own.
@@ -349,7 +308,6 @@ async def _launch(
         settings.hosts,
         watch,
         per_process=settings.per_process,
-        reports=settings.report,
         saves_states=state is not None,
         server_options=server_options,
         is_resumed=settings.resume and bool(list_checkpoints(directory / "checkpoints")),
@@ -434,7 +392,7 @@ def run_inprocess(
     The results are written even if the run fails.
 
     Args:
-        prepared: The run that `ready_to_run` has completed.
+        prepared: The run that `check_ready` has accepted.
         results: The open output files, and the checkpoint to resume from, if any.
         settings: The devices per process, and any recorded participation.
         watch: Called with each event.

@@ -91,8 +91,6 @@ class _Settings:
     claims: str | None = None  # "FILE.py:FUNCTION"
     claims_after: tuple[int, ...] = ()  # earlier rounds at which the claims are also evaluated
     engine: Engine = "inprocess"
-    data: str | None = None  # the devices' local data; may contain {seed} and {device}
-    report: bool = False  # whether honest devices report metrics on held-out local data
 
 
 @dataclass(frozen=True)
@@ -128,8 +126,6 @@ class Study(_Settings):
     def __post_init__(self) -> None:
         require(Path(self.name).name == self.name, "name", self.name, "must be a valid file name")
         require(len(self.seeds) > 0, "seeds", self.seeds, "must contain at least one seed")
-        if self.report:
-            require(bool(self.data), "report", self.report, "requires the key data")
         is_unique = len(set(self.seeds)) == len(self.seeds)
         require(is_unique, "seeds", self.seeds, "must not contain duplicates")
 
@@ -141,17 +137,11 @@ class Study(_Settings):
 
         self._check_relative_targets()
         self._check_axis_roles()
-        self._check_keys_for_remote_devices()
 
     @property
     def panel_axes(self) -> tuple[str, ...]:
         """The entries of `panels`."""
         return (self.panels,) if isinstance(self.panels, str) else self.panels
-
-    def _check_keys_for_remote_devices(self) -> None:
-        if self.hosts and self.histogram and self.data is not None:
-            problem = "histogram cannot be combined with --hosts, because the data is on the hosts"
-            raise ConfigError(f"{problem}; remove the key", key="histogram", code="conflict")
 
     def _check_relative_targets(self) -> None:
         all_labels = [label for labels in self.axes.values() for label in labels]
@@ -231,12 +221,9 @@ class Study(_Settings):
         except ConfigError:
             return None
 
-    def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
-        """The experiment of one run, and the source of its devices' local data, if any."""
-        tables = {**variant.tables, "name": str(variant), "seed": seed}
-        if self.data is None:
-            return tables, None
-        return tables, self.data.replace("{seed}", str(seed))
+    def run_of(self, variant: Variant, seed: int) -> Tables:
+        """The experiment of one run."""
+        return {**variant.tables, "name": str(variant), "seed": seed}
 
     def tuning(self) -> "Study":
         """Return the same study with the separate seeds on which `[tune]` compares its labels."""
@@ -308,7 +295,7 @@ def read_study(
     Args:
         source: A study file, or its tables with paths relative to the current directory.
         overrides: Changes to the study's experiment.
-        hosts: The entries of --hosts. The study's `data` is then a path on these hosts.
+        hosts: The entries of --hosts.
 
     Raises:
         ConfigError: The study is invalid. Its experiments are checked later, by `Runner`.
@@ -351,8 +338,6 @@ def read_study(
         if hosts:
             settings["hosts"] = tuple(hosts)
             settings["engine"] = "processes"
-        elif keys.data:
-            settings["data"] = absolute_path(tables["data"])
         settings["tables"] = tuple(_table_options(table) for table in result_tables)
 
         if "tune" in tables:

@@ -65,7 +65,7 @@ def reuse_warning(count: int, cache_directory: Path) -> Notice:
 
 
 def _needs_of(job: RunJob) -> tuple[object, ...]:
-    """The settings that determine the hosts' shares of the devices, their software and data."""
+    """The settings that determine the hosts' shares of the devices, and their software."""
     experiment = job.experiment()
     devices = experiment.devices
     problem_kind = job.tables.get("problem", {}).get("kind")
@@ -73,4 +73,4 @@ def _needs_of(job: RunJob) -> tuple[object, ...]:
     optimizer = experiment.local.optimizer
     modules = () if optimizer is None else optimizer.MODULES
     shares = (devices.count, devices.tolerated)
-    return shares, devices.command, devices.files, attack_command, problem_kind, modules, job.data
+    return shares, devices.command, devices.files, attack_command, problem_kind, modules

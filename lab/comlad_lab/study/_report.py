@@ -464,19 +464,18 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
         if title in panels or not first_run.has_begun:
             continue
 
-        experiment, data = study.run_of(variant, seed)
+        experiment = study.run_of(variant, seed)
         job = RunJob(
             key="",  # the job only loads data, so it needs no cache key
             name=title,
             tables=experiment,
             engine=study.engine,
-            data=data,
         )
         if job.experiment().uses_scripts:  # only the scripts know their data
             panels[title] = None
             continue
         prepared = job.prepare()
-        panels[title] = count_classes(prepared.experiment, prepared.all_data)
+        panels[title] = count_classes(prepared.experiment, prepared.data)
     return panels
 
 

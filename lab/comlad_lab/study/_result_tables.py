@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from comlad.config import DEVICE_ID, is_reference, loaded_function
+from comlad.config import is_reference, loaded_function
 from comlad.errors import join_with_and
 from comlad.problems import PROBLEMS
 from comlad.wire import readable_bytes
@@ -156,11 +156,6 @@ def _described_settings(tables: Tables) -> dict[str, Any]:
     else:
         for field in fields(problem):
             settings.setdefault(f"problem.{field.name}", field.default)
-
-    data = str(settings.get("problem.data"))
-    if data == "devices" or DEVICE_ID in data:
-        settings["problem.data"] = "on the devices"
-        settings["problem.split"] = None
 
     # If `devices.byzantine` is a list of IDs, `leaves` has turned it into one key per ID.
     listed_attackers = [key for key in settings if key.startswith("devices.byzantine.")]

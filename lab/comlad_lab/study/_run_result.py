@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from comlad.algorithms.attacks import runs_program
 from comlad.arrays.tensor_files import files_of_model
 from comlad.config import (
-    DEVICE_ID,
     import_root,
     is_reference,
     loaded_function,
@@ -434,10 +433,8 @@ def sha256_of(path: Path) -> str:
 def result_key(
     experiment: Experiment,
     engine: str,
-    data: str | None = None,
     *,
     digest_of: Callable[[Path], str] = sha256_of,
-    report: bool = False,
     hosts: Sequence[str] = (),
 ) -> str:
     """The cache key of a run: a digest of every setting and file that determines its result.
@@ -445,11 +442,8 @@ def result_key(
     Args:
         experiment: The settings of the run.
         engine: "inprocess" or "processes".
-        data: The source of the devices' local data, if the study sets one.
         digest_of: Hashes a file; a caching version saves time when runs share their data.
-        report: Whether honest devices report metrics on held-out local data.
-        hosts: The entries of --hosts. `data` is then a path on the hosts, so the key cannot cover
-            the contents of its files.
+        hosts: The entries of --hosts. The key cannot cover the data on these hosts.
     """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
@@ -474,14 +468,9 @@ def result_key(
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
     if experiment.devices.command is not None:
         content["scripts"] = [digest_of(path) for path in script_files(experiment.devices)]
-    if report:
-        content["report"] = True
-    if data is not None:
-        content["data"] = data
     if hosts:
         content["hosts"] = list(hosts)
-    local_data = None if hosts else data
-    data_files = _data_files(tables["problem"], local_data, experiment.devices.members)
+    data_files = _data_files(tables["problem"])
     data_files += _initial_files(tables["problem"])
     if data_files:
         content["data_files"] = [digest_of(path) for path in data_files]
@@ -530,22 +519,12 @@ def script_files(devices: Devices) -> list[Path]:
     return sorted(files)
 
 
-def _data_files(problem: Mapping[str, Any], data: str | None, devices: Sequence[int]) -> list[Path]:
-    """The data files that a run reads, on the server and on all devices."""
-    sources = []
+def _data_files(problem: Mapping[str, Any]) -> list[Path]:
+    """The data files that a run's problem reads."""
+    files: list[Path] = []
     for key in ("data", "test", "validation", "arrays"):
         source = problem.get(key)
-        if isinstance(source, str) and source != "devices" and not is_reference(source):
-            sources.append(source)
-    if data is not None:
-        sources.append(data)
-
-    files: list[Path] = []
-    for source in sources:
-        if DEVICE_ID in source:
-            for device in devices:
-                files += source_files(source.replace(DEVICE_ID, str(device)))
-        else:
+        if isinstance(source, str) and not is_reference(source):
             files += source_files(source)
     return files
 

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from comlad.algorithms.coding import cyclic_load, task_mode
 from comlad.config import (
-    DEVICE_ID,
     error_context,
     invalid_value_error,
     is_reference,
@@ -30,7 +29,6 @@ from comlad.experiment import (
     read_experiment,
     write_experiment,
 )
-from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad.system.files import writing
 from comlad.system.threads import available_cores
@@ -164,9 +162,6 @@ class Runner:
         self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
         if study.hosts:
             check_experiments(self.jobs)
-        elif self.jobs[0].data is not None:  # it may name a function, which must exist
-            device = self.jobs[0].experiment().devices.members[0]
-            load_references({"data": self.jobs[0].data.replace(DEVICE_ID, str(device))})
 
         self._experiments = {
             labels: jobs[0].experiment() for labels, jobs in self._jobs_by_variant.items()
@@ -242,22 +237,20 @@ class Runner:
     def _plan_job(self, variant: Variant, seed: int) -> RunJob:
         """Check the experiment of one run, note its warnings, and return its job."""
         study = self._study
-        tables, data = study.run_of(variant, seed)
+        tables = study.run_of(variant, seed)
         experiment = read_experiment(tables)
-        _check_own_devices(experiment, study, data)
+        _check_own_devices(experiment, study)
         if experiment.needs_script_model:
             initial = str(self._script_models.file_for(experiment))
             tables = {**tables, "problem": {**tables["problem"], "initial": initial}}
             experiment = read_experiment(tables)
-        if not (experiment.uses_scripts or is_on_devices(experiment.problem)):
+        if not experiment.uses_scripts:
             self._has_server_data = True
 
         key = result_key(
             experiment,
             study.engine,
-            data,
             digest_of=self._cached_digest,
-            report=study.report,
             hosts=study.hosts,
         )
 
@@ -270,10 +263,8 @@ class Runner:
             name=f"{variant}, seed {seed}",
             tables=experiment.chosen,
             engine=study.engine,
-            data=data,
             out=self._cache_directory / key if keeps_files else None,
             files_home=self._cache_directory / key,
-            report=study.report,
             hosts=study.hosts,
         )
 
@@ -324,7 +315,7 @@ class Runner:
                 continue
 
             tables = {key: job.tables[key] for key in job.tables if key not in ("name", "attack")}
-            setup = json.dumps([tables, job.data], sort_keys=True, default=str)
+            setup = json.dumps(tables, sort_keys=True, default=str)
             if setup not in failures:
                 failures[setup] = _try_to_start(job).failure
             if failures[setup]:
@@ -485,7 +476,7 @@ def _is_typo(error: ConfigError) -> bool:
     return error.key.rpartition(".")[2] == "kind" and error.code != "conflict"
 
 
-def _check_own_devices(experiment: Experiment, study: Study, data: str | None) -> None:
+def _check_own_devices(experiment: Experiment, study: Study) -> None:
     """Raise ConfigError if the study cannot start its own devices."""
     if isinstance(experiment.attack, ExternalAttack):
         experiment.check_compatibility(study.engine)  # only the processes engine can start it
@@ -494,9 +485,6 @@ def _check_own_devices(experiment: Experiment, study: Study, data: str | None) -
     if experiment.uses_scripts and experiment.devices.command is None:
         message = 'the devices need a script; set devices.command, such as ["python", "train.py"]'
         raise ConfigError(message, key="devices.command", code="missing")
-    if is_on_devices(experiment.problem) and data is None:
-        fix = 'name their files at the top of the study, as in data = "hospital-{device}.csv"'
-        raise ConfigError(f"the devices hold their own data; {fix}", key="data", code="missing")
 
 
 def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant]:

@@ -47,19 +47,13 @@ from comlad_deploy.gpus import gpu_variables
 from comlad_deploy.scripts import running_scripts
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.interrupts import interrupt_on_signals
-from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
+from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_lab.study._file import Study
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
 from comlad_server.advice import after_run, before_run, experiment_warnings, simulation_warnings
 from comlad_server.records import EngineFacts, StorageFacts
-from comlad_server.setup import (
-    PreparedRun,
-    check_device_data,
-    check_weights,
-    prepare,
-    with_remote_data,
-)
+from comlad_server.setup import PreparedRun, check_device_data, check_weights, prepare
 from comlad_server.storage.result_files import versions
 
 logger = logging.getLogger(__name__)
@@ -74,10 +68,8 @@ class RunJob:
         name: The labels and the seed of the run, for messages.
         tables: The experiment of the run, with absolute paths.
         engine: "inprocess" or "processes".
-        data: The devices' local data, if any. With `hosts`, it is a path on the hosts.
         out: The directory in which a networked run keeps its files; None discards them.
         files_home: The directory that keeps the `run.directory` of local scripts.
-        report: Whether honest devices report metrics on held-out local data.
         hosts: The entries of --hosts, on which the job starts its devices.
     """
 
@@ -85,10 +77,8 @@ class RunJob:
     name: str
     tables: Mapping[str, Any]
     engine: str
-    data: str | None = None
     out: Path | None = None
     files_home: Path | None = None
-    report: bool = False
     hosts: tuple[str, ...] = ()
 
     def experiment(self) -> Experiment:
@@ -98,10 +88,6 @@ class RunJob:
         """Load the data; raises ConfigError if the run cannot start."""
         with as_launcher(self.engine == "processes"):
             prepared = prepare(self.experiment())
-            if self.data is not None and self.hosts:
-                prepared = with_remote_data(prepared, self.data)
-            elif self.data is not None:
-                prepared = with_local_data(prepared, self.data, report=self.report)
 
         check_device_data(prepared)
         check_weights(prepared)
@@ -157,15 +143,12 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
 
     Warns:
         run-has-no-metric: A run of the study has measured only bytes and seconds.
-            Fix: Pass `evaluate=` to `comlad.join`. Without a script, set `problem.test`, or
-            `report = true` in the study.
+            Fix: Pass `evaluate=` to `comlad.join`, or set `problem.evaluate`.
     """
     experiment = job.experiment()
     key = result_key(
         experiment,
         job.engine,
-        job.data,
-        report=job.report,
         hosts=job.hosts,
     )
     if key != job.key:
@@ -185,10 +168,7 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     notices = [notice for notice in before_run(prepared) if notice not in shown_when_planned]
     notices += [notice for notice in result.notices if notice not in notices]
     if not result.metrics and result.failure is None:
-        if prepared.experiment.uses_scripts:
-            fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
-        else:
-            fix = "set problem.test, or report = true in the study"
+        fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
         problem = "the run has no metric, only bytes and seconds"
         notices.append(Notice("run-has-no-metric", f"{problem}; to get one, {fix}"))
 
@@ -254,7 +234,6 @@ def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer |
         settings = RunSettings(
             "processes",
             hosts=job.hosts,
-            report=job.report,
             overwrite=True,  # a job runs only if it has no stored result
             strict=True,
             fork_server=fork_server,

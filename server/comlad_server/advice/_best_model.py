@@ -86,7 +86,7 @@ def _missing_metric_notice(text: str) -> Notice:
     Warns:
         monitored-metric-missing: Too few devices report the monitored metric, so the run cannot
             compare models or stop early.
-            Fix: Check the metric's name in [evaluation]. Report it with --report, or with
+            Fix: Check the metric's name in [evaluation]. Report it with
             `comlad.join(model, evaluate=function)` in a script.
     """
     return Notice("monitored-metric-missing", text)
@@ -102,7 +102,7 @@ def _why_metric_is_missing(name: str, names: Collection[str]) -> str:
     if names:
         reported = ", ".join(SITE_PREFIX + printable(other) for other in sorted(names))
         return f"{problem}; they reported {reported}"
-    return f"{problem}; use --report, or {_EVALUATE} in a script"
+    return f"{problem}; use {_EVALUATE} in a script"
 
 
 def _ignored_evaluations_notice(ignored: int, last_absent: Collection[int]) -> Notice:

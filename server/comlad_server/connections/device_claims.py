@@ -10,7 +10,6 @@ from typing import NamedTuple
 from comlad.algorithms.coding import DecodableCoding
 from comlad.algorithms.compression import CompressorCapabilities, chain_stages
 from comlad.errors import MessageError, Status, inflected, join_names
-from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.rounds.stages import Failure
 from comlad.system.printable import printable
@@ -51,7 +50,7 @@ class _ClaimedBuild(NamedTuple):
 class ClaimStore:
     """Stores the values that devices report about themselves.
 
-    Sample counts and feature scales are kept until the device replaces them. Metric reports and
+    Sample counts are kept until the device replaces them. Metric reports and
     mismatched builds are kept until they are taken for a round record. A build is a device's
     description of the software that it computes with.
 
@@ -72,8 +71,6 @@ class ClaimStore:
         self._attackers = attackers
 
         self.samples: dict[int, int] = {}  # by device id
-        self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
-        self.scales: dict[int, Scales] = {}  # feature statistics
         self.with_local_tensors: set[int] = set()  # devices whose scripts keep tensors local
         self._reports: dict[int, MetricReport] = {}  # the latest ones since the last round closed
         self._last_reported_round: dict[int, int] = {}  # the last round that each device reported
@@ -87,19 +84,13 @@ class ClaimStore:
         self._current_versions: dict[int, str] = {}
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
-        """Record the counts and scales of a Ready message, which follow the order of `devices`."""
+        """Record the counts of a Ready message, which follow the order of `devices`."""
         for device in devices:
             self.samples.pop(device, None)
-            self.held_out.pop(device, None)
         self.samples.update(zip(devices, counts.samples, strict=False))
-        self.held_out.update(zip(devices, counts.held_out, strict=False))
         self.with_local_tensors.difference_update(devices)
         if counts.has_local_tensors:
             self.with_local_tensors.update(devices)
-
-        for device, scales in zip(devices, counts.scales, strict=False):
-            if scales:
-                self.scales[device] = scales
 
     def apply_samples(self) -> None:
         """Let the latest sample counts set the weights of the next round, and log any change."""
@@ -162,7 +153,6 @@ class ClaimStore:
         return RoundClaims(
             # A replay needs the counts that set the weights. A newer claim may not apply yet.
             samples={**self.samples, **self._coordinator.roster.samples},
-            held_out=dict(self.held_out),
             reports=reports,
         )
 
@@ -247,7 +237,7 @@ class Fingerprints:
     def __init__(self, prepared: PreparedRun) -> None:
         experiment = prepared.experiment
         self._prepared = prepared
-        self._probe = ArithmeticProbe(experiment.problem, prepared.method.local)
+        self._probe = ArithmeticProbe(prepared.method.local)
         self._fingerprint_tasks: dict[int, asyncio.Task[bytes]] = {}
         self._repeated_tasks: dict[int, asyncio.Task[bytes]] = {}  # after a mismatch
         self._once_per_build = (

@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from comlad.config import format_ids
 from comlad.errors import MessageError, Status
-from comlad.problems.datasets import columns_without_scales, states_samples_at_join
+from comlad.problems.datasets import states_samples_at_join
 from comlad.system.tls import PeerIdentity
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
@@ -37,7 +37,7 @@ from comlad_server.connections.streams import Stream, StreamTable
 from comlad_server.coordinator import inputs
 from comlad_server.events.devices import ArithmeticMatched
 from comlad_server.hooks import RoundHook
-from comlad_server.messages import encode_scaled_problem, encode_welcome, shared_welcome
+from comlad_server.messages import encode_welcome, shared_welcome
 from comlad_server.security.admission import Call
 from comlad_server.setup import PreparedRun, data_digests_for
 
@@ -97,11 +97,9 @@ class Handshake:
 
         problem = prepared.experiment.problem
         needs_samples = states_samples_at_join(problem)
-        columns = len(columns_without_scales(problem))
         self._parse_ready = partial(
             parse_ready,
             needs_samples=needs_samples,
-            columns=columns,
             is_script=prepared.experiment.uses_scripts,
         )
 
@@ -183,14 +181,6 @@ class Handshake:
             self._claims.set_script_version(devices, claims.script_version)
         stream.receive_ready(claims)
         return claims
-
-    def announce_scales(self, prepared: PreparedRun) -> None:
-        """Send the feature scales to the connected devices; later ones get them in Welcome."""
-        self._prepared = prepared
-        self._welcome = shared_welcome(prepared)
-        message = encode_scaled_problem(prepared.experiment.problem)
-        for stream in self._streams.joined:
-            stream.outbox.send(message)
 
     def accept_failure(self, request: pb.ReportFailureRequest, call: Call) -> None:
         """Record that the script of a process has ended; raises MessageError to refuse it."""

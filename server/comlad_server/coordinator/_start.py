@@ -69,7 +69,7 @@ class StartPolicy:
         if self._was_absent is not None and len(self._indispensable) == settings.member_count:
             return now
         if self._was_absent is None:
-            # A first start fixes the feature scales, to which these devices must contribute.
+            # Only a first start waits for these devices without a time limit.
             required = self._indispensable - excluded
             self._lacks_indispensable = not required <= connected
         if self._lacks_indispensable:

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from comlad.errors import MessageError, Notice, RoundError, Status
-from comlad.problems.datasets import columns_without_scales
 from comlad.rounds import fixed_attackers
 from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import CongestionControl
@@ -37,7 +36,7 @@ from comlad_server.records import EngineFacts, Summary, read_hosts, with_host_tr
 from comlad_server.records.notices import RunNotices
 from comlad_server.security.admission import Peers
 from comlad_server.session import Session
-from comlad_server.setup import PreparedRun, with_reported_scales
+from comlad_server.setup import PreparedRun
 from comlad_server.storage.join_file import JoinFile
 from comlad_server.storage.result_files import AfterRun, ResultFiles
 
@@ -227,9 +226,6 @@ class TrainingRun:
     async def _start(self, max_connections: int) -> None:
         """Wait for the devices, and prepare the first round."""
         await self._waiter.wait_for_start(self._connections.streams, max_connections)
-        if columns_without_scales(self._prepared.experiment.problem):
-            await self._backlog.record_all()  # waits for the first evaluation
-            self._set_scales()
 
         self._join_log.start()
         self._observe(RunStarted(round=self._session.state.round))
@@ -237,14 +233,6 @@ class TrainingRun:
         self._connections.traffic.save()
         self._results.totals.start_clock()
         self._backlog.save_after_resume()
-
-    def _set_scales(self) -> None:
-        """Fix the run's feature scales from the statistics that devices have reported so far."""
-        self._prepared = with_reported_scales(self._prepared, self._connections.claims.scales)
-        self._notices.report(self._prepared.data.warnings)
-        self._session.replace_job(self._prepared)
-        self._results.set_scales(self._prepared)
-        self.service.handshake.announce_scales(self._prepared)
 
     async def _evaluate_on_devices(self) -> None:
         """Let the devices evaluate the initial model; raises RoundError if the server is stopped.

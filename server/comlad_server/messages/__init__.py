@@ -13,12 +13,11 @@ from comlad_server.messages._inbox import (
     reply_size,
     transport_bound,
 )
-from comlad_server.messages._welcome import encode_scaled_problem, encode_welcome, shared_welcome
+from comlad_server.messages._welcome import encode_welcome, shared_welcome
 
 __all__ = [
     "Broadcast",
     "Inbox",
-    "encode_scaled_problem",
     "encode_welcome",
     "ends_reply",
     "expected_reply_size",

@@ -13,7 +13,6 @@ import grpc.aio
 
 from comlad.config import is_loopback
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.problems.datasets import columns_without_scales, is_on_devices
 from comlad.system.addresses import check_listen_security
 from comlad.system.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
 from comlad.system.resources import raise_open_file_limit
@@ -151,10 +150,7 @@ def transport_options(
     prepared: PreparedRun, max_connections: int, keepalive_s: float, max_outage_s: float
 ) -> list[tuple[str, int]]:
     """The channel options of the gRPC server, which bound the resources of each peer."""
-    problem = prepared.experiment.problem
-    columns = len(columns_without_scales(problem))
-    has_reports = is_on_devices(problem)
-    max_message_bytes = transport_bound(prepared.method, columns, has_reports=has_reports)
+    max_message_bytes = transport_bound(prepared.method)
     return [
         # A second server must fail to listen on the port, not share it.
         ("grpc.so_reuseport", 0),

@@ -8,8 +8,7 @@ from comlad_server.records import DeviceEvaluation, name_devices
 from comlad_server.session._round_phases import DeviceIds, OpenRound
 
 _HOW_TO_REPORT = (
-    "a script needs comlad.join(model, evaluate=function), and a device with --data needs "
-    "--report; "
+    "a script needs comlad.join(model, evaluate=function); "
     "if the devices need more time, list them in [devices] always_await"
 )
 

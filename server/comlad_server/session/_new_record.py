@@ -94,7 +94,6 @@ def _participation(closed: ClosedRound, hooks: Sequence[RoundHook]) -> Participa
         participants=cohort.participants,
         absent_at_draw=cohort.absent_at_draw,
         samples=closed.claims.samples,
-        held_out=closed.claims.held_out,
         excluded=frozenset(cohort.excluded),
         steps=cohort.steps,
         too_late=cohort.too_late,

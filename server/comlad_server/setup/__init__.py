@@ -9,12 +9,6 @@ from comlad_server.setup._description import describe_data, describe_run
 from comlad_server.setup._distribution import data_digests_for, subsets_for, training_data
 from comlad_server.setup._features.local_training import sends_model_changes, sgd_step
 from comlad_server.setup._membership_changes import check_membership_change
-from comlad_server.setup._on_devices import (
-    with_device_data,
-    with_earlier_scales,
-    with_remote_data,
-    with_reported_scales,
-)
 from comlad_server.setup._prepare import load_objective, method_for_layout, prepare
 from comlad_server.setup._prepared import PreparedRun
 from comlad_server.setup._start import model_file, read_start, start_tables
@@ -37,8 +31,4 @@ __all__ = [
     "start_tables",
     "subsets_for",
     "training_data",
-    "with_device_data",
-    "with_earlier_scales",
-    "with_remote_data",
-    "with_reported_scales",
 ]

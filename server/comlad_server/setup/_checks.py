@@ -1,4 +1,4 @@
-"""The checks of a loaded run that depend on the devices' data, which may be added later."""
+"""The checks of a loaded run that depend on its data, or on where its devices run."""
 
 from comlad.experiment import naming_default_defense
 from comlad_server.setup._features import features_of
@@ -14,7 +14,7 @@ def check_features(run: LoadedRun) -> None:
 
 
 def check_device_data(run: LoadedRun) -> None:
-    """Raise ConfigError if the devices cannot run on this machine, for example without data."""
+    """Raise ConfigError if the devices cannot run on this machine."""
     for feature in features_of(run):
         feature.check_local_devices()
 

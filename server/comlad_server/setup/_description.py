@@ -44,4 +44,4 @@ def describe_data(run: LoadedRun) -> str | None:
             assignment_text += ", at random"
         elif tasks == "rotating":
             assignment_text += ", in rotation"
-    return run.all_data.describe(assignment_text)
+    return run.data.describe(assignment_text)

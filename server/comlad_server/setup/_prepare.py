@@ -55,7 +55,7 @@ from comlad.problems import (
     ProblemCapabilities,
     ScriptProblem,
 )
-from comlad.problems.datasets import SampleData, is_on_devices, with_validation_samples
+from comlad.problems.datasets import SampleData, with_validation_samples
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import SITE_PREFIX, Evaluation
 from comlad.rounds.stages import Sampling, compressor_for_model
@@ -65,7 +65,6 @@ from comlad_server.setup._blockwise_trial import (
 )
 from comlad_server.setup._checks import check_features
 from comlad_server.setup._features import features_of
-from comlad_server.setup._features.device_data import load_data
 from comlad_server.setup._features.validation import check_initial_loss
 from comlad_server.setup._loaded import LoadedRun
 from comlad_server.setup._prepared import PreparedRun
@@ -83,11 +82,11 @@ def prepare(experiment: Experiment) -> PreparedRun:
         try:
             if isinstance(experiment.problem, Pretrained):
                 experiment = replace(experiment, problem=experiment.problem.pinned())
-            problem, data, server_data = load_data(experiment)
+            problem = experiment.problem
+            data = experiment.load_data()
+            objective = experiment.loadable_problem.objective(data)
             if isinstance(problem, SampleData) and problem.validation is not None:
                 data = with_validation_samples(problem, data)
-            loadable_problem = experiment.loadable_problem if experiment.uses_scripts else problem
-            objective = loadable_problem.objective(server_data)
             experiment = _without_unusable_batch_size(experiment, objective)
             if data.train:
                 objective.check_batches(experiment.sampling.batch_size)
@@ -96,10 +95,8 @@ def prepare(experiment: Experiment) -> PreparedRun:
             raise ConfigError(message, code="unavailable") from error
 
     resolved = _resolved_components(experiment, objective, _batch_fraction(experiment, objective))
-    evaluation, evaluation_objective = _resolved_evaluation(
-        experiment, problem, server_data, objective
-    )
-    experiment = replace(experiment, problem=problem, evaluation=evaluation, **resolved)
+    evaluation, evaluation_objective = _resolved_evaluation(experiment, problem, data, objective)
+    experiment = replace(experiment, evaluation=evaluation, **resolved)
     loaded = LoadedRun(experiment, data, objective, evaluation_objective)
     for feature in features_of(loaded):
         experiment = replace(experiment, **feature.resolved())
@@ -126,8 +123,7 @@ def prepare(experiment: Experiment) -> PreparedRun:
 def load_objective(experiment: Experiment) -> Objective:
     """Build the server's objective of a problem without scripts; may raise ConfigError."""
     with error_context("[problem]"):
-        problem, _, server_data = load_data(experiment)
-        return problem.objective(server_data)
+        return experiment.problem.objective(experiment.load_data())
 
 
 def method_for_layout(
@@ -159,7 +155,7 @@ def _batch_fraction(experiment: Experiment, objective: Objective | None) -> floa
     """The fraction of all samples in a round's minibatches; None without the sample counts."""
     if experiment.sampling.batch_size is None:
         return 1.0
-    if objective is None or is_on_devices(experiment.problem):
+    if objective is None:
         return None
     with error_context("[sampling]"):
         return experiment.sampling.batch_fraction(objective)

@@ -1,9 +1,7 @@
 """The key `start_from`: initialize the model from an earlier run, a checkpoint or a .npy file."""
 
 import zlib
-from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +14,6 @@ from comlad.config import read_saved_tables, refuse_outdated_run
 from comlad.errors import ConfigError, brief
 from comlad.experiment import absolute_from
 from comlad.problems import Objective, ScriptObjective
-from comlad.problems.datasets import SCALE_KEYS
 from comlad_server.records.checkpoint_files import list_checkpoints, read_checkpoint
 
 
@@ -158,9 +155,3 @@ def start_tables(start_from: str) -> dict[str, Any]:
         run = folder.parent if _is_checkpoint(start_from) else folder
         return absolute_from(run, read_saved_tables(run))
     return {}
-
-
-def with_scales_of(problem: Any, table: Mapping[str, Any]) -> Any:
-    """Copy any missing feature scales from the [problem] table of an earlier run."""
-    missing_keys = [key for key in SCALE_KEYS if key in table and getattr(problem, key) is None]
-    return replace(problem, **{key: tuple(table[key]) for key in missing_keys})

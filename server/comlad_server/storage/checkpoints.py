@@ -26,7 +26,7 @@ from comlad.experiment import (
     without_locations,
 )
 from comlad.problems import NeuralNetwork, runs_scripts
-from comlad.problems.datasets import SampleData, columns_without_scales
+from comlad.problems.datasets import SampleData
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
 from comlad_server.records.checkpoint_files import (
@@ -38,7 +38,7 @@ from comlad_server.records.checkpoint_files import (
 )
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Snapshot
-from comlad_server.setup import PreparedRun, check_membership_change, with_earlier_scales
+from comlad_server.setup import PreparedRun, check_membership_change
 from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoint_schedule import CheckpointSchedule
 from comlad_server.storage.run_file import RunInfo
@@ -121,13 +121,6 @@ class Checkpoints:
         self._schedule = None if every == 0 else CheckpointSchedule(every, start, time.monotonic())
         self._last_saved_round = 0  # the round of the last checkpoint that this process has written
         self._reported_interval_s = 0
-
-    def set_scales(self, prepared: PreparedRun) -> None:
-        """Record the experiment with the feature scales that devices have reported."""
-        self._run_identity["experiment"] = fixed_settings(prepared.experiment)
-        # The scales also change the encoded validation samples.
-        self._run_identity["data_crc32"] = _training_data_crc32(prepared)
-        self._run_identity["input_crc32"] = _input_crc32(prepared)
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
         """Return True if a checkpoint should be written after this many rounds.
@@ -264,24 +257,6 @@ def _setting(tables: Mapping[str, Any], dotted_key: str) -> Any:
 
 def _real_paths(value: str | list[str]) -> list[str]:
     return [realpath(word) for word in ([value] if isinstance(value, str) else value)]
-
-
-def with_checkpoint_scales(
-    directory: Path, prepared: PreparedRun, path: Path | None
-) -> PreparedRun:
-    """Restore the feature scales that devices reported to the run that is being resumed.
-
-    The model was trained with these scales, so they stay even if the devices' data has changed.
-    """
-    if not columns_without_scales(prepared.experiment.problem):
-        return prepared
-
-    candidates = [path] if path else list_checkpoints(directory / "checkpoints")
-    for file in candidates:
-        with suppress(ConfigError):
-            header, _ = read_checkpoint(file)
-            return with_earlier_scales(prepared, header["experiment"]["problem"])
-    return prepared
 
 
 def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:

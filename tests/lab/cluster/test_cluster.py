@@ -581,7 +581,7 @@ class TestBaselines:
         monkeypatch.setattr(_baselines, "_TIME_LIMIT_S", 0)
         self.planned(volumes, {})
 
-        (omission,) = _baselines.simulate_baselines(volumes, data=None)
+        (omission,) = _baselines.simulate_baselines(volumes)
 
         assert "skipped after 0 s" in omission
 
@@ -615,7 +615,7 @@ class TestFiles:
         volumes = Volumes(tmp_path)
         tables = {"problem": {"data": "./data", "label": ""}}
 
-        root, _ = share_experiment(volumes, Path("experiment.toml"), tables, data=None)
+        root, _ = share_experiment(volumes, Path("experiment.toml"), tables)
 
         copy = volumes.copies / "experiment"
         assert root == (copy if copied else volumes.experiment)
@@ -629,8 +629,8 @@ class TestFiles:
         tables = {"problem": {"data": path}}
 
         with pytest.raises(OutsideRootError):
-            share_experiment(volumes, Path("experiment.toml"), tables, data=None)
-        share_experiment(volumes, Path("inner/experiment.toml"), tables, data=None)
+            share_experiment(volumes, Path("experiment.toml"), tables)
+        share_experiment(volumes, Path("inner/experiment.toml"), tables)
 
 
 class TestEnding:
@@ -761,7 +761,7 @@ class TestEnding:
         plan = read_plan(volumes, {})
         main(["run", str(plan.file), "--engine=inprocess", f"--out={volumes.results}"])
 
-        replay = replay_if_possible(plan.experiment, volumes.results, data=None)
+        replay = replay_if_possible(plan.experiment, volumes.results)
 
         assert replay == "inconclusive: the filter is not deterministic, because two replays differ"
 

@@ -244,7 +244,7 @@ class TestReplay:
         reader = RunReader(run_in_process(DIGITS | changes | {"rounds": 2}, tmp_path))
         reader.rows()
 
-        replay = replay_run(reader, None)
+        replay = replay_run(reader)
 
         assert replay.equal == (generator == "view.rng")
         assert ("from view.rng" in str(replay)) == (not replay.equal)

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from comlad_lab.commands.split import split_data
 
 from comlad.config import parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.problems.datasets import Samples, read_samples
-from comlad_lab.commands.split import split_data
 from comlad_server.setup import prepare, with_device_data
 
 

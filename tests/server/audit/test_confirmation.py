@@ -180,7 +180,7 @@ def test_blames_the_server_beyond_f_and_beyond_half_of_the_devices(
 @pytest.mark.parametrize("before_resume", [0, 3])
 def test_each_server_process_stops_at_its_own_third_miscomputation(before_resume: int) -> None:
     prepared = audited()
-    probe = ArithmeticProbe(prepared.experiment.problem, prepared.method.local)
+    probe = ArithmeticProbe(prepared.method.local)
     confirmation = Confirmation(
         Mock(Verifier, workload=Workload()), probe, miscomputations=before_resume
     )

@@ -50,7 +50,7 @@ def read_samples(
     Raises:
         ConfigError: The source is missing or malformed.
     """
-    problem = f'{DEVICE_ID} is only allowed in --data, together with data = "devices"'
+    problem = f"{DEVICE_ID} is not allowed; to give each device its own file, use a training script"
     check_data(DEVICE_ID not in source, source, problem)
 
     if source in PACKAGED:

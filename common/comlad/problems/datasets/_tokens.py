@@ -93,13 +93,6 @@ def read_tokens(source: str, length: int, load_tokenizer: Callable[[], Any]) -> 
     return samples
 
 
-def read_lines(source: str) -> list[str]:
-    """Read the lines of a text file, or the records of a JSON file as one line each."""
-    if is_json_file(source):
-        return [f"{json.dumps(record)}\n" for record in _read_records(source)]
-    return "".join(_read_text(source)).splitlines(keepends=True)
-
-
 def _read_text(source: str) -> list[str]:
     """Read a text file in chunks of whole lines."""
     problem = "tables are not supported; use text, .jsonl, an .npz file or FILE.py:FUNCTION"

@@ -38,7 +38,7 @@ def trigger_warnings(prepared: PreparedRun) -> Iterator[Notice]:
     if prepared.experiment.trigger is None:
         return
 
-    data = prepared.all_data
+    data = prepared.data
     encoding = data.encoding
     samples = data.train or data.held_out
     pixels = samples.get("features")

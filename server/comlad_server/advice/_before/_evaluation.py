@@ -3,18 +3,15 @@
 from collections.abc import Iterator
 
 from comlad.errors import Notice
-from comlad.experiment import Experiment, can_evaluate
+from comlad.experiment import Experiment
 
 
 def evaluation_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn about unused validation samples, a missing test set and an untrained model.
+    """Warn about unused validation samples and an untrained model.
 
     Warns:
         validation-unused: The aggregator does not use the validation samples.
             Fix: Set `aggregator = { kind = "validated-weights" }`, or remove `problem.validation`.
-        backdoor-not-measured: The server has no samples on which to measure the success of the
-            backdoor.
-            Fix: Set `problem.test`.
         evaluating-initial-model: `rounds = 0` evaluates the problem's initial model, which no run
             has trained.
             Fix: Set `start_from` to the directory of a finished run.
@@ -24,11 +21,6 @@ def evaluation_warnings(experiment: Experiment) -> Iterator[Notice]:
             "validation-unused",
             "[problem] validation has no effect, because the aggregator does not use it; "
             'for non-IID data, set aggregator = { kind = "validated-weights" }',
-        )
-    if experiment.trigger is not None and not can_evaluate(experiment.problem):
-        yield Notice(
-            "backdoor-not-measured",
-            "the server cannot measure attack_success_rate without data; set problem.test",
         )
     if experiment.rounds == 0 and experiment.start_from is None and not experiment.uses_scripts:
         yield Notice(

@@ -6,13 +6,12 @@ from typing import Any
 from comlad.config import RESOLVED_FILE
 from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment, write_experiment
-from comlad.problems.datasets import SCALE_KEYS
 
 # `write_experiment` writes all of these, whereas a user's file has no reason to.
 _ALWAYS_WRITTEN = ("coding", "sampling", "local", "estimator", "step", "downlink", "evaluation")
 _ALWAYS_WRITTEN_DEVICE_KEYS = ("redraw", "too_few", "missing", "max_skipped")
-# A server sets these keys when it starts, or once the devices have reported their scales.
-_FILLED_IN_BY_SERVER = ("wait_budget", *SCALE_KEYS)
+# A server sets these keys when it starts.
+_FILLED_IN_BY_SERVER = ("wait_budget",)
 
 
 def derived_settings_warnings(experiment: Experiment) -> Iterator[Notice]:

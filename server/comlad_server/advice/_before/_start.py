@@ -6,10 +6,9 @@ from contextlib import suppress
 
 import numpy as np
 
-from comlad.errors import ConfigError, Notice, join_names
+from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment
-from comlad.problems.datasets import Encoding, SampleData, Scales, is_on_devices
-from comlad_server.records import read_summary
+from comlad.problems.datasets import Encoding, SampleData, Scales
 from comlad_server.setup import model_file, start_tables
 
 # The largest accepted difference between two runs' feature scales, in standard deviations. A
@@ -23,19 +22,11 @@ def leakage_warnings(experiment: Experiment) -> Iterator[Notice]:
     problem = experiment.problem
     if start_from is None:
         return
-    if not is_on_devices(problem):
-        yield from _server_sample_warnings(start_from, problem, experiment.seed)
-    elif experiment.rounds == 0:
-        yield from _device_sample_warnings(start_from, problem, experiment.seed)
-
-
-def _server_sample_warnings(start_from: str, problem: object, seed: int) -> Iterator[Notice]:
-    """Warn if the saved model may have been trained on samples that the server now holds out."""
     if isinstance(problem, SampleData) and problem.test is not None:  # nothing is held out
         return
     data_seed = getattr(problem, "data_seed", None)
     if data_seed is None:
-        data_seed = seed
+        data_seed = experiment.seed
 
     with suppress(KeyError):  # the model is a standalone file
         tables = start_tables(start_from)
@@ -63,32 +54,6 @@ def _server_sample_warnings(start_from: str, problem: object, seed: int) -> Iter
                     start_from,
                     f"trained on samples that are now held out; {fix}",
                 )
-
-
-def _device_sample_warnings(start_from: str, problem: SampleData, seed: int) -> Iterator[Notice]:
-    """Warn if the saved model was trained on samples that the devices now hold out themselves."""
-    summary = None
-    with suppress(ConfigError):
-        summary = read_summary(model_file(start_from).parent)
-    if summary is None or summary.rounds == 0:  # the model's training is unknown
-        return
-
-    earlier = summary.experiment
-    earlier_fraction = SampleData(held_out=earlier["problem"].get("held_out")).held_out_fraction
-    has_held_out = any(claim.metrics is not None for claim in summary.claimed.values())
-    if not has_held_out:
-        fix = "give the devices different samples with --data, or train with --report"
-    elif earlier["seed"] != seed:
-        fix = f"set seed = {earlier['seed']}"
-    elif earlier_fraction < problem.held_out_fraction:
-        fix = f"set problem.held_out = {earlier_fraction}"
-    else:
-        return
-    yield _leakage_notice(
-        start_from,
-        "may have trained on samples that the devices "
-        f"now hold out, so their metrics may be too good; {fix}",
-    )
 
 
 def _leakage_notice(start_from: str, explanation: str) -> Notice:

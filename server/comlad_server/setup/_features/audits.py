@@ -88,7 +88,7 @@ class Audits(Feature):
             context.coordinator,
             rounds=self.experiment.rounds,
             start=context.start,
-            probe=ArithmeticProbe(self.experiment.problem, method.local),
+            probe=ArithmeticProbe(method.local),
             alarm=alarm,
             entropy=context.entropy,
             hint=self._ban_hint(),

@@ -41,6 +41,6 @@ def sample_counts(run: LoadedRun) -> dict[int, int]:
     """Map device ids to sample counts; empty unless counts are weights and known locally."""
     if not weights_by_samples(run.experiment.problem):
         return {}
-    sizes = run.all_data.train.get("sizes", ())
+    sizes = run.data.train.get("sizes", ())
     devices = run.experiment.devices
     return {device: int(size) for device, size in enumerate(sizes) if devices.is_member(device)}

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from comlad_lab.commands.split import split_data
 from support.expected_errors import raises
 from support.notices import codes, only_notice
 
@@ -23,7 +24,6 @@ from comlad.problems.datasets import (
     unused_warnings,
     with_validation_samples,
 )
-from comlad_lab.commands.split import split_data
 
 RNG = np.random.default_rng(0)
 X = RNG.integers(256, size=(30, 6, 6, 3), dtype=np.uint8)
