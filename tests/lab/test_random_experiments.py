@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import tomli_w
 from support.cluster import PATIENCE_S
-from support.random_experiments import LABELS, Table, attempts, write_data
+from support.random_experiments import Table, attempts, write_data
 
 import comlad
 from comlad.errors import ConfigError, RoundError
@@ -124,8 +124,6 @@ def run(case: Table, home: Path, out: str, **options: Any) -> Summary:
     (file := home / "case.toml").write_text(tomli_w.dumps(case))
     options |= {"overwrite": not options.get("resume"), "progress": False}
     return comlad.run(file, out=home / out, **options).summary
-
-
 
 
 def assert_same(one: Summary, other: Summary, *, same_bytes: bool = True) -> None:

@@ -26,7 +26,6 @@ from comlad.rounds import process_groups
 from comlad.system.programs import new_event_loop
 from comlad.system.tls import PeerIdentity, read_keys
 from comlad_device.client import Client, ClientOptions
-from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from comlad_server.advice import before_run
