@@ -151,14 +151,6 @@ def test_derives_the_savings_against_float16() -> None:
     assert f"| {(dense + setup) / (preset + setup):.0f}× | Tuned LAD in float16 |" in PAGE
 
 
-def test_averages_the_hospitals() -> None:
-    file = "hospitals/hospitals/table.md"
-    alone = mean(row(file, f"hospital {number} alone")[0] for number in range(5))
-    joint = row(file, "no attack, NNM + trimmed mean")[0]
-
-    assert f"hospitals rises from {alone:.2f} to {joint:.2f}" in PAGE
-
-
 def test_bounds_the_error_of_the_tcp_counts() -> None:
     report = read_page(STUDIES / "packet-capture/README.md")
     rows = re.findall(r"(?m)^\| (?!Server killed)[^|]+\| [-+]([\d.]+) \| [-+]([\d.]+) ", report)

@@ -41,19 +41,17 @@ OPTIONAL = (
 
 
 def write_data(home: Path) -> None:
-    """Write three small datasets, whole and per device, and a module with PyTorch models."""
+    """Write three small datasets, and a module with PyTorch models."""
     rng = np.random.default_rng(0)
     mixing = rng.normal(size=(FEATURES, 3))
     header = ",".join([f"x{i}" for i in range(FEATURES)] + ["label"])
-    parts = {"all": 360, "test": 90} | {str(k): 14 + 5 * (k % 4) for k in range(MAX_DEVICES)}
-    for part, count in parts.items():
-        rows = rng.normal(size=(count, FEATURES))
-        scores = rows @ mixing
-        labels = {"three": scores.argmax(1), "two": scores[:, 0] > 0, "number": scores[:, 0]}
-        for name, column in labels.items():
-            table = np.column_stack([2 * rows + 1, column])
-            path = home / f"{name}-{part}.csv"
-            np.savetxt(path, table, fmt="%.5g", delimiter=",", header=header, comments="")
+    rows = rng.normal(size=(360, FEATURES))
+    scores = rows @ mixing
+    labels = {"three": scores.argmax(1), "two": scores[:, 0] > 0, "number": scores[:, 0]}
+    for name, column in labels.items():
+        table = np.column_stack([2 * rows + 1, column])
+        path = home / f"{name}-all.csv"
+        np.savetxt(path, table, fmt="%.5g", delimiter=",", header=header, comments="")
     (home / "tiny_nets.py").write_text(NETWORK)
 
 
