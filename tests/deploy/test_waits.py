@@ -44,13 +44,13 @@ def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFix
 @pytest.mark.parametrize(
     ("event", "code", "detail"),
     [
-        (extended(), "round-extended", REASON),
+        (extended(), "round-paused", REASON),
         (RoundPaused(round=2, devices=[3], reason=REASON, seconds=5), "round-paused", REASON),
         (TrainingStalled(devices=[3], needed=1, reason=REASON), "round-paused", REASON),
         (DevicesAwaited(devices=[3]), "waiting-for-devices", "to connect"),
         (long_round(2, 30), "long-round", "30 s"),
         (RepliesLate(round=2, devices=[3], waited_s=61), "deadline-missed", "always_await"),
-        (SearchStarted(devices=[3]), "auditing-earlier-updates", "recomputing"),
+        (SearchStarted(devices=[3]), "rollback", "recomputing"),
         (
             WarningIssued(Notice("devices-delay-run", "x", (3,))),
             "devices-delay-run",

@@ -364,7 +364,7 @@ def test_the_server_says_that_it_does_not_start_an_external_attacker(
 
     PROGRAMS["comlad-server"]([f"--experiment={file}", "--listen=127.0.0.1:0", f"--out={tmp_path}"])
 
-    assert "server-ignores-attack-command" in codes(caplog)
+    assert "server-ignores-setting" in codes(caplog)
 
 
 def skip_without_emulation() -> None:

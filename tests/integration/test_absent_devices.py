@@ -175,7 +175,7 @@ def test_the_advice_after_too_many_skipped_rounds_works(tmp_path: Path) -> None:
 
     failed = run("--engine=processes")
     assert failed.returncode == 1
-    assert "resume with rounds = 12, or raise max_skipped" in failed.stderr
+    assert "start a new run, or raise max_skipped" in failed.stderr
     assert run().returncode == 1  # resuming alone does not make it a success
 
     assert run("--engine=inprocess", "--set=devices.max_skipped=0.75").returncode == 0

@@ -89,7 +89,7 @@ def test_a_copy_is_refused_without_disturbing_the_first_machine(
         assert server.count("ready") == 1
         server.stop()
 
-    assert {"invitation-copied", "invitation-without-secret"} <= set(codes(caplog))
+    assert {"invitation-copied", "invitation-refused"} <= set(codes(caplog))
     assert "(accepted by 127.0.0.1 on " in manage_keys(file.parent, as_json=False, list=True)
 
 

@@ -163,7 +163,7 @@ def test_running_devices_keep_their_state_and_a_retired_one_is_told(tmp_path: Pa
 @pytest.mark.parametrize(
     ("before", "after", "changes", "message"),
     [
-        (FIVE, FIVE | {"count": 4}, {}, "devices.retired = [4]"),
+        (FIVE, FIVE | {"count": 4}, {}, "list their ids in devices.retired"),
         (CHANGED, FIVE | {"count": 6}, {}, "must stay in [devices] retired"),
         (
             FIVE,

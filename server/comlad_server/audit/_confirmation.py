@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Protocol
 
 from comlad.config import format_ids
-from comlad.errors import Notice, RoundError, log_notice
+from comlad.errors import Notice, RoundError, counted, log_notice
 from comlad.rounds import ArithmeticProbe, Devices
 from comlad_server.audit._evidence import Case
 from comlad_server.audit._verifier import AuditVerdict, Verifier
@@ -137,10 +137,9 @@ def describe_miscomputations(count: int) -> Notice:
             disagreed.
             Fix: Check the server's hardware, or resume the run on a different machine.
     """
-    times = "once" if count == 1 else f"{count} times"
     return Notice(
         "audit-miscomputed",
-        f"the server's own recomputations disagreed {times}, for which no device "
+        f"the server's own recomputations disagreed {counted(count, 'time')}, for which no device "
         "remains banned; check the server's hardware, which also computes the model",
     )
 

@@ -7,8 +7,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
 
-from comlad.algorithms.coding import DecodableCoding
-from comlad.algorithms.compression import CompressorCapabilities, chain_stages
 from comlad.errors import MessageError, Status, inflected, join_names
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.rounds.stages import Failure
@@ -272,9 +270,7 @@ class Fingerprints:
         build = printable(claimed.build) or "unknown build"
         if claimed.fingerprint == expected:
             return ArithmeticMatched(devices=list(devices), build=build)
-        return ArithmeticDiffered(
-            devices=list(devices), build=build, effect=self._mismatch_effect()
-        )
+        return ArithmeticDiffered(devices=list(devices), build=build)
 
     async def _second_fingerprint(self, subset: int) -> bytes:
         """Compute a fingerprint once more, so that one miscomputation cannot refuse every host."""
@@ -301,16 +297,3 @@ class Fingerprints:
         fingerprint = self._probe.fingerprint(subset)
         self._last_seconds = time.thread_time() - started
         return fingerprint
-
-    def _mismatch_effect(self) -> str:
-        prepared = self._prepared
-        text = "the run may not be bitwise reproducible"
-        if isinstance(prepared.method.coding, DecodableCoding):
-            rounding = prepared.method.rounding
-            text += f"; decoding tolerates relative differences up to {rounding:.0e}"
-            stages = chain_stages(prepared.experiment.compressor)
-            declared = [CompressorCapabilities.of(stage) for stage in stages]
-            if any(each.keeps_largest or not each.tolerates_rounding for each in declared):
-                text += ", but if rounding changes what the compressor selects, an honest "
-                text += "device counts as Byzantine in that round"
-        return text

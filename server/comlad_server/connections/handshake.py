@@ -9,7 +9,6 @@ from functools import partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from comlad.config import format_ids
 from comlad.errors import MessageError, Status
 from comlad.problems.datasets import states_samples_at_join
 from comlad.system.tls import PeerIdentity
@@ -225,9 +224,8 @@ def _check_not_retired(devices: Sequence[int], retired: Sequence[int]) -> None:
     refused = set(retired).intersection(devices)
     if not refused:
         return
-    others = set(devices) - refused
-    fix = "stop this process, or ask the server's operator for a new id"
-    if others:
-        fix = f"restart this process with --device {format_ids(others)}"
-    reason = f"device {min(refused)} has been retired from this federation; {fix}"
+    reason = (
+        f"device {min(refused)} has been retired from this federation; remove it from --device, or "
+        "ask the server's operator for a new id"
+    )
     raise MessageError(reason, Status.PERMISSION_DENIED, key="device_ids", code="unexpected")

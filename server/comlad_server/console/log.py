@@ -21,7 +21,7 @@ from comlad_server.events.defense import (
 )
 from comlad_server.events.devices import DevicesReady, SetupAbandoned
 from comlad_server.events.measurements import WaitContinues
-from comlad_server.events.startup import AllDevicesAwaited, DatasetDownloading, DevicesAwaited
+from comlad_server.events.startup import DatasetDownloading, DevicesAwaited
 from comlad_server.events.training import (
     RoundRecorded,
     RoundSkipped,
@@ -134,9 +134,7 @@ class EventLog:
     def _log_awaited(self, event: DevicesAwaited) -> None:
         """Name the awaited devices, except for those that are downloading."""
         absent = sorted(set(event.devices) - self._downloading)
-        if len(absent) == self._device_count:
-            AllDevicesAwaited(devices=absent, advice=event.advice).log()
-        elif absent:
+        if absent:
             DevicesAwaited(devices=absent, advice=event.advice).log()
 
     def _log_round(self, event: RoundRecorded) -> None:

@@ -49,9 +49,6 @@ class StartPolicy:
         self._was_absent = was_absent
         self.is_resume = was_absent is not None
         self._indispensable = settings.indispensable
-        self._lacks_indispensable = False
-        self._has_quorum = False
-        self._lacks_weight = False  # only the last devices are absent, but a round needs them
         self._start_times: dict[str, float] = {}  # by the name of each rule that currently holds
         self._began_at = math.inf  # the time of the first review
         self._last_devices_due_at = math.inf  # for a first start
@@ -68,19 +65,15 @@ class StartPolicy:
 
         if self._was_absent is not None and len(self._indispensable) == settings.member_count:
             return now
-        if self._was_absent is None:
-            # Only a first start waits for these devices without a time limit.
-            required = self._indispensable - excluded
-            self._lacks_indispensable = not required <= connected
-        if self._lacks_indispensable:
+        # Only a first start requires these devices.
+        required = self._indispensable - excluded
+        if self._was_absent is None and not required <= connected:
             self._start_times = {}
             return math.inf
 
-        self._has_quorum = len(connected) >= (settings.quorum or math.inf)
         waits_s = self._rules_that_hold(connected, excluded, absent_count)
         lacks_last_devices = self._lacks_only_last_devices(connected, excluded)
-        self._lacks_weight = lacks_last_devices and not self._outweigh_attackers(connected)
-        if lacks_last_devices and not self._lacks_weight:
+        if lacks_last_devices and self._outweigh_attackers(connected):
             waits_s["all but f"] = self._wait_for_last_devices_s(now)
 
         # A rule keeps its timer for as long as it holds.
@@ -155,20 +148,7 @@ class StartPolicy:
             remaining_s = min(self._start_times.values()) - now
             seconds = max(math.ceil(remaining_s), 1)
             return f"the run starts in at most {seconds} s"
-        return self._describe_obstacle()
-
-    def _describe_obstacle(self) -> str:
-        if self._lacks_indispensable and self._settings.always_await:
-            return "the run does not start without the devices in [devices] always_await"
-        if self._lacks_weight:
-            return "the connected devices have too few samples to start without the absent ones"
-        if self._has_quorum:
-            return "a round needs more devices than [devices] quorum"
-        if self._settings.quorum is not None:
-            return f"the run starts once {self._settings.quorum} devices are connected"
-        if self._was_absent is None:
-            return "to start with fewer devices, set [devices] quorum"
-        return "the run resumes once enough devices for a round are connected"
+        return "start the missing devices, or check [devices] quorum and always_await"
 
     def _resume_wait_s(self, default: float) -> float:
         wait_s = self._settings.deadline_s or default

@@ -11,7 +11,6 @@ from comlad_server.audit import (
     Auditor,
     has_negligible_tolerance,
     has_same_arithmetic,
-    why_tolerance_is_unsafe,
 )
 from comlad_server.connections.handshake import ServerHook
 from comlad_server.connections.lifecycle import StreamLifecycle
@@ -144,14 +143,10 @@ class AuditEnforcement(ServerHook):
         if self._auditor.settings.heterogeneous is None and has_negligible_tolerance(self._method):
             self._auditor.heterogeneous_ids.update(devices)
         elif not self._auditor.heterogeneous_ids.issuperset(devices):
-            ids = sorted({*self._auditor.heterogeneous_ids, *devices})
-            if risk := why_tolerance_is_unsafe(self._method):
-                fix = f", or start a new run without [audit]. A tolerance is unsafe, because {risk}"
-            else:
-                fix = f", or start the server with audit.heterogeneous = {ids}"
             reason = (
                 "this host's floating-point results may differ from the server's, so its updates "
-                f"would fail audits; use the server's CPU type and builds, {self._build}{fix}"
+                f"would fail audits; use the server's CPU type and builds, {self._build}. Some "
+                "methods allow a tolerance instead, with the server's audit.heterogeneous"
             )
             raise MessageError(reason, status, key="arithmetic", code="mismatch")
 

@@ -321,8 +321,7 @@ class TrainingRun:
             self._connections.dispatcher.raise_if_stopped()
 
         if missing := sorted(coordinator.final_missing):
-            gone = self._session.totals.by_device.disconnected.union(coordinator.absent())
-            self._observe(FinalModelUndelivered(devices=missing, are_gone=gone.issuperset(missing)))
+            self._observe(FinalModelUndelivered(devices=missing))
         self._session.add_final_lost_states(self._connections.final.lost_states)
         self._session.progress.add_final_reports(
             self._connections.final.reports,

@@ -1,6 +1,6 @@
 """Events of the defenses: rejected messages and peers, certificates, and audits."""
 
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, ClassVar, Self
 
 from comlad.errors import Notice, join_names
@@ -10,13 +10,7 @@ from comlad_server.records import Finding, RollbackRecord, from_json_values, to_
 
 
 class ReplyRejected(Event, frozen=True, tag="rejected"):
-    """A reply to the open round is invalid.
-
-    Warns:
-        reply-rejected: A reply was invalid, so its round does not use it.
-            Fix: No action is needed if the device is an attacker. Otherwise, check its log and its
-            version.
-    """
+    """A reply to the open round is invalid."""
 
     round: int
     device: int
@@ -24,7 +18,7 @@ class ReplyRejected(Event, frozen=True, tag="rejected"):
 
     def message(self) -> Notice:
         text = f"rejected reply of device {self.device}: {self.reason}"
-        return Notice("reply-rejected", text, (self.device,))
+        return _rejection_notice(text, self.device)
 
 
 class StrayReply(Event, frozen=True, tag="stray"):
@@ -36,7 +30,7 @@ class StrayReply(Event, frozen=True, tag="stray"):
 
     def message(self) -> Notice:
         text = f"stray reply of device {self.device}: {self.reason}"
-        return _stray_notice(text, self.device)
+        return _rejection_notice(text, self.device)
 
     def rate_limit_key(self) -> Hashable:
         return self.device  # a straggler sends a stray reply in every round
@@ -51,18 +45,18 @@ class StrayRepliesCounted(Event, frozen=True, tag="stray"):
 
     def message(self) -> Notice:
         text = f"{self.times} stray replies of device {self.device} in round {self.round}"
-        return _stray_notice(text, self.device)
+        return _rejection_notice(text, self.device)
 
 
-def _stray_notice(text: str, device: int) -> Notice:
-    """The warning about one stray reply, or about their total.
+def _rejection_notice(text: str, device: int) -> Notice:
+    """The warning about replies that no round uses.
 
     Warns:
-        stray-reply: The server ignored an unexpected reply, such as one to an earlier round.
-            Fix: If the device is only slow, raise `devices.deadline_s`. If it sends many per round,
-            check its program.
+        reply-rejected: A reply was invalid or unexpected, such as a reply to an earlier round, so
+            the server does not use it.
+            Fix: No action is needed if the device is an attacker. Otherwise, check its log.
     """
-    return Notice("stray-reply", text, (device,))
+    return Notice("reply-rejected", text, (device,))
 
 
 class DevicesCutOff(Event, frozen=True, tag="cut_off"):
@@ -104,21 +98,26 @@ class StrangerRejected(Event, frozen=True, tag="stranger"):
 
 
 class CertificateRevoked(Event, frozen=True, tag="revoked"):
-    """The server has ended a stream because its certificate was revoked.
-
-    Warns:
-        revoked-device-disconnected: A connected device's certificate was revoked, so the server
-            closed its connection.
-            Fix: No action is needed if the revocation was intended. Otherwise, issue a new
-            certificate with `comlad keys`.
-    """
+    """The server has ended a stream because its certificate was revoked."""
 
     devices: list[int]
     reason: str
 
     def message(self) -> Notice:
         text = f"closed the connection of {format_devices(self.devices)}: {self.reason}"
-        return Notice("revoked-device-disconnected", text, tuple(self.devices))
+        return revocation_notice(text, self.devices)
+
+
+def revocation_notice(text: str, devices: Sequence[int]) -> Notice:
+    """The warning that the server refuses devices from now on.
+
+    Warns:
+        certificate-revoked: The operator or an audit has revoked a device's certificate, so the
+            server refuses it in this and all later runs.
+            Fix: No action is needed if the revocation was intended. Otherwise, issue a new
+            certificate with `comlad keys`.
+    """
+    return Notice("certificate-revoked", text, tuple(devices))
 
 
 class CertificatesChecked(Event, frozen=True, tag="certificates"):
@@ -132,7 +131,7 @@ class CertificatesExpiring(Event, frozen=True, tag="certificates"):
 
     Warns:
         certificates-expiring: Certificates expire soon. Their owners cannot connect afterward.
-            Fix: Renew them with `comlad keys`, using the options in the warning.
+            Fix: [Renew them](../guides/keys.md) with `comlad keys`.
     """
 
     expires: Mapping[str, float]
@@ -142,7 +141,7 @@ class CertificatesExpiring(Event, frozen=True, tag="certificates"):
 
     def message(self) -> Notice:
         names = join_names(list(self.expires))
-        text = f"certificates expire on {self.date}: {names}; {_renewal_advice(self.expires)}"
+        text = f"certificates expire on {self.date}: {names}; renew them with comlad keys"
         return Notice("certificates-expiring", text)
 
     def to_json(self) -> dict[str, Any]:
@@ -176,13 +175,7 @@ class AuditFailed(Event, frozen=True, tag="caught"):
 
 
 class SearchStarted(Event, frozen=True, tag="searching"):
-    """The search for earlier wrong updates of newly excluded devices has begun.
-
-    Warns:
-        auditing-earlier-updates: Training pauses while the server recomputes the earlier updates of
-            excluded devices.
-            Fix: Wait for the search to end.
-    """
+    """The search for earlier wrong updates of newly excluded devices has begun."""
 
     devices: list[int]
 
@@ -190,17 +183,11 @@ class SearchStarted(Event, frozen=True, tag="searching"):
 
     def message(self) -> Notice:
         text = f"recomputing the earlier updates of {format_devices(self.devices)}"
-        return Notice("auditing-earlier-updates", text, tuple(self.devices))
+        return _rollback_notice(text, self.devices)
 
 
 class RollbackDecided(Event, frozen=True, tag="rollback"):
-    """The search for wrong updates has ended, with or without a rollback.
-
-    Warns:
-        rollback: The server has checked the earlier updates of excluded devices. The message says
-            whether it has rolled back any rounds.
-            Fix: No action is needed, because the run repeats the discarded rounds.
-    """
+    """The search for wrong updates has ended, with or without a rollback."""
 
     record: RollbackRecord
     reason: str
@@ -212,7 +199,7 @@ class RollbackDecided(Event, frozen=True, tag="rollback"):
         return cls(record=record, reason=record.sentence)
 
     def message(self) -> Notice:
-        return Notice("rollback", self.reason, tuple(self.record.devices))
+        return _rollback_notice(self.reason, self.record.devices)
 
     def to_json(self) -> dict[str, Any]:
         return dict(event=self.name(), **to_json_values(self.record), reason=self.reason)
@@ -222,12 +209,12 @@ class RollbackDecided(Event, frozen=True, tag="rollback"):
         return cls.of(from_json_values(fields, RollbackRecord))
 
 
-def _renewal_advice(names: Collection[str]) -> str:
-    """Say how to renew certificates, which are named as in `CertificatesChecked`."""
-    operator_names = [name for name in names if not name.startswith("device")]
-    fixes = []
-    if operator_names:
-        fixes.append(f"{join_names(operator_names)} with comlad keys DIR --renew or --sign")
-    if len(operator_names) < len(names):
-        fixes.append("devices with comlad keys DIR --invite --replace, --sign or --devices --renew")
-    return f"renew {', and '.join(fixes)}"
+def _rollback_notice(text: str, devices: Sequence[int]) -> Notice:
+    """The warning at the start and at the end of a search for wrong updates.
+
+    Warns:
+        rollback: Training pauses while the server recomputes the earlier updates of excluded
+            devices. A second message says whether it has rolled back any rounds.
+            Fix: No action is needed, because the run repeats the discarded rounds.
+    """
+    return Notice("rollback", text, tuple(devices))

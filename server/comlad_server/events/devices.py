@@ -11,6 +11,7 @@ from comlad.rounds.stages import FailureReason
 from comlad.system.printable import printable
 from comlad_server.events._base import Event
 from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices, with_advice
+from comlad_server.events.script_versions import versions_notice
 
 
 class DevicesJoined(Event, frozen=True, tag="joined"):
@@ -45,12 +46,7 @@ class DevicesReady(Event, frozen=True, tag="ready"):
 
 
 class SetupAbandoned(Event, frozen=True, tag="not_ready"):
-    """A device process has disconnected before it was ready.
-
-    Warns:
-        disconnected-during-setup: A device joined, but left before it was ready to train.
-            Fix: Read the device's log, which states the reason.
-    """
+    """A device process has disconnected before it was ready."""
 
     devices: list[int]
     peer: str
@@ -60,38 +56,27 @@ class SetupAbandoned(Event, frozen=True, tag="not_ready"):
             f"{format_devices(self.devices)} at {self.peer} disconnected during setup; see the "
             "device log for the reason"
         )
-        return Notice("disconnected-during-setup", text, tuple(self.devices))
+        return _disconnection_notice(text, self.devices)
 
     def rate_limit_key(self) -> Hashable:
         return self.devices[0]
 
 
 class DevicesDisconnected(Event, frozen=True, tag="gone"):
-    """A device process has disconnected after it was ready.
-
-    Warns:
-        device-disconnected: A device's connection ended during the run.
-            Fix: A running device reconnects by itself. Restart the device if it has exited.
-    """
+    """A device process has disconnected after it was ready."""
 
     devices: list[int]
 
     def message(self) -> Notice:
         text = f"{format_devices(self.devices)} disconnected"
-        return Notice("device-disconnected", text, tuple(self.devices))
+        return _disconnection_notice(text, self.devices)
 
     def rate_limit_key(self) -> Hashable:
         return self.devices[0]
 
 
 class ConnectionReplaced(Event, frozen=True, tag="replaced"):
-    """A new connection has taken over the devices of an older one.
-
-    Warns:
-        connection-replaced: A device reconnected while its old connection still looked open.
-            Fix: This is normal after an outage. If it recurs, check that no two processes have the
-            same --device.
-    """
+    """A new connection has taken over the devices of an older one."""
 
     devices: list[int]
     address: str
@@ -102,10 +87,21 @@ class ConnectionReplaced(Event, frozen=True, tag="replaced"):
             f"{format_devices(self.devices)} reconnected from {self.address}; closed the old "
             f"connection from {self.previous}"
         )
-        return Notice("connection-replaced", text, tuple(self.devices))
+        return _disconnection_notice(text, self.devices)
 
     def rate_limit_key(self) -> Hashable:
         return self.devices[0]
+
+
+def _disconnection_notice(text: str, devices: list[int]) -> Notice:
+    """The warning about a connection that has ended.
+
+    Warns:
+        device-disconnected: A device's connection has ended, or a new connection has replaced it.
+            Fix: A running device reconnects by itself. If the device has exited, read its log, and
+            restart it.
+    """
+    return Notice("device-disconnected", text, tuple(devices))
 
 
 class StateRestored(Event, frozen=True, tag="recovered"):
@@ -153,19 +149,19 @@ class ArithmeticDiffered(Event, frozen=True, tag="arithmetic_mismatch"):
 
     Warns:
         arithmetic-mismatch: A device rounds differently from the server, so the run may not be
-            bitwise reproducible.
+            bitwise reproducible. If rounding changes what a compressor selects, DRACO counts the
+            device as Byzantine in that round.
             Fix: If you need identical results, use the same CPU type and library builds on all
             hosts.
     """
 
     devices: list[int]
     build: str
-    effect: str  # the consequence for this run
 
     def message(self) -> Notice:
         text = (
             f"{format_devices(self.devices)}: floating-point results differ from the server's "
-            f"({self.build}); {self.effect}"
+            f"({self.build}); the run may not be bitwise reproducible"
         )
         return Notice("arithmetic-mismatch", text, tuple(self.devices))
 
@@ -198,13 +194,7 @@ class ScriptVersionReported(Event, frozen=True, tag="version"):
 
 
 class ScriptVersionChanged(Event, frozen=True, tag="version_changed"):
-    """Devices have rejoined with a different version of their script.
-
-    Warns:
-        script-version-changed: A device's training script has changed during the run.
-            Fix: Ask the site whether the change was intended. Otherwise, restart it with the
-            earlier script.
-    """
+    """Devices have rejoined with a different version of their script."""
 
     previous: str
     devices: list[int]
@@ -213,7 +203,7 @@ class ScriptVersionChanged(Event, frozen=True, tag="version_changed"):
 
     def message(self) -> Notice:
         text = f"{self.sites} has changed its script version from {self.previous} to {self.version}"
-        return Notice("script-version-changed", text, tuple(self.devices))
+        return versions_notice(text, self.devices)
 
     def rate_limit_key(self) -> Hashable:
         return self.devices[0]

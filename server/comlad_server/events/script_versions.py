@@ -12,10 +12,6 @@ def describe_versions(versions: Mapping[int, str], devices: Devices) -> Notice |
     """Warn if the script versions, by device id, differ; otherwise return None.
 
     The rarest version comes first. It need not be the wrong one, and a device can claim any.
-
-    Warns:
-        script-versions-differ: The devices report different versions of the training script.
-            Fix: Compare the scripts before you trust the model or the site metrics.
     """
     devices_by_version = defaultdict(list)
     for device, version in sorted(versions.items()):
@@ -35,4 +31,15 @@ def describe_versions(versions: Mapping[int, str], devices: Devices) -> Notice |
         "compare the scripts before you trust the model or the site metrics"
     )
     named = sorted(device for device, version in versions.items() if version)
-    return Notice("script-versions-differ", text, devices=tuple(named))
+    return versions_notice(text, named)
+
+
+def versions_notice(text: str, devices: list[int]) -> Notice:
+    """The warning that several versions of a script take part in a run.
+
+    Warns:
+        script-versions-differ: The devices report different versions of the training script, or a
+            device's script has changed during the run.
+            Fix: Compare the scripts before you trust the model or the site metrics.
+    """
+    return Notice("script-versions-differ", text, tuple(devices))

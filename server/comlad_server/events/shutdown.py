@@ -10,18 +10,12 @@ from comlad_server.records import Summary
 
 
 class StopRequested(Event, frozen=True, tag="stopping"):
-    """The server has been asked to stop.
-
-    Warns:
-        stopping: The server has received a signal, and writes its results before it exits.
-            Fix: Wait for it to exit. An unfinished run continues with --resume.
-    """
+    """The server has been asked to stop. It writes its results first."""
 
     reason: str
 
-    def message(self) -> Notice:
-        text = f"stopping: {self.reason}"
-        return Notice("stopping", text)
+    def message(self) -> str:
+        return f"stopping: {self.reason}"
 
 
 class FinalModelPending(Event, frozen=True, tag="delivering"):
@@ -48,14 +42,12 @@ class FinalModelUndelivered(Event, frozen=True, tag="undelivered"):
     """
 
     devices: list[int]
-    are_gone: bool = False  # all of them are disconnected or silent
 
     def message(self) -> Notice:
-        text = f"{format_devices(self.devices)} did not confirm the final model"
-        if not self.are_gone:
-            text += (
-                "; a slow device gets more time with [devices] always_await or a larger wait_budget"
-            )
+        text = (
+            f"{format_devices(self.devices)} did not confirm the final model; start the server "
+            "with --resume to offer it again"
+        )
         return Notice("final-model-undelivered", text, tuple(self.devices))
 
 
@@ -116,23 +108,16 @@ class RunStopped(Event, frozen=True, tag="stopped"):
 
 
 class ServerStaying(Event, frozen=True, tag="staying"):
-    """The server stays for devices that have missed the end of the run.
-
-    Warns:
-        waiting-to-tell-devices: The results are complete, but some devices do not know yet that the
-            run is over.
-            Fix: Wait for them to reconnect, or pass `--stay 0` and stop them yourself.
-    """
+    """The server stays for devices that have missed the end of the run."""
 
     devices: list[int]
     seconds: float
 
-    def message(self) -> Notice:
-        text = (
+    def message(self) -> str:
+        return (
             f"waiting up to {self.seconds:g} s (--stay) to tell {format_devices(self.devices)} "
             "that the run is over"
         )
-        return Notice("waiting-to-tell-devices", text, tuple(self.devices))
 
 
 class DevicesNotified(Event, frozen=True, tag="told"):

@@ -104,7 +104,13 @@ class RunAlreadyFinished(Event, frozen=True, tag="already_finished"):
 
 
 class DevicesAwaited(Event, frozen=True, tag="waiting"):
-    """The run cannot start or continue without more of these devices."""
+    """The run cannot start or continue without more of these devices.
+
+    Warns:
+        waiting-for-devices: Too few devices are available to start or continue the run.
+            Fix: Start the missing devices, and check their `--server` address. To train without
+            them, set or lower `devices.quorum`.
+    """
 
     devices: list[int]
     advice: str = ""
@@ -113,31 +119,10 @@ class DevicesAwaited(Event, frozen=True, tag="waiting"):
 
     def message(self) -> Notice:
         text = with_advice(f"waiting for {format_devices(self.devices)}", self.advice)
-        return _waiting_notice(text, tuple(self.devices))
+        return Notice("waiting-for-devices", text, tuple(self.devices))
 
     def stdout_text(self) -> str:
         return f"still waiting for {format_devices(self.devices)}"
-
-
-class AllDevicesAwaited(Event, frozen=True, tag="waiting"):
-    """The log's replacement for a `DevicesAwaited` that names every device."""
-
-    devices: list[int]
-    advice: str = ""
-
-    def message(self) -> Notice:
-        return _waiting_notice("no device is connected; waiting")
-
-
-def _waiting_notice(text: str, devices: tuple[int, ...] = ()) -> Notice:
-    """The warning about a wait for some devices, or for all.
-
-    Warns:
-        waiting-for-devices: Too few devices are available to start or continue the run.
-            Fix: Start the missing devices, and check their `--server` address. To train without
-            them, set or lower `devices.quorum`.
-    """
-    return Notice("waiting-for-devices", text, devices)
 
 
 class DatasetDownloading(Event, frozen=True, tag="downloading"):

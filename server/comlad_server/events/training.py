@@ -160,12 +160,7 @@ class RepliesLate(Event, frozen=True, tag="late"):
 
 
 class RoundExtended(Event, frozen=True, tag="repeated"):
-    """A round cannot be completed with its replies, and gets another deadline.
-
-    Warns:
-        round-extended: A round had too few replies at its deadline, so it stays open.
-            Fix: Restart the missing devices, or raise `devices.deadline_s` if they are only slow.
-    """
+    """A round cannot be completed with its replies, and gets another deadline."""
 
     round: int
     devices: list[int]
@@ -177,7 +172,7 @@ class RoundExtended(Event, frozen=True, tag="repeated"):
 
     def message(self) -> Notice:
         text = f"{self.reason}; the round stays open for {format_devices(self.devices)}"
-        return Notice("round-extended", text, tuple(self.devices))
+        return _paused_notice(text, self.devices)
 
 
 class RoundPaused(Event, frozen=True, tag="paused"):
@@ -237,7 +232,7 @@ def _paused_notice(text: str, devices: list[int]) -> Notice:
     """The warning about a run that needs these devices.
 
     Warns:
-        round-paused: Training cannot continue until more devices reply.
+        round-paused: A round has too few replies, so it stays open for more devices.
             Fix: Restart the missing devices. The run then continues by itself.
     """
     return Notice("round-paused", text, tuple(devices))

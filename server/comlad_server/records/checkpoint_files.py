@@ -35,6 +35,7 @@ _MODEL_KEY = "model"
 _DIGEST_BYTES = 32
 _SEPARATE_MODEL_BYTES = 2**24  # a model of at least this size gets its own file
 _READ_BYTES = 2**20
+_USE_ANOTHER = "name a different checkpoint in --resume-from or --start-from"
 _CORRUPTION_ERRORS = (
     OSError,
     ValueError,
@@ -101,10 +102,10 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
         if _MODEL_KEY in header:
             arrays[_MODEL_KEY] = _read_model(path.with_suffix(".npy"), digest=header[_MODEL_KEY])
     except FileNotFoundError as error:
-        problem = f"needs {error.filename}, which is missing" if path.exists() else "does not exist"
+        problem = f"cannot be read, because {error.filename} is missing; {_USE_ANOTHER}"
         raise ConfigError(problem, code="unreadable") from error
     except _CORRUPTION_ERRORS as error:
-        problem = f"is corrupt or is not a checkpoint ({error})"
+        problem = f"is corrupt or is not a checkpoint ({error}); {_USE_ANOTHER}"
         raise ConfigError(problem, code="unreadable") from error
 
     if version != RUN_FORMAT:

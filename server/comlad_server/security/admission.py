@@ -29,7 +29,7 @@ from comlad.system.portability import sync_directory
 from comlad.system.tcp import Address, parse_peer
 from comlad.system.tls import SERVER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad_server.events import Observer
-from comlad_server.events.defense import CertificatesChecked
+from comlad_server.events.defense import CertificatesChecked, revocation_notice
 from comlad_server.records import Finding
 from comlad_server.security.invitations import Guest, Invitations
 from comlad_server.security.key_files import (
@@ -38,6 +38,7 @@ from comlad_server.security.key_files import (
     RevocationList,
     expiry_dates,
     file_times,
+    log_unusable_change,
     read_audit_revocations,
     read_revocation_list,
 )
@@ -176,9 +177,6 @@ class Peers:
             revocation-not-saved: The server could not save the revocation of a device that failed
                 an audit, so later runs would admit it.
                 Fix: Run `comlad keys DIR --revoke ID`.
-            certificate-revoked: A device failed an audit, and the server refuses its certificate in
-                this and all later runs.
-                Fix: No action is needed. The evidence is in the run's `audits` folder.
         """
         if self._directory is None or serial_number in self._revoked_by_audit:
             return
@@ -199,12 +197,8 @@ class Peers:
             )
             log_notice(logger, notice)
         else:
-            notice = Notice(
-                "certificate-revoked",
-                f"revoked the certificate of device {finding.device}; see {file}",
-                devices=(finding.device,),
-            )
-            log_notice(logger, notice)
+            text = f"revoked the certificate of device {finding.device}; see {file}"
+            log_notice(logger, revocation_notice(text, [finding.device]))
 
     def restore_caught(self, serial_number: int, finding: Finding) -> None:
         """Undo `revoke_caught`. A revocation by the operator or for a different finding stays."""
@@ -276,21 +270,13 @@ class Peers:
         self._revocation_list = newer
 
     def _update_revocations(self, directory: Path, on_revoked: _OnRevoked) -> None:
-        """Reload the revocation list, and end the calls of newly revoked certificates.
-
-        Warns:
-            new-revocation-list-invalid: The revocation list has changed but cannot be used, so the
-                server keeps the old one.
-                Fix: Copy `crl.pem` from the certificate authority again.
-        """
+        """Reload the revocation list, and end the calls of newly revoked certificates."""
         before = self._revocation_list
         try:
             self._read_revocations(directory)
         except ConfigError as error:
-            notice = Notice(
-                "new-revocation-list-invalid", f"keeping the old revocation list: {error}"
-            )
-            log_notice(logger, notice)
+            log_unusable_change("revocation list", error)
+
         after = self._revocation_list
         if (
             after.dates_by_serial == before.dates_by_serial

@@ -22,7 +22,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from comlad.config import format_ranges
 from comlad.errors import MessageError, Notice, Status, log_notice
 from comlad.system.files import discard, move, open_synced, state_home
 from comlad.system.portability import if_supported, sync_directory
@@ -32,6 +31,7 @@ logger = logging.getLogger(__name__)
 
 # A guest with many addresses must not flood the log.
 _MAX_WARNINGS_PER_INVITATION = 20
+_REPLACE = "send a new one from comlad keys DIR --invite ID --server HOST:PORT --replace"
 _ASK_AGAIN = "ask the server's operator for a new invitation"
 
 
@@ -74,17 +74,6 @@ class Invitations:
                 or save its record, so that the guest tries again.
 
         Warns:
-            invitation-without-secret: A device was refused, because it used an invitation's key
-                without the secret of its machine.
-                Fix: Start the device with `--invitation FILE`.
-            invitation-record-damaged: A device was refused, because the server's record of its
-                invitation is damaged.
-                Fix: Restore the file in the message from a backup, or send a new invitation with
-                `comlad keys DIR --invite ID --replace`.
-            invitation-not-saved: A device was refused, because the server cannot record its
-                invitation.
-                Fix: Make the directory in the message writable, or set `XDG_STATE_HOME` to a
-                persistent, writable directory.
             invitation-copied: A device was refused, because a different machine has already
                 accepted its invitation.
                 Fix: If that machine is lost or unknown, send a new invitation with
@@ -93,29 +82,27 @@ class Invitations:
         name = f"the invitation of {guest.identity}"
         if not guest.secret:
             problem = f"the key of {name} was used without the secret of its machine"
-            notice = Notice("invitation-without-secret", f"refused {guest.host}: {problem}")
-            self._warn(guest, notice)
+            text = f"refused {guest.host}: {problem}"
+            self._warn(guest, _refusal_notice(text))
             raise _refusal(f"{problem}; pass the invitation file as --invitation")
 
         try:
             acceptance = self.find(guest.serial_number) or self._accept(guest)
         except _DamagedRecordError as error:
-            notice = Notice(
-                "invitation-record-damaged",
+            text = (
                 f"refused {guest.host}, because the record of {name} is damaged ({error}); "
-                f"restore that file from a backup, or {_replacement(guest)}",
+                f"restore that file from a backup, or {_REPLACE}"
             )
-            self._warn(guest, notice)
+            self._warn(guest, _refusal_notice(text))
             reason = f"the server's record of {name} is damaged; {_ASK_AGAIN}"
             raise MessageError(reason, Status.UNAVAILABLE, code="unavailable") from error
         except OSError as error:
-            notice = Notice(
-                "invitation-not-saved",
+            text = (
                 f"refused {guest.host}, because the server cannot keep a record of {name} "
                 f"({error}); make {self._directories[0]} writable, or set XDG_STATE_HOME to a "
-                "writable directory that outlives the server",
+                "writable directory that outlives the server"
             )
-            self._warn(guest, notice)
+            self._warn(guest, _refusal_notice(text))
             reason = f"the server cannot keep a record of {name}; its log gives the reason"
             raise MessageError(reason, Status.UNAVAILABLE, code="unavailable") from error
 
@@ -124,7 +111,7 @@ class Invitations:
                 "invitation-copied",
                 f"refused {guest.host}: a different machine ({acceptance.host}) accepted {name} on "
                 f"{acceptance.date}; if that machine is lost or is not your guest's, "
-                f"{_replacement(guest)}",
+                f"{_REPLACE}",
             )
             self._warn(guest, notice)
             problem = f"{name} was already accepted by a different machine"
@@ -139,20 +126,12 @@ class Invitations:
         return None
 
     def _accept(self, guest: Guest) -> Acceptance:
-        """Save the guest as the invitation's machine, and return the record that now exists.
-
-        Warns:
-            invitation-expired: A device was refused, because its invitation expired before it was
-                accepted.
-                Fix: Send a new invitation with `comlad keys DIR --invite ID --replace`.
-        """
+        """Save the guest as the invitation's machine, and return the record that now exists."""
         name = f"the invitation of {guest.identity}"
         if time.time() > guest.deadline:
             problem = f"{name} expired on {_format_time(guest.deadline)} before it was accepted"
-            notice = Notice(
-                "invitation-expired", f"refused {guest.host}: {problem}; {_replacement(guest)}"
-            )
-            self._warn(guest, notice)
+            text = f"refused {guest.host}: {problem}; {_REPLACE}"
+            self._warn(guest, _refusal_notice(text))
             raise _refusal(f"{problem}; {_ASK_AGAIN}")
 
         acceptance = Acceptance(_digest(guest.secret), guest.host, _format_time(time.time()))
@@ -235,9 +214,16 @@ def _format_time(unix_time: float) -> str:
     return f"{datetime.fromtimestamp(unix_time, UTC):%Y-%m-%d %H:%M} UTC"
 
 
-def _replacement(guest: Guest) -> str:
-    ids = format_ranges(guest.identity.ranges)
-    return f"send a new one from comlad keys DIR --invite {ids} --server HOST:PORT --replace"
+def _refusal_notice(text: str) -> Notice:
+    """The operator's warning about a guest that may be legitimate.
+
+    Warns:
+        invitation-refused: A device was refused, because its invitation has expired, was used
+            without the secret of its machine, or has no usable record on the server.
+            Fix: See the reason in the message. `comlad keys DIR --invite ID --replace` creates a
+            new invitation.
+    """
+    return Notice("invitation-refused", text)
 
 
 def _refusal(reason: str) -> MessageError:

@@ -124,6 +124,18 @@ async def wait_for_clock(directory: Path) -> None:
         await asyncio.sleep(_CLOCK_POLL_S)
 
 
+def log_unusable_change(subject: str, error: ConfigError) -> None:
+    """Warn that the server keeps its "certificate" or its "revocation list".
+
+    Warns:
+        new-key-files-invalid: The server's key files or its revocation list have changed but cannot
+            be used, so the server keeps the old ones.
+            Fix: Copy `cert.pem`, `key.pem`, `ca.pem` and `crl.pem` again. They must match.
+    """
+    text = f"keeping the old {subject}, because the new one is invalid: {error}"
+    log_notice(logger, Notice("new-key-files-invalid", text))
+
+
 def read_audit_revocations(directory: Path) -> dict[int, str]:
     """Return the reasons for revocations by audits, keyed by certificate serial number."""
     reasons = {}

@@ -19,7 +19,12 @@ from comlad.system.resources import raise_open_file_limit
 from comlad.system.tls import SERVER_IDENTITY, TlsCredentials, read_keys
 from comlad_server._options import ServerOptions, cannot_listen, warn_if_unreachable
 from comlad_server.messages import transport_bound
-from comlad_server.security.key_files import check_keys, check_validity_period, file_times
+from comlad_server.security.key_files import (
+    check_keys,
+    check_validity_period,
+    file_times,
+    log_unusable_change,
+)
 from comlad_server.security.slots import SPARE_CONNECTIONS
 from comlad_server.setup import PreparedRun
 
@@ -115,13 +120,7 @@ class CertificateReloader:
         self._loaded_file_times = file_times(self._directory, *_KEY_FILES)
 
     def fetch(self) -> grpc.ServerCertificateConfiguration | None:
-        """Return the new configuration, or None to keep the current one.
-
-        Warns:
-            new-certificate-invalid: The server's key files have changed but cannot be used, so it
-                keeps the old certificate.
-                Fix: Finish replacing `cert.pem`, `key.pem` and `ca.pem`, which must match.
-        """
+        """Return the new configuration, or None to keep the current one."""
         times = file_times(self._directory, *_KEY_FILES)
         if times == self._loaded_file_times:
             return None
@@ -130,11 +129,7 @@ class CertificateReloader:
         try:
             configuration = _checked_configuration(read_keys(self._directory))
         except ConfigError as error:  # the files may be only partly replaced
-            notice = Notice(
-                "new-certificate-invalid",
-                f"keeping the old certificate, because the new one is invalid: {error}",
-            )
-            log_notice(logger, notice)
+            log_unusable_change("certificate", error)
             return None
         logger.info("using the renewed certificate in %s", self._directory)
         return configuration

@@ -10,7 +10,6 @@
 6. Otherwise the run has succeeded. Its model is "unchecked" until `advice.after_run` grades it.
 """
 
-import math
 from collections.abc import Collection, Mapping
 from enum import Enum, auto
 from typing import NamedTuple
@@ -140,12 +139,10 @@ def _describe_too_many_skips(run: RunFacts) -> str | None:
     limit = run.devices.max_skipped
     if skipped <= limit * run.rounds:
         return None
-    fix = "fix the cause and start a new run"
-    if limit > 0:
-        fix = f"fix the cause and resume with rounds = {math.ceil(skipped / limit)}"
     return (
         f"{skipped} of {run.rounds} rounds were skipped, more than [devices] max_skipped = "
-        f"{limit:g} allows (the last one because {cause}); {fix}, or raise max_skipped"
+        f"{limit:g} allows (the last one because {cause}); fix the cause and start a new run, "
+        "or raise max_skipped"
     )
 
 

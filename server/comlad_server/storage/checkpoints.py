@@ -6,7 +6,6 @@ import re
 import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from os.path import isabs, isfile, realpath
 from pathlib import Path
@@ -15,7 +14,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.optimizers import ENDED_DECAY, ENDED_SCHEDULE
 from comlad.config import import_root, refuse_outdated_run
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import (
@@ -226,12 +224,10 @@ def find_checkpoint(
     try:
         checkpoint, header = _read_matching_checkpoint(path, prepared.experiment)
     except ConfigError as error:
-        message = f"checkpoint {path} {error}{older_checkpoint_hint(path, prepared.experiment)}"
+        message = f"checkpoint {path} {error}"
         raise ConfigError(message, key=error.key, code=error.code) from error
     if header["data_crc32"] != _training_data_crc32(prepared):
-        message = f"checkpoint {path} was written with different training data"
-        if prepared.data.validation:
-            message += " or validation samples"
+        message = f"checkpoint {path} was written with different training or validation data"
         raise ConfigError(message, key="problem.data", code="mismatch")
     _check_moved_inputs(path, header, prepared)
     return checkpoint
@@ -257,16 +253,6 @@ def _setting(tables: Mapping[str, Any], dotted_key: str) -> Any:
 
 def _real_paths(value: str | list[str]) -> list[str]:
     return [realpath(word) for word in ([value] if isinstance(value, str) else value)]
-
-
-def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
-    """Return a suffix for an error message that suggests a usable older checkpoint, or ""."""
-    for older in list_checkpoints(path.parent):
-        if older.name < path.name:
-            with suppress(ConfigError):
-                _read_matching_checkpoint(older, experiment)
-                return f"; use the previous checkpoint with --resume-from {older}"
-    return ""
 
 
 def newer_checkpoint_files(directory: Path, rounds: int) -> Iterator[Path]:
@@ -371,12 +357,7 @@ def _check_settings(
     earlier: Mapping[str, Any], current: Mapping[str, Any], experiment: Experiment
 ) -> None:
     """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
-    names = [*current, *earlier]
-    if earlier.get("step", {}).get("cosine"):
-        # A preset may derive further settings from `rounds`, but the schedule is the obstacle.
-        names.insert(0, "step")
-
-    for name in dict.fromkeys(names):
+    for name in dict.fromkeys([*current, *earlier]):
         old = without_locations(earlier, experiment).get(name)
         new = without_locations(current, experiment).get(name)
         if old == new:
@@ -395,23 +376,5 @@ def _check_settings(
         old_text = "unset" if old is None else repr(old)
         new_text = "unset" if new is None else repr(new)
         problem = f"was written with {label} = {old_text}, but it is now {new_text}"
-        hint = _changed_setting_hint(key, old, experiment)
+        hint = "set the earlier value, or choose a different --out"
         raise ConfigError(f"{problem}; {hint}", key=key, code="mismatch")
-
-
-def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
-    if key == "attack.strike_round":
-        return f"its default is the last round, so set attack.strike_round = {old} to continue"
-    if key == "attack.schedule" and old:
-        return "restore these values to continue; a negative first or last moves with rounds"
-    if key == "step.cosine" and old:
-        return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
-    decay_rounds = old.get("linear_decay", 0) if key == "local.optimizer" and old else 0
-    if 0 < decay_rounds < experiment.rounds:
-        return f"this run cannot go beyond rounds = {decay_rounds}, because {ENDED_DECAY}"
-    return (
-        "a resumed run may change only name, rounds, [script], [evaluation], [network], "
-        "count, retired, deadline_s, final_model, grace, wait_budget, too_few, max_skipped, names, "
-        "samples, cap and (unless rounds can be skipped) quorum and always_await; restore the old "
-        "value, or choose a different --out"
-    )

@@ -17,7 +17,7 @@ def test_a_later_run_is_named_only_if_it_keeps_waiting(
         sender.install(queue)
         for run_name, is_reminder in (("a", False), ("b", False), ("c", False), ("c", True)):
             sender.run_name = run_name
-            notice = Notice("round-extended", "waiting", devices=(3,))
+            notice = Notice("round-paused", "waiting", devices=(3,))
             log_notice(waits.logger, notice, extra={"is_reminder": is_reminder})
     waits.logger.removeHandler(sender)
 

@@ -204,7 +204,7 @@ def test_checks_only_the_subset_of_a_failed_reply(
     server.audit(0, sampled=[1, 2])
 
     assert server.confirmation.miscomputations == miscomputations
-    assert ("disagreed once" in caplog.text) == bool(faults)
+    assert ("disagreed 1 time" in caplog.text) == bool(faults)
     # The start has computed the seven references, and repeated the first one.
     assert server.verifier.workload.gradients == 7 + 1 + 1
 

@@ -78,7 +78,7 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
         (RepliesLate(round=2, devices=list(range(12))), "WARNING", "8, 9 and 2 more"),
         (RepliesLate(round=2, devices=[1], waited_s=61), "WARNING", "no sign of life"),
         (DevicesAwaited(devices=[1]), "WARNING", "device 1"),
-        (DevicesAwaited(devices=[0, 1]), "WARNING", "no device"),
+        (DevicesAwaited(devices=[0, 1]), "WARNING", "waiting for devices 0, 1"),
         (DevicesCutOff(devices=[1], reason="{x}\x1b[1m"), "WARNING", "{x}�[1m"),
         (ReplyRejected(round=0, device=1, reason="NaN"), "WARNING", "device 1: NaN"),
         (stray(0, 1), "WARNING", "device 1: too many bytes"),
@@ -158,8 +158,8 @@ def test_writes_a_line_a_day_for_certificates_that_expire(lines: pytest.LogCaptu
     assert len(first_day) == 2
     assert "2027-01-14: device-1;" in first_day[0]
     assert "2027-01-18: server, device-0;" in first_day[1]
-    assert "device-1; renew devices with comlad keys DIR --invite" in first_day[0]
-    assert "renew server with comlad keys DIR --renew or --sign, and devices" in first_day[1]
+    assert "device-1; renew them with comlad keys" in first_day[0]
+    assert "server, device-0; renew" in first_day[1]
 
     now += day / 24
     log.observe(CertificatesChecked(expires=expires))

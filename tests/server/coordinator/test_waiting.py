@@ -158,20 +158,14 @@ def test_a_first_start_waits_for_the_device(settings: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "advice"),
-    [
-        ({"quorum": 3}, "the run starts once 3 devices are connected"),
-        ({"quorum": 2, "always_await": [0]}, "the run starts once 2 devices are connected"),
-        ({"always_await": [2]}, "the run does not start without the devices in [devices] always"),
-    ],
-    ids=str,
+    "settings", [{"quorum": 3}, {"quorum": 2, "always_await": [0]}, {"always_await": [2]}], ids=str
 )
-def test_a_first_start_says_what_it_waits_for(settings: dict[str, Any], advice: str) -> None:
+def test_a_first_start_says_what_it_waits_for(settings: dict[str, Any]) -> None:
     driver = Driver(3, connected=[0], too_few="wait", **settings)
 
     driver.wait(10)
 
-    assert driver.actions(outputs.Waiting)[0].advice.startswith(advice)
+    assert driver.actions(outputs.Waiting)[0].devices == [1, 2]
 
 
 def test_a_first_start_needs_the_device_for_ten_seconds_without_interruption() -> None:

@@ -321,13 +321,13 @@ class TestAdmission:
         server = Server(tmp_path, "audit.heterogeneous=[1, 4]")
 
         self.admit(server, 1)
-        with pytest.raises(MessageError, match=r"audit.heterogeneous = \[1, 2, 4\]"):
+        with pytest.raises(MessageError, match=r"audit.heterogeneous"):
             self.admit(server, 1, 2)
 
         assert server.auditor.heterogeneous_ids == {1, 4}
 
-    def test_suggests_no_unsafe_tolerance(self, tmp_path: Path) -> None:
-        with pytest.raises(MessageError, match="A tolerance is unsafe, because a server optimizer"):
+    def test_grants_no_unsafe_tolerance(self, tmp_path: Path) -> None:
+        with pytest.raises(MessageError, match="use the server's CPU type"):
             self.admit(Server(tmp_path, "step.kind=adam"), 1)
 
 

@@ -252,7 +252,7 @@ class TestStart:
 
         server.wait_for_start()
 
-        advice = "to start with fewer devices, set [devices] quorum"
+        advice = "start the missing devices, or check [devices] quorum and always_await"
         assert server.events == [DevicesAwaited(devices=[4], advice=advice)]
         assert server.woke_at == [10, 15]
 

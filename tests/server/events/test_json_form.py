@@ -40,7 +40,7 @@ EVENTS = [
     devices.StateRestored(round=5, device=1),
     devices.StateLost(round=5, device=1),
     devices.ArithmeticMatched(devices=[1], build="x86"),
-    devices.ArithmeticDiffered(devices=[1], build="arm", effect="results may differ"),
+    devices.ArithmeticDiffered(devices=[1], build="arm"),
     devices.SampleCountChanged(device=1, samples=9000, before=10),
     devices.SampleCountChanged(device=1, samples=9000, before=10, advice="see the records"),
     devices.ScriptVersionReported(devices=[1], sites="device 1", version="a"),

@@ -81,7 +81,7 @@ def test_ignores_rounds_beyond_those_of_the_experiment() -> None:
 
 
 def test_suggests_how_to_repeat_an_unfinished_run() -> None:
-    assert "--set rounds=2" in config_error(line(0), line(1), rounds=5)
+    assert "set rounds=2" in config_error(line(0), line(1), rounds=5)
     assert "--set" not in config_error(rounds=5)
 
 

@@ -80,7 +80,7 @@ def test_the_deadline_applies_only_to_an_unused_invitation(
     monkeypatch.setattr(time, "time", lambda: FIRST.deadline + 1)
     assert refusal(tmp_path, FIRST) is None
     assert refusal(tmp_path, FIRST._replace(serial_number=0xA2)) is Status.PERMISSION_DENIED
-    assert codes(caplog) == ["invitation-expired"]
+    assert codes(caplog) == ["invitation-refused"]
 
 
 def test_uses_the_state_directory_if_the_keys_are_read_only(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_admits_nobody_until_the_record_is_on_disk(
         patch.setattr(os, "fsync", fail)
         assert refusal(tmp_path, COPY) is Status.UNAVAILABLE
 
-    assert "No space left" in only_notice(caplog, "invitation-not-saved").text
+    assert "No space left" in only_notice(caplog, "invitation-refused").text
     assert refusal(tmp_path, FIRST) is None
 
 
@@ -131,7 +131,7 @@ def test_a_damaged_record_does_not_reopen_the_invitation(
     (tmp_path / "accepted/a1.json").write_text("")
 
     assert refusal(tmp_path, COPY) is Status.UNAVAILABLE
-    assert native("accepted/a1.json") in only_notice(caplog, "invitation-record-damaged").text
+    assert native("accepted/a1.json") in only_notice(caplog, "invitation-refused").text
 
 
 @pytest.mark.parametrize("has_hard_links", [True, False])

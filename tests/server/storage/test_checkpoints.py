@@ -31,7 +31,6 @@ from comlad_server.storage.checkpoints import (
     ServerTotals,
     find_checkpoint,
     newer_checkpoint_files,
-    older_checkpoint_hint,
     with_checkpoint_scales,
 )
 from comlad_server.storage.result_files import ResultFiles
@@ -333,12 +332,12 @@ class TestDamagedCheckpoint:
         message = error_of(out)
 
         assert str(newer) in message
-        assert message.endswith(f"--resume-from {older}")
+        assert "a different checkpoint in --resume-from" in message
         assert find(out, older).snapshot.round == 2
         return message
 
     @pytest.mark.parametrize("part", [0.01, 0.99])
-    def test_is_rejected_with_the_name_of_an_older_one(self, tmp_path: Path, part: float) -> None:
+    def test_is_rejected_but_an_older_one_still_works(self, tmp_path: Path, part: float) -> None:
         message = self.damaged(tmp_path, lambda data: data[: int(part * len(data))])
 
         assert "SHA-256" in message
@@ -359,14 +358,6 @@ class TestDamagedCheckpoint:
             bad.write_bytes(flipped(data, place))
             assert str(bad) in error_of(tmp_path, bad)
 
-    def test_is_rejected_without_a_hint_if_there_is_no_older_one(self, tmp_path: Path) -> None:
-        path, newer = save(tmp_path, 2, 4)
-        assert older_checkpoint_hint(path, PREPARED.experiment) == ""
-        path.write_bytes(b"")
-
-        assert "--resume-from" not in error_of(tmp_path, path)
-        assert find(tmp_path).path == newer
-
     def test_is_rejected_with_unusable_totals(self, tmp_path: Path) -> None:
         snapshot = replace(snapshot_after(2), values={"totals": '{"ledger": 1}'})
         Checkpoints(tmp_path, PREPARED, 1).save(Checkpoint(snapshot, 0))
@@ -380,7 +371,6 @@ class TestUnsuitableCheckpoint:
 
         message = error_of(tmp_path, prepared=small("rounds=100", "seed=2"))
 
-        # The older one cannot be used either, and is not named.
         assert str(newer) in message
         assert "seed = 1" in message
         assert "--resume-from" not in message
@@ -391,9 +381,9 @@ class TestUnsuitableCheckpoint:
         message = error_of(tmp_path, prepared=small("rounds=40", "step.cosine=true"))
 
         assert "[step] cosine = 20" in message
-        assert "--start-from" in message
-        with raises("conflict", "step.cosine"):  # the added rounds would have a rate of 0
+        with raises("conflict", "step.cosine") as caught:  # the added rounds would have a rate of 0
             small("rounds=40", "step.cosine=20")
+        assert "--start-from" in str(caught.value)
 
     def test_of_other_data_is_rejected(self, tmp_path: Path) -> None:
         save(tmp_path, 2)
@@ -402,7 +392,7 @@ class TestUnsuitableCheckpoint:
 
         message = error_of(tmp_path, prepared=replace(PREPARED, data=data))
 
-        assert message.endswith("different training data")
+        assert message.endswith("different training or validation data")
 
     def test_of_other_validation_samples_or_data_files_is_rejected(self, tmp_path: Path) -> None:
         def with_data(validation: float, digest: int) -> Any:
@@ -412,8 +402,8 @@ class TestUnsuitableCheckpoint:
         save(tmp_path, 2, prepared=with_data(1.0, digest=1))
 
         assert find(tmp_path, prepared=with_data(1.0, digest=1))
-        assert "validation samples" in error_of(tmp_path, prepared=with_data(2.0, digest=1))
-        assert "training data" in error_of(tmp_path, prepared=with_data(1.0, digest=2))
+        assert "validation data" in error_of(tmp_path, prepared=with_data(2.0, digest=1))
+        assert "different training" in error_of(tmp_path, prepared=with_data(1.0, digest=2))
 
         checkpoints = Checkpoints(tmp_path, with_data(1.0, digest=1), 1)
         checkpoints.set_scales(with_data(2.0, digest=1))  # the samples are encoded again
@@ -423,35 +413,34 @@ class TestUnsuitableCheckpoint:
     @pytest.mark.parametrize(
         ("earlier", "current", "key", "phrases"),
         [
-            ("seed=1", "seed=2", "seed", ["with seed = 1, but it is now 2", "may change only"]),
+            ("seed=1", "seed=2", "seed", ["with seed = 1, but it is now 2"]),
             (
                 "seed=1",
                 'aggregator={kind="mean"}',
                 "aggregator.kind",
                 ["[aggregator] kind = 'trim"],
             ),
-            ("seed=1", "step.cosine=true", "step.cosine", ["may change only"]),
+            ("seed=1", "step.cosine=true", "step.cosine", []),
             ("seed=1", "audit.per_round=1", "audit", ["with audit = unset"]),
             ("audit.per_round=1", "seed=1", "audit", ["it is now unset"]),
             (
                 "attack.kind=strike",
                 "attack.kind=strike",
                 "attack.strike_round",
-                ["set attack.strike_round = 19"],
+                ["strike_round = 19"],
             ),
             (
                 "attack.schedule.first=-2",
                 "attack.schedule.first=-2",
                 "attack.schedule",
-                ["moves with"],
+                [],
             ),
-            ("seed=1", "attack.schedule.first=2", "attack.schedule", ["may change only"]),
+            ("seed=1", "attack.schedule.first=2", "attack.schedule", []),
             ("devices.per_round=4", "seed=1", "devices.per_round", ["unset"]),  # a removed key
-            (DECAY + "20}", DECAY + "40}", "local.optimizer", ["beyond rounds = 20"]),
-            (DECAY + "1}", DECAY + "40}", "local.optimizer", ["beyond rounds = 1,"]),
-            (DECAY + "40}", DECAY + "50}", "local.optimizer", ["may change only"]),
-            (DECAY + "false}", DECAY + "40}", "local.optimizer", ["may change only"]),
-            ("local.steps=2", DECAY + "40}", "local.steps", ["may change only"]),
+            (DECAY + "20}", DECAY + "40}", "local.optimizer", ["'linear_decay': 20"]),
+            (DECAY + "40}", DECAY + "50}", "local.optimizer", []),
+            (DECAY + "false}", DECAY + "40}", "local.optimizer", []),
+            ("local.steps=2", DECAY + "40}", "local.steps", []),
             (
                 "local.steps=2",
                 'local={steps=2, optimizer={kind="sgd", learning_rate=0.1}}',
@@ -463,22 +452,13 @@ class TestUnsuitableCheckpoint:
     def test_of_other_settings_names_the_key_and_a_fix(
         self, tmp_path: Path, earlier: str, current: str, key: str, phrases: list[str]
     ) -> None:
-        rounds = 1 if earlier.endswith("=1}") else 20
-        save(tmp_path, 1, prepared=with_settings(f"rounds={rounds}", earlier))
+        save(tmp_path, 1, prepared=with_settings("rounds=20", earlier))
 
         with raises("mismatch", key) as caught:
             find(tmp_path, prepared=with_settings("rounds=40", current))
 
         assert all(phrase in str(caught.value) for phrase in phrases), caught.value
-
-    @pytest.mark.parametrize(("cosine", "key"), [(20, "step.cosine"), ("false", "seed")])
-    def test_with_several_differences_names_an_ended_schedule_first(
-        self, tmp_path: Path, cosine: object, key: str
-    ) -> None:
-        save(tmp_path, 1, prepared=with_settings(f"step.cosine={cosine}"))
-
-        with raises("mismatch", key):
-            find(tmp_path, prepared=with_settings("seed=2", "step.cosine=40"))
+        assert str(caught.value).endswith("set the earlier value, or choose a different --out")
 
     def test_of_a_training_run_cannot_be_resumed_as_an_evaluation(self, tmp_path: Path) -> None:
         save(tmp_path, 4)
@@ -600,7 +580,7 @@ class TestALargeModel:
         assert "round-0000000002.npy" in error_of(tmp_path)
         newer.with_suffix(".npy").unlink()
         assert str(newer.with_suffix(".npy")) in error_of(tmp_path)
-        assert error_of(tmp_path).endswith(f"--resume-from {older}")
+        assert find(tmp_path, older).snapshot.round == 1
 
 
 def test_restores_large_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

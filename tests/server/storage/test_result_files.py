@@ -96,7 +96,7 @@ class TestResumedRun:
         with raises("mismatch") as caught:
             resume(tmp_path)
 
-        assert f"--resume-from {checkpoint(tmp_path, 1)}" in str(caught.value)
+        assert f"{checkpoint(tmp_path, 3)}; begin a new run" in str(caught.value)
         with resume(tmp_path, checkpoint(tmp_path, 1)) as results:
             assert results.rounds == 1
 

@@ -1,15 +1,13 @@
 """Set up [problem] kind = "script": the devices' own training scripts compute the updates."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import cast
 
 from msgspec import structs
 
 from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
-from comlad.algorithms.compression import SAMPLES_BYTES, Attachments, Buffer, is_identity
+from comlad.algorithms.compression import SAMPLES_BYTES, Attachments, Buffer
 from comlad.errors import ConfigError, MessageError
-from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator, inputs
@@ -27,24 +25,6 @@ class TrainingScripts(Feature):
                 '["python", "train.py"], or start comlad-server and the scripts yourself'
             )
             raise ConfigError(message, key="devices.command", code="missing")
-
-    def describe(self) -> Iterator[str]:
-        """Mention the 16-bit settings if a half-precision model travels in 32 bits."""
-        if not cast("ScriptObjective", self.run.objective).layout.half_precision:
-            return
-
-        compressor = self.experiment.compressor
-        downlink = self.experiment.downlink
-        savings = []
-        if is_identity(compressor, "float32"):
-            savings.append('compressor.dtype = "bfloat16" halves the uploads')
-        if downlink.bits == 32:
-            savings.append("downlink.bits = 16 halves the downloads")
-        elif downlink.bits is None and downlink.dtype != "float16":
-            savings.append('downlink.dtype = "float16" halves the downloads')
-        if savings:
-            advice = ", and ".join(savings)
-            yield f"traffic: the model has 16-bit weights, but travels as float32; {advice}"
 
     def adapt(self, method: Method) -> Method:
         is_weighted = weights_by_samples(self.experiment.problem)

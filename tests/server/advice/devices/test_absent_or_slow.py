@@ -15,7 +15,6 @@ from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.coordinator import Exchange
 from comlad_server.coordinator.outputs import Delayed
 from comlad_server.events.measurements import ReplyOverdue
-from comlad_server.events.shutdown import FinalModelUndelivered
 from comlad_server.records import DeviceReview, Totals
 
 Line = dict[str, Any]
@@ -124,8 +123,3 @@ def test_a_lost_device_does_not_hide_the_advice_about_a_slow_one() -> None:
     warning = SlowDevices(DEVICES).summarize_delay(delay, totals_of([gone("silent"), {}]))
 
     assert "wait_budget" in warning.text
-
-
-def test_advises_more_time_for_the_final_model_only_for_slow_devices() -> None:
-    assert "slow" in FinalModelUndelivered(devices=[2]).message().text
-    assert "slow" not in FinalModelUndelivered(devices=[2], are_gone=True).message().text
