@@ -32,7 +32,7 @@ _FIRST_INTERVAL_S = 60.0
 _LONGEST_INTERVAL_S = 3600.0
 _MAX_TEXT_LENGTH = 1000
 # The codes of the server's "warning" events that explain a wait.
-_WAIT_CODES = ("devices-delay-run", "devices-left-out", "download-too-slow", "large-final-model")
+_WAIT_CODES = ("devices-delay-run", "devices-left-out", "download-too-slow")
 
 
 @dataclass(frozen=True, slots=True)

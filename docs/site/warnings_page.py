@@ -21,23 +21,17 @@ Below, f is the number of Byzantine devices that the run tolerates. For errors, 
 TOPICS = {
     "Data and models": [
         "comlad/problems/",
-        "comlad_server/advice/_before/_split",
         "comlad_server/advice/_before/_start",
     ],
     "Training settings": [
         "comlad/",
         "comlad_server/advice/_before/",
-        "comlad_server/advice/_short_runs",
         "comlad_server/cli",
     ],
     "Defenses and sample weights": [
         "comlad/algorithms/aggregation/",
-        "comlad_server/advice/_before/_membership",
         "comlad_server/advice/_before/_robustness",
-        "comlad_server/advice/_before/_sparse_updates",
         "comlad_server/advice/_before/_trusted_device",
-        "comlad_server/advice/_before/_votes",
-        "comlad_server/advice/_before/_weights",
     ],
     "Attacks": [
         "comlad_server/advice/_before/_attacks",

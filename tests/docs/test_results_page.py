@@ -92,8 +92,6 @@ def test_states_the_accuracy_under_the_tailored_attacks() -> None:
         ("bandwidth/links/table.md", "4-bit uplink and downlink", "loss in {1} s"),
         ("bandwidth/links/table.md", "dense float32", "instead of {1} s"),
         ("bandwidth/links/table.md", "Com-LAD", "takes {1} s"),
-        ("broken-sites/README.md", "shifted labels", "only {0:.0f}% of runs"),
-        ("broken-sites/README.md", "none, non-IID", "in {0:.0f}% of clean"),
         ("frontier/tables.md", "Low-bandwidth preset", "{0} on digits with {2} kB"),
         ("frontier/tables.md", "Two-bit Adam, tuned", "{0} with {2} kB"),
         ("frontier/tables.md", "Fashion-MNIST, MLP", "reaches only {0},"),

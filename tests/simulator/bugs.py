@@ -13,7 +13,6 @@ from comlad.wire import parse_ready
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script import ScriptNotes
 from comlad_device.script._facts import FactReader
-from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.audit import Rollback
 from comlad_server.audit._confirmation import Confirmation
@@ -326,8 +325,8 @@ def _downloads_never_forgiven() -> _Patch:
 
 
 def _advice_raises() -> _Patch:
-    """The advisor fails on a missed deadline, and the run continues without its warnings."""
-    return patch.object(SlowDevices, "note_overdue", side_effect=KeyError)
+    """The advisor fails on a recorded round, and the run continues without its warnings."""
+    return patch.object(LeftOutDevices, "new_warnings", side_effect=KeyError)
 
 
 def _unreported_stall() -> _Patch:

@@ -22,8 +22,8 @@ class Judged(NamedTuple):
 
 
 def judged(facts: ModelFacts) -> Judged:
-    """The verdict and its warnings. Each suggested fix is the name of a symptom."""
-    judgment = judge_run(facts)
-    advice = advise_on_verdict(facts, judgment, suggest=lambda symptom: symptom.name)
-    summary = replace(_EMPTY, verdict=judgment.verdict).with_advice(advice)
+    """The verdict and its warnings."""
+    verdict = judge_run(facts)
+    advice = advise_on_verdict(facts, verdict)
+    summary = replace(_EMPTY, verdict=verdict).with_advice(advice)
     return Judged(summary.verdict, list(summary.notices))

@@ -86,8 +86,7 @@ def _remove_estimated_influence(summary: dict[str, Any]) -> None:
     """Remove the results of the secret rounds and columns."""
     for row in summary["site_table"]:
         row.pop("influence", None)
-        if row.get("concern") in (None, "ignored"):
-            row.pop("concern", None)
+        row.pop("is_ignored", None)
 
     notices = summary.get("notices", [])
     summary["notices"] = [notice for notice in notices if notice["code"] != "devices-ignored"]

@@ -9,11 +9,7 @@ from comlad.experiment._attack_program import ProgramAsAttack
 from comlad.experiment._attack_settings import attack_claim, attack_settings, comparable_value
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._defense import (
-    aggregator_line,
-    audited_aggregator,
     naming_default_defense,
-    robust_aggregator,
-    worker_momentum,
 )
 from comlad.experiment._descriptions import (
     DescriptionLine,
@@ -21,7 +17,6 @@ from comlad.experiment._descriptions import (
     describe_filled_in,
     describe_overridden,
     describe_surprises,
-    suggest_default_defense,
 )
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._files import (
@@ -62,11 +57,9 @@ __all__ = [
     "ProgramAsAttack",
     "Setup",
     "absolute_from",
-    "aggregator_line",
     "as_control",
     "attack_claim",
     "attack_settings",
-    "audited_aggregator",
     "changed_tables",
     "check_compatibility",
     "code_directories",
@@ -88,12 +81,9 @@ __all__ = [
     "read_experiment_file",
     "relative_to",
     "replaces_table",
-    "robust_aggregator",
     "secrets_of",
     "selects_external_attack",
-    "suggest_default_defense",
     "with_absolute_paths",
     "without_locations",
-    "worker_momentum",
     "write_experiment",
 ]

@@ -7,9 +7,6 @@ from comlad.config import RESOLVED_FILE, inline_toml
 from comlad.experiment._defense import (
     AUDIT_DEFAULTS,
     DEFAULT_DEFENSE,
-    aggregator_line,
-    gradient_estimator,
-    robust_aggregator,
 )
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._toml_tables import write_experiment
@@ -45,17 +42,6 @@ def describe_filled_in(experiment: Experiment) -> DescriptionLine | None:
 def describe_default_defense(experiment: Experiment) -> str | None:
     """The settings of the defense that f > 0 has selected, if any."""
     return _describe_source(experiment, DEFAULT_DEFENSE)
-
-
-def suggest_default_defense(experiment: Experiment) -> str:
-    """The settings that give the default defense to an experiment with a different aggregator."""
-    line = aggregator_line(robust_aggregator(trains_locally=experiment.trains_locally))
-    has_own_method = "estimator" in experiment.chosen or "preset" in experiment.chosen
-    if has_own_method or experiment.trains_locally:
-        return line
-    if estimator := gradient_estimator(experiment.devices, experiment.sampling, experiment.step):
-        return f"{line} and estimator = {inline_toml(estimator)}"
-    return line
 
 
 def describe_overridden(experiment: Experiment) -> str | None:

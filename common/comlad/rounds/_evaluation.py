@@ -21,8 +21,8 @@ LOCAL_PREFIX = "local/"
 
 # The default of `distances`. Measuring ten updates takes about as long as a tiny in-process round.
 _DEFAULT_DISTANCE_INTERVAL = 10
-# A broken device is most conspicuous in the first rounds, so all of them are measured. For a large
-# model or many devices, that would take too long.
+# The first rounds are all measured, so that the device table is useful early. For a large model or
+# many devices, that would take too long.
 EARLY_ROUNDS = 20
 _MAX_DIMENSION_MEASURED_EARLY = 2**24
 _MAX_DEVICES_MEASURED_EARLY = 100

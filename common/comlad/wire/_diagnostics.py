@@ -23,16 +23,13 @@ class Diagnostics(NamedTuple):
     """The facts about a process from which the server derives warnings."""
 
     has_unsaved_state: bool = False  # a restart would lose the devices' state
-    update_digest: int = 0  # of a script's update before compression; 0 if there is none
 
 
 def encode_diagnostics(diagnostics: Diagnostics) -> bytes:
     """Serialize a Diagnostics message; the result is empty if there is nothing to report."""
     if not any(diagnostics):
         return b""
-    message = pb.Diagnostics(
-        has_unsaved_state=diagnostics.has_unsaved_state, update_digest=diagnostics.update_digest
-    )
+    message = pb.Diagnostics(has_unsaved_state=diagnostics.has_unsaved_state)
     return pb.TrainRequest(diagnostics=message).SerializeToString()
 
 
@@ -44,7 +41,7 @@ def is_diagnostics(data: bytes) -> bool:
 def parse_diagnostics(data: bytes) -> Diagnostics:
     """Return the content of a serialized Diagnostics message, or raise MessageError."""
     message = parse_event(data, "diagnostics", _MAX_BYTES).diagnostics
-    return Diagnostics(message.has_unsaved_state, message.update_digest)
+    return Diagnostics(message.has_unsaved_state)
 
 
 class Utilization(NamedTuple):

@@ -171,7 +171,7 @@ def is_explained(notice: Notice, lost: Set[int], returned: Set[int]) -> bool:
     if notice.code == "devices-mostly-absent":
         return devices <= {*lost, *returned}
     # To the server, a device behind a broken link looks slow until its silence shows.
-    codes = ("last-rounds-lack-devices", "devices-left-out", "devices-mostly-unfinished")
+    codes = ("last-rounds-lack-devices", "devices-left-out")
     return notice.code in codes and devices <= lost
 
 

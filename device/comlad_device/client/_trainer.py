@@ -85,7 +85,7 @@ class Trainer:
                 payloads, after = device_messages(group, limited, before)
 
         self._process.states.add(assignment, group, before, after, payloads)
-        diagnostics = self._diagnostics(group, assignment.round)
+        diagnostics = encode_diagnostics(Diagnostics(self._process.states.is_unsaved))
         if local.evaluator is None:
             return Computed(payloads, diagnostics=diagnostics)
 
@@ -99,15 +99,6 @@ class Trainer:
         report = encode_report(assignment.round, metrics) if any(metrics) else b""
         declined = _declined(local, group.devices)
         return Computed(payloads, report, declined=declined, diagnostics=diagnostics)
-
-    def _diagnostics(self, group: DeviceGroup, round: int) -> bytes:
-        """The Diagnostics message of the reply that was just computed; usually empty."""
-        digests = group.method.local.script_digests(group.devices, round)
-        diagnostics = Diagnostics(
-            has_unsaved_state=self._process.states.is_unsaved,
-            update_digest=digests.get(self._process.devices[0], 0),  # a script has one device
-        )
-        return encode_diagnostics(diagnostics)
 
 
 def _declined(local: LocalUpdate, devices: Sequence[int]) -> bytes:

@@ -22,42 +22,19 @@ REPORT_ONLY_CODES = frozenset(
     {
         # The defense has a weakness.
         "aggregator-removes-too-few",
-        "audit-loses-data",
         "audit-tolerance-exploitable",
-        "audit-without-clipping",
-        "permutation-reveals-tasks",
-        "scaled-weights-help-attackers",
         "silence-skips-rounds",
-        "silence-stalls-aggregator",
-        "too-few-members",
-        "too-many-attackers-sampled",
-        "top-k-unprotected",
-        "trusted-device-not-awaited",
         "undefended",
-        "vote-with-sparse-updates",
         "weight-too-large",
         "weights-unbounded",
-        # The method trains badly, or wastes bytes that are counted.
-        "downlink-keep-saves-nothing",
-        "error-feedback-with-common-mask",
+        # The method trains badly.
         "fixed-quantization-range",
-        "momentum-with-error-feedback",
-        "nnm-with-top-k",
-        "server-step-far-from-average",
-        "sparse-updates-discarded",
-        "too-few-votes",
-        "vote-step-too-long",
-        "vote-with-double-momentum",
-        "vote-with-fixed-data",
-        "vote-without-momentum",
         # The model came out badly, and its metrics show that.
         "classes-missed",
         "devices-ignored",
         "loss-unstable",
         "model-collapsed",
         "near-chance-level",
-        "no-better-than-mean",
-        "updates-form-groups",
         "worse-than-at-start",
     }
 )

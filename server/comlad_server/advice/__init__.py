@@ -1,4 +1,4 @@
-"""Advice for the user: warnings about settings and devices, and the grade of the trained model.
+"""Warnings about settings and devices, and the grade of the trained model.
 
 Advice reads a run, and never changes it. The model, the bytes and the exit status do not depend on
 this package, and only the programs import it.
@@ -7,7 +7,7 @@ There is one entry point for each phase of a run:
 
     before_run   returns the warnings about the settings and the data
     RunAdvisor   observes the events, and warns about the devices while they train
-    after_run    grades the model, suggests fixes, and returns the warnings of the summary
+    after_run    grades the model, and returns the warnings of the summary
 
 Some programs need only a part of that advice, or have facts that the others lack:
 

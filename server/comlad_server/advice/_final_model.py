@@ -1,32 +1,8 @@
-"""Warn if the final model is expensive to download, or has not reached every device."""
+"""Warn if the final model has not reached every device."""
 
 from comlad.errors import Notice
-from comlad.wire import readable_bytes
 from comlad_server.events import format_devices
-from comlad_server.events.measurements import FinalModelOffered
 from comlad_server.records import EngineFacts
-
-# The log mentions the cost of the final model if it exceeds both of these.
-_NOTABLE_ROUNDS = 10
-_NOTABLE_BYTES = 10**7
-
-
-def download_cost_warnings(offer: FinalModelOffered) -> list[Notice]:
-    """Describe the download if it is much larger than that of a round.
-
-    Warns:
-        large-final-model: Downloading the final model costs each device at least as much as ten
-            rounds.
-            Fix: If the devices do not need the model, set `devices.final_model = false`.
-    """
-    size = offer.model_bytes
-    if size < max(_NOTABLE_ROUNDS * offer.round_bytes, _NOTABLE_BYTES):
-        return []
-    text = (
-        f"each device downloads {readable_bytes(size)} for the final model, as much as in "
-        f"{size / offer.round_bytes:,.0f} rounds; devices.final_model = false turns this off"
-    )
-    return [Notice("large-final-model", text)]
 
 
 def delivery_warnings(engine: EngineFacts) -> list[Notice]:

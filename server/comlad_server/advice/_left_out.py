@@ -3,7 +3,6 @@
 from collections.abc import Set
 
 from comlad.errors import Notice
-from comlad.rounds import Devices
 from comlad_server.events import format_devices
 from comlad_server.records import RoundRecord, Totals
 
@@ -11,11 +10,10 @@ from comlad_server.records import RoundRecord, Totals
 class LeftOutDevices:
     """Warns when a device is left out for the first time, and sums up after the run.
 
-    It gives no advice on waiting longer for `attackers`, which the experiment has configured.
+    It never names the `attackers`, which the experiment has configured.
     """
 
-    def __init__(self, settings: Devices, attackers: Set[int]) -> None:
-        self._settings = settings
+    def __init__(self, attackers: Set[int]) -> None:
         self._attackers = attackers
         self._named: set[int] = set()
 
@@ -40,8 +38,7 @@ class LeftOutDevices:
             return []
 
         devices = sorted(counts)
-        bound = "up to " if len(set(counts.values())) > 1 else ""
-        rounds = f"{bound}{max(counts.values()):,} of {totals.rounds:,} rounds"
+        rounds = f"up to {max(counts.values()):,} of {totals.rounds:,} rounds"
         return [self._warning(f"{rounds} did not wait for {format_devices(devices)}", devices)]
 
     def _warning(self, problem: str, devices: list[int]) -> Notice:
@@ -53,10 +50,8 @@ class LeftOutDevices:
                 Fix: Raise `devices.wait_budget`, or list devices that you trust in
                 `devices.always_await`.
         """
-        budget = self._settings.wait_budget
-        current = "" if budget is None else f" from {budget:g}"
         text = (
             f"{problem}, to limit the delay; to wait for slow devices, raise [devices] "
-            f"wait_budget{current}, or list those that you trust in always_await"
+            "wait_budget, or list those that you trust in always_await"
         )
         return Notice("devices-left-out", text, devices=tuple(devices))

@@ -26,7 +26,6 @@ from comlad_server.connections.streams import Stream
 from comlad_server.coordinator import inputs
 from comlad_server.events import Observer
 from comlad_server.events.defense import DevicesCutOff, ReplyRejected, StrayReply
-from comlad_server.events.measurements import LateReplyArrived
 from comlad_server.ledger import Direction, Purpose
 from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.messages import ends_reply, is_empty_reply
@@ -78,8 +77,8 @@ class Receiver:
             if owed is None and not stream.rejections.expected_replies:
                 raise protocol_error("no round is open", Status.FAILED_PRECONDITION)
 
-        if owed is not None:
-            self._advance_exchange(owed, data)
+        if owed is not None and ends_reply(data):
+            self._dispatcher.replied(owed.exchange.process, has_parts=not is_empty)
         self._dispatcher.wake_if_due()
 
     def record_violation(self, stream: Stream, reason: str) -> None:
@@ -111,18 +110,6 @@ class Receiver:
         stream.rejections.message_received(len(rejections))
         if not may_reply_to_older_rounds and opened.inbox.is_flooding(devices):
             raise protocol_error("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
-
-    def _advance_exchange(self, owed: ExchangeTraffic, data: bytes) -> None:
-        """Count a message of a reply, and end the exchange if it is the last one."""
-        owed.up_bytes += len(data)
-        if not ends_reply(data):
-            return
-        self._dispatcher.replied(owed.exchange.process, has_parts=not is_empty_reply(data))
-        is_late = not self._belongs_to_open_round(owed)
-        if is_late:
-            self._observe(
-                LateReplyArrived(owed.exchange, down_bytes=owed.down_bytes, up_bytes=owed.up_bytes)
-            )
 
     def _belongs_to_open_round(self, owed: ExchangeTraffic) -> bool:
         """Return True if an exchange belongs to the open round."""

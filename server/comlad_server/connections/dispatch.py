@@ -43,7 +43,6 @@ class ExchangeTraffic:
     began_at: float  # from `time.monotonic`, which includes the server's suspensions
     purpose: Purpose = Purpose.ROUNDS  # of the Round
     sent_bytes: int = 0  # the furthest position in the Round that any stream was sent
-    up_bytes: int = 0  # the size of the reply's messages so far
     working_messages: int = 0
     has_utilization: bool = False  # a process may report it once per exchange
     has_diagnostics: bool = False  # likewise

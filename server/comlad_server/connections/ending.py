@@ -23,7 +23,6 @@ from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.streams import Stream
 from comlad_server.coordinator import Coordinator, inputs
 from comlad_server.events import Observer
-from comlad_server.events.measurements import FinalModelOffered
 from comlad_server.events.shutdown import DevicesNotified, ServerStaying
 from comlad_server.records import FinalModelDelivery
 from comlad_server.setup import PreparedRun
@@ -178,14 +177,6 @@ class FinalModelSender:
             cost_in_rounds=cost_in_rounds,
             cut_off=sorted(self._fetching & missing),
         )
-
-    def download_sizes(self) -> FinalModelOffered | None:
-        """The sizes of the model and of a round; None if there is no such download."""
-        downloads = self._encode() if self._encode else []
-        if not downloads or not self._round_bytes:
-            return None
-        size = downloads[0].digest.size
-        return FinalModelOffered(model_bytes=size, round_bytes=self._round_bytes)
 
 
 class UnnotifiedDevices:

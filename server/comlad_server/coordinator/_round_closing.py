@@ -425,9 +425,7 @@ class RoundWait:
         late = sorted(self._cohort.unanswered)
         if not late:
             return []
-        exchanges = self._exchanges.latest_for(sorted(self.awaited))
-        overdue = [exchange.process for exchange in exchanges if exchange.is_owed]
-        return [DeadlineMissed(self._cohort.round, late, now - self._opened_at, overdue)]
+        return [DeadlineMissed(self._cohort.round, late, now - self._opened_at)]
 
     @property
     def _awaits_honest_device(self) -> bool:

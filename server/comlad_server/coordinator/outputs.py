@@ -92,7 +92,6 @@ class DeadlineMissed:
     round: int
     devices: list[int]
     seconds: float
-    overdue: list[Process]  # the awaited processes that still owe their reply
 
 
 @dataclass(frozen=True, slots=True)

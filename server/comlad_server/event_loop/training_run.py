@@ -310,8 +310,6 @@ class TrainingRun:
         With `needs_reports`, the metrics are the result of the run, so a stop raises RoundError.
         """
         coordinator = self._session.coordinator
-        if coordinator.final_missing and (sizes := self._connections.final.download_sizes()):
-            self._observe(sizes)
 
         for stream in self._connections.streams.ready:
             self._connections.final.offer(stream)
@@ -390,7 +388,6 @@ class TrainingRun:
             joined=self._join_log.summary(),
             absent_at_end=self._session.coordinator.absent(),
             strangers=totals.strangers,
-            collected_at=self.clock(),
             warnings=self._congestion.warnings,
         )
         return self._results.finish(self._session, facts, self._after_run)

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Set
 
 from comlad.algorithms.aggregation import Weighting
 from comlad.rounds import Devices
-from comlad_server.coordinator import Exchange
 from comlad_server.coordinator.outputs import Delayed
 from comlad_server.events._base import Event
 from comlad_server.records import DeviceRecords, JoinRecord, MembershipChange
@@ -57,7 +56,7 @@ class SelectionProblemsFound(Event, frozen=True):
 
 
 class DeviceProblemsRecorded(Event, frozen=True):
-    """The last recorded round had identical updates, or failures of devices."""
+    """The last recorded round had failures of devices."""
 
     records: DeviceRecords  # the totals of all devices, including that round
 
@@ -69,31 +68,7 @@ class WaitContinues(Event, frozen=True):
     unanswered: Set[int] = frozenset()  # the devices that still owe it a reply
 
 
-class ReplyOverdue(Event, frozen=True):
-    """A process still owes its reply at the deadline."""
-
-    exchange: Exchange
-    down_bytes: int  # the size of its Round message
-    missed_at: float  # in monotonic seconds, like the times of the exchange
-
-
-class LateReplyArrived(Event, frozen=True):
-    """A process has finished its reply to a round that has already closed."""
-
-    exchange: Exchange
-    down_bytes: int
-    up_bytes: int
-
-
 class DelayMeasured(Event, frozen=True):
     """The time that rounds have waited for some devices has grown considerably."""
 
     delay: Delayed
-    are_gone: bool = False  # all of its devices are disconnected or silent, rather than slow
-
-
-class FinalModelOffered(Event, frozen=True):
-    """Devices are about to download the final model."""
-
-    model_bytes: int
-    round_bytes: int  # the typical download of a device in the last round

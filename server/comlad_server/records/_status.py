@@ -55,7 +55,7 @@ class RunStatus(Struct, frozen=True):
 
     Only a running server knows `rounds_per_second`, `checkpoint_round`, `certificates`,
     `waiting_for` and `server_warnings`. The advice package adds `site_warnings` and each device's
-    `concern`.
+    `is_ignored`.
     """
 
     name: str

@@ -1,7 +1,7 @@
 """The verdict on a run, which alone sets the exit status.
 
-The session's `judge_run` decides whether the run has failed. Advice can then grade the model or
-suggest a fix, but cannot change that decision.
+The session's `judge_run` decides whether the run has failed. Advice can then grade the model, but
+cannot change that decision.
 """
 
 from typing import Literal, Self
@@ -63,10 +63,6 @@ class Verdict(Struct, frozen=True):
         if self.kind != "unchecked":
             return self
         return replace(self, kind=grade.kind, reason=grade.reason)
-
-    def with_fix(self, fix: str) -> Self:
-        """Append a suggested fix to the reason."""
-        return replace(self, reason=f"{self.reason}; {fix}")
 
     def __str__(self) -> str:
         repeats_kind = self.reason.startswith(self.kind)  # as in "stopped by SIGTERM"

@@ -14,7 +14,6 @@ opens and closes a round. `_progress.py` then adds up the closed rounds, with th
 from comlad_server.session._best_model import Selection
 from comlad_server.session._device_notes import DeviceNotes
 from comlad_server.session._job import Job
-from comlad_server.session._judgment import FailureCause, Judgment
 from comlad_server.session._result import SessionResult
 from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundClaims, RoundStep
 from comlad_server.session._run_facts import RunFacts, needed_witnesses
@@ -25,9 +24,7 @@ from comlad_server.session._training_evidence import MetricEnds
 __all__ = [
     "ClosedRound",
     "DeviceNotes",
-    "FailureCause",
     "Job",
-    "Judgment",
     "MetricEnds",
     "OpenRound",
     "RoundClaims",

@@ -39,7 +39,6 @@ class DeviceNotes:
         self._failures: dict[int, Failure] = {}
         self._utilization: dict[int, Utilization] = {}
         self._unsaved: set[int] = set()  # the devices that cannot save their state
-        self._digests: dict[int, int] = {}
 
     @property
     def versions(self) -> Mapping[int, str]:
@@ -63,18 +62,6 @@ class DeviceNotes:
         """Note the statements of the process of these devices, which concern only themselves."""
         if reported.has_unsaved_state:
             self._unsaved.update(devices)
-        if len(devices) == 1:
-            self.add_digests({devices[0]: reported.update_digest})
-
-    def add_digests(self, digests: Mapping[int, int]) -> None:
-        """Note the digests of some scripts' updates; 0 stands for none."""
-        self._digests.update(digests)
-
-    def take_digests(self) -> dict[int, int]:
-        """Return the digests that were reported since the last call, by device id."""
-        digests = {device: digest for device, digest in self._digests.items() if digest}
-        self._digests = {}
-        return digests
 
     def take(
         self, cohort: Cohort, coordinator: Coordinator, lost_state: Collection[int]

@@ -11,8 +11,6 @@
 """
 
 from collections.abc import Collection, Mapping
-from enum import Enum, auto
-from typing import NamedTuple
 
 from comlad.errors import RoundError
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
@@ -21,20 +19,7 @@ from comlad_server.records.metric_names import in_words
 from comlad_server.session._run_facts import RunFacts, is_mostly_not_finite
 from comlad_server.session._training_evidence import TrainingEvidence
 
-
-class FailureCause(Enum):
-    """The cause of a failure whose fix depends on the experiment, which a session does not know."""
-
-    DIVERGENCE = auto()  # training has produced values that are not finite
-    TOO_MANY_ATTACKERS = auto()  # rounds were skipped, and more than f devices attack
-    NO_STEP = auto()  # the devices sent updates, but no step changed the parameters
-
-
-class Judgment(NamedTuple):
-    """A verdict, and the cause of the failure if its reason still lacks a fix."""
-
-    verdict: Verdict
-    cause: FailureCause | None = None
+_DIVERGENCE_FIX = "lower the learning rate, or choose a stronger defense if devices attack"
 
 
 class DivergenceError(RoundError):
@@ -45,33 +30,33 @@ class DivergenceError(RoundError):
         self.reason = reason
 
 
-def judge_run(run: RunFacts) -> Judgment:
+def judge_run(run: RunFacts) -> Verdict:
     """Return the verdict on a run that has ended."""
     if run.failure is not None:
         return _judge_failure(run.failure, is_resumable=run.is_resumable)
     if not run.is_complete:
-        return Judgment(Verdict.of("stopped", f"the run has closed only {run.rounds} rounds"))
+        return Verdict.of("stopped", f"the run has closed only {run.rounds} rounds")
 
     if problem := _describe_divergence(run.finiteness(), is_model_finite=run.is_model_finite):
-        cause = FailureCause.DIVERGENCE if run.rounds else None
-        return Judgment(Verdict.of("diverged", f"{problem} after {run.rounds} rounds"), cause)
+        reason = f"{problem} after {run.rounds} rounds"
+        # Without any rounds, training cannot be the cause.
+        return Verdict.of("diverged", f"{reason}; {_DIVERGENCE_FIX}" if run.rounds else reason)
     if run.rounds == 0:
-        return Judgment(Verdict.of("evaluated", "the run has no rounds, so the model is unchanged"))
+        return Verdict.of("evaluated", "the run has no rounds, so the model is unchanged")
     return _judge_training(run)
 
 
-def _judge_training(run: RunFacts) -> Judgment:
+def _judge_training(run: RunFacts) -> Verdict:
     """Judge a complete run whose model is finite."""
     if reason := _describe_too_many_skips(run):
-        exceeds_f = run.devices.byzantine_count > run.devices.tolerated
-        cause = FailureCause.TOO_MANY_ATTACKERS if exceeds_f else None
-        return Judgment(Verdict.of("skipped", reason), cause)
+        return Verdict.of("skipped", reason)
     if reason := _describe_zero_updates(run):
-        return Judgment(Verdict.of("untrained", reason))
+        return Verdict.of("untrained", reason)
     if run.evidence.first_change is None:
         reason = "the devices sent updates, but no step changed the parameters"
-        return Judgment(Verdict.of("untrained", reason), FailureCause.NO_STEP)
-    return Judgment(Verdict.of("unchecked", "the model's quality was not checked"))
+        fix = "check step.learning_rate, and whether the aggregator keeps any honest update"
+        return Verdict.of("untrained", f"{reason}; {fix}")
+    return Verdict.of("unchecked", "the model's quality was not checked")
 
 
 def diverged_reported_loss(
@@ -103,12 +88,11 @@ def diverged_reported_loss(
     return None
 
 
-def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Judgment:
+def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Verdict:
     reason = failure.reason if isinstance(failure, DivergenceError) else str(failure)
     if failure.code == "diverged":
-        verdict = Verdict.of("diverged", reason)
-        return Judgment(verdict, FailureCause.DIVERGENCE)
-    return Judgment(Verdict.of("stopped" if is_resumable else "failed", reason))
+        return Verdict.of("diverged", f"{reason}; {_DIVERGENCE_FIX}")
+    return Verdict.of("stopped" if is_resumable else "failed", reason)
 
 
 def _describe_divergence(finiteness: Mapping[str, bool], *, is_model_finite: bool) -> str | None:

@@ -77,7 +77,6 @@ def new_record(
         versions=closed.notes.versions,
         weights=closed.notes.weights,
         utilization=closed.notes.utilization,
-        identical=list(closed.identical),
         hooks=_hook_numbers(hooks),
     )
 
@@ -127,8 +126,6 @@ def measure_replies(
         "distance": outcome.distances,
         "norm": outcome.norms,
         "influence": outcome.influences,
-        "alignment": outcome.alignments,
-        "agreement": outcome.agreements,
         "seconds": seconds,
     }
     return {

@@ -289,7 +289,7 @@ class Progress:
         events: list[Event] = []
         if (selection_problems := self.selector.problems()) is not None:
             events.append(selection_problems)
-        if record.identical or record.failures:
+        if record.failures:
             events.append(DeviceProblemsRecorded(self._totals.by_device))
         return events
 

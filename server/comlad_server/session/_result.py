@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from msgspec import structs
 
 from comlad.algorithms.aggregation import Weighting
-from comlad.algorithms.estimators import Vector
 from comlad_server.coordinator.outputs import Delayed
 from comlad_server.hooks import HookFacts
 from comlad_server.records import (
@@ -20,7 +19,6 @@ from comlad_server.records import (
     Verdict,
 )
 from comlad_server.session._best_model import Selection
-from comlad_server.session._judgment import Judgment
 from comlad_server.session._progress import Progress
 from comlad_server.session._run_facts import RunFacts
 
@@ -31,9 +29,7 @@ class SessionResult:
 
     Attributes:
         summary: The summary without any advice. Its exit status is final.
-        facts: The inputs of `judgment`.
-        model: The final model, shape (Q,).
-        planned_rounds: The length of the complete run, after rollbacks and early stopping.
+        facts: The inputs of the verdict.
         selection: The selection after the reports on the final model.
         has_scored_rounds: Whether there was a best model before these reports.
         reported_names: The names of the last combined site metrics before these reports.
@@ -46,9 +42,6 @@ class SessionResult:
 
     summary: Summary
     facts: RunFacts
-    judgment: Judgment
-    model: Vector
-    planned_rounds: int
     totals: Totals
     review: DeviceReview
     selection: Selection

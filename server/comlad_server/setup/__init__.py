@@ -7,7 +7,7 @@ feature has a module in `_features`.
 from comlad_server.setup._checks import check_device_data, check_weights
 from comlad_server.setup._description import describe_data, describe_run
 from comlad_server.setup._distribution import data_digests_for, subsets_for, training_data
-from comlad_server.setup._features.local_training import sends_model_changes, sgd_step
+from comlad_server.setup._features.local_training import sends_model_changes
 from comlad_server.setup._membership_changes import check_membership_change
 from comlad_server.setup._prepare import load_objective, method_for_layout, prepare
 from comlad_server.setup._prepared import PreparedRun
@@ -27,7 +27,6 @@ __all__ = [
     "prepare",
     "read_start",
     "sends_model_changes",
-    "sgd_step",
     "start_tables",
     "subsets_for",
     "training_data",

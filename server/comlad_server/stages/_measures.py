@@ -42,8 +42,6 @@ _RUN_COLUMNS = 64
 _SAMPLED_VALUES = 2**18
 # The runs of sparse vectors are longer by up to this factor, and lose their empty columns.
 _MAX_RUN_FACTOR = 64
-# In fewer dimensions, even healthy updates often point in opposite directions.
-_MIN_DIRECTION_COLUMNS = 256
 # This replaces a norm that overflows, which would otherwise not be recorded and not be noticed.
 _MAX_NORM = np.finfo(np.float64).max / 2
 
@@ -56,16 +54,11 @@ class Measures(NamedTuple):
         norms: ‖v_i‖.
         influences: The vectors' shares of g, which sum to 1. They are also missing if a custom
             component does not report its coefficients, or if no vector has contributed.
-        alignments: The cosine similarity of v_i and g; missing for very short vectors.
-        agreements: The cosine similarity of v_i and the sum of the other vectors' directions;
-            missing for very short vectors.
     """
 
     distances: Sequence[float] = ()
     norms: Sequence[float] = ()
     influences: Sequence[float] = ()
-    alignments: Sequence[float] = ()
-    agreements: Sequence[float] = ()
 
 
 class _Sample(NamedTuple):
@@ -140,10 +133,7 @@ def _measure_votes(
         return Measures(distances)
 
     row_norms = np.sqrt(np.count_nonzero(votes, axis=1) / fraction)
-    sample = _Sample(columns, votes.astype(np.float64), fraction)
-    measures = _measure_sample(
-        aggregation, vectors, aggregate.take, row_norms, context, sample=sample
-    )
+    measures = _measure_sample(aggregation, vectors, aggregate.take, row_norms, context)
     return measures._replace(distances=distances)
 
 
@@ -153,25 +143,11 @@ def _measure_sample(
     aggregate_at: Callable[[NDArray[np.intp]], Vector],
     row_norms: Vector,
     context: Context,
-    *,
-    sample: _Sample | None = None,
 ) -> Measures:
     """Measure everything except the distances. `aggregate_at` returns some columns of g."""
     row_norms = np.minimum(row_norms, _MAX_NORM)
     shares = _measure_influences(aggregation, vectors, aggregate_at, row_norms, context)
-    measures = Measures(norms=row_norms.tolist(), influences=shares)
-    if vectors.shape[1] < _MIN_DIRECTION_COLUMNS:
-        return measures
-
-    # The aggregation is over, so drawing from its generator cannot change it.
-    columns, block, _ = sample or _sample_columns(vectors, lambda: context.rng)
-    aggregate = aggregate_at(columns).astype(np.float64, copy=False)
-    directions = _directions(block)
-    others = _directions(directions.sum(axis=0) - directions)
-    return measures._replace(
-        alignments=np.einsum("ij,ij->i", directions, _directions(aggregate[None])).tolist(),
-        agreements=np.einsum("ij,ij->i", directions, others).tolist(),
-    )
+    return Measures(norms=row_norms.tolist(), influences=shares)
 
 
 def _measure_influences(
@@ -196,12 +172,6 @@ def _measure_influences(
         row_norms=row_norms,
     )
     return () if shares is None else shares.tolist()
-
-
-def _directions(rows: Vector) -> Vector:
-    """Scale each row to norm 1. A zero row stays zero."""
-    row_norms = norms(rows)
-    return np.asarray(rows / np.where(row_norms > 0, row_norms, 1)[:, None])
 
 
 def _sample_columns(vectors: Matrix, create_rng: Callable[[], Generator]) -> _Sample:

@@ -67,7 +67,6 @@ NEEDS = {
     "keeps_own_model",
     "keeps_random",
     "like_sgd",
-    "mixes_neighbors",
     "runs_program",
     "scales_chunks",
     "sends_floats",

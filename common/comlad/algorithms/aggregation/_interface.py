@@ -241,14 +241,11 @@ class PreAggregatorCapabilities(SharedCapabilities):
         sparse: `__call__` only rescales each vector, by factors that depend on the norms. It may
             then receive just the nonzero values of sparse vectors.
         clips: The component limits the norm of every vector, which audits need before a mean.
-        mixes_neighbors: The component mixes each vector with its nearest neighbors, which fails
-            for top-k updates. Such a run gets a warning.
     """
 
     blockwise: bool = promise(bypasses=["__call__"], requires=["column_transform"])
     sparse: bool = promise()
     clips: bool = need()
-    mixes_neighbors: bool = need()
 
 
 @runtime_checkable

@@ -54,7 +54,6 @@ class NearestNeighborMixing(Component):
         ignores_zero_columns=True,
         blockwise=True,
         averages=True,
-        mixes_neighbors=True,
         tolerates_rounding=True,
     )
 

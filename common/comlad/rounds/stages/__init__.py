@@ -38,7 +38,6 @@ from comlad.rounds.stages._script_settings import ScriptSettings
 from comlad.rounds.stages._signs import Signs, ignored_setting_notice, skipped_decay_notice
 from comlad.rounds.stages._start import OverlappedStart
 from comlad.rounds.stages._tasks import Sampling, Steps, TaskBatch
-from comlad.rounds.stages._update_digests import compares_updates, is_distinctive
 
 __all__ = [
     "MAX_UPDATES",
@@ -62,11 +61,9 @@ __all__ = [
     "Steps",
     "TaskBatch",
     "TrainedModel",
-    "compares_updates",
     "compressor_for_model",
     "device_method",
     "ignored_setting_notice",
-    "is_distinctive",
     "model_checksum",
     "optimizer_tensors",
     "rows_share_mask",

@@ -1,18 +1,15 @@
-"""Advice after a run: the model's grade, the fix for a failure, and the summary's warnings.
+"""Advice after a run: the model's grade, and the summary's warnings.
 
-`_verdict.py` completes the session's verdict. `_quality.py` has the rules of the grade, and
-`_fixes.py` suggests a change of the experiment for each symptom of a bad model.
+`_verdict.py` completes the session's verdict, and `_quality.py` has the rules of the grade.
 """
 
 import logging
-from functools import partial
 
 from msgspec.structs import replace
 
 from comlad.errors import Notice, describe_exception
 from comlad_server.advice._after._audits import audit_warnings
 from comlad_server.advice._after._evaluation import local_tensor_warnings, untested_class_warnings
-from comlad_server.advice._after._fixes import suggest_fix
 from comlad_server.advice._after._lost_states import lost_state_warnings
 from comlad_server.advice._after._model_facts import model_facts
 from comlad_server.advice._after._unused_updates import (
@@ -26,7 +23,6 @@ from comlad_server.advice._best_model import best_model_warnings
 from comlad_server.advice._devices import check_devices
 from comlad_server.advice._during import RunAdvisor
 from comlad_server.advice._final_model import delivery_warnings
-from comlad_server.advice._short_runs import short_run_warnings
 from comlad_server.records import RunAdvice
 from comlad_server.session import SessionResult
 from comlad_server.setup import PreparedRun
@@ -59,8 +55,7 @@ def after_run(
 
 
 def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | None) -> RunAdvice:
-    suggest = partial(suggest_fix, prepared, result.model)
-    on_verdict = advise_on_verdict(model_facts(prepared, result), result.judgment, suggest)
+    on_verdict = advise_on_verdict(model_facts(prepared, result), result.summary.verdict)
     on_devices = check_devices(result.review)
     on_connections = [] if advisor is None else advisor.connection_warnings(result)
 
@@ -75,19 +70,17 @@ def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | 
         *local_tensor_warnings(prepared, result),
         *skipped_round_warnings(result.totals),
         *on_devices.warnings,
-        *lost_state_warnings(prepared, result),
+        *lost_state_warnings(result),
     ]
     if result.weighting is not None:
         notices += result.weighting.distortion_warnings()
     notices += audit_warnings(result)
-    # The server's trial and the devices may have found the same variable.
     notices += idle_attack_warnings(result.engine.idle_attack_updates)
     if result.facts.failure is None:
-        notices += short_run_warnings(prepared, result.planned_rounds)
         notices += best_model_warnings(result)
     return replace(
         on_verdict,
-        concerns=on_devices.concerns,
+        ignored_devices=on_devices.ignored,
         notices=notices,
         weight_notices=_weight_warnings(prepared, result),
     )

@@ -43,18 +43,15 @@ class _Ends(NamedTuple):
 
 
 def warn_of_chance_level(run: ModelFacts, changes: Sequence[MetricChange]) -> Notice | None:
-    """Return a warning without advice if the model is no better than guessing.
+    """Return a warning if the model is no better than guessing.
 
     `changes` describe recent evaluations of the global model, the most important one first.
 
     Warns:
-        near-chance-level: The classifier is not clearly better than guessing.
-            Fix: Follow the suggestion in the warning: usually more `rounds`, a different
-            `step.learning_rate`, or a stronger defense under an attack.
-        no-better-than-mean: The regression model is no better than predicting the mean: its R² is
-            at most 0.
-            Fix: Follow the suggestion in the warning: usually more `rounds`, a different
-            `step.learning_rate`, or a stronger defense under an attack.
+        near-chance-level: The model is not clearly better than guessing, or than predicting the
+            mean.
+            Fix: Try more `rounds`, a different `step.learning_rate`, or a stronger defense under an
+            attack.
     """
     balanced = run.final.get("balanced_accuracy")
     if balanced is not None and len(run.class_sizes) > 1:
@@ -66,10 +63,8 @@ def warn_of_chance_level(run: ModelFacts, changes: Sequence[MetricChange]) -> No
         change = _find_sign_of_guessing(run, changes)
         if change is None:
             return None
-        text = f"the {printable(change.name)} is {change.last:.3g}"
-        if standard_name(change.name) == "r2":
-            return Notice("no-better-than-mean", f"{text}, no better than predicting the mean")
-        text += ", which looks like chance level"
+        name = printable(change.name)
+        text = f"the {name} is {change.last:.3g}, which looks like chance level"
     return Notice("near-chance-level", text)
 
 

@@ -1,6 +1,6 @@
 """Find the flaws that a good main metric can hide: lost classes, a backdoor, an unstable loss.
 
-These are pure functions. Their warnings have no advice; `_quality.py` adds it.
+These are pure functions.
 """
 
 from collections.abc import Sequence
@@ -48,15 +48,13 @@ def warn_of_lost_classes(run: ModelFacts) -> Notice | None:
     Warns:
         classes-missed: The model almost never recognizes some classes. A robust aggregator can
             cause this on non-IID data.
-            Fix: Follow the suggestion in the warning, such as a higher `coding.load`,
-            `problem.class_weights` or more `rounds`.
+            Fix: Try a higher `coding.load`, `problem.class_weights` or more `rounds`.
     """
     lost = lost_classes(run)
     if not lost:
         return None
     highest = max(run.recall[name] for name in lost)
-    amount = f"at most {highest:.0%}" if highest else "0"
-    return Notice("classes-missed", f"recall is {amount} for {_name_classes(lost)}")
+    return Notice("classes-missed", f"recall is at most {highest:.0%} for {_name_classes(lost)}")
 
 
 def warn_of_imbalance(run: ModelFacts) -> Notice | None:
@@ -100,8 +98,7 @@ def warn_of_unstable_loss(run: ModelFacts, changes: Sequence[MetricChange]) -> N
 
     Warns:
         loss-unstable: The loss has risen, or has exploded or rebounded during the run.
-            Fix: Follow the suggestion in the warning: usually a smaller `step.learning_rate`, or a
-            stronger defense under an attack.
+            Fix: Try a smaller `step.learning_rate`, or a stronger defense under an attack.
     """
     for change in changes:
         if standard_name(change.name) != "loss" or is_local_metric(change.name):

@@ -10,18 +10,16 @@ for overconfidence to explain a higher loss. The first rule that applies holds:
 5. Otherwise: "not-improved".
 
 The verdict's line also names the flaws that these metrics hide, such as a lost class. Each problem
-gets one warning, and problems with a common cause share one piece of advice.
+gets one warning.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from comlad.errors import Notice
 from comlad.rounds import is_local_metric
 from comlad.system.printable import printable
 from comlad_server.advice._after._chance_level import warn_of_chance_level
-from comlad_server.advice._after._fixes import Symptom
 from comlad_server.advice._after._flaws import (
     describe_flaws,
     lost_classes,
@@ -45,9 +43,6 @@ from comlad_server.records.metric_names import (
     uses_training_samples,
 )
 
-# A loss that has grown by this factor is on its way to infinity.
-_DIVERGING_FACTOR = 1000
-
 # Overconfidence excuses a higher loss only above this share of a perfect score.
 _MIN_SCORE_FOR_HIGHER_LOSS = 1 / 2
 _MIN_SCORE_FOR_DOUBLED_LOSS = 2 / 3
@@ -56,14 +51,14 @@ _HOW_TO_CHECK = "pass evaluate= to comlad.join, or give the server or the device
 
 
 class _Decline(NamedTuple):
-    """The metric that makes a model "worse", and its warning without advice."""
+    """The metric that makes a model "worse", and its warning."""
 
     change: MetricChange
     warning: Notice
 
 
-def grade_model(run: ModelFacts, suggest: Callable[[Symptom], str]) -> RunAdvice:
-    """Grade a model by the changes of its metrics; `suggest` returns the fix for a symptom."""
+def grade_model(run: ModelFacts) -> RunAdvice:
+    """Grade a model by the changes of its metrics."""
     changes = metric_changes(run)
     # Local metrics can reveal a divergence, but not that the global model is good.
     scores = [change for change in changes if not is_local_metric(change.name)]
@@ -85,7 +80,7 @@ def grade_model(run: ModelFacts, suggest: Callable[[Symptom], str]) -> RunAdvice
     if flaws:
         separator = ", but " if grade.kind == "trained" else "; "
         grade = Grade(grade.kind, grade.reason + separator + flaws)
-    warnings = _warnings(run, changes, decline, guessing, suggest)
+    warnings = _warnings(run, changes, decline, guessing)
     return RunAdvice(grade=grade, notices=list(warnings))
 
 
@@ -101,12 +96,10 @@ def _find_decline(
     Warns:
         worse-than-at-start: The final model is clearly worse than the initial model on the metric
             that the message names.
-            Fix: Follow the suggestion in the warning: usually a smaller `step.learning_rate`, or a
-            stronger defense under an attack.
+            Fix: Try a smaller `step.learning_rate`, or a stronger defense under an attack.
         model-collapsed: The main metric has ended far worse than its best value during the run.
-            Fix: Follow the suggestion in the warning: usually a smaller `step.learning_rate`, or a
-            stronger defense under an attack. `evaluation.maximize` or `evaluation.minimize` keeps
-            the best model.
+            Fix: Try a smaller `step.learning_rate`, or a stronger defense under an attack.
+            `evaluation.maximize` or `evaluation.minimize` keeps the best model.
     """
 
     def worse_than_at_start(change: MetricChange) -> _Decline:
@@ -189,7 +182,6 @@ def _warnings(
     changes: Sequence[MetricChange],
     decline: _Decline | None,
     guessing: Notice | None,
-    suggest: Callable[[Symptom], str],
 ) -> Iterator[Notice]:
     instability = warn_of_unstable_loss(run, changes)
     imbalance = warn_of_imbalance(run)
@@ -200,23 +192,7 @@ def _warnings(
     else:
         problems = [None if imbalance else guessing, missed, instability]
 
-    if any(_is_diverging(change) for change in changes):
-        symptom = Symptom.DIVERGING
-    elif decline or instability:
-        symptom = Symptom.UNSTABLE
-    elif guessing is None:
-        symptom = Symptom.LOST_CLASSES
-    else:
-        symptom = Symptom.MEMORIZING if _fits_only_training_samples(changes) else Symptom.GUESSING
-
-    if warnings := [problem for problem in problems if problem is not None]:
-        advice = suggest(symptom)
-        if decline is not None and run.best is not None and run.best.rounds > 0:
-            advice += f"; {_describe_best(run.best)}"
-        yield replace(warnings[0], text=f"{warnings[0]}; {advice}")
-        yield from warnings[1:]
-    if imbalance is not None:
-        yield replace(imbalance, text=f"{imbalance}: {suggest(Symptom.IMBALANCED)}")
+    yield from (problem for problem in (*problems, imbalance) if problem is not None)
     if guessing is None and (backdoor := warn_of_backdoor(run)):
         yield backdoor
 
@@ -226,11 +202,6 @@ def _fits_only_training_samples(changes: Sequence[MetricChange]) -> bool:
     if "loss" not in by_name or "held_out_loss" not in by_name:
         return False
     return by_name["loss"].is_clearly_better and not by_name["held_out_loss"].is_better
-
-
-def _is_diverging(change: MetricChange) -> bool:
-    has_grown = change.last > _DIVERGING_FACTOR * abs(change.first)
-    return is_loss(change.name) and change.is_clearly_worse and has_grown
 
 
 def _companion(main: MetricChange, changes: Sequence[MetricChange]) -> MetricChange:

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 from comlad.algorithms.attacks import AttackCapabilities
 from comlad.algorithms.coding import task_mode
-from comlad.config import describe_devices
 from comlad.errors import Notice
 from comlad.rounds import fixed_attackers
 from comlad_server.advice._left_out import LeftOutDevices
+from comlad_server.events import format_devices
 from comlad_server.records import AttackReplies, Totals
 from comlad_server.setup import PreparedRun
 
@@ -16,59 +16,35 @@ from comlad_server.setup import PreparedRun
 _MIN_RELATIVE_SHARE = 0.8
 
 
-def straggler_warnings(run: PreparedRun, totals: Totals) -> list[Notice]:
-    """Warn about stragglers that were left out, or counted in fewer than half of the steps.
+def straggler_warnings(run: PreparedRun, totals: Totals) -> Iterator[Notice]:
+    """Warn about devices that were left out, or counted in fewer than half of their rounds.
 
     Warns:
-        updates-mostly-stale: A device's replies mostly arrived after the grace period, so the model
+        devices-mostly-absent: A device's updates were late or missing in most rounds, so the model
             has seen little of its data.
-            Fix: Raise or remove `devices.grace`.
-        replies-mostly-missing: In simulated time, a device was too slow or absent in most rounds.
-            Fix: Raise `devices.deadline_s` or `devices.grace`, or check the speeds and absences in
-            `[network]`.
+            Fix: Check the device's log and its link. If it is only slow, raise or remove
+            `devices.deadline_s` and `devices.grace`.
     """
     devices = run.experiment.devices
     attackers = fixed_attackers(devices, run.experiment.seed)
-    warnings = LeftOutDevices(devices, attackers).summary(totals)
-    # Some codings assign the data to the devices anew in every round. Other devices then also train
-    # on a straggler's data, so no further warning is needed.
-    if task_mode(run.experiment.coding) in ("redrawn", "rotating"):
-        return warnings
+    yield from LeftOutDevices(attackers).summary(totals)
+
+    # A grace period drops stragglers on purpose. If the tasks change in every round, other devices
+    # also train on their data.
+    has_changing_tasks = task_mode(run.experiment.coding) in ("redrawn", "rotating")
+    if devices.grace is not None and has_changing_tasks:
+        return
 
     rarely_counted = totals.rarely_counted(attackers)
-    records = [totals.by_device[device] for device in rarely_counted]
-    late = [each.device for each in records if each.sums.late_replies and not each.is_mostly_absent]
-    if late:
-        warnings.append(
-            Notice(
-                "updates-mostly-stale",
-                f"{_describe_usage(late, totals)}: the replies arrive after the grace period; "
-                "raise or remove [devices] grace to wait for them",
-                devices=tuple(late),
-            )
+    if rarely_counted:
+        highest_count = max(totals.by_device[device].accepted for device in rarely_counted)
+        yield Notice(
+            "devices-mostly-absent",
+            f"{format_devices(rarely_counted)} contributed to at most {highest_count} of "
+            f"{totals.rounds} rounds; check the device's log, and if it is only slow, raise or "
+            "remove [devices] deadline_s and grace",
+            devices=tuple(rarely_counted),
         )
-
-    silent = sorted(set(rarely_counted).difference(late))
-    # This warning is only for simulated time. On a real network, the server logs missing replies.
-    if silent and totals.simulated_seconds is not None:
-        key = "deadline_s" if devices.grace is None else "grace"
-        warnings.append(
-            Notice(
-                "replies-mostly-missing",
-                f"{_describe_usage(silent, totals)}: the replies were too slow or absent during "
-                f"{totals.simulated_seconds:,.1f} simulated seconds; set a larger [devices] {key} "
-                "to wait for them, or check the speeds and absences in [network]",
-                devices=tuple(silent),
-            )
-        )
-    return warnings
-
-
-def _describe_usage(devices: list[int], totals: Totals) -> str:
-    """Describe in how many rounds the updates of these devices were used."""
-    highest_count = max(totals.by_device[i].sums.counted for i in devices)
-    bound = "at most " if len(devices) > 1 else ""
-    return f"{describe_devices(devices)} counted in {bound}{highest_count} of {totals.steps} rounds"
 
 
 def idle_attack_warnings(count: int) -> list[Notice]:
@@ -112,21 +88,12 @@ def attack_warnings(run: PreparedRun, replies: AttackReplies | None) -> list[Not
     if replies.accepted >= _MIN_RELATIVE_SHARE * others_share * due:
         return []
 
-    causes = []
-    if replies.rejected:
-        causes.append(f"the server rejected {replies.rejected} ({replies.reason})")
-    if missing and replies.late:
-        causes.append(f"{missing} were late or never sent")
-    elif missing:
-        causes.append(
-            f"{missing} were never sent or missed the deadline (an attack that returns None on "
-            "purpose can declare the capability withholds_replies)"
-        )
-    arrived = f"only {replies.accepted}" if replies.accepted else "none"
     warning = Notice(
         "attack-did-not-arrive",
-        f"{arrived} of the attack's {replies.expected} updates reached the aggregator, "
-        f"so the result may overstate the defense: {', and '.join(causes)}",
+        f"{replies.accepted} of the attack's {replies.expected} updates reached the aggregator, so "
+        f"the result may overstate the defense: {missing} were late or never sent, and the server "
+        f"rejected {replies.rejected} ({replies.reason or 'no errors'}); make the attack send "
+        "valid updates in time, or declare the capability withholds_replies",
     )
     return [warning]
 

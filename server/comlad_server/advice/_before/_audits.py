@@ -7,6 +7,7 @@ from comlad.algorithms.coding import DecodableCoding
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rounds import Audit
+from comlad_server.advice._before._robustness import undefended_notice
 from comlad_server.audit import has_negligible_tolerance
 from comlad_server.setup import PreparedRun
 from comlad_server.stages import Method
@@ -20,46 +21,19 @@ def audit_warnings(prepared: PreparedRun) -> Iterator[Notice]:
         return
 
     yield from _clipping_warnings(experiment)
-    yield from _lost_data_warnings(prepared)
     yield from _tolerance_warnings(audit, prepared.method)
 
 
 def _clipping_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn if nothing limits the norm of an update that has not been audited.
-
-    Warns:
-        audit-without-clipping: The mean is not clipped, so one update with a large norm can ruin
-            the model before an audit catches its sender.
-            Fix: Set `aggregator.before = [{ kind = "arc" }]`.
-    """
+    """Warn if nothing limits the norm of an update that has not been audited."""
     aggregator = experiment.aggregator
     is_mean = AggregatorCapabilities.of(aggregator.rule).averages
     has_clipping = any(PreAggregatorCapabilities.of(step).clips for step in aggregator.before)
     has_decoder = isinstance(experiment.coding, DecodableCoding)
     if is_mean and not has_clipping and not has_decoder:
-        yield Notice(
-            "audit-without-clipping",
+        yield undefended_notice(
             "[audit] with an unclipped mean: one update with a large norm can ruin the "
             'model before its sender is caught; set aggregator.before = [{ kind = "arc" }]',
-        )
-
-
-def _lost_data_warnings(prepared: PreparedRun) -> Iterator[Notice]:
-    """Warn if no device takes over the subset of an excluded device.
-
-    Warns:
-        audit-loses-data: If an audit excludes a device, nobody trains on its data any more.
-            Fix: Set `audit.reassign = true`, and remove `problem.weights = "samples"` and
-            `downlink.permutation = "own"`.
-    """
-    experiment = prepared.experiment
-    keeps_all_data = experiment.reassigns_subsets or prepared.data.copies
-    if experiment.keeps_subsets and not keeps_all_data:
-        yield Notice(
-            "audit-loses-data",
-            "[audit] with fixed tasks: the data of an excluded device is lost for "
-            "training; to reassign it, set audit.reassign = true and remove "
-            'problem.weights = "samples" and downlink.permutation = "own"',
         )
 
 

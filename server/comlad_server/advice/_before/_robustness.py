@@ -4,32 +4,27 @@ Throughout, f is the number of Byzantine devices that the aggregator tolerates i
 """
 
 from collections.abc import Iterator
+from math import prod
 
+from comlad.algorithms.aggregation import PreAggregatorCapabilities
+from comlad.algorithms.compression import first_stage_capabilities, stage_overlaps
 from comlad.errors import Notice
-from comlad.experiment import Experiment, suggest_default_defense
+from comlad.experiment import Experiment
 from comlad.problems.datasets import weights_by_samples
+from comlad.rng import RandomStream, server_generator
+from comlad_server.setup import sends_model_changes
 
 # A run gets a warning if the expected number of rounds that sample more than f attackers reaches
 # this value.
 _MAX_UNSAFE_ROUNDS = 0.01
+# Below this overlap, most honest devices abstain from the vote on a typical coordinate.
+_MIN_OVERLAP = 0.5
 
 
 def robustness_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """The warnings about [aggregator], and about the keys of [devices] that limit it."""
-    yield from _defense_warnings(experiment)
-    yield from _waiting_warnings(experiment)
-
-
-def _defense_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn if the aggregator does not withstand the attackers of a round.
 
     Warns:
-        undefended: The run expects attackers but averages the updates, so a single attacker can
-            ruin the model.
-            Fix: Choose a robust `aggregator`, unless the run is an undefended baseline.
-        too-many-attackers-sampled: Some rounds may sample more attackers than any aggregator
-            withstands.
-            Fix: Increase `devices.per_round`.
         tolerate-not-set: The robust aggregator expects no attackers, so it may act like the mean.
             Fix: Set `devices.tolerate` to the number of attackers to withstand.
     """
@@ -40,24 +35,22 @@ def _defense_warnings(experiment: Experiment) -> Iterator[Notice]:
     if experiment.is_undefended:
         # The text contains no numbers, so that a study shows it only once.
         if experiment.rounds > 0:
-            defense = suggest_default_defense(experiment)
-            yield Notice(
-                "undefended",
-                "[aggregator] the mean ignores f, so a single attacker can ruin the model; "
-                f"unless this run is an undefended baseline, set {defense}",
+            yield undefended_notice(
+                "[aggregator] the mean ignores f, so a single attacker can ruin the model; unless "
+                "this run is an undefended baseline, set a robust aggregator.kind, such as "
+                "trimmed-mean"
             )
         return  # the limits of a defense do not matter without one
 
     probability = devices.probability_of_more_attackers(f)
     if probability * experiment.rounds >= _MAX_UNSAFE_ROUNDS:
-        yield Notice(
-            "too-many-attackers-sampled",
+        yield undefended_notice(
             f"[devices] per_round = {devices.per_round}: with {devices.tolerated} Byzantine "
             f"devices out of {devices.member_count}, one round in {round(1 / probability):,} "
             f"samples more than {f} of them, which no aggregator withstands; increase "
             "per_round",
         )
-    else:  # these warnings would only repeat the advice to increase per_round
+    else:  # this warning would have the same remedy
         yield from _silence_warnings(experiment)
 
     is_robust = aggregator.uses_f or experiment.preset_name == "robust-fine-tuning"
@@ -74,60 +67,63 @@ def _defense_warnings(experiment: Experiment) -> Iterator[Notice]:
             yield warning.with_prefix("[aggregator] ")
 
 
+def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[Notice]:
+    """Warn if attackers control those of the `width` coordinates that few honest devices send."""
+    # With a state per device on the server, the aggregator receives dense vectors.
+    if not experiment.devices.tolerated or experiment.estimator.state_size.server:
+        return
+    if experiment.is_undefended or experiment.rounds == 0:  # the mean has its own warning
+        return
+
+    is_top_k = first_stage_capabilities(experiment.compressor).keeps_largest
+    is_exposed = is_top_k and sends_model_changes(experiment) and experiment.audit is None
+    only_rescales = all(
+        PreAggregatorCapabilities.of(each).sparse for each in experiment.aggregator.before
+    )
+    if experiment.votes and only_rescales:
+        rng = server_generator(0, RandomStream.DATA)
+        is_exposed |= prod(stage_overlaps(experiment.compressor, width, rng)) < _MIN_OVERLAP
+
+    if is_exposed:
+        yield undefended_notice(
+            "[compressor] each device sends different coordinates, so attackers control those that "
+            "few honest devices send; use a compressor with a common mask, such as round-robin"
+        )
+
+
+def undefended_notice(text: str) -> Notice:
+    """The warning about a gap in the defense; `text` has the gap and its remedy.
+
+    Warns:
+        undefended: The run expects attackers, but they can control the model. For example, the
+            aggregator is the mean, or a round may sample more than f of them.
+            Fix: Change the setting that the message names, unless the run is an undefended
+            baseline.
+    """
+    return Notice("undefended", text)
+
+
 def _silence_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn about settings with which f attackers can hold up the run by not replying.
 
     Warns:
-        silence-skips-rounds: So few devices are sampled that attackers can force the server to skip
-            a round by not replying.
-            Fix: Increase `devices.per_round` until it exceeds three times the attackers tolerated
-            per round.
-        silence-stalls-aggregator: The aggregator needs more updates than the honest devices send,
-            so attackers can stall the run by not replying.
-            Fix: Increase `devices.count` or `devices.per_round`, or choose an aggregator that needs
-            fewer updates, such as `trimmed-mean`.
+        silence-skips-rounds: A round needs more updates than its honest devices send, so attackers
+            can hold up the run by not replying.
+            Fix: Increase `devices.count` or `devices.per_round`, or lower `devices.tolerate`.
     """
     devices = experiment.devices
     f = devices.tolerated_per_round
     if f == 0 or devices.missing == "fault":
         return
-
-    honest_count = devices.participants - f
-    lacks_majority = honest_count <= 2 * f
-    shortfall = experiment.aggregator.shortfall(honest_count, f)
-    if devices.member_count <= 3 * devices.tolerated:
+    if devices.count <= 3 * devices.tolerated:
         return  # no setting can guarantee progress with so few devices
 
-    if lacks_majority:
+    honest_count = devices.participants - f
+    lacks_majority = honest_count <= 2 * f or devices.member_count <= 3 * devices.tolerated
+    if lacks_majority or experiment.aggregator.shortfall(honest_count, f):
         yield Notice(
             "silence-skips-rounds",
-            f"[devices] per_round = {devices.per_round}: silent attackers can have rounds "
-            f"skipped, because a round needs {2 * f + 1} replies for f = {f}; increase "
-            "per_round until it exceeds three times the f per round",
-        )
-    elif shortfall:
-        remedy = "add devices" if devices.per_round is None else "increase devices.per_round"
-        yield Notice(
-            "silence-stalls-aggregator",
-            f"[aggregator] f = {f} attackers can stall the run by not replying, because the "
-            f"other {honest_count} updates are too few ({shortfall}); {remedy}, or choose an "
-            "aggregator that needs fewer updates, such as trimmed-mean",
-        )
-
-
-def _waiting_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn if a run that should wait for absent devices may continue without them.
-
-    Warns:
-        wait-without-quorum: `devices.too_few = "wait"` pauses the run only if the aggregator has
-            too few updates, not whenever a device is absent.
-            Fix: Set `devices.quorum` or `devices.always_await`.
-    """
-    devices = experiment.devices
-    if devices.waits_without_limit and devices.quorum is None and not devices.always_await:
-        yield Notice(
-            "wait-without-quorum",
-            '[devices] too_few = "wait" pauses only if the aggregator has too few updates, so '
-            "the run may continue without an absent device; set devices.quorum or "
-            "devices.always_await",
+            f"[devices] f = {f} attackers can hold up the run by not replying, because the other "
+            f"{honest_count} updates of a round are too few for the defense; increase "
+            "devices.count or devices.per_round, or lower devices.tolerate",
         )

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from contextlib import suppress
 
 import numpy as np
 
@@ -17,7 +16,14 @@ _MAX_SHIFT = 0.25
 
 
 def leakage_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn if the saved model may have been trained on samples that now evaluate it."""
+    """Warn if the saved model may have been trained on samples that now evaluate it.
+
+    Warns:
+        start-trained-on-held-out: The model in `start_from` may have been trained on samples that
+            are now held out, so its metrics may be too good.
+            Fix: Split the data as that run did, with `problem.test`, `problem.data_seed` and
+            `problem.held_out`.
+    """
     start_from = experiment.start_from
     problem = experiment.problem
     if start_from is None:
@@ -28,45 +34,25 @@ def leakage_warnings(experiment: Experiment) -> Iterator[Notice]:
     if data_seed is None:
         data_seed = experiment.seed
 
-    with suppress(KeyError):  # the model is a standalone file
+    try:
         tables = start_tables(start_from)
-        earlier_seed = tables["problem"].get("data_seed", tables["seed"])
-        earlier_test = tables["problem"].get("test")
-        if earlier_test is not None and tables["problem"].get("data") != "devices":
-            yield _leakage_notice(
-                start_from,
-                "held out no samples, so it may have trained on those that are now held "
-                f"out; set problem.test = {earlier_test!r}",
-            )
-        elif earlier_seed != data_seed:
-            yield _leakage_notice(
-                start_from,
-                f"split its data with seed {earlier_seed}, so it may have trained on "
-                "samples that are now held out; unless the data has a separate test set, "
-                f"set problem.data_seed = {earlier_seed}",
-            )
-        elif isinstance(problem, SampleData):
-            earlier_split = SampleData(held_out=tables["problem"].get("held_out"))
-            earlier_fraction = earlier_split.held_out_fraction
-            if earlier_fraction < problem.held_out_fraction:
-                fix = f"set problem.held_out = {earlier_fraction}"
-                yield _leakage_notice(
-                    start_from,
-                    f"trained on samples that are now held out; {fix}",
-                )
+        earlier = tables["problem"]
+        earlier_seed = earlier.get("data_seed", tables["seed"])
+    except KeyError:  # the model is a standalone file
+        return
 
-
-def _leakage_notice(start_from: str, explanation: str) -> Notice:
-    """The warning about leaked samples. `explanation` continues the words "that run".
-
-    Warns:
-        start-trained-on-held-out: The model in `start_from` may have been trained on samples that
-            are now held out, so its metrics may be too good.
-            Fix: Split the data as that run did. The message names the setting, such as
-            `problem.data_seed`.
-    """
-    text = f"start_from = {start_from!r}: that run {explanation}"
-    return Notice("start-trained-on-held-out", text)
+    earlier_test = earlier.get("test")
+    earlier_fraction = SampleData(held_out=earlier.get("held_out")).held_out_fraction
+    holds_out_more = (
+        isinstance(problem, SampleData) and earlier_fraction < problem.held_out_fraction
+    )
+    if earlier_test is not None or earlier_seed != data_seed or holds_out_more:
+        yield Notice(
+            "start-trained-on-held-out",
+            f"start_from = {start_from!r}: that run may have trained on samples that are now held "
+            f"out; split the data as it did, with problem.test = {earlier_test or 'unset'}, "
+            f"problem.data_seed = {earlier_seed} and problem.held_out = {earlier_fraction}",
+        )
 
 
 def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list[Notice]:

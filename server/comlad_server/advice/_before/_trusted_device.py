@@ -13,28 +13,6 @@ from comlad.problems.datasets import Data
 _MIN_EXPECTED_SAMPLES = 10
 
 
-def absence_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn if rounds do not wait for a trusted device that has its own data.
-
-    Warns:
-        trusted-device-not-awaited: Rounds are skipped while the device in `aggregator.trusted` is
-            absent or late.
-            Fix: Add that device to `devices.always_await`.
-    """
-    devices = experiment.devices
-    trusted = devices.trusted
-    if trusted is None or not experiment.has_device_data:
-        return
-    is_awaited = trusted in devices.always_await or devices.quorum == devices.member_count
-    if not is_awaited:
-        yield Notice(
-            "trusted-device-not-awaited",
-            f"[aggregator] trusted = {trusted}: rounds are skipped while that device is "
-            f"absent or late; to wait for it, set devices.always_await = [{trusted}]",
-            devices=(trusted,),
-        )
-
-
 def missing_class_warnings(experiment: Experiment, data: Data) -> Iterator[Notice]:
     """Warn if the trusted device's subset lacks classes, unlike the root dataset of FLTrust.
 
@@ -60,15 +38,10 @@ def missing_class_warnings(experiment: Experiment, data: Data) -> Iterator[Notic
     if is_present[is_expected].all():
         return
 
-    fix = "trust a device that has all classes"
-    if experiment.splits_among_honest:
-        fix = f"to give it a random sample of all classes, set devices.data_copies = [{trusted}]"
-        if experiment.byzantine and isinstance(experiment.devices.byzantine, int):
-            # With a list, a study's other aggregators and its control get the same split.
-            fix += f" and devices.byzantine = {sorted(experiment.byzantine)}"
     yield Notice(
         "trusted-device-lacks-classes",
         f"[aggregator] trusted = {trusted}: that device has only {is_present.sum()} of the "
-        f"{len(classes)} classes, and the aggregator favors similar updates; {fix}",
+        f"{len(classes)} classes, and the aggregator favors similar updates; trust a device "
+        "that has all classes, such as one in devices.data_copies",
         devices=(trusted,),
     )

@@ -6,17 +6,15 @@ No warning asks the user to check an attacker that the experiment has configured
 experiment decides who is such an attacker; the role that a device states does not.
 """
 
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from comlad.errors import Notice
-from comlad_server.advice._devices._checks import find_concerns
+from comlad_server.advice._devices._ignored import ignored_device_warnings
 from comlad_server.advice._devices._missing import missing_device_warnings
-from comlad_server.advice._devices._unusual import unusual_device_warnings
 from comlad_server.advice._devices._versions import version_warnings
-from comlad_server.advice._lasting_problems import lasting_warnings
+from comlad_server.advice._lasting_problems import unsaved_state_warnings
 from comlad_server.records import DeviceReview, RunState, RunStatus
 
 __all__ = ["DeviceAdvice", "check_devices", "with_device_advice"]
@@ -25,24 +23,20 @@ __all__ = ["DeviceAdvice", "check_devices", "with_device_advice"]
 class DeviceAdvice(NamedTuple):
     """The result of `check_devices`."""
 
-    concerns: Mapping[int, str]  # the kind of check that each flagged device has failed
+    ignored: tuple[int, ...]  # the devices that the aggregator has almost ignored
     warnings: list[Notice]
 
 
 def check_devices(review: DeviceReview, *, is_over: bool = True) -> DeviceAdvice:
-    """Flag the unusual devices, and list the caveats of the run's result."""
-    records = review.totals.by_device
-    samples = {device: records[device].samples for device in review.participating}
-    concerns = find_concerns(
-        records, samples, review.experiment, review.attackers, f=review.devices.tolerated
-    )
+    """Flag the ignored devices, and list the caveats of the run's result."""
+    on_ignored = ignored_device_warnings(review)
     return DeviceAdvice(
-        concerns={device: concern.kind for device, concern in concerns.by_device.items()},
+        ignored=tuple(device for notice in on_ignored for device in notice.devices),
         warnings=[
             *version_warnings(review),
             *missing_device_warnings(review, is_over=is_over),
-            *lasting_warnings(records, review.devices),
-            *unusual_device_warnings(review, concerns),
+            *unsaved_state_warnings(review.totals.by_device, review.devices),
+            *on_ignored,
         ],
     )
 
@@ -53,6 +47,6 @@ def with_device_advice(status: RunStatus, review: DeviceReview) -> RunStatus:
     advice = check_devices(review, is_over=is_over)
 
     devices = list(status.devices)
-    for device, concern in advice.concerns.items():
-        devices[device] = replace(devices[device], concern=concern)
+    for device in advice.ignored:
+        devices[device] = replace(devices[device], is_ignored=True)
     return replace(status, devices=tuple(devices), site_warnings=tuple(advice.warnings))

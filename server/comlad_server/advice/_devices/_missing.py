@@ -1,6 +1,6 @@
 """Warnings about the devices that the last rounds or the site metrics do not cover."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from comlad.errors import Notice, join_names
 from comlad_server.records import MAX_DESCRIBED, Coverage, DeviceReview, name_devices
@@ -20,6 +20,18 @@ def missing_device_warnings(review: DeviceReview, *, is_over: bool) -> list[Noti
         _retirement_warning(review),
     ]
     return [warning for warning in warnings if warning]
+
+
+def partial_metrics_notice(text: str, devices: Collection[int]) -> Notice:
+    """The warning about site metrics that lack these devices.
+
+    Warns:
+        metrics-lack-devices: Some site metrics do not cover all devices, so they are not comparable
+            with earlier or later values. This also affects the best model and early stopping.
+            Fix: Check the logs of the named devices. A run with `rounds = 0` and `start_from`
+            repeats the evaluation.
+    """
+    return Notice("metrics-lack-devices", text, devices=tuple(sorted(devices)))
 
 
 def _absence_warning(review: DeviceReview, is_over: bool) -> Notice | None:
@@ -66,14 +78,7 @@ def _absent_devices(review: DeviceReview, is_over: bool) -> Iterator[int]:
 
 
 def _final_failure_warning(review: DeviceReview) -> Notice | None:
-    """Name the scripts that failed with the final model, unless the coverage names them.
-
-    Warns:
-        final-evaluation-failed: A device's script has failed after the last round, before it
-            reported metrics of the final model.
-            Fix: Fix the error in that device's log. A run with `rounds = 0` and `start_from`
-            repeats the evaluation.
-    """
+    """Name the scripts that failed with the final model, unless the coverage names them."""
     already_named = review.uncovered() if review.has_final_metrics else ()
     texts = []
     failed = []
@@ -87,52 +92,32 @@ def _final_failure_warning(review: DeviceReview) -> Notice | None:
             failed.append(record.device)
     if not texts:
         return None
-    return Notice(
-        "final-evaluation-failed",
-        f"the final evaluation has failed on {join_names(texts, MAX_DESCRIBED)}",
-        devices=tuple(failed),
-    )
+    text = f"the final evaluation has failed on {join_names(texts, MAX_DESCRIBED)}"
+    return partial_metrics_notice(text, failed)
 
 
 def _coverage_warning(review: DeviceReview) -> Notice | None:
-    """Name the devices that the latest site metrics do not cover.
-
-    Warns:
-        metrics-lack-devices: The latest site metrics do not cover all devices, so they may not be
-            comparable with earlier values.
-            Fix: Check that the named devices are connected and report metrics. If they need more
-            time for the final model, raise `devices.wait_budget`.
-    """
+    """Name the devices that the latest site metrics do not cover."""
     missing = review.uncovered()
     if not missing:
         return None
-    evaluation = "final" if review.has_final_metrics else "latest"
     coverage = review.coverage()[review.widest_metric()]
-    warning = (
-        f"the {evaluation} site metrics cover only {coverage}, "
-        f"without {name_devices(missing, review.devices)}"
+    text = (
+        f"the latest site metrics cover only {coverage}, without "
+        f"{name_devices(missing, review.devices)}, so do not compare them with values that cover "
+        "different devices"
     )
-
-    if any("metrics" in review.records[device].claimed for device in missing):
-        warning += "; an improvement may only reflect the change of devices"
-    return Notice("metrics-lack-devices", warning, devices=tuple(sorted(missing)))
+    return partial_metrics_notice(text, missing)
 
 
 def _retirement_warning(review: DeviceReview) -> Notice | None:
-    """Name the retired devices that earlier site metrics have covered.
-
-    Warns:
-        metrics-span-retirement: Site metrics from before and after a device's retirement cover
-            different data.
-            Fix: Do not compare values from before the retirement with later values.
-    """
+    """Name the retired devices that earlier site metrics have covered."""
     totals = review.totals
     former = [device for device in review.retired if "metrics" in review.records[device].claimed]
     if not former or not totals.sites:
         return None
-    return Notice(
-        "metrics-span-retirement",
+    text = (
         "site metrics from before and after the retirement of "
-        f"{name_devices(former, review.devices)} cover different data, and are not comparable",
-        devices=tuple(sorted(former)),
+        f"{name_devices(former, review.devices)} cover different data, and are not comparable"
     )
+    return partial_metrics_notice(text, former)

@@ -5,18 +5,16 @@ from functools import partial
 
 from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment
-from comlad.rounds import fixed_attackers
+from comlad.rounds import Devices, fixed_attackers
 from comlad_server.advice._best_model import selection_warnings
 from comlad_server.advice._during._joins import JoinReview, unsaved_joins_warning
-from comlad_server.advice._during._membership import membership_warnings
-from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.advice._during._weights import WeightReview
-from comlad_server.advice._final_model import download_cost_warnings
-from comlad_server.advice._lasting_problems import lasting_warnings
+from comlad_server.advice._lasting_problems import unsaved_state_warnings
 from comlad_server.advice._left_out import LeftOutDevices
-from comlad_server.events import Event, measurements
+from comlad_server.coordinator.outputs import Delayed
+from comlad_server.events import Event, format_devices, measurements
 from comlad_server.events.training import RoundRecorded
-from comlad_server.records import joins_by_device
+from comlad_server.records import MembershipChange, describe_membership_change, joins_by_device
 from comlad_server.records.notices import RunNotices
 from comlad_server.session import SessionResult
 
@@ -34,8 +32,7 @@ class RunAdvisor:
         self._joins = JoinReview(experiment)
         self._weights = WeightReview(experiment.aggregator)
         attackers = fixed_attackers(experiment.devices, experiment.seed)
-        self._slow = SlowDevices(experiment.devices, attackers)
-        self._left_out = LeftOutDevices(experiment.devices, attackers)
+        self._left_out = LeftOutDevices(attackers)
 
     def observe(self, event: Event) -> None:
         notices = self._notices
@@ -45,31 +42,54 @@ class RunAdvisor:
             case measurements.JoinsChanged(records):
                 notices.report_once(self._joins.new_warnings(records))
             case measurements.JoinsSettled(records):
-                notices.report_once(self._joins.warnings(records, is_complete=True))
+                notices.report_once(self._joins.warnings(records))
             case measurements.JoinsNotSaved():
                 notices.report_first([unsaved_joins_warning(event)])
             case measurements.MembershipChangeApplied(change, settings):
-                notices.report(membership_warnings(change, settings))
+                notices.report([_membership_warning(change, settings)])
             case measurements.WeightsChanged():
                 notices.report_once(self._weights.new_warnings(event))
             case measurements.SelectionProblemsFound():
                 self._log_only.report_first(selection_warnings(event))
             case measurements.DeviceProblemsRecorded(records):
-                notices.report_first(lasting_warnings(records, self._devices))
-            case measurements.ReplyOverdue():
-                self._slow.note_overdue(event)
-            case measurements.LateReplyArrived():
-                notices.report(self._slow.review_late_reply(event))
-            case measurements.DelayMeasured(delay, are_gone):
-                notices.report([self._slow.describe_delay(delay, were_lost=are_gone)])
-            case measurements.FinalModelOffered():
-                notices.report(download_cost_warnings(event))
+                notices.report_first(unsaved_state_warnings(records, self._devices))
+            case measurements.DelayMeasured(delay):
+                notices.report([_delay_warning(delay)])
 
     def connection_warnings(self, result: SessionResult) -> list[Notice]:
         """The warnings about joins and slow devices, for the summary of a networked run."""
         records = joins_by_device(result.engine.joined)
-        warnings = self._joins.warnings(records, is_complete=True)
-        warnings += self._slow.warnings(result.totals, now=result.engine.collected_at)
+        warnings = self._joins.warnings(records)
         if result.delay is not None:
-            warnings.append(self._slow.summarize_delay(result.delay, result.totals))
+            warnings.append(_delay_warning(result.delay))
         return warnings
+
+
+def _delay_warning(delayed: Delayed) -> Notice:
+    """Name the devices that make the run slow.
+
+    Warns:
+        devices-delay-run: Waiting for a few devices has at least doubled the duration of the run.
+            Fix: Check these devices and their links. A low `devices.wait_budget` leaves the slowest
+            devices out of most rounds.
+    """
+    text = (
+        f"rounds have waited {delayed.seconds:,.0f} s for {format_devices(delayed.devices)}, "
+        f"while the other devices needed {delayed.others_s:,.1f} s; check the hosts and their "
+        "links, or limit the delay with [devices] wait_budget"
+    )
+    return Notice("devices-delay-run", text, devices=tuple(delayed.devices))
+
+
+def _membership_warning(change: MembershipChange, devices: Devices) -> Notice:
+    """Describe a change when it takes effect, given the settings after the change.
+
+    Warns:
+        membership-changed: The resumed run has added or retired devices.
+            Fix: Check that `devices.tolerate` and `devices.quorum` suit the new number of devices.
+    """
+    text = (
+        f"{describe_membership_change(change)}; the run has {devices.member_count} devices, and "
+        f"f = {devices.tolerated}; check that devices.tolerate and devices.quorum still suit it"
+    )
+    return Notice("membership-changed", text)

@@ -4,7 +4,7 @@ A device that states no version, role or attack never causes a warning about it.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
 from comlad.errors import Notice, join_names
@@ -25,39 +25,33 @@ class JoinReview:
     def __init__(self, experiment: Experiment) -> None:
         self._devices = experiment.devices
         self._attack = experiment.attack
-        self._is_redrawn = self._devices.redraw and self._devices.byzantine_count > 0
         # The devices that must run the attack. With `redraw`, any device may be drawn.
         self._attackers = experiment.byzantine
-        if self._is_redrawn:
+        if self._devices.redraw and self._devices.byzantine_count > 0:
             self._attackers = frozenset(self._devices.members)
         self._warned: set[tuple[str, int]] = set()  # the codes and device IDs of `new_warnings`
 
     def new_warnings(self, changed: _Records) -> list[Notice]:
         """Check changed records. A device causes each warning once, even if its claims vary."""
         warnings = []
-        for notice in self.warnings(changed, is_complete=False):
+        for notice in self.warnings(changed):
             subjects = {(notice.code, device) for device in notice.devices}
             if not subjects <= self._warned:
                 self._warned |= subjects
                 warnings.append(notice)
         return warnings
 
-    def warnings(self, records: _Records, *, is_complete: bool) -> list[Notice]:
-        """Return at most one warning each about roles, attacks, versions and duplicate processes.
-
-        Args:
-            records: The records to check.
-            is_complete: They cover all devices so far, so that a fix can list all attackers.
-        """
+    def warnings(self, records: _Records) -> list[Notice]:
+        """At most one warning each about roles, attacks, versions and duplicate processes."""
         warnings = [
-            self._check_roles(records, is_complete=is_complete),
+            self._check_roles(records),
             self._check_attacks(records),
             self._check_versions(records),
             self._check_duplicates(records),
         ]
         return [warning for warning in warnings if warning is not None]
 
-    def _check_roles(self, records: _Records, *, is_complete: bool) -> Notice | None:
+    def _check_roles(self, records: _Records) -> Notice | None:
         """Compare the stated roles with the configured attackers.
 
         Warns:
@@ -75,45 +69,14 @@ class JoinReview:
         if not extra_attackers and not missing_attackers:
             return None
 
-        claims = []
-        fixes = []
-        if missing_attackers:
-            claims.append(f"{self._name(missing_attackers)} joined as honest")
-            fixes.append(f"{self._name(missing_attackers)} with comlad-byzantine")
-        if extra_attackers:
-            claims.append(f"{self._name(extra_attackers)} joined as Byzantine")
-            fixes.append(f"{self._name(extra_attackers)} with comlad-device")
-
-        setting = self._describe_setting(missing_attackers | extra_attackers)
+        wrong = {"honest": missing_attackers, "Byzantine": extra_attackers}
+        claims = [f"{self._name(ids)} joined as {role}" for role, ids in wrong.items() if ids]
         text = (
-            f"{' and '.join(claims)}, but {setting}, so the results name "
-            f"the wrong attackers; run {' and '.join(fixes)}"
+            f"{' and '.join(claims)}, contrary to devices.byzantine, so the results name the wrong "
+            "attackers; run exactly the devices that it can select with comlad-byzantine, or start "
+            "a new run with a matching devices.byzantine"
         )
-        if is_complete and not self._is_redrawn:
-            undisputed = self._attackers.intersection(records) - missing_attackers
-            text += self._suggest_setting(byzantine | undisputed)
         return Notice("roles-differ", text, tuple(sorted(missing_attackers | extra_attackers)))
-
-    def _describe_setting(self, named: set[int]) -> str:
-        """The clause about devices.byzantine, after one that has named some devices."""
-        if self._is_redrawn:
-            return "devices.byzantine is redrawn from all devices in every round"
-        if not self._attackers:
-            return "devices.byzantine selects no device"
-        if named == self._attackers:
-            return f"devices.byzantine selects {'it' if len(named) == 1 else 'them'}"
-        return f"devices.byzantine selects {self._name(self._attackers)}"
-
-    def _suggest_setting(self, attackers: set[int]) -> str:
-        """The clause that offers to adapt the experiment; empty if no setting would fit."""
-        is_minority = 2 * len(attackers) < self._devices.member_count
-        has_only_changed_roles = attackers == self._attackers
-        if not is_minority or has_only_changed_roles:
-            return ""
-        setting = f"devices.byzantine = {sorted(attackers)}"
-        if self._attack is None:
-            setting += " and their [attack]"
-        return f", or start a new run with {setting}"
 
     def _check_attacks(self, records: _Records) -> Notice | None:
         """Name the settings in which the stated attacks differ from the experiment's.
@@ -130,17 +93,11 @@ class JoinReview:
 
         # A device outside devices.byzantine must not displace the experiment's own attackers.
         ranked = sorted(groups.items(), key=lambda group: self._attackers.isdisjoint(group[1]))
-        clauses = [
-            f"{self._name(ids)} stated {_describe_settings(mismatches)}"
-            for mismatches, ids in ranked[:_MAX_NAMED]
-        ]
-        if others := [device for _, ids in ranked[_MAX_NAMED:] for device in ids]:
-            clauses.append(f"{self._name(others)} also stated a different attack")
-
         text = (
-            f"{'; '.join(clauses)}; the results and a replay describe the experiment's attack, so "
-            "restart comlad-byzantine with the server's experiment file as --experiment, the same "
-            "--set options and the same code, and start a new run if training has begun"
+            f"{self._describe_groups(ranked, _describe_settings)}; the results and a replay "
+            "describe the experiment's attack, so restart comlad-byzantine with the server's "
+            "experiment file as --experiment, the same --set options and the same code, and start "
+            "a new run if training has begun"
         )
         devices = sorted(device for ids in groups.values() for device in ids)
         return Notice("attack-differs", text, tuple(devices))
@@ -160,16 +117,9 @@ class JoinReview:
 
         # A forgotten upgrade gives few versions on many devices, so such groups come first.
         ranked = sorted(groups.items(), key=lambda group: (len(group[0]), -len(group[1])))
-        clauses = [
-            f"{self._name(ids)} joined with comlad {_describe_mismatches(mismatches)}"
-            for mismatches, ids in ranked[:_MAX_NAMED]
-        ]
-        if others := [device for _, ids in ranked[_MAX_NAMED:] for device in ids]:
-            clauses.append(f"{self._name(others)} also stated a different version")
-
         text = (
-            f"{'; '.join(clauses)}; a replay may give different results, so use the same version "
-            "on all hosts"
+            f"{self._describe_groups(ranked, _describe_versions)}; a replay may give different "
+            "results, so use the same version on all hosts"
         )
         devices = sorted(device for ids in groups.values() for device in ids)
         return Notice("comlad-versions-differ", text, tuple(devices))
@@ -198,6 +148,20 @@ class JoinReview:
         )
         devices = sorted(device for ids in by_addresses.values() for device in ids)
         return Notice("duplicate-processes", text, tuple(devices))
+
+    def _describe_groups(
+        self,
+        groups: Sequence[tuple[tuple[_Mismatch, ...], list[int]]],
+        describe: Callable[[Collection[_Mismatch]], str],
+    ) -> str:
+        """One clause for each of the first groups, and one for all remaining devices."""
+        clauses = [
+            f"{self._name(ids)} stated {describe(mismatches)}"
+            for mismatches, ids in groups[:_MAX_NAMED]
+        ]
+        if others := [device for _, ids in groups[_MAX_NAMED:] for device in ids]:
+            clauses.append(f"{self._name(others)} also stated different values")
+        return "; ".join(clauses)
 
     def _name(self, ids: Collection[int]) -> str:
         return name_devices(ids, self._devices)
@@ -235,13 +199,7 @@ def _describe_settings(mismatches: Collection[AttackMismatch]) -> str:
     return join_names(phrases, _MAX_NAMED)
 
 
-def _describe_mismatches(mismatches: Collection[VersionMismatch]) -> str:
-    """Describe the versions of one group, as in "0.4.0 while the server had 0.4.1"."""
-    by_server: dict[str, list[str]] = defaultdict(list)
-    for mismatch in mismatches:
-        by_server[mismatch.server].append(mismatch.device)
-    phrases = [
-        f"{join_names(versions, _MAX_NAMED)} while the server had {server}"
-        for server, versions in by_server.items()
-    ]
-    return ", and with ".join(phrases)
+def _describe_versions(mismatches: Collection[VersionMismatch]) -> str:
+    """Describe the versions of one group, as in "comlad 0.4.0 (server: 0.4.1)"."""
+    phrases = [f"comlad {each.device} (server: {each.server})" for each in mismatches]
+    return join_names(phrases, _MAX_NAMED)

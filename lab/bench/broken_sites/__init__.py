@@ -1,1 +1,0 @@
-"""Measure how often the summary names a broken site, and how often it names a healthy one."""
