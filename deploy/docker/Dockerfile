@@ -71,9 +71,8 @@ RUN echo "==> installing comlad" \
 # COPY keeps the permissions of the clone, which depend on its owner's umask.
 COPY deploy/docker/bin /files/bin
 COPY deploy/metrics /files/metrics
-# With the file container-image, the error about a missing package advises to rebuild the image.
 RUN echo "==> assembling the image" \
- && chmod -R a+rX /files && chmod a+x /files/bin/* && touch /opt/comlad/container-image
+ && chmod -R a+rX /files && chmod a+x /files/bin/*
 
 FROM ${PYTHON_IMAGE}
 LABEL org.opencontainers.image.title="comlad" \

@@ -12,11 +12,11 @@ from comlad.config import Override, error_context, load_references, parse_overri
 from comlad.errors import ConfigError
 from comlad.experiment import (
     ExternalAttack,
-    ProgramAsAttack,
     attack_claim,
     is_experiment_key,
     read_attack_options,
     read_experiment_file,
+    refuse_program_as_attack,
     secrets_of,
 )
 from comlad_device.cli import device_parser, run_program, shared_options
@@ -37,8 +37,7 @@ def _with_attack(
     honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
 ) -> "ClientOptions":
     """Add the attack that the files define now to the options of an honest device."""
-    if program := ProgramAsAttack.find(options.attack):
-        raise program.error(f"use --attack filter --set {program.shell_argument('command')}")
+    refuse_program_as_attack(options.attack)
 
     if options.experiment is None:
         client = _with_attack_from_options(honest, options, overrides)

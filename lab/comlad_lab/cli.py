@@ -130,7 +130,6 @@ def _parser() -> argparse.ArgumentParser:
             command.name,
             help=command.summary,
             description=command.description,
-            settings=command.settings,
         )
         subparser.set_defaults(command=command)
         for add_option in command.options:

@@ -173,24 +173,25 @@ def test_every_pinned_protoc_generates_the_same_messages(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("install", "program"),
+    ("install", "program", "remedy"),
     [
-        (":", "uvx --from . comlad"),
-        (":", "pipx run --spec . comlad"),
-        ("uv tool install .", "comlad"),
-        ("pipx install .", "comlad"),
-        ("uv venv; uv pip install --python .venv .", ".venv/bin/comlad"),
+        (":", "uvx --from . comlad", "uvx --with shtab --from . comlad completion bash"),
+        (":", "pipx run --spec . comlad", 'pipx run --spec ".[lab]" comlad completion bash'),
+        ("uv tool install .", "comlad", "uv tool install --with shtab .; comlad completion bash"),
+        ("pipx install .", "comlad", "pipx inject comlad shtab; comlad completion bash"),
+        (
+            "uv venv; uv pip install --python .venv .",
+            ".venv/bin/comlad",
+            "uv pip install --python .venv shtab; .venv/bin/comlad completion bash",
+        ),
     ],
     ids=["uvx", "pipx run", "uv tool", "pipx", "uv pip"],
 )
-def test_the_advice_installs_a_missing_package(shell: Shell, install: str, program: str) -> None:
+def test_the_guides_commands_install_a_missing_package(
+    shell: Shell, install: str, program: str, remedy: str
+) -> None:
     shell.run(install)
     error = shell.run(f"{program} completion bash", status=2)
 
-    (advice,) = re.findall(r"requires shtab; (.*)", error)
-    if advice.startswith("run "):
-        shell.run(advice.removeprefix("run "))
-    else:
-        program = advice.removeprefix("start the command with ")
-
-    assert "complete " in shell.run(f"{program} completion bash")
+    assert re.search(r"requires shtab; .*troubleshooting\.md", error)
+    assert "complete " in shell.run(remedy)

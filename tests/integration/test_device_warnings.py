@@ -111,9 +111,8 @@ def test_verified_counts_undo_the_effect_of_a_false_small_count() -> None:
     distorted = simulate(experiment(seeds, rounds=1, devices={"tolerate": 1}))
     fixed = simulate(experiment(seeds, rounds=1, devices=verified))
 
-    warning = only_notice(distorted, "small-counts-distort-weights")
-    assert warning.devices == (3, 4)
-    assert "device 3 from 0.33 % to 22.7 %" in warning.text
-    assert codes(distorted["weights"]) == []
+    warning = only_notice(distorted["weights"], "weight-capped")
+    assert warning.devices == (0, 1, 2)
+    assert "each weight is capped at 11, which is 25 % of the total" in warning.text
     assert fixed["site_table"][3]["weight"] == 10 / 3011
-    assert "small-counts-distort-weights" not in codes(fixed)
+    assert "weight-capped" not in codes(fixed["weights"])

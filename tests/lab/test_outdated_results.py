@@ -60,6 +60,7 @@ def old_files() -> dict[Path, bytes]:
         "comlad run iris.toml --out new --start-from old/model.npy",
         "comlad run old/experiment.toml --out new",
         "comlad-server --experiment iris.toml --out old --resume --listen 127.0.0.1:0",
+        "comlad run iris.toml --out new --engine inprocess --replay old/rounds.jsonl",
         "comlad report old",
         "comlad report old --replay",
         "comlad run old/resolved.toml --out new",

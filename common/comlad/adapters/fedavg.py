@@ -269,19 +269,20 @@ class RobustAveraging(Validated):
         if trained is not None:
             self._trained[client] = trained
 
-    def reject(self, client: Any, reason: MessageError) -> None:
-        """Warn about a malformed reply, and count its client as Byzantine.
+    def warn_about(self, client: Any, reason: object) -> None:
+        """Warn that a client's reply is left out of the round.
 
         Warns:
-            adapter-reply-rejected: A Flower or NVFlare client sent a malformed reply, which is left
-                out of the round.
-                Fix: Check that client's code, using the reason in the message.
+            adapter-reply-rejected: A Flower or NVFlare client has failed or sent a malformed reply,
+                which is left out of the round.
+                Fix: Check that client's code and log, using the reason in the message.
         """
-        self.warn(
-            Notice(
-                "adapter-reply-rejected", f"the reply of {self.noun} {client} is rejected: {reason}"
-            )
-        )
+        text = f"the reply of {self.noun} {client} is rejected: {reason}"
+        self.warn(Notice("adapter-reply-rejected", text))
+
+    def reject(self, client: Any, reason: MessageError) -> None:
+        """Warn about a malformed reply, and count its client as Byzantine."""
+        self.warn_about(client, reason)
         # Each rejected client lowers the aggregator's f. A client that already has an accepted
         # update must not lower it, because that update is still aggregated.
         if client not in self.accepted:

@@ -177,23 +177,12 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         *,
         is_training: bool,
     ) -> None:
-        """Accept or reject each reply. A node that reports an error counts as missing.
-
-        Warns:
-            flower-node-failed: A Flower node reported an error or disconnected, and counts as
-                missing.
-                Fix: Read that node's log.
-        """
+        """Accept or reject each reply. A node that reports an error counts as missing."""
         self._round = server_round
         for reply in replies:
             node = reply.metadata.src_node_id
             if reply.has_error():  # includes nodes that disconnected
-                self._warn(
-                    Notice(
-                        "flower-node-failed",
-                        f"node {node} failed: {quoted(str(reply.error.reason))}",
-                    )
-                )
+                averaging.warn_about(node, f"it failed with {quoted(str(reply.error.reason))}")
                 continue
             try:
                 self._accept(averaging, node, reply.content, is_training=is_training)

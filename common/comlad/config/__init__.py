@@ -27,6 +27,7 @@ from comlad.config._checks import (
     ErrorCollector,
     combined_error,
     error_context,
+    install_advice,
     invalid_value_error,
     parts_of,
     read_file,
@@ -57,7 +58,6 @@ from comlad.config._fields import (
     read_fields,
     write_fields,
 )
-from comlad.config._installation import install_advice
 from comlad.config._live_functions import register_function
 from comlad.config._names import OptionParser, refuse_removed, unknown_name_error
 from comlad.config._origins import (

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
-from comlad.config._installation import install_advice
 from comlad.errors import ConfigError, ErrorCode, brief
 
 _MAX_LISTED_ERRORS = 30
@@ -64,6 +63,14 @@ def require_packages(purpose: str, *modules: str, key: str = "") -> None:
     if missing:
         message = f"{purpose} requires {', '.join(missing)}; {install_advice(*missing)}"
         raise ConfigError(message, key=key, code="not-installed")
+
+
+def install_advice(*packages: str) -> str:
+    """The remedy for missing packages, given the names that pip knows, such as "scikit-learn"."""
+    return (
+        f"run pip install {' '.join(packages)} in comlad's environment "
+        "(for uv, pipx and Docker, see docs/guides/troubleshooting.md)"
+    )
 
 
 def unreadable_file_error(file: object, error: Exception) -> ConfigError:

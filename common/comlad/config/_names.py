@@ -17,9 +17,6 @@ from comlad.config._removed import REMOVED
 from comlad.config._toml import read_toml
 from comlad.errors import ConfigError, ErrorCode, brief, shortened
 
-# Some commands take no experiment file, but accept a few of its keys through --set. This maps each
-# of those experiment keys to its name in --set. It is None for all other commands.
-SettableKeys = Mapping[str, str] | None
 # A row of _aliases.toml, whose header describes the keys.
 _Alias = Mapping[str, Any]
 
@@ -57,7 +54,6 @@ def unknown_name_error(
     name: str,
     known: Iterable[str],
     table: str = "",
-    settable_keys: SettableKeys = None,
 ) -> ConfigError:
     """Build the error for an unknown name, with a suggestion.
 
@@ -70,30 +66,29 @@ def unknown_name_error(
         name: The name that the user wrote.
         known: The names that are valid in its place.
         table: The table that contains an unknown key.
-        settable_keys: The experiment keys of a command that takes no experiment file.
     """
     key = name if category in ("key", "option") else "kind"
     full_name = f"{table}.{name}" if table else name
     if advice := REMOVED.get((category, full_name)):
         return _removal_error(category, name, advice, key=key)
 
-    code, hint = _diagnose(category, name, sorted(known), table=table, settable_keys=settable_keys)
+    code, hint = _diagnose(category, name, sorted(known), table=table)
     return ConfigError(f"unknown {category} {brief(name)}; {hint.text}", key=key, code=code)
 
 
 def suggested_key(key: str, known: Iterable[str], table: str) -> str | None:
     """The known key that `unknown_name_error` suggests for an unknown key, if any."""
-    _, hint = _diagnose("key", key, sorted(known), table=table, settable_keys=None)
+    _, hint = _diagnose("key", key, sorted(known), table=table)
     return hint.replacement
 
 
 def _diagnose(
-    category: str, name: str, names: Sequence[str], *, table: str, settable_keys: SettableKeys
+    category: str, name: str, names: Sequence[str], *, table: str
 ) -> tuple[ErrorCode, _Hint]:
     """The code and the hint of `unknown_name_error`, given the sorted known names."""
     normalized = _normalized(name)
     spellings = {_normalized(known_name): known_name for known_name in names}
-    advice = _advice_by_alias(category, name, known=names, table=table, settable_keys=settable_keys)
+    advice = _advice_by_alias(category, name, known=names, table=table)
     for spelling, known_name in spellings.items():
         # An alias such as "MultiKrum" differs from its kind in more than the spelling.
         is_alias_of_kind = category not in ("key", "option") and spelling in advice
@@ -126,10 +121,6 @@ def _diagnose(
 class OptionParser(ArgumentParser):
     """An ArgumentParser that suggests a replacement for an unknown option or command."""
 
-    def __init__(self, *args: Any, settings: SettableKeys = None, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self._settings = settings
-
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         args = sys.argv[1:] if args is None else list(args)
         known = [name for name in self._option_string_actions if name.startswith("--")]
@@ -144,9 +135,7 @@ class OptionParser(ArgumentParser):
             if re.fullmatch(r"--\S+", option) and not is_known:
                 if ("option", f"{self.prog} {option}") in REMOVED:  # only from this command
                     option = f"{self.prog} {option}"
-                self.error(
-                    str(unknown_name_error("option", option, known, settable_keys=self._settings))
-                )
+                self.error(str(unknown_name_error("option", option, known)))
         return super().parse_known_args(args, namespace)
 
     def error(self, message: str) -> NoReturn:
@@ -179,7 +168,7 @@ def _privacy_names(category: str, table: str) -> list[str]:
 
 
 def _advice_by_alias(
-    category: str, name: str, known: Collection[str], table: str, settable_keys: SettableKeys
+    category: str, name: str, known: Collection[str], table: str
 ) -> dict[str, _Hint]:
     """Map each normalized alias to the advice that ends its error message.
 
@@ -188,14 +177,7 @@ def _advice_by_alias(
     aliases = _read_aliases()
     advice: dict[str, _Hint] = {}
     if category in ("key", "option"):
-        advice = _key_advice(
-            aliases["key"],
-            category=category,
-            name=name,
-            known=known,
-            table=table,
-            settable_keys=settable_keys,
-        )
+        advice = _key_advice(aliases["key"], name=name, known=known, table=table)
     if category == "key":
         return advice
 
@@ -213,13 +195,7 @@ def _advice_by_alias(
 
 
 def _key_advice(
-    aliases: Sequence[_Alias],
-    *,
-    category: str,
-    name: str,
-    known: Collection[str],
-    table: str,
-    settable_keys: SettableKeys,
+    aliases: Sequence[_Alias], *, name: str, known: Collection[str], table: str
 ) -> dict[str, _Hint]:
     """Map each normalized alias of an experiment key to the advice that ends its error message.
 
@@ -245,27 +221,14 @@ def _key_advice(
                 advice[old] = _Hint(alias["text"])
             elif local_keys:
                 advice[old] = _replacement_hint(local_keys[0], alias)
-            elif settable_keys and target in settable_keys:
-                advice[old] = _Hint(f"use --set {settable_keys[target]}=VALUE")
-            elif settable_keys is None and points_elsewhere:
-                text = _how_to_set(target, category, known) + _note_suffix(alias)
+            elif points_elsewhere:
+                text = f"did you mean the experiment key {target}{_note_suffix(alias)}?"
                 advice.setdefault(old, _Hint(text))
     return advice
 
 
 def _replacement_hint(replacement: str, alias: _Alias) -> _Hint:
     return _Hint(f"use {replacement!r}{_note_suffix(alias)}", replacement)
-
-
-def _how_to_set(dotted_key: str, category: str, known: Collection[str]) -> str:
-    """Tell the user how to set an experiment key that is not valid at the place of the error."""
-    if "--set" in known:
-        return f"use --set {dotted_key}=VALUE"
-    table, _, key = dotted_key.rpartition(".")
-    place = f"[{table}] {key}" if table else f"the top-level key {key}"
-    if category == "option":
-        return f"set {place} in the experiment file"
-    return f"use {place}"
 
 
 @cache

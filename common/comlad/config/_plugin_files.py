@@ -33,8 +33,7 @@ from types import CodeType, ModuleType
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
-from comlad.config._checks import error_context, invalid_value_error, read_file
-from comlad.config._installation import install_advice
+from comlad.config._checks import error_context, install_advice, invalid_value_error, read_file
 from comlad.config._live_functions import check_live_reference, is_live_reference, live_function
 from comlad.config._names import unknown_name_error
 from comlad.config._origins import origin_of, written_in
@@ -101,15 +100,7 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
 
         path, name = _split_reference(key, reference)
         with error_context(f"{key} = {brief(reference)}:"):
-            file = origin_of(reference) / path
-            try:
-                return _load_reference(key, file, name)
-            except ConfigError as error:
-                is_missing = isinstance(error.__cause__, FileNotFoundError) and not isfile(file)
-                if not is_missing or file.resolve() == Path(path).resolve():
-                    raise
-                fix = "correct the path, which is relative to the TOML file that contains it"
-                raise ConfigError(f"{error}; {fix}", key=error.key, code=error.code) from error
+            return _load_reference(key, origin_of(reference) / path, name)
 
     if directory is not None:
         tables = written_in(tables, directory)
@@ -428,8 +419,6 @@ def _load_error(path: Path, error: BaseException) -> ConfigError:
     lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
     place = f"line {lines[-1]}: " if lines else ""
     message = f"{path} cannot be loaded: {place}{type(error).__name__}: {error}"
-    if "relative import" in str(error):  # Python has no exception class for it
-        message += "; add an __init__.py to each directory of its package"
     return ConfigError(message, code="unreadable")
 
 

@@ -5,12 +5,9 @@ from TOML tables, and _files.py from a file. `comlad_server.setup` then loads it
 a run that is ready to start.
 """
 
-from comlad.experiment._attack_program import ProgramAsAttack
+from comlad.experiment._attack_program import refuse_program_as_attack
 from comlad.experiment._attack_settings import attack_claim, attack_settings, comparable_value
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
-from comlad.experiment._defense import (
-    naming_default_defense,
-)
 from comlad.experiment._descriptions import (
     DescriptionLine,
     describe_default_defense,
@@ -54,7 +51,6 @@ __all__ = [
     "DescriptionLine",
     "Experiment",
     "ExternalAttack",
-    "ProgramAsAttack",
     "Setup",
     "absolute_from",
     "as_control",
@@ -72,13 +68,13 @@ __all__ = [
     "encode_resolved",
     "fixed_settings",
     "is_experiment_key",
-    "naming_default_defense",
     "noting_absolute_paths",
     "override_warnings",
     "python_files",
     "read_attack_options",
     "read_experiment",
     "read_experiment_file",
+    "refuse_program_as_attack",
     "relative_to",
     "replaces_table",
     "secrets_of",

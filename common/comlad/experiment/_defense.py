@@ -11,8 +11,6 @@ has neither audits nor a gradient code that corrects errors:
 lab/studies/presets/README.md has the measurements behind these defaults.
 """
 
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
 from typing import Any, cast
 
 from comlad.algorithms.coding import Coding, DecodableCoding
@@ -86,44 +84,19 @@ def needs_robust_aggregator(devices: Devices, coding: Coding, *, is_audited: boo
     return expects_attackers(devices) and not has_other_defense
 
 
-def unnamed_aggregator_error(
-    preset: str, defense: dict[str, Any], *, has_table: bool
-) -> ConfigError:
+def unnamed_aggregator_error(preset: str) -> ConfigError:
     """The error for a preset that stands for the mean, in a run that needs a robust aggregator.
 
     Args:
         preset: The preset's name in messages.
-        defense: The tables of the run's default defense.
-        has_table: Whether the user has written an [aggregator] table, which lacks a `kind`.
     """
-    robust_line = aggregator_line(defense["aggregator"])
+    robust_line = aggregator_line(robust_aggregator(trains_locally=True))
     mean_line = aggregator_line({"kind": "mean"})
-    action = "replace [aggregator] with" if has_table else "add"
     message = (
         f"{preset} uses the mean, which withstands no attacker, but [devices] tolerate or "
-        f"byzantine sets f > 0; {action} one of these lines at the top of the file, before the "
-        "first table:\n"
+        "byzantine sets f > 0; name the aggregator with one of these lines at the top of the file, "
+        "in place of any [aggregator] table:\n"
         f"  {robust_line}  # withstands f attackers\n"
         f"  {mean_line}  # no defense"
     )
-    if estimator := defense.get("estimator"):
-        message += f"\nWith minibatches, a defense also needs estimator = {inline_toml(estimator)}"
     return ConfigError(message, key="aggregator.kind", code="missing")
-
-
-@contextmanager
-def naming_default_defense(sources: Collection[str]) -> Iterator[None]:
-    """Add to an error about the aggregator's requirements that the user has not chosen it.
-
-    `sources` are the keys of `Experiment.filled_in`.
-    """
-    try:
-        yield
-    except ConfigError as error:
-        if DEFAULT_DEFENSE not in sources:
-            raise
-        message = (
-            f"{error}. This requirement comes from {DEFAULT_DEFENSE}; to train without a "
-            'defense, set aggregator.kind = "mean"'
-        )
-        raise ConfigError(message, key=error.key, code=error.code) from error

@@ -127,7 +127,7 @@ class _Program:
             elif can_write:
                 self._write(unsent, incoming)
             else:
-                raise self._stalled(incoming, has_read_all=not unsent)
+                raise self._stalled(incoming)
 
     def _wait(self, *, wants_to_write: bool) -> tuple[bool, bool]:
         """Return whether the input and the output are ready; after the timeout, neither is."""
@@ -158,16 +158,12 @@ class _Program:
             raise self._ended(incoming, closed="output")
         incoming.advance(count)
 
-    def _stalled(self, incoming: "_IncomingReply", *, has_read_all: bool) -> FilterError:
-        silence = f"has been silent for {self._timeout_s:g} s"
-        if incoming.received:
-            fix = "write one 8-byte number per value, and then flush the standard output"
-        elif has_read_all:
-            fix = "flush the standard output after each reply"
-        else:
-            fix = "read the whole request"
-        alternative = "or increase attack.timeout_s if it needs more time"
-        return FilterError(f"{silence} {incoming.progress()}; {fix}, {alternative}")
+    def _stalled(self, incoming: "_IncomingReply") -> FilterError:
+        return FilterError(
+            f"has been silent for {self._timeout_s:g} s {incoming.progress()}; read the whole "
+            "request, write one 8-byte number per value, and flush the standard output, or "
+            "increase attack.timeout_s"
+        )
 
     def _ended(self, incoming: "_IncomingReply", *, closed: str) -> FilterError:
         try:
@@ -179,9 +175,7 @@ class _Program:
             cause = signal.strsignal(-status)
             return FilterError(f"was killed by signal {-status} ({cause}) {incoming.progress()}")
         problem = f"exited with status {status} {incoming.progress()}"
-        if status == 0:
-            return FilterError(f"{problem}; it must answer requests until its input ends")
-        return FilterError(problem)
+        return FilterError(f"{problem}; it must answer requests until its input ends")
 
     def close_input(self) -> None:
         self._input.close()

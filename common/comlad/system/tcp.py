@@ -7,7 +7,6 @@ duplicate is checked, before it is used.
 """
 
 import argparse
-import errno
 import os
 import socket
 import stat
@@ -450,27 +449,24 @@ class CongestionControl:
         problem = _set_algorithm(name, None if tcp is None else tcp.socket)
         if problem is None or self.warnings:
             return None
-        effect = f"cannot use TCP congestion control {name}, so packet loss slows transfers"
-        self.warnings.append(
-            Notice(
-                "congestion-control-unavailable",
-                f"{effect}: {problem}, or pass --congestion system",
-            )
+        text = (
+            f"cannot use TCP congestion control {name} ({problem}), so packet loss slows "
+            f"transfers; on a Linux host, run sudo modprobe tcp_{name} and add it to the sysctl "
+            "net.ipv4.tcp_allowed_congestion_control, or pass --congestion system"
         )
+        self.warnings.append(Notice("congestion-control-unavailable", text))
         return self.warnings[0]
 
 
 def _set_algorithm(name: str, connection: socket.socket | None) -> str | None:
-    """Set the algorithm of a socket; if that fails, return the problem and its fix."""
+    """Set the algorithm of a socket; if that fails, return the reason."""
     if sys.platform != "linux":
-        return "only Linux lets a program choose the algorithm; use a Linux host"
+        return "only Linux lets a program choose the algorithm"
     try:
         if connection is not None:  # None means that the connection has closed or is shared
             connection.setsockopt(socket.IPPROTO_TCP, _TCP_CONGESTION, name.encode())
     except OSError as error:
-        if error.errno == errno.EPERM:
-            return "it is not allowed; add it to the sysctl net.ipv4.tcp_allowed_congestion_control"
-        return f"the kernel does not provide it; run sudo modprobe tcp_{name} on the host"
+        return error.strerror
     return None
 
 

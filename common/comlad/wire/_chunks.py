@@ -260,10 +260,10 @@ class StrayError(MessageError):
 
 def stray_reply_error(name: str, actual: int, expected: int) -> StrayError:
     """The error for a reply to a "round" or a "plan" other than the expected one."""
-    message = f"the reply is for {name} {actual}, but {name} {expected} is open"
-    if name == "plan" or actual < expected:
-        hint = "if it was too late, increase [devices] wait_budget, deadline_s or grace"
-        message += f"; {hint}"
+    message = (
+        f"the reply is for {name} {actual}, but {name} {expected} is open; if it was too late, "
+        "increase [devices] wait_budget, deadline_s or grace"
+    )
     return StrayError(message, Status.FAILED_PRECONDITION, key=name, code="unexpected")
 
 

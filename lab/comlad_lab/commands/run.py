@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from comlad.config import Override, error_context, require
+from comlad.config import Override, error_context, refuse_outdated_run, require
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, describe_surprises, read_experiment_file
 from comlad.problems import NeuralNetwork, as_launcher
@@ -80,6 +80,8 @@ def run_file(
     )
     if settings.resume:
         experiment = resumed_experiment(experiment, out)
+    if replay is not None:
+        refuse_outdated_run(replay.parent)
     if replay is not None and has_script_model(replay.parent):
         experiment = experiment.with_model_kept_in(replay.parent)
 

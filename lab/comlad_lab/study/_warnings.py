@@ -27,8 +27,6 @@ REPORT_ONLY_CODES = frozenset(
         "undefended",
         "weight-too-large",
         "weights-unbounded",
-        # The method trains badly.
-        "fixed-quantization-range",
         # The model came out badly, and its metrics show that.
         "classes-missed",
         "devices-ignored",

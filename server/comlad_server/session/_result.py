@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from msgspec import structs
 
-from comlad.algorithms.aggregation import Weighting
 from comlad_server.coordinator.outputs import Delayed
 from comlad_server.hooks import HookFacts
 from comlad_server.records import (
@@ -34,7 +33,6 @@ class SessionResult:
         has_scored_rounds: Whether there was a best model before these reports.
         reported_names: The names of the last combined site metrics before these reports.
         samples: The sample count that each device had claimed by the last recorded round.
-        weighting: The devices' sample weights; None if updates are unweighted.
         delay: The devices that have at least doubled the duration of the run, if any.
         with_local_tensors: The devices that have evaluated the final model, and whose scripts keep
             tensors local.
@@ -48,7 +46,6 @@ class SessionResult:
     has_scored_rounds: bool
     reported_names: frozenset[str]
     samples: Mapping[int, int]
-    weighting: Weighting | None
     delay: Delayed | None
     with_local_tensors: frozenset[int]
     hook_facts: HookFacts

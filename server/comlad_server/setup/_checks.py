@@ -1,6 +1,5 @@
 """The checks of a loaded run that depend on its data, or on where its devices run."""
 
-from comlad.experiment import naming_default_defense
 from comlad_server.setup._features import features_of
 from comlad_server.setup._features.weights import sample_counts
 from comlad_server.setup._loaded import LoadedRun
@@ -25,5 +24,4 @@ def check_weights(run: LoadedRun) -> None:
     samples = sample_counts(run)
     weighting = experiment.weighting(samples)
     check_remaining_weight(experiment, samples)
-    with naming_default_defense(experiment.filled_in):
-        weighting.check(experiment.aggregator, "tolerate", table="devices")
+    weighting.check(experiment.aggregator, "tolerate", table="devices")

@@ -187,7 +187,6 @@ def _resolved_components(
 
     width = experiment.coding.width(objective.dimension)
     bounds = _bounds(compressor, width, batch_fraction)
-    bounds = replace(bounds, allows_device_state=experiment.audit is None)
     estimator = experiment.estimator.resolved(bounds)  # its errors name their tables themselves
 
     step = experiment.step

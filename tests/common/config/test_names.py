@@ -98,20 +98,20 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
 @pytest.mark.parametrize(
     ("wrong", "suggestion", "right"),
     [
-        ("lr=1", "[step] learning_rate", "step.learning_rate=1"),
+        ("lr=1", "step.learning_rate", "step.learning_rate=1"),
         ("step.lr=1", "'learning_rate'", "step.learning_rate=1"),
         ("local.optimizer.lr=1", "'learning_rate'", "local.optimizer.learning_rate=1"),
-        ("num_clients=3", "[devices] count", "devices.count=3"),
+        ("num_clients=3", "devices.count", "devices.count=3"),
         ("devices.nb_workers=3", "'count'", "devices.count=3"),
         ("num-server-rounds=3", "'rounds'", "rounds=3"),
         ("NumRounds=3", "'rounds'", "rounds=3"),
-        ("step.num_rounds=3", "top-level key rounds", "rounds=3"),
+        ("step.num_rounds=3", "experiment key rounds", "rounds=3"),
         ("local.epochs=3", "'steps'", "local.steps=3"),
         ("steps=3", "[local]", "local.steps=3"),
-        ("optimizer.kind=sgd", "[local] optimizer", "local.optimizer.kind=sgd"),
-        ("strategy=krum", "[aggregator] kind", "aggregator.kind=krum"),
-        ("model=cnn", "[problem] model", 'problem={kind="torch",model="cnn"}'),
-        ("local.batch=2", "[sampling] batch_size", "sampling.batch_size=2"),
+        ("optimizer.kind=sgd", "local.optimizer", "local.optimizer.kind=sgd"),
+        ("strategy=krum", "aggregator.kind", "aggregator.kind=krum"),
+        ("model=cnn", "problem.model", 'problem={kind="torch",model="cnn"}'),
+        ("local.batch=2", "sampling.batch_size", "sampling.batch_size=2"),
         ("local.batch_size=2", "[sampling]", "sampling.batch_size=2"),
         ("sampling.batch=2", "'batch_size'", "sampling.batch_size=2"),
         ('estimator={kind="byz-dm21",momentum=1}', "'eta'", 'estimator={kind="byz-dm21",eta=1}'),
@@ -154,18 +154,11 @@ def test_names_the_kinds_that_have_a_key() -> None:
     assert "'torch'" in str(caught.value)
 
 
-def test_lists_the_keys_of_the_chosen_kind_first() -> None:
-    with raises("unknown-name", "compressor.bits") as caught:
-        read('compressor={kind="qsgd",bits=4}')
-
-    assert "levels" in str(caught.value).partition("'chunk-quantization'")[0]
-
-
 def test_recognizes_a_misspelled_alias() -> None:
     with raises("unknown-name", "n-clinets") as caught:
         read("n-clinets=3")
 
-    assert "[devices] count" in str(caught.value)
+    assert "devices.count" in str(caught.value)
 
 
 def test_suggests_only_a_similar_name() -> None:
@@ -180,24 +173,19 @@ def test_suggests_only_a_similar_name() -> None:
     ("command", "suggestion"),
     [
         ("comlad list rules", "'aggregators'"),
-        ("comlad run x.toml --lr 0.1", "--set step.learning_rate="),
-        ("comlad run x.toml --num-clients=3", "--set devices.count="),
-        ("comlad run x.toml --rounds 3", "--set rounds="),
+        ("comlad run x.toml --lr 0.1", "experiment key step.learning_rate"),
+        ("comlad run x.toml --num-clients=3", "experiment key devices.count"),
+        ("comlad run x.toml --rounds 3", "experiment key rounds"),
         ("comlad run x.toml --per_process 3", "'--per-process'"),
-        ("comlad split digits --clients 3", "'--devices'"),
-        ("comlad split digits --seed 1", "--set data_seed="),
-        ("comlad split digits --label y", "--set label="),
-        ("comlad split digits --lr 1", "choose from"),
-        ("comlad demo --lr 1", "choose from"),
-        ("comlad reproduce fig6 --lr 1", "choose from"),
-        ("comlad study x.toml --lr 1", "--set step.learning_rate="),
+        ("comlad demo --lr 1", "experiment key step.learning_rate"),
+        ("comlad study x.toml --lr 1", "experiment key step.learning_rate"),
         ("comlad --log-level info dashbord", "'dashboard'"),
         ("comlad run x.toml --dashboard", "'--open'"),
         ("comlad-server --config x.toml", "'--experiment'"),
         ("comlad-server --address x:1", "'--listen'"),
         ("comlad-device --address x:1", "'--server'"),
         ("comlad-device --timeout 3", "'--connect-timeout'"),
-        ("comlad-device --batch-size 3", "[sampling] batch_size"),
+        ("comlad-device --batch-size 3", "sampling.batch_size"),
         ("comlad-byzantine --timeout 3", "'--connect-timeout'"),
     ],
 )
@@ -252,7 +240,7 @@ def test_sends_the_devices_of_a_network_to_a_group(tmp_path: Path, source: str) 
     message = renamed_error(tmp_path, "network.devices", "[2]", source)
 
     assert "[network.groups.NAME] devices" in message
-    assert "[devices] count" not in message
+    assert "devices.count" not in message
     read("network.groups.slow.devices=[2]")
 
 
@@ -261,5 +249,5 @@ def test_sends_the_devices_of_the_server_link_to_a_group(tmp_path: Path, source:
     message = renamed_error(tmp_path, "network.server.devices", "[2]", source)
 
     assert "[network.groups.NAME] devices" in message
-    assert "[devices] count" not in message
+    assert "devices.count" not in message
     assert "egress" not in message

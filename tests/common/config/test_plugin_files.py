@@ -216,16 +216,11 @@ class TestFromAServer:
             assert file[:100] in str(caught.value)  # an error shortens a long value
 
 
-@pytest.mark.parametrize("subdirectory", ["experiments", "."])
-def test_says_where_a_relative_path_starts_unless_that_is_the_current_directory(
-    subdirectory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
+def test_names_the_whole_path_of_a_missing_file(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError) as caught:
+        load_references({"kind": "./mine.py:Mirror"}, tmp_path / "experiments")
 
-    with pytest.raises(ConfigError, match="does not exist") as caught:
-        load_references({"kind": "./mine.py:Mirror"}, tmp_path / subdirectory)
-
-    assert ("relative to the TOML file" in str(caught.value)) == (subdirectory != ".")
+    assert f"{tmp_path.resolve() / 'experiments' / 'mine.py'} does not exist" in str(caught.value)
 
 
 class TestImports:

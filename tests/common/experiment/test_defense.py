@@ -1,6 +1,5 @@
 """Choosing f switches on a defense, and a run has none only if the user says so."""
 
-import re
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
@@ -255,17 +254,17 @@ def test_a_new_kind_drops_the_parameters_of_the_default() -> None:
     assert experiment.aggregator == Aggregation(Median())
 
 
-def test_an_error_says_that_its_requirement_comes_from_the_default() -> None:
+@pytest.mark.parametrize(
+    "fix", ["devices.cap=0.3", "problem.weights=scaled", "devices.tolerate=0.2"]
+)
+def test_each_remedy_for_a_dominant_device_works(fix: str) -> None:
     problem = {"kind": "softmax-regression", "data": "iris", "sizes": [5, 5, 5, 60]}
     tables = BASE | {"devices": {"count": 4, "tolerate": 1}, "problem": problem}
 
-    with pytest.raises(ConfigError, match=r"honest majority.*default defense") as caught:
+    with pytest.raises(ConfigError, match=r"honest majority.*`cap`.*weights off.*a fraction"):
         all_warnings(read("problem.weights=samples", tables))
 
-    fixes = re.findall(r"set \[?(\w+)[\].] ?(\w+) = ([\w.\"]+)", str(caught.value))
-    assert len(fixes) == 2
-    for table, key, value in fixes:
-        all_warnings(read(f"problem.weights=samples {table}.{key}={value}", tables))
+    all_warnings(read(f"problem.weights=samples {fix}", tables))
 
 
 class TestFedAvg:
@@ -278,7 +277,7 @@ class TestFedAvg:
 
         instruction, *lines = str(caught.value).splitlines()
         assert "at the top of the file" in instruction
-        assert ("replace [aggregator]" in instruction) == ("aggregator" in tables)
+        assert "in place of any [aggregator] table" in instruction
         rest = tomli_w.dumps({name: tables[name] for name in tables if name != "aggregator"})
         pasted = [read_experiment(tomllib.loads(f"{line}\n{rest}")) for line in lines]
         assert [experiment.aggregator for experiment in pasted] == [FOR_LOCAL_STEPS, MEAN]
@@ -290,18 +289,6 @@ class TestFedAvg:
 
         with pytest.raises(ConfigError, match=r"top (level )?of the file, before the first table"):
             read_experiment(tables)
-
-    def test_suggests_the_whole_default_defense_for_minibatch_gradients(self) -> None:
-        with pytest.raises(ConfigError) as raised:
-            read(f"{BATCHES} preset=fedavg")
-        _, aggregator, _, last_line = str(raised.value).splitlines()
-        _, _, estimator = last_line.partition("also needs ")
-
-        fixed = read(f"{BATCHES} preset=fedavg", BASE | tomllib.loads(f"{aggregator}\n{estimator}"))
-
-        default = read(BATCHES)
-        assert fixed.aggregator == default.aggregator
-        assert fixed.estimator == default.estimator
 
     def test_validated_fedavg_names_its_own_aggregator(self) -> None:
         validation = "problem.kind=softmax-regression problem.validation=samples.csv"

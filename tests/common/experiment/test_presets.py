@@ -255,7 +255,7 @@ def test_round_robin_has_a_rate_of_1_for_any_decay(setting: str, decay: float) -
         ("preset.decay=2", "invalid-value", "preset.decay", "1"),
         ("preset.chunk=16", "invalid-value", "preset.chunk", "65"),
         ("preset=diloco preset.decay=1", "unknown-name", "preset.decay", "sparseloco"),
-        ("preset=3", "wrong-type", "preset", "preset.kind"),
+        ("preset=3", "wrong-type", "preset", "must be a table"),
         ("local.optimizer.clip=-1", "invalid-value", "local.optimizer.clip", "-1"),
     ],
 )

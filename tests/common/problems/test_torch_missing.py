@@ -8,7 +8,7 @@ from comlad.config import load_references
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Data
 
-HINT = r"pip install torch.*/whl/cpu"
+HINT = "pip install torch"
 
 
 def test_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:

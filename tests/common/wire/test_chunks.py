@@ -303,15 +303,12 @@ class TestUploads:
         assert uploads.dropped_bytes == {self.STREAM: 2**14 + padded.ByteSize() + 30_000}
 
 
-@pytest.mark.parametrize(
-    ("name", "actual", "may_be_late"), [("round", 4, True), ("round", 6, False), ("plan", 6, True)]
-)
-def test_advises_longer_waits_only_if_a_stray_reply_may_be_late(
-    name: str, actual: int, may_be_late: bool
-) -> None:
+@pytest.mark.parametrize(("name", "actual"), [("round", 4), ("round", 6), ("plan", 6)])
+def test_names_the_stray_reply_and_the_open_one(name: str, actual: int) -> None:
     error = stray_reply_error(name, actual, expected=5)
 
-    assert ("wait_budget" in str(error)) == may_be_late
+    assert f"for {name} {actual}, but {name} 5 is open" in str(error)
+    assert "wait_budget" in str(error)
     assert error.status is Status.FAILED_PRECONDITION
 
 

@@ -178,7 +178,7 @@ class TestVariables:
         ("variables", "message"),
         [
             ({"ATTACK": "typo"}, "with ATTACK: .*typo"),
-            ({"ATTACK": "alie", "ATTACK_PARAMETERS": "factor=-2"}, "alie has no key 'factor'"),
+            ({"ATTACK": "alie", "ATTACK_PARAMETERS": "factor=-2"}, "unknown key 'attack.factor'"),
             ({"ATTACK_PARAMETERS": "-2"}, "NAME=VALUE"),
             ({"ATTACK": "alie", "BYZANTINE": ""}, "ATTACK has no effect"),
             ({"DEVICES": "4"}, r"as in BYZANTINE='\[0\]'"),
@@ -317,46 +317,19 @@ class TestExperiments:
         with pytest.raises(ConfigError, match=f"{message}.*ATTACKER_IMAGE"):
             print_compose_file(volumes, {})
 
-    @pytest.mark.parametrize(
-        ("kind", "mode", "first_step"),
-        [
-            ("./evil", 0o755, ""),
-            ("evil", 0o700, ""),
-            ("./evil", 0o644, "run chmod +x /host/evil, and "),
-            ("/home/me/evil", 0o755, "put it next to /host/experiment.toml, and "),
-            ("build/evil", 0o755, "put it next to /host/experiment.toml, and "),
-        ],
-    )
-    def test_a_program_as_the_attack_gets_the_variables_that_run_it(
-        self, volumes: Volumes, kind: str, mode: int, first_step: str
+    @pytest.mark.parametrize("kind", ["./evil", "/home/me/evil"])
+    def test_a_program_as_the_attack_runs_only_as_a_filter(
+        self, volumes: Volumes, kind: str
     ) -> None:
         write(volumes, SIGN_FLIP)
-        write(volumes, "#!/bin/sh\nexec cat\n", "evil", mode)
-
-        with pytest.raises(ConfigError) as caught:
-            read_plan(volumes, {"ATTACK": kind, "EXPERIMENT_ROOT": "/host"})
-        _, _, assignments = str(caught.value).partition(f"as a filter, {first_step}set ")
-        variables = dict(word.split("=", 1) for word in shlex.split(assignments))
-        (volumes.experiment / "evil").chmod(mode | stat.S_IXUSR)
-        plan = read_plan(volumes, variables)
-
-        check_attack(plan)
-        assert variables == {"ATTACK": "filter", "ATTACK_PARAMETERS": 'command=["./evil"]'}
-        assert plan.describe()[-1 - len(plan.notes)].endswith("attack: the filter `./evil`")
-
-    def test_a_program_outside_the_containers_gets_a_line_for_the_file(
-        self, volumes: Volumes
-    ) -> None:
-        write(volumes, SMALL + 'attack = "/home/me/evil"')
-
-        with pytest.raises(ConfigError, match=r"put it next to experiment\.toml") as caught:
-            read_plan(volumes, {})
         write(volumes, "#!/bin/sh\nexec cat\n", "evil", 0o755)
-        write(volumes, SMALL + str(caught.value).rpartition(" set ")[2])
-        plan = read_plan(volumes, {})
+
+        with pytest.raises(ConfigError, match='use the kind "filter" with the parameter command'):
+            read_plan(volumes, {"ATTACK": kind})
+        plan = read_plan(volumes, {"ATTACK": "filter", "ATTACK_PARAMETERS": 'command=["./evil"]'})
 
         check_attack(plan)
-        assert attack_of(plan)["command"] == ["./evil"]
+        assert plan.describe()[-1 - len(plan.notes)].endswith("attack: the filter `./evil`")
 
     def test_looks_for_a_filter_in_the_home_directory_of_the_image(
         self, volumes: Volumes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

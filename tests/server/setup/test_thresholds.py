@@ -197,13 +197,3 @@ def test_training_needs_more_than_f_nonzero_senders_in_the_whole_run(
         session.progress.record(session.close_round(opened))
 
     assert (session_summary(session)["verdict"]["kind"] == "untrained") == is_untrained
-
-
-# The other devices have 300 samples each. Up to f huge counts may be false, so the cap is meant to
-# lower them. A third count of 500 is capped too, but only to 450, which hardly lifts the others.
-@pytest.mark.parametrize(("third", "warns"), [(300, False), (500, False), (10**6, True)])
-def test_weights_count_as_distorted_only_beyond_f_huge_counts(third: int, warns: bool) -> None:
-    weighted = experiment("problem.weights=samples", "devices.count=9", problem=OWN_DATA)
-    claims = dict(enumerate([10**6, 10**6, third] + [300] * 6))
-
-    assert bool(weighted.weighting(claims).distortion_warnings()) == warns

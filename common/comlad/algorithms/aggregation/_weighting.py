@@ -25,10 +25,6 @@ from comlad.errors import ConfigError, Notice, join_names
 SAMPLE_COUNT_REQUIREMENT = "an integer from 1 to 2^53"
 
 _LIMIT_ADVICE = "set `samples` to certified counts, or set `cap` to limit each weight"
-_MAX_SIMILAR_WARNINGS = 10  # the maximum number of devices that get the same warning
-# A cap distorts the weights if it multiplies a device's share by at least this factor.
-_LARGE_LIFT = 5
-_MAX_DESCRIBED = 4  # the number of devices that one warning describes
 
 
 @dataclass(frozen=True)
@@ -178,37 +174,12 @@ class Weighting:
 
         # A fraction is always below half, so `tolerate` is a number of devices here.
         count = int(self.tolerate)
-        largest_first = sorted(self.weights, key=lambda device: self.weights[device], reverse=True)
-        if count == 1:
-            subject = f"{noun} {largest_first[0]} has"
-        else:
-            subject = f"the {count} largest {noun}s have"
         return (
-            f"{key} = {count} requires an honest majority of the samples, but {subject} "
-            f"{self._percent(byzantine_weight)} of the samples; {self._advice(key, count)}"
+            f"{key} = {count} requires an honest majority of the samples, but the largest {count} "
+            f"of the {len(self.weights)} {noun}s can hold {self._percent(byzantine_weight)} of "
+            "them; limit each weight with `cap`, turn weights off, or, if all counts are verified, "
+            f"set {key} to a fraction of the samples"
         )
-
-    def _advice(self, key: str, count: int) -> str:
-        """Suggest settings for the case that the `count` largest devices have half the samples."""
-        descending = sorted(self.weights.values(), reverse=True)
-        # The `count` largest devices cannot be tolerated. Suggest the fraction of the samples that
-        # the next `count` devices hold, which tolerates any `count` of the remaining devices.
-        next_largest = sum(descending[count : 2 * count])
-        percent = (100 * next_largest + self.total - 1) // self.total  # rounded up
-        share = percent / 100
-        if 0 < share < 0.5:
-            others = f"other {self.noun}" if count == 1 else f"{count} other {self.noun}s"
-            advice = f"set {key} = {share} to tolerate any {others}"
-        else:
-            advice = f"set {key} to a fraction of the samples"
-
-        n = len(self.weights)
-        if 2 * count < n:
-            advice += f", or turn weights off to tolerate any {count} of the {n}"
-        if self.is_unbounded:  # a lower tolerance would let a false sample count take over the run
-            precaution = f"if a sample count may be false, {_LIMIT_ADVICE}"
-            advice = f"{precaution}. Only if all are true, {advice}"
-        return advice
 
     def check(self, aggregation: Aggregation, key: str, *, table: str = "") -> None:
         """Raise ConfigError if these weights cannot be aggregated robustly.
@@ -220,149 +191,91 @@ class Weighting:
             raise ConfigError(reason, key=f"{table}.{key}" if table else key)
 
     def unprotected(self, aggregation: Aggregation) -> list[Any]:
-        """Return the devices that are so heavy that the aggregator cannot defend against them.
-
-        The limit is the weight that the aggregator tolerates: F, or the weight that a parameter
-        such as `trim` removes. If it has no such limit, a device with at least half of the total is
-        too heavy.
-        """
+        """Return the devices that are so heavy that the aggregator cannot defend against them."""
         limit = self._tolerated_weight(aggregation)
-        if limit is None:
-            limit = (self.total - 1) // 2
         return [device for device, weight in self.weights.items() if weight > limit]
 
     def warnings(self, aggregation: Aggregation) -> list[Notice]:
         """Warn about devices that overstate their samples, are capped, or remain too large.
 
         Warns:
-            samples-overstated: A device reports more samples than its verified count, which limits
-                its weight.
-                Fix: Check the device. If its data has grown, update `devices.samples`.
             weights-unbounded: Nothing limits the sample weights, so a device can gain weight by
                 overstating its samples.
                 Fix: Set `devices.samples` to verified counts, or limit each weight with
                 `devices.cap`.
-            weight-too-large: One device has so much of the weight that the aggregator cannot defend
+            weight-too-large: A device has so much of the weight that the aggregator cannot defend
                 against it.
                 Fix: Unless you trust that device, limit its weight with `devices.cap`.
         """
-        overstated = [
-            Notice(
-                "samples-overstated",
-                f"{self.noun} {device} reports {reported:,} samples "
-                f"but is certified for only {certified:,}",
-                devices=(device,),
-            )
-            for device, (reported, certified) in self.overstated.items()
-        ]
-        cap_warnings = self.distortion_warnings() or _truncated(self._cap_warnings())
-        limit_warnings = _truncated(overstated) + cap_warnings
+        notices = self._limit_warnings()
         # The plain mean promises no robustness, so there is no point in warning about its limits.
         if aggregation.is_plain_mean or not self.weights:
-            return limit_warnings
+            return notices
 
-        general = []
         if warning := aggregation.warning(self.total, self.byzantine_weight(), "samples"):
-            general.append(warning)
+            notices.append(warning)
         if self.is_unbounded:
-            general.append(
-                Notice(
-                    "weights-unbounded",
-                    f"any {self.noun} can overstate its samples to gain weight; {_LIMIT_ADVICE}",
-                )
+            text = f"any {self.noun} can overstate its samples to gain weight; {_LIMIT_ADVICE}"
+            notices.append(Notice("weights-unbounded", text))
+        if unprotected := self.unprotected(aggregation):
+            shares = [
+                f"{self.noun} {device} has {self._percent(self.weights[device])}"
+                for device in unprotected
+            ]
+            text = (
+                f"{join_names(shares)} of the samples, but the aggregator cannot defend against a "
+                f"{self.noun} with more than {self._percent(self._tolerated_weight(aggregation))}; "
+                "limit each weight with `cap`"
             )
+            notices.append(Notice("weight-too-large", text, devices=tuple(unprotected)))
+        return notices
 
-        tolerated = self._tolerated_weight(aggregation)
-        if tolerated is None:
-            comparison = "which is at least half"
-        else:
-            comparison = f"more than the {self._percent(tolerated)} that may be Byzantine"
-        unprotected = [
-            Notice(
-                "weight-too-large",
-                f"{self.noun} {device} has {self._percent(self.weights[device])} of the samples, "
-                f"{comparison}; the aggregator cannot defend against it",
-                devices=(device,),
-            )
-            for device in self.unprotected(aggregation)
-        ]
-        return general + limit_warnings + _truncated(unprotected)
-
-    def distortion_warnings(self) -> list[Notice]:
-        """Warn if small counts make the cap multiply the share of some devices.
-
-        No cap can prevent this. If two devices report 1,000 samples and the others a few, the
-        others must get a third of the weight, or one of the two would have too much.
+    def _limit_warnings(self) -> list[Notice]:
+        """Name the devices that get less weight than they report, unless the user's cap lowers it.
 
         Warns:
-            small-counts-distort-weights: Some devices report so few samples that the larger devices
-                are capped. The small devices then get at least five times their share of the
-                weight.
-                Fix: Set `devices.samples` to verified counts, and remove any `devices.cap`.
-        """
-        # As many devices may have inflated their counts, and lowering these is the cap's purpose.
-        f = max(int(self.tolerate), 1)
-        if len(self.capped) <= f:
-            return []
-        plausible = sorted(self.capped.values(), reverse=True)[f]
-        counts = {**self.weights, **self.capped}
-        uncapped_total = sum(min(count, plausible) for count in counts.values())
-        total = self.total
-        lifted = [
-            device
-            for device, weight in self.weights.items()
-            if weight * uncapped_total >= _LARGE_LIFT * counts[device] * total
-        ]
-        if not lifted:
-            return []
-
-        lifted.sort(key=counts.__getitem__, reverse=True)
-        claims = [f"{self.noun} {device} ({counts[device]:,})" for device in lifted]
-        shares = [
-            f"{self.noun} {device} from {100 * counts[device] / uncapped_total:.2g} % to "
-            f"{self._percent(self.weights[device])}"
-            for device in lifted
-        ]
-        fix = "set devices.samples to verified counts"
-        if not self.has_default_cap:
-            fix = "set `samples` to verified counts, and remove `cap`"
-        text = (
-            f"the small sample counts of {join_names(claims, _MAX_DESCRIBED)} force the cap to "
-            f"lower {len(self.capped)} larger {self.noun}s to {max(self.weights.values()):,} "
-            f"samples each, which lifts the weight of {join_names(shares, _MAX_DESCRIBED)}; a "
-            f"small count may be true or false, so {fix}"
-        )
-        return [Notice("small-counts-distort-weights", text, devices=tuple(sorted(lifted)))]
-
-    def _cap_warnings(self) -> list[Notice]:
-        """Name the devices that lose weight although the user has not set a cap.
-
-        Warns:
-            weight-capped: A large device gets less weight than its share of the samples, because
-                the counts are unverified.
+            samples-overstated: A device reports more samples than its verified count, which limits
+                its weight.
+                Fix: Check the device. If its data has grown, update `devices.samples`.
+            weight-capped: Large devices get less weight than their share of the samples, and small
+                devices get more, because the counts are unverified.
                 Fix: Set `devices.samples` to verified counts.
         """
-        if not self.has_default_cap:
-            return []
-        cap = _default_cap(int(self.tolerate), max(len(self.weights), 1))
-        return [
-            Notice(
-                "weight-capped",
-                f"{self.noun} {device} reports {count:,} samples, but its weight is capped at "
-                f"{100 * cap:.3g} % of the total because the counts are unverified; "
-                "to lift the cap, set devices.samples to verified counts",
-                devices=(device,),
-            )
-            for device, count in self.capped.items()
-        ]
+        notices = []
+        if self.overstated:
+            claims = [
+                f"{self.noun} {device} reports {reported:,} samples "
+                f"but is certified for only {certified:,}"
+                for device, (reported, certified) in self.overstated.items()
+            ]
+            text = join_names(claims)
+            notices.append(Notice("samples-overstated", text, devices=tuple(self.overstated)))
 
-    def _tolerated_weight(self, aggregation: Aggregation) -> int | None:
-        """F, or the weight that a parameter such as `trim` removes; None if there is neither."""
-        if aggregation.uses_f:
-            return self.byzantine_weight() if self.tolerate else None
-        if not isinstance(aggregation.rule, RemovesOutliers):
-            return None
-        return int(aggregation.rule.removed_count(self.total, self.byzantine_weight()))
+        if self.has_default_cap and self.capped:
+            claims = [
+                f"{self.noun} {device} reports {count:,} samples"
+                for device, count in self.capped.items()
+            ]
+            limit = max(self.weights.values())
+            text = (
+                f"{join_names(claims)}, but each weight is capped at {limit:,}, which is "
+                f"{self._percent(limit)} of the total, because the counts are unverified; to lift "
+                "the cap, set devices.samples to verified counts"
+            )
+            notices.append(Notice("weight-capped", text, devices=tuple(self.capped)))
+        return notices
+
+    def _tolerated_weight(self, aggregation: Aggregation) -> int:
+        """The largest weight that the aggregator defends against.
+
+        This is F, or the weight that a parameter such as `trim` removes. If there is neither, a
+        device with at least half of the total is too heavy.
+        """
+        if aggregation.uses_f and self.tolerate:
+            return self.byzantine_weight()
+        if not aggregation.uses_f and isinstance(aggregation.rule, RemovesOutliers):
+            return int(aggregation.rule.removed_count(self.total, self.byzantine_weight()))
+        return (self.total - 1) // 2
 
     def _percent(self, weight: int) -> str:
         return f"{100 * weight / max(self.total, 1):.3g} %"
@@ -411,18 +324,3 @@ def _weight_limit(weights: Collection[int], cap: float) -> int:
     limits = range(1, max(weights) + 1)
     valid_limit_count = bisect_left(limits, True, key=exceeds_cap)
     return max(valid_limit_count, 1)
-
-
-def _truncated(warnings: list[Notice]) -> list[Notice]:
-    """Replace all but the first `_MAX_SIMILAR_WARNINGS` warnings with a note.
-
-    Warns:
-        weight-warnings-omitted: The preceding warning about sample weights applies to more devices
-            than are listed.
-            Fix: Follow the advice of that warning.
-    """
-    shown = warnings[:_MAX_SIMILAR_WARNINGS]
-    hidden = len(warnings) - len(shown)
-    if hidden:
-        shown.append(Notice("weight-warnings-omitted", f"{hidden} similar warnings are not shown"))
-    return shown

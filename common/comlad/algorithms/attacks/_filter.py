@@ -19,7 +19,7 @@ from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, Vie
 from comlad.config import Validated, normalized_path, require
 from comlad.errors import AttackError, ConfigError
 from comlad.system.filters import FilterError, FilterPrograms
-from comlad.system.paths import expand_home, is_path
+from comlad.system.paths import expand_home
 from comlad.system.portability import require_posix
 from comlad.system.programs import find_program
 
@@ -100,7 +100,10 @@ class Filter(Validated):
 
         name = expand_home(self.command)[0]
         if find_program(name, directory) is None:
-            message = f"[attack] command: {_describe_missing(name, directory)}"
+            message = (
+                f"[attack] command: {name!r} is not an executable program on the PATH or in "
+                f'{directory}; build it, run chmod +x on it, and write ["./PROGRAM", "ARGUMENT"]'
+            )
             raise ConfigError(message, key="attack.command", code="unavailable")
 
     def files(self) -> list[Path]:
@@ -144,18 +147,3 @@ def closing_attack(attack: object) -> Iterator[None]:
     finally:
         if runs_program(attack):
             attack.close()
-
-
-def _describe_missing(name: str, directory: Path) -> str:
-    """Explain why a program cannot be started, and how to fix it."""
-    path = directory / name
-    exists = isfile(path)
-    if not is_path(name) and exists:
-        return f'{name} is not on the PATH; write "./{name}" for the file in {directory}'
-    if " " in name and not exists:
-        return f"the program {name!r} was not found; make each argument a separate item of the list"
-    if not is_path(name):
-        return f"{name} is not on the PATH; install it, or give its path"
-    if exists:
-        return f"{path} is not executable; compile it, or run chmod +x if it is a script"
-    return f"{path} does not exist; build it, or give its path relative to {directory}"

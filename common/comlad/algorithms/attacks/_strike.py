@@ -43,7 +43,7 @@ class Strike(Oppose):
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.strike_round >= rounds:
-            return f"the run ends before strike_round = {self.strike_round}; use {rounds - 1}"
+            return f"the run ends before strike_round = {self.strike_round}; set it below rounds"
         return Oppose.no_effect(self, devices, rounds)
 
     def __call__(self, view: View) -> Vector:

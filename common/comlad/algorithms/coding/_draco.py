@@ -7,7 +7,6 @@ A device's *task*, from 0 to N − 1, selects its r subsets. The `Coding` and `D
 protocols document the methods of both codes.
 """
 
-from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar, Literal, NamedTuple
@@ -65,12 +64,9 @@ class DracoRepetition(Draco):
     requires: ClassVar[Literal["equality"]] = "equality"
 
     def check(self, devices: int) -> None:
-        divisors = [load for load in range(3, devices + 1) if devices % load == 0]
-        position = bisect_left(divisors, self.load)
-        nearest = divisors[max(position - 1, 0) : position + 1]  # the divisors around `load`
-        suggestion = " or ".join(str(load) for load in nearest) if nearest else "more devices"
-        hint = f"the devices form groups of that size, so try {suggestion}"
-        require(self.load in divisors, "load", self.load, f"must be a divisor of {devices}", hint)
+        is_divisor = devices % self.load == 0
+        hint = "the devices form groups of that size, so change load or devices.count"
+        require(is_divisor, "load", self.load, f"must be a divisor of {devices}", hint)
 
     def width(self, dimension: int) -> int:
         return dimension

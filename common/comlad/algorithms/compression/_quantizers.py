@@ -13,7 +13,6 @@ Communication-Efficient Distributed Training: Compressive and Cyclic Gradient Co
 2603.28780.
 """
 
-import logging
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -47,7 +46,6 @@ from comlad.algorithms.compression._intervals import (
 )
 from comlad.algorithms.compression._signs import sign_bits
 from comlad.config import Validated, require
-from comlad.errors import Notice, log_notice
 
 # With more levels, a value would take more than 17 bits.
 _Levels = Annotated[int, lambda levels: 1 <= levels < 2**16, "must be from 1 to 65535"]
@@ -57,8 +55,6 @@ _POWERS_OF_THREE = 3 ** np.arange(5, dtype=np.uint8)
 _DIGITS_OF_BYTE = np.arange(3**5, dtype=np.uint8)[:, None] // _POWERS_OF_THREE % 3  # shape (243, 5)
 _SCALE_BYTES = 8  # a float64
 _SCALE_BITS = 8 * _SCALE_BYTES
-
-logger = logging.getLogger(__name__)
 
 
 class Quantizer(Validated, ABC):
@@ -373,23 +369,6 @@ class StochasticQuantization(Quantizer):
         require(
             is_valid, "range", self.range, 'must be "data" or two finite numbers in ascending order'
         )
-
-    def check(self, dimension: int) -> None:
-        """Log a warning if the range is fixed. Vectors of any dimension can be compressed.
-
-        Warns:
-            fixed-quantization-range: Stochastic quantization clips the values outside a fixed
-                range, which makes it biased.
-                Fix: Set `compressor.range = "data"`.
-        """
-        if self.range != "data":
-            notice = Notice(
-                "fixed-quantization-range",
-                "stochastic-quantization clips coordinates outside the fixed range "
-                f"{list(self.range)}, so it is biased and has no variance bound δ; use range = "
-                '"data" to avoid this',
-            )
-            log_notice(logger, notice)
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         low = float(vector.min())

@@ -268,15 +268,11 @@ class Network(_LinkKeys):
     def check_emulated(self) -> None:
         """Raise ConfigError if a key is set that only the in-process engine supports."""
         if self.is_set("absences"):
-            key = "absences"
-            fix = "use outages instead"
-        elif self.attackers in ("first", "last"):
-            key = "attackers"
-            fix = "put the attackers in a group"
-        else:
-            return
-        message = f'[network] {key} requires the engine "inprocess"; for processes, {fix}'
-        raise ConfigError(message, key=f"network.{key}", code="conflict")
+            message = '[network] absences requires the engine "inprocess"; use outages instead'
+            raise ConfigError(message, key="network.absences", code="conflict")
+        if self.attackers in ("first", "last"):
+            message = '[network] attackers requires the engine "inprocess"; put them in a group'
+            raise ConfigError(message, key="network.attackers", code="conflict")
 
     def _tables(self) -> list[_LinkKeys]:
         return [self, *self.groups.values()]

@@ -72,8 +72,6 @@ def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | 
         *on_devices.warnings,
         *lost_state_warnings(result),
     ]
-    if result.weighting is not None:
-        notices += result.weighting.distortion_warnings()
     notices += audit_warnings(result)
     notices += idle_attack_warnings(result.engine.idle_attack_updates)
     if result.facts.failure is None:
@@ -92,6 +90,4 @@ def _weight_warnings(prepared: PreparedRun, result: SessionResult) -> list[Notic
         return []
     experiment = prepared.experiment
     weighting = experiment.weighting(result.samples)
-    warnings = weighting.warnings(experiment.aggregator)
-    distortion = weighting.distortion_warnings()  # the summary lists it among its own warnings
-    return [warning for warning in warnings if warning not in distortion]
+    return weighting.warnings(experiment.aggregator)

@@ -26,12 +26,10 @@ class WeightReview:
     def _conditions_of(self, event: WeightsChanged) -> set[tuple[str, int]]:
         """The pairs of a condition that may deserve a warning, and a device that is in it."""
         weighting = event.weighting
-        distortions = weighting.distortion_warnings()
         devices_by_condition = {
             "known": event.samples,
             "overstated": weighting.overstated,
             "capped": weighting.capped,
-            "lifted": [device for notice in distortions for device in notice.devices],
             "unprotected": weighting.unprotected(self._aggregation),
         }
         return {

@@ -105,7 +105,7 @@ MALFORMED: dict[str, Any] = {
     r"0 records of type MetricRecord": {"metrics": None},
     r"the number of samples, is missing": {"metrics": MetricRecord({"loss": 1.0})},
     r"is -5": {"metrics": MetricRecord({"num-examples": -5})},
-    r"node 3 failed: 'out of\nmemory'": Error(0, "out of\nmemory"),
+    r"it failed with 'out of\nmemory'": Error(0, "out of\nmemory"),
 }
 
 

@@ -146,6 +146,7 @@ def test_the_page_s_job_learns_the_model(tmp_path: Path) -> None:
 
     output = ended.stdout + ended.stderr
     assert "model: [1. 2. 3. 4. 5.]" in output, output[-3000:]
-    assert "client site-1 has 50 % of the samples, more than the 30 % that may be" in output
+    assert "client site-1 has 50 % of the samples" in output
+    assert "cannot defend against a client with more than 30 %" in output
     config = next(tmp_path.rglob("config_fed_server.json")).read_text("utf-8")
     assert '"comlad.adapters.nvflare.RobustAggregator"' in config

@@ -65,28 +65,18 @@ def test_other_settings_replace_the_default(settings: dict[str, Any], weight: in
 
 
 @pytest.mark.parametrize(
-    ("counts", "settings", "lifted"),
+    ("counts", "tolerate", "capped"),
     [
-        ([1000, 1000, 1000, 10, 1], {}, (3, 4)),
-        ([1000, 1000, 1000, 1000, 10, 10, 1], {"tolerate": 2}, (4, 5, 6)),
-        ([1000, 1000, 1000, 10], {}, (3,)),
-        ([1000, 1000, 1000, 10, 1], {"cap": 0.3}, (3, 4)),
-        ([1000, 1000, 1000, 10, 1000], {}, None),
-        ([1000, 800, 600, 100, 50], {}, None),
-        ([300, 300, 300, 300, 10**6], {}, None),
-        ([300, 310, 320, 300, 10**6], {}, None),
-        # Even with f = 0, a cap is meant to lower one huge count.
-        ([300, 300, 300, 300, 10**6], {"tolerate": 0, "cap": 0.3}, None),
-        ([300, 300, 300, 10**6, 10**6], {"tolerate": 0, "cap": 0.3}, (0, 1, 2)),
+        ([1000, 1000, 1000, 10, 1], 1, (0, 1, 2)),
+        ([1000, 1000, 1000, 1000, 10, 10, 1], 2, (0, 1, 2, 3, 4, 5)),  # all become equal
+        ([1000, 1000, 1000, 10], 1, (0, 1, 2)),
     ],
 )
-def test_names_the_small_counts_that_distort_the_weights(
-    counts: list[int], settings: dict[str, Any], lifted: tuple[int, ...] | None
+def test_warns_if_small_counts_force_the_cap_on_large_devices(
+    counts: list[int], tolerate: int, capped: tuple[int, ...]
 ) -> None:
-    arguments: dict[str, Any] = {"tolerate": 1} | settings
-    weighting = Weighting.from_counts(dict(enumerate(counts)), **arguments, caps_by_default=True)
+    weighting = Weighting.from_counts(dict(enumerate(counts)), tolerate, caps_by_default=True)
 
-    named = {each.code: each.devices for each in weighting.warnings(Aggregation(Mean()))}
+    (warning,) = weighting.warnings(Aggregation(Mean()))
 
-    assert named.get("small-counts-distort-weights") == lifted
-    assert lifted is None or "weight-capped" not in named
+    assert (warning.code, warning.devices) == ("weight-capped", capped)

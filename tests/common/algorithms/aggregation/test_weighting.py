@@ -35,7 +35,7 @@ def test_refuses_to_tolerate_half_of_the_samples_if_the_aggregator_uses_f() -> N
         weighting.check(TRIMMED, "tolerate", table="devices")
 
     assert str(caught.value) == weighting.shortfall(TRIMMED, "[devices] tolerate")
-    assert all(fact in str(caught.value) for fact in ("device 0", "55.1 %", "tolerate = 0.18"))
+    assert all(fact in str(caught.value) for fact in ("largest 1 of", "55.1 %", "a fraction"))
 
 
 def test_names_the_devices_that_the_aggregator_must_trust() -> None:
@@ -44,7 +44,7 @@ def test_names_the_devices_that_the_aggregator_must_trust() -> None:
     assert weighting.unprotected(TRIMMED) == [0, 1, 2]
     assert weighting.unprotected(CLIPPED) == [0]
     assert weighting.warnings(Aggregation.of("mean")) == []
-    assert re.search(r"device 1 .*17\.6 %.*9\.97 %", weighting.warnings(TRIMMED)[1].text)
+    assert re.search(r"device 1 .*17\.6 %.*9\.97 %", weighting.warnings(TRIMMED)[0].text)
 
 
 def test_a_share_as_trim_takes_the_place_of_f() -> None:
@@ -64,7 +64,9 @@ def test_names_the_remedy_if_stated_numbers_are_not_bounded() -> None:
 
     assert remedy in only_notice(weighting.warnings(CLIPPED), "weights-unbounded").text
     assert Weighting.from_counts(weighting.weights, 1, cap=0.3).warnings(CLIPPED) == []
-    assert re.search(f"device 7 .*{remedy}", weighting.shortfall(TRIMMED, "tolerate") or "")
+    assert re.search(
+        "100 % .*`cap`.*if all counts are verified", weighting.shortfall(TRIMMED, "tolerate") or ""
+    )
 
 
 def test_refuses_weights_whose_sum_overflows() -> None:

@@ -137,7 +137,7 @@ class TestFailures:
     def test_a_stall_ends_after_the_timeout(
         self, filter_of: Start, mode: str, length: int, fix: str
     ) -> None:
-        with pytest.raises(AttackError, match=rf"silent for 0.05 s .*; {fix}.*attack.timeout_s"):
+        with pytest.raises(AttackError, match=rf"silent for 0.05 s .*; .*{fix}.*attack.timeout_s"):
             filter_of(mode, timeout_s=0.05)(view_of(np.zeros((1, length))))
 
     @pytest.mark.long
@@ -165,16 +165,9 @@ class TestFailures:
             configured(regression_view())
 
     @pytest.mark.parametrize(
-        ("program", "fix"),
-        [
-            ("./missing", "does not exist; build it"),
-            ("./flip.c", "is not executable; compile it"),
-            ("built", 'write "./built"'),
-            ("not-installed", "is not on the PATH; install it"),
-            ("node alie.js", "a separate item"),
-        ],
+        "program", ["./missing", "./flip.c", "built", "not-installed", "node alie.js"]
     )
-    def test_a_missing_program_gets_a_fix(self, program: str, fix: str, tmp_path: Path) -> None:
+    def test_a_missing_program_gets_a_fix(self, program: str, tmp_path: Path) -> None:
         (tmp_path / "flip.c").touch()
         (tmp_path / "built").touch(0o755)
         Filter(("./built",), directory=str(tmp_path)).check_program()
@@ -182,7 +175,8 @@ class TestFailures:
         with raises("unavailable", "attack.command") as caught:
             Filter((program,), directory=str(tmp_path)).check_program()
 
-        assert fix in str(caught.value)
+        assert f"{program!r} is not an executable program" in str(caught.value)
+        assert "build it, run chmod +x" in str(caught.value)
 
     def test_a_missing_directory_is_refused(self, tmp_path: Path) -> None:
         with raises("unreadable", "attack.directory"):

@@ -129,14 +129,12 @@ def test_each_vector_is_an_unbiased_estimate() -> None:
     assert (np.abs(np.mean(sent, axis=0) - GRADIENTS.mean(axis=0)) < 4 * deviation).all()
 
 
-@pytest.mark.parametrize(
-    ("load", "nearest"), [(6, "5 or 10"), (3, "4"), (19, "10 or 20"), (21, "20")]
-)
-def test_rejects_a_load_that_does_not_divide(load: int, nearest: str) -> None:
+@pytest.mark.parametrize("load", [6, 3, 19, 21, 40])
+def test_rejects_a_load_that_does_not_divide(load: int) -> None:
     with raises("invalid-value", "load") as caught:
         DracoRepetition(load).check(20)
 
-    assert str(caught.value).endswith(f"try {nearest}")
+    assert f"must be a divisor of 20, but is {load}" in str(caught.value)
 
 
 @pytest.mark.parametrize(("load", "max_byzantine"), [(3, 1), (5, 2), (50, 24)])
