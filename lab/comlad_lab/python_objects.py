@@ -100,7 +100,7 @@ class PythonObjects:
                 'and pass "./FILE.py:FUNCTION"'
             )
             raise ConfigError(message, key=f"problem.{name}", code="conflict")
-        return _function_reference(name, function)
+        return function_reference(name, function)
 
     def _remove_unused_files(self) -> None:
         """Delete the samples of a run that was refused or overwritten."""
@@ -113,7 +113,7 @@ class PythonObjects:
             (self._out / _INPUTS).rmdir()
 
 
-def _function_reference(key: str, function: Callable[..., Any]) -> str:
+def function_reference(key: str, function: Callable[..., Any]) -> str:
     """Register the value of a key of [problem], such as "model", and return its reference."""
     own_name = getattr(function, "__name__", "")
     name = own_name if own_name.isidentifier() else key

@@ -230,7 +230,7 @@ def test_warns_about_test_samples_and_missing_classes() -> None:
 
     warnings = before_run(prepared_run("problem.data=devices", "problem.test=test.npz"))
 
-    assert "20 of its 60" in only_notice(warnings, "validation-overlaps-test-set").text
+    assert "20 of the 60" in only_notice(warnings, "test-set-in-training-data").text
     assert "validation-lacks-classes" in codes(warnings)
 
 

@@ -91,15 +91,15 @@ def test_a_misplaced_class_is_told_how_to_pass_an_instance(changes: dict[str, An
     assert custom.model == pytest.approx(comlad.run(EXPERIMENT, progress=False).model)
 
 
-def test_a_data_frame_gets_one_problem_for_each_fix() -> None:
+def test_a_data_frame_with_categories_is_shown_the_function() -> None:
     pandas = pytest.importorskip("pandas")
     columns = {"city": "a", "plan": "x", "age": None, "income": None, "label": [0, 1] * 10}
     problem = {"kind": "logistic-regression", "data": pandas.DataFrame(columns)}
 
-    with pytest.raises(ConfigError, match="2 problems") as caught:
+    with pytest.raises(ConfigError, match="'a' in column 'city'") as caught:
         comlad.run(EXPERIMENT, {"problem": problem}, progress=False)
 
-    assert all(word in str(caught.value) for word in ("'plan'", "'income'", "to_csv"))
+    assert "get_dummies" in str(caught.value)
 
 
 @needs_posix("Windows reports a path that is too long as missing")

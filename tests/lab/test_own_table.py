@@ -60,12 +60,9 @@ def test_logistic_regression_finds_a_threshold(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_every_container_gives_the_same_model(tmp_path: Path) -> None:
-    pytest.importorskip("pyarrow")
     features, labels = load_wine(return_X_y=True, as_frame=True)
-    table = features.assign(label=labels).set_axis(np.arange(len(labels)) ** 2)
+    table = features.assign(label=labels)
     table.to_csv(tmp_path / "my.csv", index=False)
-    table.to_csv(tmp_path / "my.tsv", index=False, sep="\t")
-    table.to_parquet(tmp_path / "my.parquet")  # with the index
     np.savez(tmp_path / "my.npz", features=features, labels=labels)
     (tmp_path / "my.py").write_text(
         "from sklearn.datasets import load_wine\n"
@@ -74,7 +71,7 @@ def test_every_container_gives_the_same_model(tmp_path: Path) -> None:
         "    return features, labels.astype(str)\n"
     )
 
-    sources = "wine", "my.csv", "my.tsv", "my.parquet", "my.npz", "./my.py:data"
+    sources = "wine", "my.csv", "my.npz", "./my.py:data"
     summaries = [run_on(tmp_path, {"data": data}, rounds=5) for data in sources]
 
     assert len({summary["model_sha256"] for summary in summaries}) == 1
@@ -118,29 +115,6 @@ def test_class_weights_find_a_rare_class(
     assert min(weighted["recall"].values()) > 0.5
 
 
-def test_warns_of_labels_that_are_spelt_differently(tmp_path: Path) -> None:
-    table = patients(20).assign(label=["No ", "no", "NO", "No", "Yes"] * 4)
-    table.to_csv(tmp_path / "my.csv", index=False)
-
-    (warning,) = warnings_of(tmp_path, {"data": "my.csv"})
-
-    assert warning.code == "similar-labels"
-    assert "'NO', 'No', 'no'" in warning.text
-    assert warnings_of(tmp_path, {"data": "devices", "test": "my.csv"}) == [warning]
-
-
-def test_asks_whether_many_numbers_are_a_regression(tmp_path: Path) -> None:
-    patients().assign(label=np.arange(400) % 59).to_csv(tmp_path / "my.csv", index=False)
-
-    (warning,) = warnings_of(tmp_path, {"data": "my.csv"})
-
-    assert warning.code == "many-integer-classes"
-    assert all(fact in warning.text for fact in ("59", "0 to 58", "ridge-regression"))
-    assert warnings_of(tmp_path, {"data": "my.csv", "classes": 59}) == []
-    with pytest.raises(ConfigError, match="ridge-regression"):
-        warnings_of(tmp_path, {"data": "my.csv", "kind": "logistic-regression"})
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("data", "rate", "rounds", "expected"),
@@ -173,25 +147,6 @@ def test_says_that_the_model_guesses_and_which_class_is_untested(tmp_path: Path)
     assert [warning.count("0.50") for warning in two] == [2]  # the accuracy and chance level
     assert three[:-1] == two  # only the tested classes count for chance level
     assert "class 2" in three[-1]
-
-
-def test_warns_of_ids_and_of_codes_for_missing_values(tmp_path: Path) -> None:
-    table = patients().sort_values("age").assign(id=range(400), rare=np.arange(400) == 7)
-    table.assign(age=table.age.mask(table.id < 20, -999)).to_csv(tmp_path / "0.csv", index=False)
-    table.assign(age=table.age * 365).to_csv(tmp_path / "days.csv", index=False)
-    tables = experiment_on({"data": "devices", "test": "days.csv"}, devices={"count": 1})
-
-    ids, outliers = warnings_of(tmp_path, {"data": "0.csv"})
-    prepared = with_device_data(prepare(read_experiment(tables, tmp_path)), f"{tmp_path}/0.csv")
-
-    unit, *others = before_run(prepared)
-    assert [each.text.partition(":")[0] for each in (ids, outliers, unit)] == ["id", "age", "age"]
-    assert codes([ids, outliers, unit]) == [
-        "id-column",
-        "column-outliers",
-        "test-set-scales-differ",
-    ]
-    assert others == [outliers, ids]
 
 
 @pytest.mark.parametrize(
@@ -228,12 +183,12 @@ def test_warns_of_a_saved_model_with_another_encoding(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_study_warns_once_until_the_table_is_mended(
+def test_a_study_warns_once_until_the_data_is_mended(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "study.toml"
     out = str(tmp_path / "out")
-    experiment = experiment_on({"data": "my.csv"}, rounds=2, devices={"count": 20, "tolerate": 4})
+    experiment = experiment_on({"data": "my.npz"}, rounds=2, devices={"count": 20, "tolerate": 4})
     sparse = {"kind": "random-sparsification", "keep": 1}
     cases = {
         "sparse": {"compressor": sparse, "aggregator": {"kind": "median"}},
@@ -247,13 +202,17 @@ def test_a_study_warns_once_until_the_table_is_mended(
         "axis": {"case": cases},
     }
     file.write_text(tomli_w.dumps(study))
-    patients().assign(id=range(400)).to_csv(tmp_path / "my.csv", index=False)
+    table = patients()
+    features = table[["age", "smoker"]].to_numpy(float)
+    labels = table.label.to_numpy(str)
+    np.savez(tmp_path / "my.npz", features=features, labels=labels, ids=np.arange(400))
 
     main(["study", str(file), "--out", out, "--jobs", "1"])
-    patients().to_csv(tmp_path / "my.csv", index=False)
+    np.savez(tmp_path / "my.npz", features=features, labels=labels)
     comlad.study(file, out=out, jobs=1)
 
-    assert caplog.text.count("4 of 4 runs (sparse; unscaled): id: ") == 1
+    assert caplog.text.count("4 of 4 runs (sparse; unscaled): ") == 1
+    assert caplog.text.count("ignoring ids") == 1
     report = Path(out, "s.md").read_text("utf-8")
     for weakness in ("most values are zero", "worse than the"):
         assert report.count(weakness) == 1

@@ -40,6 +40,10 @@ REMOVED = {
     ("problem", "vision"): (
         'use kind = "torch" with model = "FILE.py:FUNCTION", as in examples/fine-tuning/images.toml'
     ),
+    ("key", "problem.columns"): (
+        "select and encode the columns in a function that returns (X, y), as in "
+        "docs/guides/own-data.md"
+    ),
     ("key", "problem.image_size"): (
         "resize the images in your module, as in examples/fine-tuning/images.py"
     ),

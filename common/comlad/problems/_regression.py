@@ -20,7 +20,7 @@ from comlad.problems._linear_models import (
     float_features,
 )
 from comlad.problems._subsets import array_error, class_count, class_weights
-from comlad.problems.datasets import Arrays, Data, SampleData, Samples, data_error, regression_hint
+from comlad.problems.datasets import Arrays, Data, SampleData, Samples, data_error
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,10 +115,7 @@ class LogisticRegression(SampleData):
         if len(classes) == 2:
             return classes
 
-        if len(classes) == 1:
-            fix = "list both with classes = [...]"
-        else:
-            fix = regression_hint(classes) or 'use kind = "softmax-regression" for more classes'
+        fix = 'use kind = "softmax-regression" for more, or list both in problem.classes'
         problem = f"logistic regression requires two classes, but found {len(classes)}"
         raise data_error(source, f"{problem} ({join_names(classes)}); {fix}", "mismatch")
 

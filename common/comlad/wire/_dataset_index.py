@@ -89,8 +89,6 @@ def encode_index(index: DatasetIndex) -> EncodedDataset:
         "owner": copy_format.owner,
         "classes": copy_format.classes,
     }
-    if copy_format.columns is not None:
-        description["columns"] = copy_format.columns
 
     arrays = {_OTHER_PREFIX + name: array for name, array in index.other_arrays.items()}
     arrays["rows"] = index.rows
@@ -145,14 +143,12 @@ def _decode_digest(table: dict[str, Any]) -> DatasetDigest:
 def _decode_format(description: dict[str, Any], arrays: Arrays) -> CopyFormat:
     owner = description["owner"]
     classes = description["classes"]
-    columns = description.get("columns")
     return CopyFormat(
         label=_checked_name(description["label"]),
         owner=None if owner is None else _checked_name(owner),
         classes=None if classes is None else tuple(map(_checked_name, classes)),
         scales=_decode_scales(arrays.get("feature_scales")),
         label_scale=_decode_scales(arrays.get("label_scale")),
-        columns=None if columns is None else tuple(map(_checked_name, columns)),
     )
 
 

@@ -43,7 +43,7 @@ from comlad_server.setup import PreparedRun, check_device_data
 TRAINING_DATA = "training-data.npz"
 
 # comlad sends these packages if the experiment's code imports their modules.
-_OPTIONAL_PACKAGES = {"sklearn": "scikit-learn", "scipy": "scipy", "pyarrow": "pyarrow"}
+_OPTIONAL_PACKAGES = {"sklearn": "scikit-learn", "scipy": "scipy"}
 # These depend on PyTorch, whose build must match the host's hardware. The host must have them.
 _HOST_MODULES = {"torch", "torchvision", "transformers", "peft", "timm"}
 _PYTHON_PROGRAMS = re.compile(r"python[\d.]*|torchrun")

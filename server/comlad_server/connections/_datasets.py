@@ -133,7 +133,6 @@ class DatasetCache:
             classes=problem.class_labels,
             scales=data.encoding.scales,
             label_scale=data.encoding.label_scale,
-            columns=problem.columns,
         )
         return DatasetIndex(
             rows=rows,

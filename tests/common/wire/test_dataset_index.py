@@ -91,9 +91,7 @@ def test_the_rows_must_fit_the_samples(dataset: Arrays) -> None:
 
 def test_has_the_format_of_a_local_copy() -> None:
     scales = Scales(np.array([1.0, 2, 3]), np.array([4.0, 5, 6]))
-    copy_format = CopyFormat(
-        "y", "site", ("no", "yes"), scales, Scales.single(7.0, 8.0), ("a", "b")
-    )
+    copy_format = CopyFormat("y", "site", ("no", "yes"), scales, Scales.single(7.0, 8.0))
     digests = DatasetDigest(1, b"a" * 32), DatasetDigest(2, b"b" * 32)
 
     index = sent(DatasetIndex(ROWS, {}, *digests, copy_format))
@@ -101,7 +99,7 @@ def test_has_the_format_of_a_local_copy() -> None:
     found = index.copy_format
     assert (index.samples, index.all_samples) == digests
     assert (found.label, found.owner) == ("y", "site")
-    assert (found.classes, found.columns) == (("no", "yes"), ("a", "b"))
+    assert found.classes == ("no", "yes")
     assert np.array(found.scales).tolist() == [[1, 2, 3], [4, 5, 6]]
     assert np.array(found.label_scale).tolist() == [[7], [8]]
 
@@ -124,7 +122,6 @@ def test_repeats_samples_only_within_the_memory_limit() -> None:
         description(samples=DIGEST | {"size": 1.0}),
         description(samples=DIGEST | {"sha256": "00" * 31}),
         description(owner=1),
-        description(columns=[1]),
         {"feature_scales": np.zeros(2)},
         {"description": np.frombuffer(b"[" * 10**5, np.uint8)},
         description(samples=None),
@@ -150,7 +147,3 @@ def test_rejects_an_index_with_more_rows_than_samples() -> None:
 def test_rejects_rows_that_are_not_positions(rows: Any) -> None:
     with pytest.raises(MessageError, match="rows must be a list of non-negative integers"):
         decode_index(INDEX | {"rows": rows})
-
-
-def test_spends_no_bytes_on_unset_columns() -> None:
-    assert b"columns" not in b"".join(encode_index(index_of_dataset()).pieces)

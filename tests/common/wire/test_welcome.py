@@ -203,7 +203,7 @@ class TestScaledProblem:
 
 class TestABackdoor:
     def table(self, path: Path, slope: int = 1) -> PreparedRun:
-        rows = [f"{slope * i},{i % 3},{i % 2}" for i in range(20)]
+        rows = [f"{slope * i / 2},{i % 3},{i % 2}" for i in range(20)]
         path.write_text("\n".join(["a,b,label", *rows]))
         return small(problem={"kind": "logistic-regression", "data": str(path)}, compressor=None)
 

@@ -183,7 +183,6 @@ def test_continues_both_downloads(restarts: bool) -> None:
         ({"data": "no-test-set.npz", "classes": [3, 2, 1, 0], "class_weights": "balanced"}, {}),
         ({"data": "digits", "standardize": True}, {"coding": FIXED}),
         (TABLE | {"owner": "site"}, {"coding": FIXED}),
-        (TABLE | {"columns": ["b", "a or 0", "site=0", "site=3"]}, {}),
         (TABLE | {"kind": "ridge-regression"}, {"coding": FIXED}),
         (TABLE | {"kind": "logistic-regression", "unit_rows": True}, {}),
     ],

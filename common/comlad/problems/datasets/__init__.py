@@ -10,7 +10,6 @@ from comlad.problems.datasets._data_file import encode_training_data, read_train
 from comlad.problems.datasets._encoding import Encoding, Scales, normalized_label
 from comlad.problems.datasets._in_memory import encode_samples
 from comlad.problems.datasets._local_copy import CopyFormat, read_local_copy
-from comlad.problems.datasets._plausibility import class_warnings, regression_hint
 from comlad.problems.datasets._sample_data import (
     SPLIT_KEYS,
     SampleData,
@@ -19,11 +18,9 @@ from comlad.problems.datasets._sample_data import (
     weights_by_samples,
 )
 from comlad.problems.datasets._samples import (
-    MISSING_VALUES,
     Samples,
     UnusedPart,
     data_error,
-    is_number,
 )
 from comlad.problems.datasets._sources import (
     NAMED,
@@ -32,14 +29,13 @@ from comlad.problems.datasets._sources import (
     source_files,
 )
 from comlad.problems.datasets._splits import dirichlet_split
-from comlad.problems.datasets._table_formats import is_table_file
+from comlad.problems.datasets._table_files import is_table_file
 from comlad.problems.datasets._tokens import IGNORED, PADDING, is_json_file, read_tokens
 from comlad.problems.datasets._unused import describe_unused_arrays, unused_warnings
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
 __all__ = [
     "IGNORED",
-    "MISSING_VALUES",
     "NAMED",
     "PACKAGED",
     "PADDING",
@@ -52,7 +48,6 @@ __all__ = [
     "Samples",
     "Scales",
     "UnusedPart",
-    "class_warnings",
     "data_error",
     "describe_unused_arrays",
     "dirichlet_split",
@@ -60,7 +55,6 @@ __all__ = [
     "encode_training_data",
     "evaluation_data",
     "is_json_file",
-    "is_number",
     "is_table_file",
     "normalized_label",
     "read_arrays",
@@ -68,7 +62,6 @@ __all__ = [
     "read_samples",
     "read_tokens",
     "read_training_data",
-    "regression_hint",
     "select_subsets",
     "source_files",
     "states_samples_at_join",

@@ -29,9 +29,14 @@ from comlad.problems.datasets._unused import describe_unused_arrays, with_unused
 # `encode_samples` keeps the column names of a DataFrame in this array of an .npz file.
 COLUMN_NAMES = "comlad_columns"
 
-_OBJECT_ARRAY_HINT = (
-    "save text with .to_numpy(str), a DataFrame with .to_numpy(float), and a sparse matrix with "
-    ".toarray()"
+_NPZ_REMEDY = (
+    "save it again with np.savez, and convert text with .to_numpy(str), a DataFrame with "
+    ".to_numpy(float), and a sparse matrix with .toarray()"
+)
+_LIBSVM_REMEDY = (
+    "comlad reads a file as LIBSVM, with indices from 1, unless its name ends in .csv or .npz. For "
+    "any other format, unpack it if it is an archive, and set problem.data to a function that "
+    "returns (X, y); see docs/guides/own-data.md"
 )
 _IDX_NAME = re.compile(
     r"(?:(?P<set>.+)-)?(?P<part>train|t10k|test)-(?P<array>images|labels)[-.]idx\d-ubyte(?:\.gz)?"
@@ -45,32 +50,29 @@ _BZIP2_MAGIC = b"BZh"
 _XZ_MAGIC = b"\xfd7zXZ\0"
 
 
-def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
+def read_npz(source: str) -> Samples:
     """Read the samples of an .npz file.
 
     The file has the arrays `features` and `labels`. It may also have `owners`, and a test set in
-    `test_features` and `test_labels`. If `needs_labels` is False, `labels` is optional too.
+    `test_features` and `test_labels`.
     `_array_names.py` describes the other names that these arrays may have.
 
     Raises:
         ConfigError: The file is unreadable, or an array is missing, ambiguous or malformed.
     """
     all_names, _ = read_arrays(source, wanted=())
-    names = find_array_names(source, all_names, needs_labels=needs_labels)
+    names = find_array_names(source, all_names)
     used = [name for name in names if name is not None]
     if COLUMN_NAMES in all_names:
         used.append(COLUMN_NAMES)
     _, arrays = read_arrays(source, used)
 
     features = arrays[names.features]
-    if names.labels is None:
-        samples = Samples.unlabelled(source, features)
-    else:
-        owners = arrays[names.owners] if names.owners else None
-        test = None
-        if names.test_features and names.test_labels:
-            test = (arrays[names.test_features], arrays[names.test_labels])
-        samples = Samples.checked(source, features, arrays[names.labels], owners=owners, test=test)
+    owners = arrays[names.owners] if names.owners else None
+    test = None
+    if names.test_features and names.test_labels:
+        test = (arrays[names.test_features], arrays[names.test_labels])
+    samples = Samples.checked(source, features, arrays[names.labels], owners=owners, test=test)
 
     if COLUMN_NAMES in arrays:
         columns = arrays[COLUMN_NAMES]
@@ -102,8 +104,7 @@ def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str
                     arrays[name] = archive[name]
             return list(archive.files), arrays
     except Exception as error:  # zipfile, zlib and numpy raise many types
-        hint = f"; {_OBJECT_ARRAY_HINT}" if "pickle" in str(error) else ""
-        problem = f"{being_read} cannot be read ({error}){hint}"
+        problem = f"{being_read} cannot be read ({error}); {_NPZ_REMEDY}"
         raise data_error(source, problem, "unreadable") from error
 
 
@@ -215,7 +216,7 @@ def read_libsvm(source: str) -> Samples:
 
             label = _parse_number(tokens[0])
             if not isfinite(label):
-                raise _token_error(source, number, line, tokens[0], expected="a numeric label")
+                raise _token_error(source, number, tokens[0], expected="a numeric label")
             labels.append(label)
             counts.append(len(tokens) - 1)
 
@@ -224,13 +225,11 @@ def read_libsvm(source: str) -> Samples:
                 feature = _parse_feature(token)
                 if feature is None:
                     expected = "index:value, with an integer index and a finite value"
-                    raise _token_error(source, number, line, token, expected=expected)
+                    raise _token_error(source, number, token, expected=expected)
                 index, value = feature
                 if index <= previous_index:
                     expected = f"an index above {previous_index} and below 10^{_MAX_INDEX_DIGITS}"
-                    if index == 0:
-                        expected += " (scikit-learn: zero_based=False)"
-                    raise _token_error(source, number, line, token, expected=expected)
+                    raise _token_error(source, number, token, expected=expected)
                 previous_index = index
                 columns.append(index - 1)
                 values.append(value)
@@ -255,24 +254,12 @@ def _dense_matrix(
     return matrix
 
 
-def _token_error(
-    source: str, line_number: int, line: bytes, token: bytes, *, expected: str
-) -> ConfigError:
-    if line_number == 1 and b"\0" in line:
-        problem = "the file is binary, but a LIBSVM file is text"
-        fix = (
-            "if it is an archive such as .zip or .tar, unpack it first; convert a different format "
-            "with np.savez(FILE, features=..., labels=...), or save a table as .csv"
-        )
-        return data_error(source, f"{problem}; {fix}", "unreadable")
-
+def _token_error(source: str, line_number: int, token: bytes, *, expected: str) -> ConfigError:
     text = token.decode("ascii", "backslashreplace")
     if len(text) > _MAX_QUOTED_CHARACTERS:
         text = text[: _MAX_QUOTED_CHARACTERS - 1] + "…"
     problem = f"line {line_number} has {text!r} where the LIBSVM format requires {expected}"
-    if line_number == 1 and b":" not in line:
-        problem += "; if this is a table, its name must end in .csv, .tsv or .parquet"
-    return data_error(source, problem, "unreadable")
+    return data_error(source, f"{problem}; {_LIBSVM_REMEDY}", "unreadable")
 
 
 @lru_cache(maxsize=4096)  # binary features repeat: a9a has only 123 distinct tokens

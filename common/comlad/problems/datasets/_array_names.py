@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from comlad.errors import join_names
-from comlad.problems.datasets._samples import check_data
+from comlad.problems.datasets._samples import check_data, data_error
 
 _ROLES = {
     **dict.fromkeys(("features", "x", "images", "inputs", "data"), "features"),
@@ -32,13 +32,13 @@ class ArrayNames(NamedTuple):
     """The names under which a file has its arrays; None for those that it lacks."""
 
     features: str
-    labels: str | None
+    labels: str
     test_features: str | None
     test_labels: str | None
     owners: str | None
 
 
-def find_array_names(source: str, names: Sequence[str], *, needs_labels: bool) -> ArrayNames:
+def find_array_names(source: str, names: Sequence[str]) -> ArrayNames:
     """Select the arrays to read. If the file has only one part, these are its samples.
 
     Raises:
@@ -60,12 +60,13 @@ def find_array_names(source: str, names: Sequence[str], *, needs_labels: bool) -
     features = select(main_part, "features")
     labels = select(main_part, "labels")
     assert features is not None
-    problem = f"no array has the labels of {features}; found {join_names(names)}; {_RENAME_FIX}"
-    check_data(labels is not None or not needs_labels, source, problem, "missing")
+    if labels is None:
+        problem = f"no array has the labels of {features}; found {join_names(names)}"
+        raise data_error(source, f"{problem}; {_RENAME_FIX}", "missing")
 
     test_features = None
     test_labels = None
-    if main_part != "test" and labels is not None:
+    if main_part != "test":
         test_features = select("test", "features")
         test_labels = select("test", "labels")
     problem = (
@@ -74,7 +75,7 @@ def find_array_names(source: str, names: Sequence[str], *, needs_labels: bool) -
     )
     check_data((test_features is None) == (test_labels is None), source, problem, "missing")
 
-    owners = "owners" if "owners" in names and labels is not None else None
+    owners = "owners" if "owners" in names else None
     return ArrayNames(features, labels, test_features, test_labels, owners=owners)
 
 

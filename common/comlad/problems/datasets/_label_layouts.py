@@ -26,9 +26,7 @@ def flat_labels(
     if labels.size == len(labels):
         return labels.reshape(-1)
 
-    problem = f"labels has shape {labels.shape}; expected one label per sample"
-    if not is_regression:
-        problem += ", or one-hot rows"
+    problem = f"labels has shape {labels.shape}; expected one label or one-hot class per sample"
     fix = 'for several, use kind = "torch" with a custom loss, or comlad.join'
     check_data(not is_regression and _is_one_hot(labels), source, f"{problem}; {fix}", "mismatch")
 

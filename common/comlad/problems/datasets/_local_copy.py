@@ -22,7 +22,6 @@ class CopyFormat:
         classes: The labels that `problem.classes` lists, if it is set.
         scales: Standardizes the features. Only training samples determine it.
         label_scale: Standardizes regression targets, likewise.
-        columns: The value of `problem.columns`.
     """
 
     label: str
@@ -30,7 +29,6 @@ class CopyFormat:
     classes: tuple[str, ...] | None
     scales: Scales | None
     label_scale: Scales | None
-    columns: tuple[str, ...] | None = None
 
 
 @np.errstate(all="ignore")  # the scales come from the network
@@ -46,7 +44,6 @@ def read_local_copy(problem: SampleData, source: str, copy_format: CopyFormat) -
         "label": copy_format.label,
         "owner": copy_format.owner,
         "classes": copy_format.classes,
-        "columns": copy_format.columns,
     }
     keys = settings.keys() & {field.name for field in fields(problem)}  # a text has no classes
     problem = replace(problem, **{key: settings[key] for key in keys})

@@ -44,7 +44,6 @@ class Samples:
         columns: The feature names, if the source has any.
         omits_zeros: True if the file format drops trailing features that are 0 in all samples, as
             LIBSVM does.
-        has_labels: False if the labels are unknown. `labels` then contains only zeros.
         unused: The parts of the source that were left out.
         is_named: True for a named dataset, whose parts the user has not chosen.
     """
@@ -55,7 +54,6 @@ class Samples:
     test: tuple[Array, Array] | None = None
     columns: tuple[str, ...] | None = None
     omits_zeros: bool = False
-    has_labels: bool = True
     unused: tuple[UnusedPart, ...] = ()
     is_named: bool = False
 
@@ -98,12 +96,6 @@ class Samples:
             test = (test_features, test_labels)
             _check_test_set(source, train=(features, labels), test=test)
         return cls(features, labels, owners=owners, test=test, columns=columns)
-
-    @classmethod
-    def unlabelled(cls, source: str, features: Array) -> "Samples":
-        """Validate samples that have no labels, as for a prediction."""
-        samples = cls.checked(source, features, np.zeros(features.shape[:1]))
-        return replace(samples, has_labels=False)
 
     def test_set(self) -> "Samples":
         """The source's test set, or all samples if it has none."""
@@ -219,19 +211,15 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str = "") -> 
     has_empty_axis = 0 in features.shape[1:] or 0 in labels.shape[1:]
     if features.ndim < 2 or labels.shape[:1] != features.shape[:1] or has_empty_axis:
         problem = f"{both_names} have shapes {features.shape} and {labels.shape}"
-        problem += "; expected (m, …) and (m,) for m samples"
-        if features.ndim == 1 and len(features) == labels.size:
-            problem += f"; for a single feature, save {features_name}.reshape(-1, 1)"
-        elif features.ndim >= 2 and len(features) == labels.size:
-            problem += f"; save {labels_name}.ravel()"
-        raise data_error(source, problem, "mismatch")
+        fix = "reshape them to (m, P) or (m, …) and to (m,), for m samples with P features"
+        raise data_error(source, f"{problem}; {fix}", "mismatch")
     check_data(len(labels) > 0, source, f"{features_name} contains no samples", "missing")
 
     if labels.dtype.kind == "U":
         labels = np.char.strip(labels)
         is_missing = np.isin(labels, list(MISSING_VALUES))
         if is_missing.any():
-            problem = f"{labels_name}[{is_missing.argmax()}] is a missing value"
+            problem = f"{labels_name}[{is_missing.argmax()}] is missing; drop such samples"
             raise data_error(source, problem, "missing")
 
     are_pixels = features.dtype == np.uint8 and features.ndim > 2
@@ -246,15 +234,18 @@ def _check_feature_values(source: str, name: str, features: Array) -> None:
     is_finite = np.isfinite(features)
     if not is_finite.all():
         position = np.argwhere(~is_finite)[0].tolist()
-        problem = f"{name}{position} is {features[tuple(position)]}; features must be finite"
-        raise data_error(source, problem, "not-finite")
+        problem = f"{name}{position} is {features[tuple(position)]}"
+        fix = "drop or fill in missing and infinite values (pandas: dropna, fillna)"
+        raise data_error(source, f"{problem}; {fix}", "not-finite")
 
 
 def _check_label_values(source: str, name: str, labels: Array) -> None:
     kind = labels.dtype.kind
     check_data(kind in "biufU", source, f"{name} must be numbers or strings", "wrong-type")
     if kind == "f" and not np.isfinite(labels).all():
-        raise data_error(source, f"{name} must be finite", "not-finite")
+        raise data_error(
+            source, f"{name} has missing or infinite values; drop these samples", "not-finite"
+        )
 
 
 def _check_test_set(source: str, train: tuple[Array, Array], test: tuple[Array, Array]) -> None:

@@ -1,6 +1,5 @@
 """Data sources: everything that the key `data` can name."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import cache
@@ -20,8 +19,7 @@ from comlad.problems.datasets._array_files import (
     read_npz,
 )
 from comlad.problems.datasets._samples import Array, Samples, check_data, data_error
-from comlad.problems.datasets._table_files import read_table
-from comlad.problems.datasets._table_formats import is_table_file, open_table
+from comlad.problems.datasets._table_files import is_table_file, read_table
 
 # The datasets that ship with scikit-learn.
 PACKAGED = ("breast-cancer", "diabetes", "digits", "iris", "wine")
@@ -33,19 +31,13 @@ ARRAY_FORMS = "(features, labels) or (features, labels, test_features, test_labe
 _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 
 
-def read_samples(
-    source: str,
-    label: str = "label",
-    owner: str | None = None,
-    columns: Sequence[str] | None = None,
-) -> Samples:
+def read_samples(source: str, label: str = "label", owner: str | None = None) -> Samples:
     """Read the samples of a data source.
 
     Args:
         source: A name in `NAMED`, the path of a file or a directory, or FILE.py:FUNCTION.
         label: The name of the label column, if the source is a table.
         owner: The name of the column that identifies each sample's owner, if the table has one.
-        columns: The features to read from a table (default: all other columns).
 
     Raises:
         ConfigError: The source is missing or malformed.
@@ -59,12 +51,10 @@ def read_samples(
         return _read_fashion_mnist(source)
     if is_reference(source):
         return _read_function(source)
-    return _read_path(source, label, owner, columns)
+    return _read_path(source, label, owner)
 
 
-def _read_path(
-    source: str, label: str, owner: str | None, columns: Sequence[str] | None
-) -> Samples:
+def _read_path(source: str, label: str, owner: str | None) -> Samples:
     path = Path(source)
     if path.is_dir() or idx_files(path):
         return read_idx_directory(source)
@@ -73,7 +63,7 @@ def _read_path(
     if path.suffix.lower() == ".npz":
         return read_npz(source)
     if is_table_file(source):
-        return read_table(open_table(source), label, owner, columns)
+        return read_table(source, label, owner)
     return read_libsvm(source)
 
 

@@ -53,11 +53,6 @@ def leakage_warnings(samples: Samples) -> list[Notice]:
 
     Partial overlap is not reported, because tables with few distinct values, such as a9a, repeat
     many samples by chance.
-
-    Warns:
-        test-set-in-training-data: All test samples that were checked are also training samples,
-            which inflates the test metrics.
-            Fix: Remove them from `problem.data`, or remove `problem.test`.
     """
     train = samples.features.reshape(len(samples.features), -1)
     test = samples.test_set().features
@@ -67,10 +62,16 @@ def leakage_warnings(samples: Samples) -> list[Notice]:
         if not is_equal.any():
             return []
 
-    return [
-        Notice(
-            "test-set-in-training-data",
-            f"[problem] test: all {count} samples that were checked are also in data, which "
-            "inflates the test metrics; remove them from data, or remove the key test",
-        )
-    ]
+    return [leakage_warning(f"all {count} test samples that were checked are also in problem.data")]
+
+
+def leakage_warning(overlap: str) -> Notice:
+    """Build the warning about test samples that influence the model; `overlap` states the fact.
+
+    Warns:
+        test-set-in-training-data: Many test samples are also training or validation samples, which
+            inflates the test metrics.
+            Fix: Remove them from one of the two sets.
+    """
+    text = f"{overlap}, which inflates the test metrics; remove them from one of the two sets"
+    return Notice("test-set-in-training-data", text)

@@ -24,7 +24,7 @@ from comlad.errors import Notice, join_names, log_notice
 from comlad.problems.datasets._array_files import read_arrays
 from comlad.problems.datasets._samples import Array, Samples, as_data_error, check_data, data_error
 from comlad.problems.datasets._sources import call_function
-from comlad.problems.datasets._table_formats import is_table_file
+from comlad.problems.datasets._table_files import is_table_file
 from comlad.problems.datasets._unused import with_unused
 
 # This token id marks padding, which is any position at which `attention_mask` is 0.

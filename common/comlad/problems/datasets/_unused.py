@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from comlad.errors import Notice, inflected, join_names
+from comlad.errors import Notice, join_names
 from comlad.problems.datasets._samples import Samples, UnusedPart
 
 _MAX_NAMED_SOURCES = 3
@@ -32,8 +32,7 @@ def with_unused(samples: Samples, source: str, description: str) -> Samples:
 
 
 def describe_unused_arrays(unused: Sequence[str], used: Sequence[str]) -> str:
-    noun = inflected("array", len(unused))
-    return f"ignoring the {noun} {join_names(unused)}, and reading only {join_names(used)}"
+    return f"ignoring {join_names(unused)}, and reading only the arrays {join_names(used)}"
 
 
 def only_test_set(samples: Samples, source: str) -> Samples:

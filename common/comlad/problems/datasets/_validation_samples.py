@@ -11,6 +11,7 @@ from comlad.problems.datasets._data import Arrays, Data
 from comlad.problems.datasets._encoding import Encoding
 from comlad.problems.datasets._sample_data import SampleData
 from comlad.problems.datasets._samples import Array, names_where
+from comlad.problems.datasets._test_set import leakage_warning
 from comlad.problems.datasets._unused import unused_warnings, without_test_set
 
 _KEY = "problem.validation"
@@ -48,13 +49,7 @@ def with_validation_samples(problem: SampleData, data: Data) -> Data:
 
 
 def _overlap_warnings(validation: Arrays, test: Arrays) -> list[Notice]:
-    """Warn if many validation samples are test samples; raise ConfigError if the sets are equal.
-
-    Warns:
-        validation-overlaps-test-set: Many validation samples are also test samples, which inflates
-            the test metrics.
-            Fix: Remove them from `problem.validation` or from the test set.
-    """
+    """Warn if many validation samples are test samples; raise ConfigError if the sets are equal."""
     if not test:
         return []
     validation_keys = _sample_keys(validation)
@@ -66,13 +61,8 @@ def _overlap_warnings(validation: Arrays, test: Arrays) -> list[Notice]:
     shared_count = sum(key in distinct_test_keys for key in validation_keys)
     if shared_count <= _MAX_SHARED_FRACTION * len(validation_keys):
         return []
-    overlap = f"{shared_count} of its {len(validation_keys)} samples are also in the test set"
-    return [
-        Notice(
-            "validation-overlaps-test-set",
-            f"[problem] validation: {overlap}; remove them from one set, because {_WHY_SEPARATE}",
-        )
-    ]
+    overlap = f"{shared_count} of the {len(validation_keys)} validation samples are test samples"
+    return [leakage_warning(overlap)]
 
 
 def _sample_keys(samples: Arrays) -> list[int]:

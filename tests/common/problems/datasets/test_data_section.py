@@ -42,7 +42,7 @@ def test_example_reads_a_published_pair_of_files(tmp_path: Path) -> None:
 
 def test_example_gives_each_hospital_its_own_patients(tmp_path: Path) -> None:
     lines = [
-        f"{20 + i},{50 + i % 7},{'ill' if i % 2 else 'well'},{'ABC'[i % 3]}" for i in range(60)
+        f"{20 + i % 50},{50 + i % 7},{'ill' if i % 2 else 'well'},{'ABC'[i % 3]}" for i in range(60)
     ]
     text = "\n".join(["age,weight,diagnosis,hospital", *lines])
     (tmp_path / "patients.csv").write_text(text)

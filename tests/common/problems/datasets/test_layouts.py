@@ -18,7 +18,6 @@ from comlad.problems.datasets import (
     SampleData,
     device_data_warnings,
     read_device_samples,
-    read_new_samples,
     read_test_samples,
     read_tokens,
     unused_warnings,
@@ -169,15 +168,12 @@ class TestLabels:
 
         assert data.held_out["labels"].shape == (6, 1)
 
-    @pytest.mark.parametrize(
-        ("features", "labels", "fix"),
-        [(Y / 2, Y, "features.reshape(-1, 1)"), (X, Y[None], "labels.ravel()")],
-    )
-    def test_a_wrong_axis_has_a_fix(self, features: Any, labels: Any, fix: str) -> None:
+    @pytest.mark.parametrize(("features", "labels"), [(Y / 2, Y), (X, Y[None])])
+    def test_a_wrong_axis_has_a_fix(self, features: Any, labels: Any) -> None:
         with raises("mismatch", "data") as caught:
             load(saved(X=features, y=labels))
 
-        assert fix in str(caught.value)
+        assert f"{features.shape} and {labels.shape}; reshape them to (m, P)" in str(caught.value)
         assert load(saved(X=features.reshape(30, -1), y=labels.ravel())).has_classes
 
 
@@ -202,13 +198,13 @@ class TestUnusedParts:
         data = load(saved(**arrays))
 
         assert_same(data, load(saved(**OWN)))
-        assert "arrays val_images, val_labels," in only_notice(data.warnings, UNUSED).text
+        assert "ignoring val_images, val_labels," in only_notice(data.warnings, UNUSED).text
 
     def test_further_arrays_next_to_the_own_names(self) -> None:
         data = load(saved(**OWN, x=X[::-1], y=Y[::-1], names=np.array([None])))
 
         assert_same(data, load(saved(**OWN)))
-        assert "arrays x, y, names," in only_notice(data.warnings, UNUSED).text
+        assert "ignoring x, y, names," in only_notice(data.warnings, UNUSED).text
 
     def test_samples_beyond_the_sizes(self) -> None:
         source = saved(features=X, labels=Y)  # 6 of the 30 samples are held out
@@ -252,26 +248,12 @@ class TestUnusedParts:
         assert samples[4].labels.tolist() == Y.tolist()
         assert "and 2 more" in only_notice(device_data_warnings(problem, samples), UNUSED).text
 
-    def test_the_training_set_in_a_prediction(self) -> None:
-        _, samples = read_new_samples(saved(**OWN), "label", columns=None)
-
-        assert codes(unused_warnings(samples.unused)) == [UNUSED]
-
     def test_test_images_without_labels(self, tmp_path: Path) -> None:
         for name, array in (("train-images", X[..., 0]), ("train-labels", Y), ("t10k-images", X)):
             header = bytes([0, 0, 8, array.ndim]) + np.array(array.shape, ">u4").tobytes()
             Path(f"{name}-idx{array.ndim}-ubyte").write_bytes(header + array.astype("u1").tobytes())
 
         assert "t10k-images" in only_notice(load(str(tmp_path)).warnings, UNUSED).text
-
-    def test_the_named_index_of_a_parquet_file(self) -> None:
-        pytest.importorskip("pyarrow")
-        table = pytest.importorskip("pandas").DataFrame({"age": Y / 2, "x": Y / 3, "label": Y})
-        table.set_index("age").to_parquet("indexed.parquet")
-        table.set_index("age").reset_index().sample(frac=1).to_parquet("fixed.parquet")
-
-        assert "index age" in only_notice(load("indexed.parquet").warnings, UNUSED).text
-        assert load("fixed.parquet").warnings == ()
 
     def test_sequences_without_labels(self) -> None:
         source = saved(input_ids=[[1, 2], [3, 4]], labels=[[1, 2], [-100, -100]])
@@ -286,7 +268,7 @@ class TestUnusedParts:
         data = LinearRegression(arrays=source).load(3, 0)
 
         assert data.train["targets"].shape == (3,)
-        assert "array weights," in only_notice(data.warnings, UNUSED).text
+        assert "ignoring weights," in only_notice(data.warnings, UNUSED).text
 
 
 def test_a_validation_table_for_images_gets_advice_that_works() -> None:

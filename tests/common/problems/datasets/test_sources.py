@@ -187,11 +187,11 @@ class TestCsv:
             ("", "unreadable", ["commas"]),
             ("age,label\n", "missing", ["no rows"]),
             ("age,label\n1,2\n1\n", "unreadable", ["line 3"]),
-            ("age,label\n1,2\n?,2\n", "missing", ["line 3", "'age'", "dropna"]),
-            ("age,label\n1,2\n\nnan,2\n", "not-finite", ["line 4", "'age'"]),
+            ("age,label\n1,2\n?,2\n", "wrong-type", ["line 3", "'age'", "dropna"]),
+            ("age,label\n1,2\n\nnan,2\n", "wrong-type", ["line 4", "'age'"]),
             ("age,label\n1,2\n1,\n", "missing", ["line 3", "'label'"]),
             ('age,label\n1,"a\n2,b"\n', "unreadable", ["line 3", "'label'"]),
-            (",age,label\n0,50,2\n", "invalid-value", ["column 1", "index=False"]),
+            (",age,label\n0,50,2\n", "invalid-value", ["row index", "index=False"]),
         ],
     )
     def test_error_names_line_and_column(

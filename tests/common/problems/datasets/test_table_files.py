@@ -1,7 +1,7 @@
-"""Tables as R, pandas and scipy leave them."""
+"""Tables as R, pandas, spreadsheets and scipy leave them."""
 
-from decimal import Decimal
 from pathlib import Path
+from textwrap import dedent
 from typing import Any
 
 import numpy as np
@@ -9,33 +9,132 @@ import pandas as pd
 import pytest
 from scipy.sparse import csr_matrix
 from support.expected_errors import raises
+from support.notices import only_notice
 
-from comlad.errors import ErrorCode
-from comlad.problems.datasets import SampleData, Samples, read_samples, read_test_samples
+from comlad.config import load_references
+from comlad.errors import ConfigError, ErrorCode
+from comlad.problems.datasets import SampleData, Samples, read_samples
+
+REMEDY = 'problem.data = "./data.py:load"'
+ROWS = np.arange(30)
+SHUFFLED = np.random.default_rng(0).permutation(ROWS)
+
+
+@pytest.fixture(autouse=True)
+def _in_a_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "code", "fact"),
+    "content",
     [
-        ("my.csv", "x,label\n1,a\n2,NA\n", "missing", "line 3"),
-        ("my.csv", "x,label\n1,0\n2,nan\n", "missing", "line 3"),
-        ("my.csv", '"","x","label"\n"1",5,"a"\n', "invalid-value", "row.names = FALSE"),
-        ("my.tsv", '"x"\t"label"\n"1"\t5\t"a"\n', "unreadable", "row.names = FALSE"),
-        ("my.csv", "Unnamed: 0,x,label\n0,5,a\n", "invalid-value", "column 1"),
-        ("my.csv", "x,x,label\n0,5,a\n", "invalid-value", "'x'"),
-        ("my.csv", "x,label\nred,a\n", "wrong-type", "get_dummies"),
-        ("my.tsv", "x,label\n1,a\n", "unreadable", "tabs"),
+        b"x,y,label\n1,2.5,a b\n3,4,c",
+        b"\xef\xbb\xbfx,y,label\r\n1,2.5,a b\r\n3,4,c\r\n\r\n",
+        b"x,y,label\r1,2.5,a b\r3,4,c\r",
+        b'"x","y","label"\n"1","2.5","a b"\n"3","4","c"\n',
+        b"x, y, label\n1, 2.5, a b\n,,\n3, 4, c\n,,\n",
+        b"x,label,y\n+1,a b,25E-1\n3.0,c,4\n",
+    ],
+    ids=["plain", "Excel", "old Mac", "quotes", "spaces and blank rows", "label in the middle"],
+)
+def test_reads_the_forms_that_spreadsheets_save(content: bytes) -> None:
+    Path("my.csv").write_bytes(content)
+
+    samples = read_samples("my.csv")
+
+    assert samples.columns == ("x", "y")
+    assert samples.features.tolist() == [[1, 2.5], [3, 4]]
+    assert samples.labels.tolist() == ["a b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("content", "code", "fact"),
+    [
+        (b"x,label\n1,a\n2,NA\n", "missing", "line 3 has the missing value 'NA' in column 'label'"),
+        (b"x,label\n1,0\n2,nan\n", "missing", "line 3"),
+        (b"x,label\n1,0\n2,inf\n", "missing", "line 3"),
+        (b"x,label\nred,a\n", "wrong-type", "line 2 has 'red' in column 'x'"),
+        (b"x,label\n,a\n", "wrong-type", "line 2 has '' in column 'x'"),
+        (b"x,label\n-inf,a\n", "wrong-type", "'-inf'"),
+        (b'x,label\n"1,5",a\n', "wrong-type", "'1,5'"),
+        (b'"","x","label"\n"1",5,"a"\n', "invalid-value", "row.names = FALSE"),
+        (b'"x","label"\n"1",5,"a"\n', "unreadable", "3 values for 2 columns"),
+        (b"x,x,label\n0,5,a\n", "invalid-value", "'x'"),
+        (b"x;label\n1,5;a\n", "unreadable", "['x;label']"),
+        (b"x\tlabel\n1\ta\n", "unreadable", "two columns"),
+        ("x,label\n1,é\n".encode("cp1252"), "unreadable", "0xe9"),
+        ("x,label\n1,a\n".encode("utf-16"), "unreadable", "cannot be read"),
     ],
 )
-def test_error_names_the_fault(
-    tmp_path: Path, name: str, text: str, code: ErrorCode, fact: str
-) -> None:
-    (tmp_path / name).write_text(text)
+def test_error_states_the_fact_and_the_function(content: bytes, code: ErrorCode, fact: str) -> None:
+    Path("my.csv").write_bytes(content)
 
     with raises(code, "data") as caught:
-        read_samples(str(tmp_path / name))
+        read_samples("my.csv")
 
+    assert str(caught.value).startswith("my.csv: ")
     assert fact in str(caught.value)
+    assert REMEDY in str(caught.value)
+
+
+@pytest.mark.parametrize("name", ["my.tsv", "my.parquet", "my.xlsx"])
+def test_a_different_format_needs_the_function(name: str) -> None:
+    Path(name).write_text("x,y\n1,a\n")
+
+    with raises("unreadable", "data") as caught:
+        SampleData(data=name, label="y").load(1, seed=0)
+
+    assert REMEDY in str(caught.value)
+
+
+def test_the_function_in_the_error_works() -> None:
+    Path("table.csv").write_text("age,plan,label\n20,pro,a\n,pro,a\n30,basic,b\n")
+    with pytest.raises(ConfigError) as caught:
+        read_samples("table.csv")
+
+    code = [line for line in str(caught.value).splitlines() if line.startswith(" ")]
+    Path("data.py").write_text(dedent("\n".join(code)))
+    samples = read_samples(load_references({"data": "./data.py:load"})["data"])
+
+    assert samples.features.tolist() == [[20, 0, 1], [30, 1, 0]]
+    assert samples.labels.tolist() == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        *((name, SHUFFLED**2) for name in ("", "Unnamed: 0", "Unnamed: 0.1", "index")),
+        *((name, SHUFFLED**2) for name in ("id", "customer_id", "PassengerId")),
+        ("number", SHUFFLED + 1),
+        ("number", ROWS**2),
+        ("number", -(ROWS**2)),
+    ],
+)
+class TestIndexOrId:
+    def test_is_refused_in_a_file(self, name: str, values: Any) -> None:
+        pd.DataFrame({name: values, "x": ROWS / 7, "label": ROWS % 2}).to_csv("my.csv", index=False)
+
+        with raises("invalid-value", "data") as caught:
+            read_samples("my.csv")
+
+        assert f"label: {name!r}; delete" in str(caught.value)
+
+    def test_is_reported_in_the_result_of_a_function(self, name: str, values: Any) -> None:
+        Path("data.py").write_text(
+            "import pandas as pd\n"
+            f"def load(): return pd.DataFrame({{{name!r}: {values.tolist()}}}), [0, 1] * 15"
+        )
+
+        data = SampleData(**load_references({"data": "./data.py:load"})).load(1, seed=0)
+
+        assert repr(name) in only_notice(data.warnings, "id-column").text
+
+
+def test_ordinary_columns_are_not_ids() -> None:
+    columns = {"paid": SHUFFLED**2, "sorted": ROWS // 2, "time": ROWS / 7}
+    pd.DataFrame({**columns, "label": ROWS}).to_csv("my.csv", index=False)
+
+    assert read_samples("my.csv").columns == tuple(columns)
 
 
 def test_reads_truth_values_and_the_class_none(tmp_path: Path) -> None:
@@ -45,87 +144,6 @@ def test_reads_truth_values_and_the_class_none(tmp_path: Path) -> None:
 
     assert samples.features.tolist() == [[1, 2], [0, 3]]
     assert samples.labels.tolist() == ["None", "Mild"]
-
-
-class TestParquet:
-    @pytest.fixture(autouse=True)
-    def arrow(self, tmp_path: Path) -> None:
-        self.pa = pytest.importorskip("pyarrow")
-        self.parquet = str(tmp_path / "my.parquet")
-        self.csv = str(tmp_path / "my.csv")
-
-    def write(self, **columns: Any) -> None:
-        """Write the same table as .parquet, in several row groups, and as .csv."""
-        table = self.pa.table(columns)
-        pytest.importorskip("pyarrow.parquet").write_table(table, self.parquet, row_group_size=2)
-        rows = (["" if x is None else str(x) for x in row.values()] for row in table.to_pylist())
-        Path(self.csv).write_text("\n".join(map(",".join, [list(columns), *rows])))
-
-    @pytest.mark.parametrize(
-        "label", [[10, 9, 10], ["b", " a", "b"], [True, False, True], [0.1, 2, 3]]
-    )
-    def test_gives_the_same_samples_as_csv(self, label: list[Any]) -> None:
-        self.write(
-            double=[0.1, -0.0, 5e-324],
-            single=np.array([0.1, 1e-45, 3e38], np.float32),
-            half=np.array([0.1, 1, 2], np.float16),
-            small=np.array([-128, 0, 127], np.int8),
-            large=[2**53 + 1, 2**53 + 3, -(2**63)],
-            unsigned=np.array([2**64 - 1, 2**63 + 1025, 0], np.uint64),
-            flag=[True, False, True],
-            decimal=[Decimal("0.10"), Decimal("1234567890123456789.01"), Decimal("-0.07")],
-            text=["1e3", " 2 ", "TRUE"],
-            category=self.pa.array(["7", "0.5", "7"]).dictionary_encode(),
-            label=label,
-            site=self.pa.array(["x", "y", "x"]).dictionary_encode(),
-        )
-
-        found, expected = (read_samples(path, owner="site") for path in (self.parquet, self.csv))
-
-        assert found.features.tobytes() == expected.features.tobytes()
-        assert found.features.flags.c_contiguous
-        assert found.columns == expected.columns
-        np.testing.assert_array_equal(found.labels, expected.labels, strict=True)
-        np.testing.assert_array_equal(found.owners, expected.owners, strict=True)
-
-    def test_does_not_parse_numeric_columns_as_text(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.write(x=[0.5, 1.5], y=[1, 2], z=[True, False], label=["a", "b"])
-        monkeypatch.delattr("comlad.problems.datasets.InputFeature.value")
-
-        assert read_samples(self.parquet).features.tolist() == [[0.5, 1, 1], [1.5, 2, 0]]
-
-    @pytest.mark.parametrize(
-        ("name", "values", "code"),
-        [
-            ("x", [1, 2, None], "missing"),
-            ("x", [True, False, None], "missing"),
-            ("x", [1, 2, np.nan], "not-finite"),
-            ("x", ["1", "2", "red"], "wrong-type"),
-            ("label", ["a", "b", None], "missing"),
-            ("label", [1, 2, np.nan], "missing"),
-        ],
-    )
-    def test_error_names_row_and_column(
-        self, name: str, values: list[Any], code: ErrorCode
-    ) -> None:
-        self.write(**{"x": [1, 2, 3], "label": [0, 1, 0], name: values})
-
-        with raises(code, "data") as caught:
-            read_samples(self.parquet)
-
-        caught.match(f"row 3 .* column '{name}'")
-
-    def test_refuses_a_table_without_rows(self) -> None:
-        self.write(x=np.empty(0), label=np.empty(0))
-
-        with raises("missing", "data"):
-            read_samples(self.parquet)
-
-    def test_refuses_a_different_file_type(self) -> None:
-        Path(self.parquet).write_text("x,label\n1,a\n")
-
-        with raises("unreadable", "data"):
-            read_samples(self.parquet)
 
 
 @pytest.mark.parametrize("dtype", [object, "string", "category"])
@@ -145,10 +163,3 @@ def test_takes_the_types_of_pandas(dtype: Any) -> None:
 def test_sparse_features_must_be_dense() -> None:
     with raises("wrong-type", "data"):
         Samples.checked("my", csr_matrix(np.eye(2)), [0, 1])
-
-
-def test_a_test_file_with_one_class_needs_the_key_classes(tmp_path: Path) -> None:
-    (tmp_path / "my.csv").write_text("x,label\n1,a\n")
-
-    with raises("missing", "test"):
-        read_test_samples(SampleData(data="devices", test=str(tmp_path / "my.csv")))

@@ -69,7 +69,7 @@ def test_labels_with_different_names_must_be_renamed() -> None:
     with raises("unknown-name", "test") as caught:
         loaded(LIBSVM, "0 1:5\n1 2:7\n")
 
-    assert "the classes are -1, 1. If the label means one of them" in str(caught.value)
+    assert "the classes are -1, 1. Use the same labels in all files" in str(caught.value)
 
 
 def test_a_new_class_must_be_listed() -> None:
@@ -80,7 +80,7 @@ def test_a_new_class_must_be_listed() -> None:
     data = loaded(TABLE, test, ".csv", classes=("no", "yes", "yes."))
 
     assert "other.csv: sample 1" in str(caught.value)
-    assert 'classes = ["no", "yes", "yes."]' in str(caught.value)
+    assert "list all of them in problem.classes" in str(caught.value)
     assert data.held_out["labels"].tolist() == [2]
 
 

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from comlad_server.advice._during._slow_devices import SlowDevices
 from support.coordinator_driver import Driver
 from support.notices import codes
 from support.run_events import round_event
@@ -10,7 +11,6 @@ from support.run_events import round_event
 from comlad.errors import Notice
 from comlad.rounds import Devices
 from comlad_server.advice._devices import check_devices
-from comlad_server.advice._during._slow_devices import SlowDevices
 from comlad_server.advice._left_out import LeftOutDevices
 from comlad_server.coordinator import Exchange
 from comlad_server.coordinator.outputs import Delayed
