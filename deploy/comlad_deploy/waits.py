@@ -130,6 +130,9 @@ def _describe_wait(event: Event) -> Notice | None:
     Warns:
         sending-dataset: The run is waiting while the devices download the dataset.
             Fix: No action is needed. The message shows the progress.
+        final-model-unconfirmed: A device's confirmation of the final model has not reached the
+            server.
+            Fix: Keep waiting, or stop the run, whose results are already saved.
     """
     match event:
         case DevicesAwaited(devices=devices) if devices:

@@ -65,15 +65,17 @@ def _with_attack_from_options(
         table, attack_options = read_attack_options(table)
         attack = ATTACKS.read(load_references(table))
 
-    # With a script, the compatibility table explains why such an attack cannot work.
-    if AttackCapabilities.of(attack).uses_honest_vectors and not options.command:
-        message = f"{options.attack} is omniscient; pass the server's file as --experiment"
-        raise ConfigError(message, key="--experiment", code="missing")
-    if AttackCapabilities.of(attack).divides_trigger:
-        message = f"{options.attack} needs the ids of all attackers; pass --experiment FILE"
-        raise ConfigError(message, key="--experiment", code="missing")
-    if attack_options.schedule is not None and attack_options.schedule.counts_from_end:
-        message = "a negative round in the schedule needs the run's length; pass --experiment FILE"
+    # With a script, the compatibility table explains why an omniscient attack cannot work.
+    capabilities = AttackCapabilities.of(attack)
+    is_omniscient = capabilities.uses_honest_vectors and not options.command
+    counts_from_end = (
+        attack_options.schedule is not None and attack_options.schedule.counts_from_end
+    )
+    if is_omniscient or capabilities.divides_trigger or counts_from_end:
+        message = (
+            f"{options.attack} with these settings needs to know the other devices or the run's "
+            "length; pass the server's file as --experiment"
+        )
         raise ConfigError(message, key="--experiment", code="missing")
 
     claim = attack_claim(attack, attack_options)
@@ -95,12 +97,11 @@ def _with_attack_from_experiment(
 
     with error_context("--experiment"):
         experiment = read_experiment_file(options.experiment, changes)
-    if isinstance(experiment.attack, ExternalAttack):
-        problem = f"the [attack] command in {options.experiment} is a whole device"
-        fix = 'start it instead of comlad-byzantine, or add kind = "filter" if it is a filter'
-        raise ConfigError(f"{problem}; {fix}", key="--attack", code="missing")
-    if experiment.attack is None:
-        message = f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND"
+    if experiment.attack is None or isinstance(experiment.attack, ExternalAttack):
+        message = (
+            f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND. A command "
+            'without kind = "filter" is a whole device, which runs instead of comlad-byzantine'
+        )
         raise ConfigError(message, key="--attack", code="missing")
 
     return replace(

@@ -38,7 +38,6 @@ TOPICS = {
     ],
     "Training scripts": [
         "comlad_device/script/",
-        "comlad_device/launcher/",
         "comlad_deploy/scripts",
         "comlad_server/events/script_versions",
         "comlad_server/advice/_devices/_versions",

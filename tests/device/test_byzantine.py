@@ -149,7 +149,7 @@ def test_gives_other_tables_to_the_attack(tmp_path: Path, setting: str) -> None:
 def test_does_not_replace_an_external_attacker(tmp_path: Path) -> None:
     file = written(tmp_path, 'attack={command=["./attacker"]}')
 
-    with pytest.raises(ConfigError, match="start it instead of comlad-byzantine"):
+    with pytest.raises(ConfigError, match="runs instead of comlad-byzantine"):
         client("--experiment", file)
 
 

@@ -151,7 +151,7 @@ def test_warns_if_only_the_default_directory_keeps_the_secret(
     (tmp_path / "volume").touch()  # unlike permissions, this also stops root
 
     assert secret_of(file, tmp_path / "volume") == secret_of(file, None)
-    assert codes(caplog) == ["invitation-keys-not-copied"]
+    assert codes(caplog) == ["state-not-saved"]
 
 
 def test_a_forgers_server_does_not_get_the_secret(file: Path, keys: Path, tmp_path: Path) -> None:

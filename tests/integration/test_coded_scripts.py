@@ -164,7 +164,7 @@ def test_a_script_that_ignores_its_subsets_ends_comlad_run(engine: str) -> None:
 
     assert done.returncode == 1
     assert "failed: the script in round 0 raised ConfigError" in done.stderr
-    assert "has not read round.subsets" in done.stderr
+    assert "has not read this round's round.subsets" in done.stderr
 
 
 def test_only_the_device_with_outdated_subsets_stops(caplog: pytest.LogCaptureFixture) -> None:
@@ -173,7 +173,7 @@ def test_only_the_device_with_outdated_subsets_stops(caplog: pytest.LogCaptureFi
     comlad.run(tables, out="out", progress=False)
 
     assert "device 2 failed: the script in round 1" in caplog.text
-    assert "round.subsets has changed since the script last read it" in caplog.text
+    assert "has not read this round's round.subsets; read it in every round" in caplog.text
     assert summary_in(Path("out"))["accepted"] == ROUNDS + ROUNDS + 1 + (ROUNDS - 1)
 
 
@@ -228,4 +228,4 @@ def test_comlad_check_fails_a_script_that_ignores_its_subsets() -> None:
     done = run_comlad("check", "--experiment", file)
 
     assert done.returncode == 1
-    assert "has not read round.subsets" in done.stderr
+    assert "has not read this round's round.subsets" in done.stderr

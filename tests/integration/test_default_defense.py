@@ -11,12 +11,10 @@ from support.expected_errors import raises
 from support.study_samples import run_study
 
 import comlad
-from comlad.config import parse_overrides
 from comlad.experiment import read_experiment_file
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_deploy.local import module_command
 from comlad_lab.bandwidth.measurement import bandwidth_study
-from comlad_lab.check._setup import read_setup
 
 pytestmark = pytest.mark.integration
 
@@ -124,28 +122,6 @@ def test_comlad_kubernetes_names_it() -> None:
     description = write_manifests(deployment, Path("manifests"))
 
     assert description.count(DEFAULT) == 1
-
-
-@pytest.mark.parametrize(
-    ("assignments", "expected"),
-    [
-        ([], DEFAULT),
-        (["preset=fedavg"], 'preset "fedavg" uses the mean'),
-        (["aggregator.kind=median"], None),
-        (["devices.tolerate=0"], None),
-    ],
-)
-def test_comlad_check_says_what_the_server_will_do(
-    assignments: list[str], expected: str | None
-) -> None:
-    FILE.write_text(tomli_w.dumps(TINY | {"problem": {"kind": "script"}}))
-
-    setup = read_setup(
-        ["train"], path=FILE, overrides=parse_overrides(assignments), device=0, device_count=None
-    )
-
-    assert (setup.defense is None) == (expected is None)
-    assert (expected or "") in (setup.defense or "")
 
 
 def test_a_run_that_used_the_mean_is_resumed_only_if_the_mean_is_named() -> None:

@@ -169,11 +169,11 @@ def test_an_attacker_says_that_it_has_lost_its_state(
 ) -> None:
     tables = with_estimator("ef21", "oppose")  # the server restores only the estimator's state
     serve(prepared(tables, 2), tmp_path, saves=False)
-    assert {"attack-state-lost", "script-state-lost"}.isdisjoint(codes(caplog))
+    assert "device-state-lost" not in codes(caplog)
 
     serve(prepared(tables, 4), tmp_path, saves=False)
 
-    assert "round 2" in only_notice(caplog, "attack-state-lost").text
+    assert "round 2" in only_notice(caplog, "device-state-lost").text
 
 
 @pytest.mark.long

@@ -168,7 +168,7 @@ def test_signals_reach_the_workers_of_torchrun(server: LoopbackServer) -> None:
 def test_explains_that_a_script_must_run_on_the_host_of_its_device(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setenv("COMLAD_CHANNEL", f'00 login-1 "{tmp_path}/absent"')
+    monkeypatch.setenv("COMLAD_CHANNEL", f'00 "{tmp_path}/absent"')
 
-    with pytest.raises(ComladError, match="but comlad-device runs on login-1"):
+    with pytest.raises(ComladError, match=r"from its own host.* inside srun"):
         comlad.join({"w": np.zeros(2)})

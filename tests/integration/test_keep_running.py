@@ -144,7 +144,9 @@ class TestChangedSettings:
                 summary = server.stop()
 
         assert summary["rounds"] == 2
-        assert "run.config['step'] has changed from 1 to 10, but the script read" in device_log()
+        assert (
+            "run.config['step'] has changed from 1 to 10, but the script has used" in device_log()
+        )
 
     @pytest.mark.long
     def test_a_script_whose_state_has_decayed_the_old_value_fails(self) -> None:

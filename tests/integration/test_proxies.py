@@ -25,7 +25,6 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.loopback import loopback_server
-from support.notices import codes
 from support.parity import run_simulated
 from support.system_hosts import installed
 
@@ -93,7 +92,7 @@ def test_nginx_passes_a_run_on(
 
     simulated = run_simulated(prepare(read_experiment(LARGE)), tmp_path / "simulated")
     assert summary["model_sha256"] == simulated["model_sha256"]
-    assert ("connection-lost" in codes(caplog)) == has_limit
+    assert ("connection to the server lost" in caplog.text) == has_limit
 
 
 def test_nginx_passes_on_the_state_of_a_restarted_device(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Devices whose scripts run as several torch.distributed ranks."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -240,7 +241,9 @@ def test_all_ranks_get_the_same_seed_and_subsets_and_one_must_read_them() -> Non
     assert first == second
     assert [subsets for _, subsets in first.value] == [[0], [0]]
     assert errors_of(run_readers(1)) == ["", ""]
-    assert all("has not read round.subsets" in error for error in errors_of(run_readers()))
+    assert all(
+        "has not read this round's round.subsets" in error for error in errors_of(run_readers())
+    )
 
 
 def _load_best(rank: int, loading_ranks: list[int]) -> Any:
@@ -431,7 +434,7 @@ def test_all_ranks_skip_a_round_if_one_of_them_has_no_update() -> None:
     assert "round 0: tensor 'first.weight' contains NaN" in leader.log[0]
     assert "round 1: rank 1 has skipped the round: no data" in leader.log[1]
     assert "round 2: rank 1 has skipped the round: round.send() was not called" in leader.log[2]
-    assert "round 3: the frozen tensor 'first.bias' has changed" in leader.log[3]
+    assert "round 3: the script has changed 'first.bias', but frozen" in leader.log[3]
     assert [bool(line.get("skipped")) for line in read_rounds(Path("out"))] == [1, 1, 1, 0]
 
 
@@ -451,7 +454,7 @@ def test_all_ranks_refuse_a_frozen_tensor_that_one_of_them_has_changed() -> None
         outcomes = run_ranks(_change_a_frozen_shard, variables=variables)
 
     for outcome in outcomes:
-        assert "the frozen tensor 'first.bias' has changed" in str(outcome.error)
+        assert "the script has changed 'first.bias', but frozen" in str(outcome.error)
 
 
 def _load_a_different_base(rank: int) -> None:
@@ -625,8 +628,9 @@ def test_names_the_rank_that_does_not_join(absent: int) -> None:
 
     present = run_ranks(_join, options)[1 - absent]
 
-    assert f"rank {absent} has not called comlad.join" in present.log[0]
-    assert present.error.startswith(f"ComladError: rank {absent} has not called comlad.join")
+    problem = rf"not all ranks have called comlad.join after \d+ s \(missing: {absent}\)"
+    assert re.search(problem, present.log[0])
+    assert re.match(f"ComladError: {problem}; every rank must call it", present.error)
 
 
 def test_refuses_a_gpu_index_as_the_device() -> None:

@@ -86,7 +86,6 @@ def test_a_batch_that_raises_is_tried_twice() -> None:
     uses = uses_after((arguments, False), (arguments, False), (arguments, True))
 
     assert uses == [1, 1, 0, 1, 1, 1, 1]
-    assert "has failed 2 times from the same saved state" in site_log()
 
 
 def test_a_stuck_counter_stops_the_script_and_moves_on_in_never_undo() -> None:

@@ -16,8 +16,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
-from comlad.errors import AttackError, ConfigError, describe_exception, log_notice
-from comlad_device.client._attempt import script_replaced_notice
+from comlad.errors import AttackError, ConfigError, describe_exception
 from comlad_device.client._client import Client
 from comlad_device.connection.reconnect import NoServerError, ServerRefusedError
 from comlad_device.launcher.launcher import ScriptLauncher
@@ -120,8 +119,7 @@ async def _recover(
     logger.debug("failed", exc_info=error)
     reason = describe_failure(error, client.options.server)
     if isinstance(error, RunReplacedError):
-        text = "the server has started a different run; replacing the script"
-        log_notice(logger, script_replaced_notice(text))
+        logger.info("the server has started a different run; replacing the script")
     else:
         logger.error("%s; trying again in %g s", reason, pause_s, extra={"reason": reason})
     await asyncio.to_thread(scripts.stop, reason)

@@ -1,17 +1,15 @@
-"""Diagnose why gRPC cannot connect to a server, and warn before a certificate expires.
+"""Diagnose why gRPC cannot connect to a server.
 
 gRPC reports every failure as the same state. This module repeats its steps one by one: name
 resolution, a TCP connection to each address, the proxy tunnel, and the TLS handshake.
 """
 
-import asyncio
-import logging
 import os
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from enum import IntEnum, auto
 from functools import partial
 from ipaddress import ip_address
@@ -19,16 +17,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comlad.config import split_address
-from comlad.errors import ConfigError, Notice, log_notice
+from comlad.errors import ConfigError
 from comlad.system.addresses import is_accidental_loopback, wildcard_for
 from comlad.system.tcp import normalize_address
-from comlad.system.tls import EXPIRY_WARNING_S, SERVER_NAME, TlsCredentials, read_keys
+from comlad.system.tls import SERVER_NAME, TlsCredentials, read_keys
 from comlad_device.connection._proxy import Proxy
 
-logger = logging.getLogger(__name__)
-
 _TIMEOUT_S = 3.0
-_DAY_S = 86400.0
 _NUMERIC = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 _REFUSED = "connection refused"
 
@@ -77,29 +72,6 @@ def is_error_page(details: str) -> bool:
     """Return True if the status details show a plain HTTP error instead of a gRPC response."""
     # gRPC reports such a response under varying status codes, so only its text identifies it.
     return "http2 header with status" in details or "Data frame with END_STREAM" in details
-
-
-async def warn_before_expiry(directory: Path) -> None:
-    """Check the certificate once a day until cancelled, rereading it in case it was renewed.
-
-    Warns:
-        own-certificate-expiring: This device's certificate expires within 14 days.
-            Fix: Renew it with `comlad keys`, or ask the server's operator for a new invitation.
-    """
-    while True:
-        with suppress(ConfigError, ValueError):  # reported when the process connects
-            keys = read_keys(directory)
-            _, end = _validity(keys.certificate)
-            fix = "renew it with comlad keys --sign, or --devices N --renew"
-            if keys.machine_secret is not None:
-                fix = "ask the server's operator for a new invitation"
-            if end - datetime.now(UTC) < timedelta(seconds=EXPIRY_WARNING_S):
-                notice = Notice(
-                    "own-certificate-expiring",
-                    f"{directory / 'cert.pem'} expires on {end:%Y-%m-%d %H:%M} UTC; {fix}",
-                )
-                log_notice(logger, notice)
-        await asyncio.sleep(_DAY_S)
 
 
 def certified_device(keys: Path) -> int | None:

@@ -22,7 +22,7 @@ import grpc.aio
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.errors import ConfigError, MessageError, Notice, log_notice
+from comlad.errors import ConfigError, MessageError
 from comlad.problems import PROBLEMS, Arrays
 from comlad.problems.model_files import BEST, EXPORTED, write_model_directory
 from comlad.rounds.stages import LocalUpdate, Scripts
@@ -65,7 +65,7 @@ class Datasets:
 
     Args:
         cache: The cache directory, "auto" for the XDG cache directory, or None for no cache. If the
-            cache fails, a warning is logged and downloads continue in memory.
+            cache fails, downloads continue in memory.
         label: The name of the download in log messages.
         allows_packing: False for a model, whose size is checked before the download.
     """
@@ -127,7 +127,7 @@ class Datasets:
                 self._delete_cache_file()
                 if offset == 0 or digest == announced.sha256:  # another download would not help
                     raise
-                _warn_of_corrupt_file()
+                logger.info("the saved dataset is corrupt; downloading it again")
         return self._arrays
 
     def has_room_for(self, size: int) -> bool:
@@ -150,7 +150,7 @@ class Datasets:
         try:
             arrays = decode_dataset(data, digest.sha256, max_unpacked_bytes=0)
         except MessageError:
-            _warn_of_corrupt_file()
+            logger.info("the saved dataset is corrupt; downloading it again")
             discard(path)
             return None
         with suppress(OSError):
@@ -254,36 +254,13 @@ class Datasets:
             self._disable_cache(error)
 
     def _disable_cache(self, error: Exception) -> None:
-        """Continue without the cache.
-
-        Warns:
-            cache-unwritable: The device cannot cache the dataset, so a restart would download it
-                again.
-                Fix: Pass a writable directory as --cache, or pass `--cache none`.
-        """
         self._cache = None
         self._file = None
-        message = f"cannot cache the dataset ({error}), so a restart would download it again"
-        notice = Notice(
-            "cache-unwritable",
-            f"{message}; pass a writable directory with --cache, or --cache none",
-        )
-        log_notice(logger, notice)
+        logger.info("cannot cache the dataset (%s), so a restart would download it again", error)
 
 
 def _file_name(digest: DatasetDigest) -> str:
     return f"{digest.sha256.hex()}-{digest.size}"
-
-
-def _warn_of_corrupt_file() -> None:
-    """Warn that the saved dataset is discarded.
-
-    Warns:
-        cached-dataset-corrupt: The cached dataset is corrupt, so the device downloads it again.
-            Fix: If this recurs, check the disk of the --cache directory.
-    """
-    notice = Notice("cached-dataset-corrupt", "the saved dataset is corrupt; downloading it again")
-    log_notice(logger, notice)
 
 
 def _allocate(size: int) -> memoryview:
@@ -442,12 +419,12 @@ class FinalModelRequest:
 
     def check_saved(self) -> None:
         """Raise ConfigError if the run has ended before the models could be saved."""
-        if self.directory is not None and self.rounds is None:
-            reason = "the run has ended, and the server no longer sends its final model"
-            raise ConfigError(f"{reason}; ask its operator for the files", code="unavailable")
-        if self.directory is not None and self._saved_in is None:
-            reason = "the server sends no final model, because its devices.final_model is false"
-            raise ConfigError(f"{reason}; ask its operator for the files", code="unavailable")
+        if self.directory is not None and (self.rounds is None or self._saved_in is None):
+            message = (
+                "the server has sent no final model; it sends one only with devices.final_model, "
+                "and only until the run has ended, so ask its operator for the files"
+            )
+            raise ConfigError(message, code="unavailable")
         if self._saved_in is not None:
             check_has_best(self._saved_in)
 

@@ -173,19 +173,11 @@ class Connector:
         self.connect_timeout_s = min(self.connect_timeout_s or seconds, seconds)
 
     def failed(self, reason: str, kind: object = None) -> None:
-        """Record a failed call. Its log line is rate-limited per `kind` (default: the reason).
-
-        Warns:
-            connection-lost: The device has lost its connection to the server, and is reconnecting.
-                Fix: If this recurs, check the network, any proxy and the server's log.
-        """
+        """Record a failed call. Its log line is rate-limited per `kind` (default: the reason)."""
         if is_error_page(reason):
             reason = f"a load balancer returned an HTTP error; check its log ({reason})"
         if self._is_admitted:
-            notice = Notice(
-                "connection-lost", f"connection to the server lost ({reason}); reconnecting"
-            )
-            log_notice(logger, notice)
+            _warn(f"connection to the server lost ({reason}); reconnecting", reason)
             if monotonic() - self._admission_changed_s >= _STABLE_S:
                 self._pause_s = 0.0
             self._is_admitted = False
@@ -262,12 +254,6 @@ class Connector:
         """Log a failed attempt, unless one of its kind was logged recently.
 
         An expected failure is logged at the level INFO.
-
-        Warns:
-            connection-failed: The device cannot reach the server or is not admitted yet, and keeps
-                trying.
-                Fix: Check that the server is running, and check --server, the keys and the
-                firewall.
         """
         self._reason = reason
         now = monotonic()
@@ -280,7 +266,7 @@ class Connector:
         if is_expected:
             logger.info("%s", text, extra={"reason": reason})
         else:
-            log_notice(logger, Notice("connection-failed", text), extra={"reason": reason})
+            _warn(text, reason)
 
     def _lengthen_pause(self, longest_s: float) -> None:
         self._pause_s = min(max(2 * self._pause_s, _FIRST_PAUSE_S), longest_s)
@@ -330,6 +316,18 @@ class Connector:
                 with suppress(grpc.aio.AioRpcError):  # the stream fails as well
                     await report(claim)
                     reported = claim
+
+
+def _warn(text: str, reason: str) -> None:
+    """Log a failed or broken connection.
+
+    Warns:
+        connection-failed: The device cannot reach the server, is not admitted yet, or has lost its
+            connection. It keeps trying.
+            Fix: If this continues, check the server's log, --server, the keys, the firewall and any
+            proxy.
+    """
+    log_notice(logger, Notice("connection-failed", text), extra={"reason": reason})
 
 
 def is_transient(error: grpc.aio.AioRpcError) -> bool:

@@ -33,8 +33,7 @@ class RunDataset:
         self._arrays: Arrays | None = None
 
         if local_copy is not None and not welcome.index_bytes:
-            reason = "this run's server sends no samples from a data source"
-            _warn_of_unused_copy(f"{reason}; remove the option")
+            _warn_of_unused_copy("this run's server sends no samples from a data source")
 
     async def get(self, stream: TrainStream) -> Arrays:
         """Return the dataset's arrays; raises the errors of `Datasets.get`."""
@@ -88,17 +87,14 @@ class RunDataset:
         try:
             samples = index.select(read_local_copy(self._problem, source, index.copy_format))
         except ConfigError as error:
-            reason = str(error)
-        else:
-            if samples is not None:
-                return samples
-            reason = f"the samples in {source} differ from the server's"
-        fix = "to avoid the download, pass an unchanged copy of the server's [problem] data"
-        _warn_of_unused_copy(f"{reason}; {fix}")
-        return None
+            _warn_of_unused_copy(str(error))
+            return None
+        if samples is None:
+            _warn_of_unused_copy(f"the samples in {source} differ from the server's")
+        return samples
 
 
-def _warn_of_unused_copy(explanation: str) -> None:
+def _warn_of_unused_copy(reason: str) -> None:
     """Explain why --local-copy is ignored.
 
     Warns:
@@ -106,4 +102,5 @@ def _warn_of_unused_copy(explanation: str) -> None:
             server's data, or the run does not need it.
             Fix: Pass an unchanged copy of the server's `problem.data`, or remove the option.
     """
-    log_notice(logger, Notice("local-copy-unused", f"ignoring --local-copy: {explanation}"))
+    fix = "pass an unchanged copy of the server's [problem] data, or remove the option"
+    log_notice(logger, Notice("local-copy-unused", f"ignoring --local-copy: {reason}; {fix}"))

@@ -18,7 +18,7 @@ from typing import Any, cast
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
-from comlad.errors import ComladError, ConfigError, Notice, log_notice
+from comlad.errors import ComladError, ConfigError
 from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rng import DeviceRandomStream, device_generator
@@ -404,7 +404,7 @@ class ScriptProcess:
             raise ScriptError(f"{failure_of_exit(status, has_joined=True).text} after the run")
 
     def wait_as_attacker(self) -> None:
-        """Like `wait`, but only warn about a failure, and stop a script that does not exit."""
+        """Like `wait`, but only log a failure, and stop a script that does not exit."""
         try:
             self.wait(_ATTACKER_EXIT_S)
         except ScriptError as error:
@@ -564,11 +564,5 @@ class ScriptProcess:
 
 
 def log_late_attacker_failure(reason: str) -> None:
-    """Warn about an attacker that has failed after the end of its run.
-
-    Warns:
-        attacker-failed-after-run: An attacker's process failed after it had completed the run.
-            Fix: No action is needed, because the results are not affected.
-    """
-    text = f"{reason}; this attacker had completed the run, so the results are not affected"
-    log_notice(logger, Notice("attacker-failed-after-run", text))
+    """Log the failure of an attacker after the end of its run."""
+    logger.info("%s; this attacker had completed the run, so the results are not affected", reason)

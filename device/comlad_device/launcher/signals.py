@@ -24,7 +24,6 @@ from threading import Event, Thread, current_thread, main_thread
 
 import psutil
 
-from comlad.errors import Notice, log_notice
 from comlad.system.programs import OWN_GROUP, SIGNAL_POLL_S, accept_sigterm
 from comlad.system.watchdog import end_marked_processes, marked_processes
 from comlad_device import INTERRUPTED
@@ -89,14 +88,7 @@ class SignalForwarder:
                 os._exit(INTERRUPTED)
 
     def _warn(self, number: signal.Signals, canary: "_Canary") -> None:
-        """Forward a warning signal to the scripts that handle it.
-
-        Warns:
-            signal-ignored: The device did not forward a signal, because its script has no handler
-                for it.
-                Fix: To react to a scheduler's advance warning, install a signal handler in the
-                script.
-        """
+        """Forward a warning signal to the scripts that handle it."""
         self._scripts.allow_time_to_save()
         if canary.has_received(number):
             return
@@ -107,30 +99,16 @@ class SignalForwarder:
         if targets:
             logger.info("forwarded %s to the script", number.name)
         else:
-            notice = Notice(
-                "signal-ignored", f"ignoring {number.name}, because no script has a handler for it"
-            )
-            log_notice(logger, notice)
+            logger.info("ignoring %s, because no script has a handler for it", number.name)
 
     def _terminate(self, number: signal.Signals, canary: "_Canary") -> None:
-        """Forward a termination signal, and exit after the scripts.
-
-        Warns:
-            waiting-for-script-exit: The device was told to stop, and is waiting for its script to
-                exit.
-                Fix: Wait, or press Ctrl-C again to kill the script.
-        """
+        """Forward a termination signal, and exit after the scripts."""
         self._scripts.close()
         targets = termination_targets(marked_processes(self._marker), number)
         if self._scripts.current is None and not targets:
             os._exit(INTERRUPTED)  # safe, because a device saves its state before each reply
 
-        hint = " (press Ctrl-C again to kill it)" if number == signal.SIGINT else ""
-        notice = Notice(
-            "waiting-for-script-exit",
-            f"received {number.name}; waiting for the script to exit{hint}",
-        )
-        log_notice(logger, notice)
+        logger.info("received %s; waiting for the script to exit (Ctrl-C kills it)", number.name)
         is_delivered = canary.has_received(number)
         for process in targets:
             if is_ignored(process, number):

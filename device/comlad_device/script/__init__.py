@@ -9,10 +9,8 @@ Read `_run.py` first: it is the API that a script uses. `_channel.py` describes 
 """
 
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
-from comlad_device.script._communicator import RANKS_LOGGER
 from comlad_device.script._facts import Readings, ScriptFacts
 from comlad_device.script._failures import FailureReports, failure_in, failure_of_exit
-from comlad_device.script._guards import FROZEN_LOGGER
 from comlad_device.script._initial import save_initial
 from comlad_device.script._inspection import LoggedWarning, TensorEntry, TensorKind
 from comlad_device.script._notes import ScriptNotes
@@ -20,9 +18,7 @@ from comlad_device.script._run import Round, Run, join
 from comlad_device.script._snapshots import SnapshotVersions
 
 __all__ = [
-    "FROZEN_LOGGER",
     "INVITATION",
-    "RANKS_LOGGER",
     "FailureReports",
     "LoggedWarning",
     "Message",

@@ -356,14 +356,9 @@ def is_writable_array(value: Any) -> bool:
 
 
 def _unsupported(name: str, path: str, value: Any) -> ConfigError:
-    kind = type(value).__name__
-    fix = (
-        "use arrays, numbers, dicts and lists, or give it the methods state_dict and "
-        "load_state_dict"
+    message = (
+        f"{path} is a {type(value).__name__}, which comlad cannot restore; give it the methods "
+        "state_dict and load_state_dict, or pass the parts that change: arrays, numbers, a Keras "
+        "object's `variables`, or a PrivacyEngine's `accountant` in never_undo="
     )
-    if hasattr(type(value), "variables"):
-        fix = "build it, and then pass its attribute `variables` instead"
-    if kind == "PrivacyEngine":
-        fix = 'pass only its accountant, as never_undo={"accountant": engine.accountant}'
-    message = f"{path} is a {kind}, which comlad cannot restore; {fix}"
     return ConfigError(message, key=name, code="wrong-type")

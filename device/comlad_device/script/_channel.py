@@ -40,11 +40,9 @@ with which the script skips a round or leaves early also has a `Failure` in the 
 
 import json
 import os
-import socket
 from collections.abc import Iterable, Sequence
 from multiprocessing.connection import Client, Connection, Listener
 from typing import Any, NamedTuple
-from urllib.parse import quote
 
 import numpy as np
 
@@ -80,7 +78,7 @@ class ScriptChannel:
     @classmethod
     def connect(cls, invitation: str) -> "ScriptChannel":
         """Connect to the listener that `listen` returned together with this invitation."""
-        key, _, encoded_address = invitation.split(" ", maxsplit=2)
+        key, encoded_address = invitation.split(" ", maxsplit=1)
         address = json.loads(encoded_address)
         if not isinstance(address, str):  # a host and a port, where Unix sockets are unavailable
             address = tuple(address)
@@ -148,20 +146,10 @@ def _pieces(vector: Array | LazyVector) -> Iterable[slice]:
 
 
 def listen() -> tuple[Listener, str]:
-    """Create a local socket or pipe, and an invitation with its secret key, host and address."""
+    """Create a local socket or pipe, and an invitation with its secret key and address."""
     key = os.urandom(16)
     try:
         listener = Listener(authkey=key)
     except OSError:  # TMPDIR is too long for a socket's path, or its file system has no sockets
         listener = Listener(("127.0.0.1", 0), authkey=key)
-    return listener, f"{key.hex()} {local_host()} {json.dumps(listener.address)}"
-
-
-def local_host() -> str:
-    """The name of this host, as it appears in an invitation."""
-    return quote(socket.gethostname())
-
-
-def host_of(invitation: str) -> str:
-    """The name of the host that has issued an invitation."""
-    return invitation.split(" ")[1]
+    return listener, f"{key.hex()} {json.dumps(listener.address)}"

@@ -23,22 +23,20 @@ from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array, Shapes, total_size
 from comlad.errors import ComladError
 from comlad.system.programs import OWN_GROUP, at_fork
-from comlad_device.script._channel import INVITATION, Message, ScriptChannel, host_of, local_host
+from comlad_device.script._channel import INVITATION, Message, ScriptChannel
 from comlad_device.script._failures import failure_of_error
 from comlad_device.script.model import ModelTensors, Reader
 
 T = TypeVar("T")
 
-# `comlad check` recognizes the warnings about ranks that disagree by the name of their logger.
-RANKS_LOGGER = "comlad.ranks"
-
 # The time that the device process gets to deliver the last metrics after the script has left.
 _EXIT_S = 30.0
 _UNUSABLE_INVITATION = (
     "cannot connect to the comlad process that has started this script. It accepts one connection, "
-    "from its own host and container, so run comlad-device inside srun, ssh or docker instead of "
-    "around it. Ranks of one device must import torch before comlad.join, and rank 0 must run on "
-    "that host. To use --max-restarts, run torchrun without comlad-device"
+    "from its own host and container, so run comlad-device inside srun, ssh or docker, as in "
+    "`srun comlad-device ... -- python train.py`. Ranks of one device must import torch before "
+    "comlad.join, and rank 0 must run on that host. To use --max-restarts, run torchrun without "
+    "comlad-device"
 )
 
 
@@ -155,24 +153,12 @@ def _connect(cleanup: ExitStack) -> ScriptChannel:
     try:
         channel = ScriptChannel.connect(invitation)
     except (EOFError, OSError) as error:
-        raise ComladError(_explain_unreachable(invitation), code="unavailable") from error
+        raise ComladError(_UNUSABLE_INVITATION, code="unavailable") from error
     cleanup.callback(channel.close)
     atexit.register(_announce_exit, channel)
     # Close the channel in forked workers, which would keep it open after the script is killed.
     at_fork(after_in_child=channel.close)
     return channel
-
-
-def _explain_unreachable(invitation: str) -> str:
-    device_host = host_of(invitation)
-    own_host = local_host()
-    if device_host == own_host:
-        return _UNUSABLE_INVITATION
-    return (
-        f"this script runs on {own_host}, but comlad-device runs on {device_host}; they must share "
-        "a host. Put the launcher first, as in `srun comlad-device ... -- python train.py`. If "
-        "this host cannot reach the server, set grpc_proxy or forward a port"
-    )
 
 
 def _announce_exit(channel: ScriptChannel) -> None:

@@ -103,15 +103,14 @@ class FactReader:
 
     def outdated_reason(self) -> str | None:
         """Explain why the script must not send its update; None if it may."""
-        if changes := self.facts.changes_since(self.seen_before_loop):
-            problem = "the script read the old value before its loop"
-            fix = "start the script again, or read the value only inside the loop"
-        elif changes := self.facts.changes_since(self.seen):
-            problem = "the script has not read the new value"
-            fix = "start the script again, or read the value in every round before round.send()"
-        else:
+        changes = self.facts.changes_since(self.seen)
+        changes |= self.facts.changes_since(self.seen_before_loop)
+        if not changes:
             return None
-        return f"{', and '.join(changes.values())}, but {problem}; {fix}"
+        return (
+            f"{', and '.join(changes.values())}, but the script has used the old value; start the "
+            "script again, or read the value only inside the loop, in every round"
+        )
 
 
 class RunConfig(Mapping[str, Any]):

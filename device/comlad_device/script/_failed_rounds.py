@@ -36,13 +36,6 @@ from comlad_device.script._state import ScriptState
 _KEPT_FAILURES = 100
 _MAX_FAILURES_WITH_COUNTER = 5
 
-# A device cannot tell whether attackers have ruined the model that it receives.
-ATTACK_FIX = "if the run may be under attack, check the server's defense"
-POSITION_FIX = (
-    "if a value in state= selects the batch, the same batch fails every time; move that value to "
-    "never_undo=, or select the batch with round.number or round.seed"
-)
-
 
 class _FailedRound(NamedTuple):
     signature: str  # of the state of all ranks
@@ -110,15 +103,14 @@ class FailedRounds:
     def require_progress(self, undone_counters: list[str]) -> None:
         """Raise ComladError if the script has failed too often while these counters were undone."""
         if undone_counters and self.count >= _MAX_FAILURES_WITH_COUNTER:
-            problem = (
+            message = (
                 f"{self.count} rounds in a row have ended without an update, and undoing each has "
-                f"reset {join_names(undone_counters[:3])}"
-            )
-            other_fix = (
-                f"If every batch gives NaN, lower the learning rate; {ATTACK_FIX}. If the script "
+                f"reset {join_names(undone_counters, max_count=3)}; move any value that selects "
+                "the batch from state= to never_undo=, or select the batch with round.number or "
+                "round.seed. If every batch gives NaN, lower the learning rate. If the script "
                 "skips rounds on purpose, change no counter in these rounds"
             )
-            raise ComladError(f"{problem}; {POSITION_FIX}. {other_fix}", code="stopped")
+            raise ComladError(message, code="stopped")
 
     def _from_current_state(self) -> list[_FailedRound]:
         return [each for each in self._failures if each.start == self._state.round]

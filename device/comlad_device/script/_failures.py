@@ -2,14 +2,11 @@
 
 import os
 import signal
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from threading import Lock
-from types import TracebackType
-from typing import Any, NoReturn
+from typing import Any
 
-from comlad.errors import ConfigError, ErrorCode
 from comlad.rounds.stages import Failure, FailureReason
 
 # The environment variable that has the effect of --share-errors if it is 1.
@@ -84,24 +81,6 @@ def failure_in(fields: Mapping[str, Any]) -> Failure | None:
         return None
     reason, text = fields["failure"]
     return Failure(FailureReason(reason), text)
-
-
-def refuse_model(message: str, *, code: ErrorCode) -> NoReturn:
-    """Raise a ConfigError about the model's values, which Python prints without a traceback.
-
-    The traceback would show where comlad has compared the values, not where they were set.
-    """
-    refusal = ConfigError(message, key="model", code=code)
-    previous_hook = sys.excepthook
-
-    def print_error(
-        kind: type[BaseException], error: BaseException, traceback: TracebackType | None
-    ) -> None:
-        shown = None if error is refusal else traceback
-        previous_hook(kind, error.with_traceback(shown), shown)
-
-    sys.excepthook = print_error
-    raise refusal
 
 
 def is_clean_exit(error: BaseException | None) -> bool:

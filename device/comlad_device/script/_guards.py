@@ -13,7 +13,6 @@ from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad.errors import ConfigError, Notice, join_names
 from comlad_device.script._communicator import Communicator
-from comlad_device.script._failures import refuse_model
 from comlad_device.script.model import (
     ModelTensors,
     bit_patterns,
@@ -21,14 +20,10 @@ from comlad_device.script.model import (
     unsent_differences,
 )
 
-# `comlad check` recognizes the warnings about frozen tensors by the name of their logger.
-FROZEN_LOGGER = "comlad.frozen"
-
 # Rounding is measured on at most about this many values of each tensor.
 _SAMPLED_VALUES = 2**16
 # Fewer changed values than this do not show why the other values of a tensor are unchanged.
 _MIN_CHANGED_VALUES = 4
-_AUTOCAST_HINT = "keep the trainable parameters in float32, and compute under torch.autocast"
 
 
 class Fingerprint(NamedTuple):
@@ -152,59 +147,58 @@ class Guards:
         Args:
             tensors: The trained model.
             change: The flat weights at the start of the round minus the trained weights.
-
-        Warns:
-            weights-unchanged: No parameter has changed during a round.
-                Fix: Check that the device has training data. Train the model that you passed to
-                `comlad.join`, and keep its trainable parameters in float32.
-            steps-too-small: Most trained values did not move, because the optimizer's steps are too
-                small for 16-bit weights.
-                Fix: Keep the trainable parameters in float32, and compute under `torch.autocast`.
         """
         if not self._communicator.is_leader:
             return None
 
-        shapes = self._layout.parameters
-        half_precision = {name for name in shapes if is_half_precision(tensors.by_name[name])}
         if not any(change[block].any() for block in blocks(len(change))):
             if self._has_warned_of_no_change:
                 return None
             self._has_warned_of_no_change = True
-            text = (
-                "no parameter has changed (repeats are not logged); check that this device has "
-                "training data, and that the script trains the model that it passed to comlad.join"
-            )
-            if half_precision:
-                text += f". If so, the 16-bit values lost every step; {_AUTOCAST_HINT}"
-            return Notice("weights-unchanged", text)
+            return _describe_unchanged("no parameter has changed (repeats are not logged)")
         if self._has_checked_rounding or not self._magnitudes:
             return None
 
         # Later rounds are not checked, because a learning rate may decay to zero on purpose.
         self._has_checked_rounding = True
         stuck_count = 0.0
-        for name, tensor_change in views(shapes, change):
+        for name, tensor_change in views(self._layout.parameters, change):
             if name in self._magnitudes:
                 stuck_count += _count_stuck(self._magnitudes.pop(name), tensor_change)
 
         share = stuck_count / (stuck_count + np.count_nonzero(change))
         if share <= 0.5:
             return None
-        return Notice(
-            "steps-too-small",
+        return _describe_unchanged(
             f"{share:.0%} of the trained values did not move, because the optimizer's steps are "
-            f"too small for 16-bit weights; {_AUTOCAST_HINT}",
+            "too small for 16-bit weights"
         )
 
 
-def _refuse_difference(name: str, difference: str, *_hook_arguments: object) -> NoReturn:
-    problem = f"the frozen tensors differ from the initial model's: {name!r} {difference}"
-    fix = (
-        "load the same pretrained weights, or call torch.manual_seed(0) before you build the "
-        "model, on every device and for any problem.initial file. If the tensor is private, add it "
-        "to keep_local"
+def _describe_unchanged(problem: str) -> Notice:
+    """Describe a round that has left weights where they were.
+
+    Warns:
+        weights-unchanged: No parameter has changed during a round, or most steps were too small for
+            16-bit weights.
+            Fix: Check that the device has training data. Train the model that you passed to
+            `comlad.join`, and keep its trainable parameters in float32.
+    """
+    return Notice(
+        "weights-unchanged",
+        f"{problem}; check that this device has training data, that the script trains the model "
+        "that it passed to comlad.join, and that the trainable parameters are float32 "
+        "(torch.autocast can still compute in 16 bits)",
     )
-    refuse_model(f"{problem}; {fix}", code="mismatch")
+
+
+def _refuse_difference(name: str, difference: str, *_hook_arguments: object) -> NoReturn:
+    message = (
+        f"the frozen tensors differ from the initial model's: {name!r} {difference}; load the same "
+        "pretrained weights, or call torch.manual_seed(0) before you build the model, on every "
+        "device and for any problem.initial file. If the tensor is private, add it to keep_local"
+    )
+    raise ConfigError(message, key="model", code="mismatch")
 
 
 def _describe_changed_frozen(names: list[str]) -> Notice:
@@ -216,14 +210,12 @@ def _describe_changed_frozen(names: list[str]) -> Notice:
             Fix: To share it, keep `requires_grad=True` or make it a buffer. Otherwise, add it to
             `keep_local`.
     """
-    subject = f"the frozen tensor {names[0]!r} has changed, but is"
-    if len(names) > 1:
-        listed = join_names([repr(name) for name in names], max_count=3)
-        subject = f"the frozen tensors {listed} have changed, but are"
+    listed = join_names([repr(name) for name in names], max_count=3)
     return Notice(
         "frozen-tensors-changed",
-        f"{subject} never sent; to share such a tensor, keep requires_grad=True or make it a "
-        "buffer; to keep it on this site, add it to keep_local",
+        f"the script has changed {listed}, but frozen tensors are never sent; to share such a "
+        "tensor, keep requires_grad=True or make it a buffer; to keep it on this site, add it to "
+        "keep_local",
     )
 
 

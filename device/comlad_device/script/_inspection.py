@@ -38,9 +38,9 @@ class TensorEntry(NamedTuple):
 
 
 class LoggedWarning(NamedTuple):
-    """A warning that comlad has logged in the script, and the name of its logger."""
+    """A warning that comlad has logged in the script, with the code of its `Notice`."""
 
-    logger: str
+    code: str
     text: str
 
 
@@ -133,7 +133,7 @@ class _WarningRecorder(logging.Handler):
         self._warnings: list[LoggedWarning] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._warnings.append(LoggedWarning(record.name, record.getMessage()))
+        self._warnings.append(LoggedWarning(getattr(record, "code", ""), record.getMessage()))
 
     def take(self) -> list[LoggedWarning]:
         warnings = self._warnings

@@ -16,8 +16,8 @@ from typing import Any, NoReturn
 import numpy as np
 
 from comlad.arrays.tensors import Array, Layout, equal_up_to_rounding, is_torch, to_numpy, views
+from comlad.errors import ConfigError
 from comlad_device.script._communicator import Communicator
-from comlad_device.script._failures import refuse_model
 from comlad_device.script._initial import is_storable
 from comlad_device.script._notes import LATE_WEIGHTS, NoteSender
 from comlad_device.script.model import ModelTensors, full_value, is_sharded, unsent_differences
@@ -111,15 +111,12 @@ class LateWeights:
 
 
 def _refuse(name: str) -> NoReturn:
-    problem = (
+    message = (
         f"the script has changed {name!r} between comlad.join and its loop, so the run's model "
-        "would lack these values"
+        "would lack these values; load weights, set buffers and take trial steps before "
+        "comlad.join. If each device needs its own values, add the tensor to keep_local"
     )
-    fix = (
-        "load weights, set buffers and take trial steps before comlad.join. If each device needs "
-        "its own values, add the tensor to keep_local"
-    )
-    refuse_model(f"{problem}; {fix}", code="conflict")
+    raise ConfigError(message, key="model", code="conflict")
 
 
 def _are_equal(sample: Array, other: Array) -> bool:

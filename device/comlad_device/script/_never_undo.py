@@ -19,11 +19,6 @@ from comlad_device.script._anchors import (
 from comlad_device.script.model import modules_by_prefix
 
 _MISMATCH_FIX = "undo the change to the script, or begin a new run"
-_PRIVACY_FIX = (
-    "move the accountant and the generators of the noise and the batches from state= to "
-    'never_undo=, as in comlad.join(model, never_undo={"accountant": engine.accountant, '
-    '"noise": generator})'
-)
 
 
 class NeverUndone:
@@ -91,20 +86,18 @@ def refuse_privacy_in(state: Anchors, model: Any, never_undo: Anchors) -> None:
     """Raise ConfigError if undoing a round would rewind an accountant or the noise."""
     has_accountant = any(map(_contains_accountant, never_undo.by_path.values()))
     for path, anchor in state.by_path.items():
-        if _contains_accountant(anchor):
-            problem = (
-                f"{path} holds a privacy accountant, which must count every round, but state= is "
-                "undone if the server does not use an update"
+        may_draw_noise = is_random_generator(anchor) and (
+            has_accountant or _is_trained_by_opacus(model)
+        )
+        if may_draw_noise or _contains_accountant(anchor):
+            message = (
+                f"{path} is undone if the server does not use an update, so a privacy accountant "
+                "would miss rounds, or the same noise could be sent twice; move the accountant and "
+                "the generators of the noise and the batches from state= to never_undo=, as in "
+                'comlad.join(model, never_undo={"accountant": engine.accountant, '
+                '"noise": generator})'
             )
-        elif is_random_generator(anchor) and (has_accountant or _is_trained_by_opacus(model)):
-            problem = (
-                f"{path} is a random generator of a script that uses Opacus or a privacy "
-                "accountant, and state= is undone if the server does not use an update, so the "
-                "same noise could be sent twice"
-            )
-        else:
-            continue
-        raise ConfigError(f"{problem}; {_PRIVACY_FIX}", key="state", code="conflict")
+            raise ConfigError(message, key="state", code="conflict")
 
 
 def _contains_accountant(anchor: Any) -> bool:

@@ -24,7 +24,7 @@ from comlad.system.run_directory import RunDirectory
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, Readings, RunConfig, ScriptFacts
 from comlad_device.script._failures import failure_of_error, is_clean_exit
-from comlad_device.script._guards import FROZEN_LOGGER, Guards
+from comlad_device.script._guards import Guards
 from comlad_device.script._inspection import Inspection
 from comlad_device.script._late_weights import LateWeights
 from comlad_device.script._launch import check_all_ranks_joined, find_communicator
@@ -37,7 +37,6 @@ from comlad_device.script._version import script_version
 from comlad_device.script.model import ModelTensors, accelerators_of
 
 logger = logging.getLogger("comlad")
-frozen_logger = logging.getLogger(FROZEN_LOGGER)
 
 
 def join(
@@ -297,7 +296,7 @@ class Run:
             state_signature=state_signature,
         )
 
-    def _warn(self, notice: Notice, logger: logging.Logger = logger) -> None:
+    def _warn(self, notice: Notice) -> None:
         if self._communicator.is_leader:
             notice = replace(notice, devices=(self.device,))
             log_notice(logger, notice.with_prefix(f"comlad: device {self.device}: "))
@@ -401,7 +400,7 @@ class Run:
         self._hooks.close()  # the script may now pickle its model
         # An error would keep the script from saving a tensor that it changed after its last update.
         if warning := self._guards.frozen_warning(self._tensors()):
-            self._warn(warning, frozen_logger)
+            self._warn(warning)
         if not self._is_in_with_block:  # nothing else would confirm the model
             self._close(None)
         raise StopIteration
@@ -578,7 +577,10 @@ class Round:
 
         name = run._communicator.decide(lambda: _first_non_finite(layout, change, buffers))
         if name is not None:
-            problem = f"tensor {name!r} contains NaN or infinity; {run._state.non_finite_advice()}"
+            problem = (
+                f"tensor {name!r} contains NaN or infinity; check this round's data, the learning "
+                "rate, and the server's defense against attackers"
+            )
             self._skip(Failure(FailureReason.NON_FINITE, problem))
             return
         run._communicator.check_replicas(tensors)
@@ -588,7 +590,7 @@ class Round:
         if run._inspection is None:  # `comlad check` reports it with its other findings
             run._guards.require_initial_frozen_values(tensors)
         if frozen_warning:
-            self._warn(frozen_warning, frozen_logger)
+            self._warn(frozen_warning)
         for warning in run._sign_guard.end_round(tensors, change):
             self._warn(warning)
         accelerators = accelerators_of(tensors.by_name.values())
@@ -660,7 +662,7 @@ class Round:
             message = f"round.{method}() was called after round {self.number} had been sent"
             raise ComladError(f"{message}; call round.send() once, at the end of the loop body")
 
-    def _warn(self, notice: Notice, logger: logging.Logger = logger) -> None:
+    def _warn(self, notice: Notice) -> None:
         if self._run._communicator.is_leader:
             device = self._run.device
             prefix = f"comlad: device {device}, round {self.number}: "

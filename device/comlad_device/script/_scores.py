@@ -170,15 +170,11 @@ class Scores:
                 Fix: To score the global model, pass `evaluate=` to `comlad.join`.
         """
         self._has_warned = True
-        if self._global_checksums is None:
-            reason = "with error feedback or overlap, the model includes this device's own changes"
-        else:
-            reason = "the script has changed the model since it received the global weights"
         notice = Notice(
             "metric-is-local",
             f"comlad: {name!r} is recorded as {_local_name(name)!r}, and cannot select the best "
-            f"model or stop the run: {reason}; to score the global model, use comlad.join(model, "
-            "evaluate=function)",
+            "model or stop the run, because the model includes this device's own changes; to score "
+            "the global model, use comlad.join(model, evaluate=function)",
         )
         log_notice(logger, notice)
 

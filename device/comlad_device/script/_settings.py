@@ -63,27 +63,18 @@ class AcceptedChanges:
         changes = facts.changes_by_experiment_key(saved.facts)
         refused = {key: text for key, text in changes.items() if key not in self._keys}
         if refused:
-            raise ComladError(self._describe_refusal(refused, saved, own), code="mismatch")
+            message = (
+                f"{', and '.join(refused.values())}, but the script read the old value before its "
+                "loop, so its saved state may depend on it; resume with the old value, or add "
+                f"accept_changes={json.dumps(list(refused))} to comlad.join. A restored optimizer "
+                "or scheduler keeps its old schedule, so replace any scheduler.step() that depends "
+                "on the value with a rate that the loop computes from round.number"
+            )
+            raise ComladError(message, code="mismatch")
 
         outdated = facts.changes_since(saved.facts)
         unchanged = {name: value for name, value in saved.facts.items() if name not in outdated}
         return Origin(unchanged | own.facts, own.settings if changes else saved.settings)
-
-    def _describe_refusal(self, refused: Mapping[str, str], saved: Origin, own: Origin) -> str:
-        problem = (
-            f"{', and '.join(refused.values())}, but the script read the old value before its "
-            "loop, so its saved state may depend on it"
-        )
-        if replaced := _replaced_settings(saved, own):
-            examples = (f"{path} = {saved.settings[path]}" for path in replaced[:3])
-            problem += f" (the state began with {', '.join(examples)})"
-        argument = f"accept_changes={json.dumps([*self._keys, *refused])}"
-        return (
-            f"{problem}. To continue with this state, pass {argument} to comlad.join. comlad never "
-            "adjusts the state, so a restored optimizer or scheduler keeps its old schedule: if "
-            "the learning rate depends on the value, also remove any scheduler.step(), and compute "
-            "the rate from round.number in every round. Otherwise, resume with the old value"
-        )
 
 
 def replaced_setting_warnings(saved: Origin, own: Origin) -> list[Notice]:
@@ -94,6 +85,7 @@ def replaced_setting_warnings(saved: Origin, own: Origin) -> list[Notice]:
             rate, but the restored state overwrites it.
             Fix: Set the value inside the training loop.
     """
+    replaced = [path for path, new in own.settings.items() if saved.settings.get(path, new) != new]
     return [
         Notice(
             "setting-replaced-by-state",
@@ -101,12 +93,8 @@ def replaced_setting_warnings(saved: Origin, own: Origin) -> list[Notice]:
             f"{saved.settings[path]}, but the restored state replaces this value; to change it "
             "during a run, set it inside the loop",
         )
-        for path in _replaced_settings(saved, own)
+        for path in replaced
     ]
-
-
-def _replaced_settings(saved: Origin, own: Origin) -> list[str]:
-    return [path for path, new in own.settings.items() if saved.settings.get(path, new) != new]
 
 
 def find_settings(anchors: Anchors, skipped: Collection[str] = ()) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from math import isclose
 from typing import Any
 
 from comlad.arrays.tensors import Array, Shapes
-from comlad.errors import Notice
+from comlad.errors import Notice, join_names
 from comlad.rounds.stages import Signs, ignored_setting_notice, skipped_decay_notice
 from comlad_device.script._unused_weights import UnusedWeights
 from comlad_device.script.model import ModelTensors
@@ -125,23 +125,16 @@ class SignGuard:
         """Warn if the learning rate differs between tensors, or between rounds."""
         if not self._rates:
             return None
-        lowest = min(self._rates.values())
         highest = max(self._rates.values())
-        if not isclose(lowest, highest):
-            return ignored_setting_notice(
-                f"the script's learning rates range from {lowest:g} to {highest:g}, but a majority "
-                "vote moves all weights equally far",
-                fix="give all parameter groups the same rate",
-            )
-
-        has_changed = any(not isclose(rate, highest) for rate in self._earlier_rates.values())
-        if has_changed or self._has_scheduler:
-            return ignored_setting_notice(
-                "the script's learning rate schedule does not change the steps of a majority vote, "
-                "which follow the server's [step]",
-                fix="use a constant rate",
-            )
-        return None
+        rates = [*self._rates.values(), *self._earlier_rates.values()]
+        if not self._has_scheduler and all(isclose(rate, highest) for rate in rates):
+            return None
+        current = join_names([f"{rate:g}" for rate in sorted(set(self._rates.values()))])
+        return ignored_setting_notice(
+            f"the script's learning rate (now {current}) differs between parameter groups or "
+            "follows a schedule, but a majority vote moves all weights by the server's [step]",
+            fix="give all parameter groups the same constant rate",
+        )
 
     def _size_warning(self, change: Array, vote_step: float) -> Notice | None:
         """Warn if the vote moves the weights much farther than the script's first update does."""
@@ -154,7 +147,7 @@ class SignGuard:
         return ignored_setting_notice(
             f"the script has moved no weight by more than {largest:.2g}, but a majority vote "
             f"ignores its learning rate, and moves each weight by {vote_step:.2g} or more",
-            fix=f"divide step.learning_rate by {vote_step / largest:.0f} for steps of that size",
+            fix="lower step.learning_rate",
         )
 
 

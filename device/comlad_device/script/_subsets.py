@@ -36,17 +36,10 @@ class SubsetReader:
             return
         # One rank suffices, because it may load the data for the others.
         seen_by_rank = self._communicator.exchange(self._seen)
-        if tuple(subsets) in seen_by_rank:
-            return
-
-        if any(seen_by_rank):
-            problem = "round.subsets has changed since the script last read it"
-            fix = "read it in every round before round.send()"
-        else:
-            problem = "the experiment sets [coding], but the script has not read round.subsets"
-            fix = (
-                "train on the subsets that it lists, or remove [coding] from the experiment; "
-                'the presets "lad", "com-lad" and "low-bandwidth" also set [coding], so replace '
-                'them with "diloco" if each device keeps its own data'
+        if tuple(subsets) not in seen_by_rank:
+            message = (
+                "the experiment sets [coding], but the script has not read this round's "
+                "round.subsets; read it in every round and train on these subsets, or use neither "
+                '[coding] nor a preset that sets it ("lad", "com-lad" and "low-bandwidth")'
             )
-        raise ConfigError(f"{problem}; {fix}", key="coding", code="conflict")
+            raise ConfigError(message, key="coding", code="conflict")

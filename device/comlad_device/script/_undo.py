@@ -17,12 +17,7 @@ from comlad.errors import Notice
 from comlad_device.script._channel import Message
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._facts import Readings, ScriptFacts
-from comlad_device.script._failed_rounds import (
-    ATTACK_FIX,
-    POSITION_FIX,
-    FailedRounds,
-    find_counters,
-)
+from comlad_device.script._failed_rounds import FailedRounds, find_counters
 from comlad_device.script._never_undo import NeverUndone, refuse_privacy_in
 from comlad_device.script._notes import NEVER_UNDO, NoteSender
 from comlad_device.script._optimizers import require_trained_in_model, trained_ids
@@ -165,15 +160,6 @@ class StateKeeper:
             snapshot = self._state.capture(self._round, self._never_undone.saves)
             self._communicator.send("snapshot", *self._communicator.gather(snapshot))
 
-    def non_finite_advice(self) -> str:
-        """The advice for an update that contains NaN or infinity, before `round_failed`."""
-        if not self._signature:
-            return f"try a smaller learning rate; {ATTACK_FIX}"
-        if not self._failures.count:
-            return f"check this round's data, or try a smaller learning rate; {ATTACK_FIX}"
-        count = self._failures.count + 1
-        return f"{count} rounds in a row have failed from the same saved state; {POSITION_FIX}"
-
     def round_failed(self, *, has_raised: bool = False) -> None:
         """Save the values that survive a failed round. Call this before the server is told."""
         if not self._signature:
@@ -184,27 +170,12 @@ class StateKeeper:
         self._failures.add(self._round, has_raised=has_raised)
 
     def script_raised(self) -> None:
-        """Treat an exception in the loop body as a failed round, and explain a repeated one.
-
-        Warns:
-            failure-repeats-from-state: The script has failed repeatedly from the same saved state,
-                perhaps on the same batch.
-                Fix: Move any value that selects the batch to `never_undo=`, or select the batch
-                with `round.seed`.
-        """
+        """Treat an exception in the loop body as a failed round."""
         # The other ranks may not have raised, so they cannot be asked for their parts of a note.
         if not self._is_in_body or self._has_failed or self._communicator.size > 1:
             return
         with suppress(Exception):  # the script's own exception matters more
             self.round_failed(has_raised=True)
-        if self._failures.count > 1:
-            notice = Notice(
-                "failure-repeats-from-state",
-                f"the script has failed {self._failures.count} times from the same saved state. "
-                "Its next start continues after the failed round's random numbers and batches, "
-                f"but everything else in state= is undone; {POSITION_FIX}",
-            )
-            self._warn(notice)
 
     def _restore(self, snapshot: bytes | None) -> None:
         anchors = self._state.anchors

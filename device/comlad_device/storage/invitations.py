@@ -18,11 +18,12 @@ from tempfile import TemporaryDirectory
 from cryptography import x509
 
 from comlad.config import read_file
-from comlad.errors import ConfigError, Notice, log_notice
+from comlad.errors import ConfigError
 from comlad.system.files import move, write_key_file
 from comlad.system.invitations import Invitation
 from comlad.system.portability import sync_directory
 from comlad.system.tls import MACHINE_SECRET_FILE
+from comlad_device.storage.state_files import warn_of_unsaved_state
 
 logger = logging.getLogger(__name__)
 
@@ -37,11 +38,6 @@ def unpack_invitation(invitation: Invitation, roots: Sequence[Path]) -> Path:
 
     Raises:
         ConfigError: The certificate has expired, or the keys cannot be read, or saved in any root.
-
-    Warns:
-        invitation-keys-not-copied: The device cannot save its invitation's keys in the --state
-            directory, and uses a different copy.
-            Fix: Make that directory writable, or keep the copy that the message names.
     """
     _check_not_expired(invitation)
     # The name depends on the CA too, so a forged invitation cannot send the secret to its server.
@@ -61,11 +57,7 @@ def unpack_invitation(invitation: Invitation, roots: Sequence[Path]) -> Path:
             _save_keys(directory, invitation, secret)
         except OSError as error:
             if directory == directories[0]:  # a read-only home directory is normal in a container
-                text = (
-                    f"cannot save the keys of the invitation in {directory.parent} ({error}); "
-                    f"make it writable, or keep {source}, which identifies this machine"
-                )
-                log_notice(logger, Notice("invitation-keys-not-copied", text))
+                warn_of_unsaved_state(f"a copy of the keys in {source} ({error})")
     return _first_existing(directories) or source
 
 
@@ -85,7 +77,13 @@ def _create_secret(directories: Sequence[Path], invitation: Invitation) -> Path:
             errors.append(str(error))
         else:
             return directory
-    raise _unwritable(", and ".join(errors) or "there is no home directory")
+
+    cause = ", and ".join(errors) or "there is no home directory"
+    message = (
+        f"cannot save the keys of the invitation ({cause}); pass --state DIR or set "
+        "XDG_STATE_HOME, with a directory that outlives this process"
+    )
+    raise ConfigError(message, key="--state", code="unwritable")
 
 
 def _save_keys(directory: Path, invitation: Invitation, secret: bytes) -> None:
@@ -129,9 +127,3 @@ def _check_not_expired(invitation: Invitation) -> None:
             f"{now:%Y-%m-%d %H:%M} UTC; ask the server's operator for a new invitation"
         )
         raise ConfigError(message, key="--invitation", code="invalid-value")
-
-
-def _unwritable(cause: str) -> ConfigError:
-    problem = f"cannot save the keys of the invitation ({cause})"
-    fix = "pass --state DIR or set XDG_STATE_HOME, with a directory that outlives this process"
-    return ConfigError(f"{problem}; {fix}", key="--state", code="unwritable")

@@ -92,7 +92,7 @@ def open_state_files(
     try:
         return StateFiles(state_home(), owner)
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
-        log_notice(logger, _not_saved(error))
+        warn_of_unsaved_state(f"the devices' state ({error})")
         return None
 
 
@@ -187,12 +187,7 @@ class StateFiles:
         self._create_and_lock()
 
     def load(self) -> StateHistory:
-        """Load the saved history; return an empty one if it is missing or corrupt.
-
-        Warns:
-            saved-state-damaged: The device's saved state is damaged, so it starts without it.
-                Fix: Check the disk of the --state directory.
-        """
+        """Load the saved history; return an empty one if it is missing or corrupt."""
         path = self.directory / _INDEX_FILE
         if path.exists():
             try:
@@ -201,11 +196,7 @@ class StateFiles:
                 self._needed = {_INDEX_FILE, *self._vectors}
                 return history
             except _DAMAGE_ERRORS as error:
-                notice = Notice(
-                    "saved-state-damaged",
-                    f"ignoring the damaged state in {self.directory}: {error}",
-                )
-                log_notice(logger, notice)
+                warn_of_lost_state(f"ignoring the damaged state in {self.directory} ({error})")
         return StateHistory()
 
     def _verify_vectors(self) -> None:
@@ -243,19 +234,9 @@ class StateFiles:
         """Write a history, and delete the vectors that it no longer refers to.
 
         Pass the server's current checkpoints if later rounds will not be saved before their reply.
-
-        Warns:
-            state-files-deleted: The device's state files were deleted during the run, so it saves
-                them again.
-                Fix: Pass a --state directory that is not cleaned automatically.
         """
         if self.has_lost_files:
-            notice = Notice(
-                "state-files-deleted",
-                f"files in {self.directory} were deleted, so the state is saved again; a crash "
-                "before that would have lost it, so choose a safe directory with --state",
-            )
-            log_notice(logger, notice)
+            logger.info("files in %s were deleted, so the state is saved again", self.directory)
         self._needed = ()
 
         try:
@@ -265,7 +246,7 @@ class StateFiles:
                 self._needed = self._write_history(history, only_checkpoints)
         except OSError as error:
             if not self.has_failed:
-                log_notice(logger, _not_saved(error))
+                warn_of_unsaved_state(f"the devices' state ({error})")
             self.has_failed = True
             # Delete the old history too: it may contain rounds that the server has since repeated.
             with suppress(OSError):
@@ -425,15 +406,25 @@ def _delete_earlier_runs(parent: Path) -> None:
                 shutil.rmtree(directory)
 
 
-def _not_saved(error: Exception) -> Notice:
-    """Describe a failure to save the state.
+def warn_of_unsaved_state(subject: str) -> None:
+    """Warn that `subject`, which includes the system's error, cannot be written.
 
     Warns:
-        state-not-saved: This device cannot save its state, so a restart would lose it.
+        state-not-saved: This device cannot save its state or the keys of its invitation, so a
+            restart may lose them.
             Fix: Free some disk space, or pass a writable directory as --state.
     """
-    return Notice(
-        "state-not-saved",
-        f"cannot save the devices' state ({error}), so a restart would lose it; pass a writable "
-        "directory with --state",
+    text = (
+        f"cannot save {subject}, which a restart may need; free some disk space, or pass a "
+        "writable directory with --state"
     )
+    log_notice(logger, Notice("state-not-saved", text))
+
+
+def warn_of_lost_state(problem: str, devices: tuple[int, ...] = ()) -> None:
+    """Warn that this process continues without a saved state. The server has the same warning."""
+    text = (
+        f"{problem}; the results may differ from those of an uninterrupted run. Always restart "
+        "with the same intact --state directory, and a script with the same state= and keep_local"
+    )
+    log_notice(logger, Notice("device-state-lost", text, devices))

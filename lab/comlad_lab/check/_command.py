@@ -50,8 +50,6 @@ def check_script(
     )
     if not as_json:
         print(_describe_setup(setup), flush=True)
-    if setup.defense is not None:
-        print(f"On the server, {setup.defense}", file=sys.stderr)
 
     with interrupt_on_signals(), TemporaryDirectory(prefix="comlad-check-") as directory:
         initial = setup.initial or Path(directory, "initial.safetensors")

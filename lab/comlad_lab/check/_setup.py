@@ -7,11 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comlad.config import Override, error_context, read_fields, read_toml, require, written_in
+from comlad.config import Override, error_context, read_toml, require, written_in
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
+from comlad.experiment import Experiment, changed_tables, read_experiment
 from comlad.problems import runs_scripts
-from comlad.rounds import Devices
 from comlad_lab.bandwidth.traffic import PLACEHOLDER_AGGREGATOR
 
 Tables = dict[str, Any]
@@ -36,7 +35,6 @@ class Setup:
         experiment: The settings that the script can read.
         tables: The same settings as TOML tables.
         initial: The server's initial file; None if the script's own weights take its place.
-        defense: The effect of f > 0 on the server, if the experiment names no aggregator.
     """
 
     command: Sequence[str]
@@ -45,7 +43,6 @@ class Setup:
     experiment: Experiment
     tables: Tables
     initial: Path | None
-    defense: str | None
 
 
 def read_setup(
@@ -82,7 +79,6 @@ def read_setup(
     with error_context(f"{path}:") if path else nullcontext():
         experiment = read_experiment(tables)
         initial = _initial_file(experiment)
-        defense = _default_defense(all_tables)
     count = experiment.devices.count
     require(device < count, "--device", device, f"must be less than the {count} devices of the run")
     hint = "check the script with --set rounds=4"
@@ -103,7 +99,6 @@ def read_setup(
         experiment=experiment,
         tables=tables,
         initial=initial,
-        defense=defense,
     )
 
 
@@ -119,40 +114,16 @@ def _device_side_tables(tables: Tables) -> Tables:
     return used | PLACEHOLDER_AGGREGATOR
 
 
-def _with_own_aggregator(tables: Tables) -> Tables:
-    """Like `_device_side_tables`, but with the aggregator of the experiment or of its preset."""
-    used = _device_side_tables(tables)
-    del used["aggregator"]
-    if tables.get("aggregator"):
-        used["aggregator"] = tables["aggregator"]
-    return used
-
-
 def _with_vote(tables: Tables) -> Tables | None:
     """The tables of the check if the aggregator is a vote, which affects the script."""
-    used = _with_own_aggregator(tables)
+    used = _device_side_tables(tables)
+    del used["aggregator"]
+    if tables.get("aggregator"):  # otherwise the preset chooses it
+        used["aggregator"] = tables["aggregator"]
     try:
         return used if read_experiment(used).votes else None
     except ConfigError:
         return None  # the server's aggregator need not be valid on this machine
-
-
-def _default_defense(tables: Tables) -> str | None:
-    """Describe the aggregator that f > 0 selects on the server, or why one must be named."""
-    aggregator = tables.get("aggregator", {})
-    if not isinstance(aggregator, dict) or "kind" in aggregator:
-        return None
-
-    with_defense = _with_own_aggregator(tables)
-    try:
-        devices = read_fields(Devices, tables["devices"])
-        f = devices.tolerate or devices.tolerated
-        with_defense["devices"] = tables["devices"] | {"byzantine": 0, "tolerate": f}
-        return describe_default_defense(read_experiment(with_defense))
-    except ConfigError as error:
-        if (error.key, error.code) == ("aggregator.kind", "missing"):
-            return str(error)
-        return None  # the server's other settings need not be valid on this machine
 
 
 def _device_from_environment() -> int:

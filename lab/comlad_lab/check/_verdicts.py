@@ -1,10 +1,9 @@
 """Turn the observations of a script into a verdict for each check, with a fix for each problem."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Literal, NamedTuple
 
-from comlad_device.script import FROZEN_LOGGER, RANKS_LOGGER
 from comlad_lab.check._rehearsal import Observations, RestartResult
 from comlad_lab.check._tracer import MIN_COORDINATES
 
@@ -23,6 +22,9 @@ _SEEDING_FIX = (
     "at the start of every round, as in torch.manual_seed(round.seed), np.random.seed(round.seed) "
     "or random.seed(round.seed)"
 )
+# The codes of the warnings that fail a check.
+_FROZEN_CODES = {"frozen-tensors-changed"}
+_RANK_CODES = {"rank-weights-differ", "rank-metrics-differ"}
 # The start of each warning that a script logs.
 _LOG_PREFIX = re.compile(r"comlad: (device \d+(, round \d+)?: )?")
 
@@ -71,7 +73,7 @@ def _judge_weights(observations: Observations) -> tuple[Status, str]:
 
 
 def _judge_frozen(observations: Observations) -> tuple[Status, str]:
-    problems = _logged_by(FROZEN_LOGGER, observations)
+    problems = _warning_texts(_FROZEN_CODES, observations)
     if problems:
         return "failed", ". ".join(problems)
     if not any(tensor.kind == "frozen" for tensor in observations.tensors):
@@ -87,7 +89,7 @@ def _judge_frozen(observations: Observations) -> tuple[Status, str]:
 
 
 def _judge_ranks(observations: Observations) -> tuple[Status, str]:
-    problems = _logged_by(RANKS_LOGGER, observations)
+    problems = _warning_texts(_RANK_CODES, observations)
     if problems:
         return "failed", ". ".join(problems)
     if observations.ranks == 1:
@@ -166,17 +168,16 @@ def _judge_updates(observations: Observations) -> Iterator[CheckVerdict]:
     elif not change.any():
         yield CheckVerdict("updates", "failed", "no round has changed the weights")
 
-    other_loggers = {warning.logger for warning in observations.warnings}
-    for name in sorted(other_loggers - {FROZEN_LOGGER, RANKS_LOGGER}):
-        for text in _logged_by(name, observations):
-            yield CheckVerdict("log", "warning", text)
+    codes = {warning.code for warning in observations.warnings}
+    for text in _warning_texts(codes - _FROZEN_CODES - _RANK_CODES, observations):
+        yield CheckVerdict("log", "warning", text)
 
 
-def _logged_by(logger: str, observations: Observations) -> list[str]:
-    """The texts of a logger's warnings. Texts that differ only in their numbers count as one."""
+def _warning_texts(codes: Collection[str], observations: Observations) -> list[str]:
+    """The texts of the warnings with these codes. Those that differ only in numbers count once."""
     texts: dict[str, str] = {}
     for warning in observations.warnings:
-        if warning.logger == logger:
+        if warning.code in codes:
             text = _LOG_PREFIX.sub("", warning.text, count=1)
             texts.setdefault(re.sub(r"\d+", "", text), text)
     return list(texts.values())

@@ -1,6 +1,5 @@
 """Explanations of failed connections."""
 
-import asyncio
 import errno
 import shutil
 import socket
@@ -15,7 +14,6 @@ import pytest
 from support.expected_errors import raises
 from support.refusals import refusing
 from support.system_hosts import resolve_names
-from support.systems import native
 
 from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_deploy.keys._authority import make_keys
@@ -31,7 +29,6 @@ from comlad_device.connection.diagnosis import (
     Cause,
     ConnectionFailure,
     explain_failure,
-    warn_before_expiry,
 )
 
 DAY = timedelta(days=1)
@@ -195,31 +192,3 @@ def test_suspects_loopback_if_a_connection_is_refused(
 
 def test_calls_a_malformed_name_unknown() -> None:
     assert explain_failure("a..b:1", None) == ConnectionFailure(Cause.NAME, "unknown host a..b")
-
-
-@pytest.mark.parametrize(("days", "lines"), [(15, 0), (13, 2)])
-def test_warns_every_day_before_its_certificate_expires(
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
-    days: int,
-    lines: int,
-) -> None:
-    now = datetime.now(UTC)
-    make_keys(tmp_path, 1, days=days, now=now)
-    slept: list[float] = []
-
-    async def sleep(seconds: float) -> None:
-        slept.append(seconds)
-        if len(slept) == 2:
-            raise asyncio.CancelledError
-
-    monkeypatch.setattr(asyncio, "sleep", sleep)
-
-    with pytest.raises(asyncio.CancelledError):
-        asyncio.run(warn_before_expiry(tmp_path / "device-0"))
-
-    end = f"{now + timedelta(days=days):%Y-%m-%d %H:%M} UTC"
-    assert len(caplog.messages) == lines
-    assert all(end in line and native("device-0/cert.pem") in line for line in caplog.messages)
-    assert slept == [86400.0] * 2

@@ -143,11 +143,12 @@ def test_evicts_only_the_least_recently_used_dataset(
 
 
 @pytest.mark.parametrize("fault", ["not a directory", "no home", "full disk", "too large"])
-def test_warns_once_and_continues_if_the_cache_fails(
+def test_logs_once_and_continues_if_the_cache_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str
 ) -> None:
     datasets = Datasets(tmp_path)
     limit: AbstractContextManager[None] = nullcontext()
+    caplog.set_level("INFO")
     if fault == "not a directory":
         datasets = Datasets(Path(__file__, "cache"))
     elif fault == "no home":
@@ -163,7 +164,7 @@ def test_warns_once_and_continues_if_the_cache_fails(
         Server(0)(datasets)
         Server(1)(datasets)
 
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    assert caplog.text.count("cannot cache the dataset") == 1
     assert not any(tmp_path.iterdir())
 
 

@@ -141,22 +141,25 @@ def test_no_download_depends_on_a_held_out_sample() -> None:
     assert Server(problem, coding=FIXED).offer == offer
 
 
-@pytest.mark.parametrize(("size", "codes"), [(100, []), (10**6, ["cached-dataset-corrupt"])])
+@pytest.mark.parametrize(("size", "is_corrupt"), [(100, False), (10**6, True)])
 def test_replaces_damaged_samples(
-    caplog: pytest.LogCaptureFixture, size: int, codes: list[str]
+    caplog: pytest.LogCaptureFixture, size: int, is_corrupt: bool
 ) -> None:
+    caplog.set_level("INFO")
     Server().join(CACHE)
     samples = max(CACHE.iterdir(), key=lambda file: file.stat().st_size)  # they are uncompressed
     samples.write_bytes(bytes(size))
 
     assert Server(seed=7).join(CACHE) == BOTH
     assert Server(seed=8).join(CACHE) == ["index"]
-    assert warning_codes(caplog) == codes
+    assert ("the saved dataset is corrupt" in caplog.text) == is_corrupt
 
 
-def test_warns_once_of_an_unwritable_cache(caplog: pytest.LogCaptureFixture) -> None:
+def test_logs_an_unwritable_cache_once(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+
     assert Server().join(Path("table.csv/cache")) == BOTH
-    assert warning_codes(caplog) == ["cache-unwritable"]
+    assert caplog.text.count("cannot cache the dataset") == 1
 
 
 @pytest.mark.parametrize("restarts", [False, True])

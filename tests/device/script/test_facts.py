@@ -49,7 +49,7 @@ def test_a_value_from_before_the_loop_stays_outdated_even_if_it_is_read_again() 
     reader.update(replace(FIRST, config={"lr": 2}))
 
     assert config["lr"] == 2
-    assert "from 1 to 2, but the script read the old value before" in str(reader.outdated_reason())
+    assert "from 1 to 2, but the script has used the old value" in str(reader.outdated_reason())
 
 
 @pytest.mark.parametrize("read", [repr, lambda config: config["sizes"]])

@@ -1,14 +1,10 @@
-import sys
-
 import pytest
 
-from comlad.errors import ConfigError
 from comlad.rounds.stages import Failure, FailureReason
 from comlad_device.script._failures import (
     FailureReports,
     failure_of_error,
     failure_of_exit,
-    refuse_model,
 )
 
 CRASH = Failure(FailureReason.EXCEPTION, "KeyError: patient 17")
@@ -67,18 +63,3 @@ def test_does_not_blame_a_script_that_the_device_has_ended() -> None:
     reports.script_ended(CRASH)
 
     assert delivered == []
-
-
-def test_hides_only_the_traceback_of_a_refused_model(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
-    with pytest.raises(ConfigError) as refusal:
-        refuse_model("late weights", code="conflict")
-    with pytest.raises(ValueError, match="invalid literal") as later:
-        int("a later error")
-
-    sys.excepthook(refusal.type, refusal.value, refusal.tb)
-    assert capsys.readouterr().err == "comlad.errors.ConfigError: late weights\n"
-    sys.excepthook(later.type, later.value, later.tb)
-    assert "Traceback" in capsys.readouterr().err

@@ -84,7 +84,7 @@ class TestFrozenTensors:
         rounds.require_initial_frozen_values()  # merging an adapter and undoing that also rounds
         rounds.warnings(lambda: model.teacher.weight.mul_(0.5))
 
-        with pytest.raises(ConfigError, match=r"'teacher\.weight' has changed.*keep_local"):
+        with pytest.raises(ConfigError, match=r"has changed 'teacher\.weight'.*keep_local"):
             rounds.require_initial_frozen_values()
 
     def test_notices_a_change_in_a_quantized_weight(self, model: Any, tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ class TestRounding:
 
         warnings = self.warnings(model.to(inputs.dtype), inputs, learning_rate, tmp_path)
 
-        assert codes(warnings) == ["steps-too-small"] * is_lost
+        assert codes(warnings) == ["weights-unchanged"] * is_lost
         assert all("torch.autocast" in warning.text for warning in warnings)
 
     def test_recommends_autocast_if_nothing_moves(self, tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ def test_says_once_that_error_feedback_makes_reports_local(
 
     assert scores.take() == {"local/accuracy": 0.9, "local/loss": 0.1}
     (warning,) = caplog.messages
-    assert "error feedback" in warning
+    assert "this device's own changes" in warning
     assert "evaluate=" in warning
 
 

@@ -46,7 +46,7 @@ class TestChangedValue:
         facts = replace(FACTS, **change)
         script = started(read, facts, after_one_round(read), accept_changes=["script.x"])
 
-        with pytest.raises(ComladError, match=rf'accept_changes=\["script.x", "{key}"\]'):
+        with pytest.raises(ComladError, match=rf'accept_changes=\["{key}"\]'):
             script.begin(1)
 
     def test_is_refused_even_if_the_script_no_longer_reads_it(
@@ -119,5 +119,5 @@ def test_the_refusal_says_that_a_scheduler_would_overwrite_the_new_rate() -> Non
     first.begin(0)
     first.update()
 
-    with pytest.raises(ComladError, match=r"remove any scheduler\.step\(\)"):
+    with pytest.raises(ComladError, match=r"replace any scheduler\.step\(\)"):
         Script({"steps": 0}, first).begin(1)

@@ -205,7 +205,7 @@ class TestWarnings:
         script.train(optimizer)
         script.train(optimizer)
 
-        assert "from 1e-05 to 0.1" in only_notice(script.warnings, IGNORED).text
+        assert "(now 1e-05, 0.1)" in only_notice(script.warnings, IGNORED).text
 
     def test_accepts_different_rates_if_the_scales_arrive(self, cleanup: ExitStack) -> None:
         script = Script(cleanup, Signs(votes=False))
@@ -235,7 +235,7 @@ class TestWarnings:
         for each in (script, fixed):
             each.train(optim.Adam(each.model.parameters(), lr=1e-5))  # two steps move 2e-5
 
-        assert "divide step.learning_rate" in only_notice(script.warnings, IGNORED).text
+        assert "lower step.learning_rate" in only_notice(script.warnings, IGNORED).text
         assert fixed.warnings == []
 
     @pytest.mark.parametrize(("decay", "count"), [(0.1, 1), (0, 0)])

@@ -295,15 +295,18 @@ def test_the_signature_includes_the_local_tensors_and_ignores_the_order() -> Non
     ("state", "advice"),
     [
         (5, "state must be a dict"),
-        ({"nested": [{"model": object()}]}, r"state\['nested'\]\[0\]\['model'\] .* use arrays"),
-        ([type("Adam", (), {"variables": None})()], "attribute `variables`"),
-        ([type("PrivacyEngine", (), {})()], "only its accountant"),
+        (
+            {"nested": [{"model": object()}]},
+            r"state\['nested'\]\[0\]\['model'\] .* load_state_dict",
+        ),
+        ([type("Adam", (), {"variables": None})()], "`variables`"),
+        ([type("PrivacyEngine", (), {})()], "`accountant` in never_undo="),
         ([type("Half", (), {"state_dict": dict, "get_state": dict, "assign": None})()], "arrays"),
         (
             [type("Half", (), {"load_state_dict": dict, "set_state": dict, "numpy": None})()],
             "arrays",
         ),
-        ([make_dataclass("Mutable", ["steps"])(0)], "use arrays"),
+        ([make_dataclass("Mutable", ["steps"])(0)], "is a Mutable"),
         ([Holder(lambda: None)], "cannot save state"),
     ],
 )

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from scripts.undo_script import Loader
 from support.expected_errors import raises
-from support.notices import codes
 from support.script_state import Script
 
 from comlad.errors import ComladError, ConfigError
@@ -113,18 +112,15 @@ class TestFailedRound:
         assert draw(script, 1) == 1
         assert draw(started(script), 3) == 1  # the repeated rounds no longer count as failed
 
-    def test_an_exception_is_repeated_once_and_then_explained(self) -> None:
+    def test_an_exception_is_repeated_once(self) -> None:
         script = None
         draws = []
-        warnings = []
         for _ in range(3):
             script = started(script)
             draws.append(draw(script, 0))
             script.keeper.script_raised()
-            warnings.append(codes(script.warnings))
 
         assert draws == [0, 0, 1]
-        assert warnings == [[], ["failure-repeats-from-state"], ["failure-repeats-from-state"]]
 
     @pytest.mark.parametrize("has_position", [False, True])
     def test_moves_a_restarted_script_away_from_its_initial_state_only_if_it_has_positions(
@@ -159,32 +155,11 @@ class TestFailedRound:
 
         assert script.begin(6)
 
-    def test_a_repeated_nan_is_not_blamed_on_the_learning_rate(self) -> None:
-        script = started()
-        script.begin(0)
-        script.fail()
-        script.begin(1)
-
-        assert "learning rate" not in script.keeper.non_finite_advice()
-        script.update()
-        script.begin(2)
-        assert "learning rate" in script.keeper.non_finite_advice()
-
-    def test_the_advice_counts_the_current_failure(self) -> None:
-        script = started()
-        script.begin(0)
-        assert "this round's data" in script.keeper.non_finite_advice()
-        script.fail()
-        script.begin(1)
-
-        assert script.keeper.non_finite_advice().startswith("2 rounds in a row")
-
     def test_a_script_without_a_state_saves_nothing(self) -> None:
         script = Script(None)
         for round in range(2):
             assert not script.begin(round)
             script.fail()
-            assert script.keeper.non_finite_advice().startswith("try a smaller learning rate")
         script.begin(2)
         script.update()
 
@@ -217,10 +192,12 @@ class TestFailedRound:
         script.fail()
         script.begin(1)
         script.size = ranks
+        notes = [note.tobytes() for note in script.notes.vectors()]
 
         script.keeper.script_raised()
 
-        assert codes(script.warnings) == (["failure-repeats-from-state"] if ranks == 1 else [])
+        is_recorded = [note.tobytes() for note in script.notes.vectors()] != notes
+        assert is_recorded == (ranks == 1)
 
     def test_a_resumed_server_repeats_a_round_that_has_raised_as_the_first_time(self) -> None:
         script = started()

@@ -397,7 +397,7 @@ def test_a_restarted_attacker_reports_its_lost_state_once(
         after = {3: DeviceState({}, {}), 1: state}
         states.add(EF21.assignment(round, accepted), EF21.group, {}, after, [])
 
-    assert codes(caplog) == ["attack-state-lost"] * warnings
+    assert codes(caplog) == ["device-state-lost"] * warnings
 
 
 @pytest.mark.usefixtures("large_model")

@@ -93,7 +93,7 @@ def test_uses_no_damaged_state(tmp_path: Path, caplog: Any) -> None:
     os.truncate(next(tmp_path.glob("*/*.npy")), 130)
 
     assert replies(tmp_path, [2], last=last) == [None]
-    assert "saved-state-damaged" in codes(caplog)
+    assert "device-state-lost" in codes(caplog)
 
 
 def test_refuses_a_second_process(tmp_path: Path) -> None:
@@ -316,6 +316,7 @@ def test_writes_deleted_files_again(
         pytest.skip("needs Linux or macOS: deleting files that are in use")
     monkeypatch.setattr(state_files, "_MAPPED_BYTES", mapped_bytes)
     directory = tmp_path / "deleted"
+    caplog.set_level("INFO")
 
     def delete(round: int, files: StateFiles) -> None:
         if round == 5 and pattern == "..":
@@ -329,7 +330,8 @@ def test_writes_deleted_files_again(
     assert None not in expected
     assert replies(directory, [5], last=expected[4]) == expected[5:]
     assert replies(directory, [2], last=expected[1]) == expected[2:3]  # from the checkpoint
-    assert codes(caplog) == ["state-files-deleted"]
+    assert caplog.text.count("were deleted, so the state is saved again") == 1
+    assert codes(caplog) == []
 
 
 def test_locks_a_directory_that_it_has_created_again(tmp_path: Path) -> None:

@@ -278,4 +278,4 @@ def test_names_what_the_ranks_of_a_torchrun_job_get_wrong(check: Check) -> None:
 
     assert (outcome.status, outcome.errors) == (1, "2 checks failed")
     assert "different values of 'weight'" in outcome.output
-    assert "the frozen tensor 'bias' has changed" in outcome.output
+    assert "has changed 'bias', but frozen tensors" in outcome.output

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from comlad.rounds.stages import ScriptResult
-from comlad_device.script import FROZEN_LOGGER, LoggedWarning, TensorEntry
+from comlad_device.script import LoggedWarning, TensorEntry
 from comlad_lab.check._rehearsal import Observations, RestartResult
 from comlad_lab.check._tracer import Survival
 from comlad_lab.check._verdicts import CheckVerdict, judge
@@ -87,9 +87,11 @@ def test_says_if_the_frozen_tensors_could_not_be_compared(has_summary: bool) -> 
 
 
 def test_shows_each_logged_warning_once() -> None:
-    warnings = [LoggedWarning("comlad", f"comlad: device 0, round {t}: NaN") for t in range(3)]
-    warnings += [LoggedWarning("comlad", f"comlad: 'layer{i}' is odd") for i in range(2)]
-    warnings.append(LoggedWarning(FROZEN_LOGGER, "comlad: device 0: changed"))
+    warnings = [
+        LoggedWarning("update-skipped", f"comlad: device 0, round {t}: NaN") for t in range(3)
+    ]
+    warnings += [LoggedWarning("update-skipped", f"comlad: 'layer{i}' is odd") for i in range(2)]
+    warnings.append(LoggedWarning("frozen-tensors-changed", "comlad: device 0: changed"))
 
     texts = [verdict.text for verdict in verdicts("log", warnings=warnings)]
 

@@ -14,7 +14,7 @@ import numpy as np
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, Shapes, is_floating, is_torch, to_numpy, views
 from comlad.arrays.torch_internals import inner_tensors
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, join_names
 from comlad_device.script.model._classification import classify, matching_names, modules_by_prefix
 from comlad_device.script.model._sharded import assign, full_value
 
@@ -117,11 +117,11 @@ class ModelTensors:
     def _check_server_tensors(self, shapes: Shapes) -> None:
         for name, server_shape in shapes.items():
             if name not in self.by_name:
-                problem = f"the model lacks the server's tensor {name!r}"
                 extra = [names[0] for names in self.sent_names if shapes.keys().isdisjoint(names)]
-                if extra:
-                    problem += f" (it has {extra[0]!r}, which the server lacks)"
-                raise _mismatch_error(problem)
+                raise _mismatch_error(
+                    f"the model lacks the server's tensor {name!r} (only in this model: "
+                    f"{join_names(extra, max_count=3) or 'none'})"
+                )
             if name in self.local:
                 continue
 

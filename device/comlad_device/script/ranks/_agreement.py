@@ -11,11 +11,10 @@ import numpy as np
 from comlad.arrays.tensors import to_numpy
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import LOCAL_PREFIX
-from comlad_device.script._communicator import RANKS_LOGGER
 from comlad_device.script.model import ModelTensors, local_shard, shard_position
 from comlad_device.script.ranks._group import RankGroup
 
-logger = logging.getLogger(RANKS_LOGGER)
+logger = logging.getLogger("comlad")
 
 _CHECKED_VALUES = 1024  # about this many values of each parameter are compared
 _METRIC_TOLERANCE = 1e-4  # relative; different GPUs may round differently

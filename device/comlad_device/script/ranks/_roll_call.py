@@ -135,8 +135,10 @@ class _Patience:
                 Fix: Call that function on every rank.
         """
         waited_s = time.monotonic() - self._started
-        names = f"ranks {join_names(missing)} have" if missing[1:] else f"rank {missing[0]} has"
-        problem = f"{names} not called {self._function} after {waited_s:.0f} s"
+        problem = (
+            f"not all ranks have called {self._function} after {waited_s:.0f} s "
+            f"(missing: {join_names(missing)})"
+        )
         if waited_s > _TIMEOUT_S:
             fix = "if some ranks take longer to get there, call torch.distributed.barrier() first"
             raise ComladError(f"{problem}; every rank must call it, and {fix}", code="missing")

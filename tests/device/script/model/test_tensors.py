@@ -121,7 +121,7 @@ def test_neither_loads_nor_reads_a_local_tensor_that_the_server_has(tmp_path: Pa
     [
         (arrays() | {"body": np.ones((3, 2))}, "'body' has shape (3, 2) in this model, but (2, 3)"),
         (arrays() | {"extra": np.ones(1)}, "server's model lacks the tensor 'extra'"),
-        ({"body": np.ones((2, 3)), "top": np.ones(2)}, "'head.bias' (it has 'top'"),
+        ({"body": np.ones((2, 3)), "top": np.ones(2)}, "'head.bias' (only in this model: top)"),
         (arrays() | {"head.bias": np.ones(2, int)}, "'head.bias' is a buffer here"),
     ],
 )
