@@ -72,7 +72,7 @@ def test_explains_each_kind_of_wait(
     "event",
     [
         RepliesLate(round=2, devices=[3]),  # the configured deadline has ended the wait
-        WarningIssued(Notice("identical-updates", "the summary repeats this")),
+        WarningIssued(Notice("devices-ignored", "the summary repeats this")),
         long_round(2, 30, devices=(0, 1, 2, 3)),
     ],
 )

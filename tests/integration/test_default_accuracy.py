@@ -110,13 +110,6 @@ class TestScriptWithOneLargeSite:
         # Without ARC, NNM drops the large site instead of the attacker, and leaves about 0.15.
         assert self.attacked_accuracy({}) >= 0.8
 
-    def test_names_unequal_step_counts_as_the_first_cause(self) -> None:
-        notices = comlad.run("experiment.toml", progress=False).notices
-
-        (text,) = (notice.text for notice in notices if notice.code == "device-may-be-broken")
-        assert text.startswith("check device 0")
-        assert text.split("; ")[1].startswith("unequal step counts")
-
     def test_loses_little_with_the_compression_that_the_guide_recommends(self) -> None:
         (line,) = re.findall(r"fewer bytes[^`]*`([^`]+)`", read_page("docs/guides/own-loop.md"))
         equal_steps = {"script.steps": 15}

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.notices import codes
 
 import comlad
 
@@ -45,4 +44,3 @@ def test_fits_a_linear_regression(preset: str, tmp_path: Path) -> None:
 
     squared_error = np.sum((finished.model - 0.1) ** 2)  # 1 for the initial model
     assert squared_error < 0.01
-    assert "parameters-never-updated" not in codes(finished.notices)

@@ -234,15 +234,15 @@ def test_warns_if_an_attack_simulates_the_aggregator_without_its_state(
 ) -> None:
     run = comlad.run(BASE | {"aggregator": {"kind": aggregator}, "attack": {"kind": attack}})
 
-    assert ("attack-lacks-aggregator-state" in codes(run)) is warns
+    assert ("attack-ineffective" in codes(run)) is warns
 
 
 class TestFileWithDerivedSettings:
     def test_warns_about_the_attack_on_the_old_aggregator(self) -> None:
         complete = comlad.run(BASE).summary["experiment"]
 
-        assert "attack-targets-different-aggregator" not in codes(comlad.run(complete))
-        assert "attack-targets-different-aggregator" in codes(comlad.run(complete, MEDIAN))
+        assert "attack-ineffective" not in codes(comlad.run(complete))
+        assert "attack-ineffective" in codes(comlad.run(complete, MEDIAN))
 
     def test_warns_that_they_do_not_follow_changes(self) -> None:
         complete = comlad.run(BASE).summary["experiment"]

@@ -63,8 +63,8 @@ def test_warns_if_the_strike_may_be_harmless(changes: dict[str, Any]) -> None:
     def codes(tables: dict[str, Any]) -> list[str]:
         return [notice.code for notice in before_run(prepare(read_experiment(tables)))]
 
-    assert "strike-too-late" in codes(tables | changes)
-    assert "strike-too-late" not in codes(tables)
+    assert "attack-ineffective" in codes(tables | changes)
+    assert "attack-ineffective" not in codes(tables)
 
 
 @pytest.mark.long

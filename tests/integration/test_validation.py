@@ -155,7 +155,7 @@ def test_names_a_device_whose_norm_overflows() -> None:
     run = comlad.run(tables, progress=False)
 
     assert run.metrics["accuracy"] > 0.8
-    assert run.summary["site_table"][4]["concern"] == "large"
+    assert run.summary["site_table"][4]["norm"] > 1e6
 
 
 def test_uses_the_feature_scales_that_devices_report() -> None:

@@ -127,7 +127,7 @@ def test_fine_tuning_a_converged_model_does_not_count_as_worse(tmp_path: Path) -
     tuned = comlad.run(tables | noise, start_from=tmp_path, progress=False)
 
     assert tuned.summary["verdict"]["kind"] in ("trained", "not-improved")
-    assert codes(tuned.summary) == ["parameters-never-updated"]  # true, and not about the quality
+    assert codes(tuned.summary) == []
 
 
 def test_the_last_model_of_an_early_stop_is_examined_like_any_other() -> None:

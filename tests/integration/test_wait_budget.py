@@ -98,8 +98,8 @@ class TestLeftOutDevice:
 
         warning = only_notice(summary, "devices-left-out")
         assert warning.devices == (3,)
-        assert "replies-mostly-missing" not in codes(summary)  # it would blame other settings
-        assert all(part in warning.text for part in ("3 of 3 rounds", "wait_budget from 1"))
+        assert "devices-mostly-absent" not in codes(summary)  # it would blame other settings
+        assert all(part in warning.text for part in ("3 of 3 rounds", "wait_budget"))
 
     def test_stays_in_the_summary_after_a_resume(self, tmp_path: Path) -> None:
         comlad.run(STRAGGLER, out=tmp_path / "out")

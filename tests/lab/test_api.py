@@ -132,7 +132,7 @@ class TestRun:
         assert "device keeps one subset" in repr(
             comlad.run(tables(problem=problem, coding=None, compressor=None))
         )
-        assert "alpha" in only_notice(caplog, "split-key-unused").text
+        assert "alpha" in only_notice(caplog, "setting-unused").text
 
     def test_works_in_a_thread(self) -> None:
         with ThreadPoolExecutor(1) as threads:

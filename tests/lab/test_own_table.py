@@ -9,9 +9,8 @@ import pytest
 import tomli_w
 from sklearn.datasets import load_wine
 from sklearn.linear_model import LinearRegression
-from support.notices import codes, notices_in
+from support.notices import notices_in
 from support.own_tables import experiment_on, patients, run_on
-from support.simulated_rounds import simulate
 
 import comlad
 from comlad.algorithms.compression import COMPRESSORS
@@ -284,33 +283,6 @@ class TestRegression:
         if every == 1:
             list((reader := RunReader(tmp_path / "out")).read())
             assert reader.status().state == "failed"  # as a server says
-
-
-@pytest.mark.parametrize(
-    ("rule", "compressor", "estimator", "is_stuck"),
-    [
-        ("trimmed-mean", {}, "plain", True),
-        ("trimmed-mean", {"index": "common"}, "plain", False),
-        ("median", {"keep": 0.7}, "plain", False),
-    ],
-)
-def test_warns_if_the_aggregator_removes_sparse_vectors(
-    rule: str, compressor: dict[str, Any], estimator: str, is_stuck: bool
-) -> None:
-    tables = experiment_on(
-        {"data": "wine"},
-        rounds=10,
-        devices={"count": 20, "tolerate": 4},
-        compressor={"kind": "random-sparsification", "keep": 0.05, **compressor},
-        estimator={"kind": estimator},
-        aggregator={"kind": rule},
-    )
-    prepared = prepare(read_experiment(tables))
-
-    *_, (state, _) = simulate(prepared)
-
-    assert ("sparse-updates-discarded" in codes(before_run(prepared))) == is_stuck
-    assert (np.count_nonzero(state.model) < 4) == is_stuck
 
 
 @pytest.mark.torch

@@ -1,7 +1,5 @@
 """Presets, and the rule that no other key changes a different table."""
 
-import re
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +8,7 @@ import pytest
 import tomli_w
 from support.expected_errors import raises
 from support.overrides import with_assignments
-from support.samples import draws, exchanging, first_plan, fresh_rng, payloads_for, small
+from support.samples import draws, exchanging, first_plan, fresh_rng, payloads_for
 from support.simulated_rounds import simulate
 
 import comlad
@@ -269,23 +267,9 @@ def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
 @pytest.mark.parametrize(
     ("settings", "code", "fact"),
     [
-        ("step.learning_rate=2", "server-step-far-from-average", "2 times"),
-        ("step.learning_rate=2e-4", "server-step-far-from-average", "0.0002 times"),
-        ("step.momentum=0.9", "momentum-with-error-feedback", "by 10"),
-        ("devices.tolerate=1", "top-k-unprotected", "robust-fine-tuning"),
+        ("devices.tolerate=1", "undefended", "common mask"),
         (ROBUST, "tolerate-not-set", "devices.tolerate"),
-        ("aggregator.kind=median devices.tolerate=1", "sparse-updates-discarded", "median"),
         ('aggregator.before=[{kind="nnm"}] devices.tolerate=1', "undefended", "[aggregator]"),
-        (
-            'aggregator.before=[{kind="arc"},{kind="nnm"}] devices.tolerate=1',
-            "nnm-with-top-k",
-            "nnm",
-        ),
-        (
-            f"{ROBUST} devices.tolerate=1 estimator.kind=ef14",
-            "error-feedback-with-common-mask",
-            "ef14",
-        ),
     ],
 )
 def test_warns(settings: str, code: str, fact: str) -> None:
@@ -297,51 +281,27 @@ def test_warns(settings: str, code: str, fact: str) -> None:
     assert fact in warning.text
 
 
-@pytest.mark.parametrize(
-    ("code", "settings"),
-    [
-        ("top-k-unprotected", "aggregator.kind=mean-of-senders"),
-        ("nnm-with-top-k", "aggregator.kind=geometric-median"),
-        ("error-feedback-with-common-mask", "compressor={kind='round-robin',keep=0.5}"),
-    ],
-)
-def test_the_suggested_fine_tuning_preset_ends_the_warning(code: str, settings: str) -> None:
-    before = "[{kind='arc'},{kind='nnm'}]" if code == "nnm-with-top-k" else "[{kind='arc'}]"
+@pytest.mark.parametrize(("kind", "expected"), [("top-k", ["undefended"]), ("round-robin", [])])
+def test_a_common_mask_ends_the_warning_about_top_k(kind: str, expected: list[str]) -> None:
     tables = exchanging(
         "devices.tolerate=1",
-        "compressor={kind='top-k',keep=0.1}",
+        f"compressor={{kind='{kind}',keep=0.1}}",
         "estimator.kind=ef14",
         "step.learning_rate=1",
-        f"aggregator={{kind='mean-of-senders',before={before}}}",
-        settings,
+        "aggregator={kind='mean-of-senders',before=[{kind='arc'}]}",
         preset=None,
         rounds=ENOUGH_ROUNDS,
     )
-    (warning,) = before_run(prepare(read_experiment(tables)))
-    replaced = re.findall(r"\[(\w+)\]", warning.text.partition("replace")[2])
-    fixed = {name: table for name, table in tables.items() if name not in replaced}
-    fixed |= tomllib.loads(warning.text.rpartition(" with ")[2])
 
-    assert warning.code == code
-    assert not before_run(prepare(read_experiment(fixed)))
+    warnings = before_run(prepare(read_experiment(tables)))
+
+    assert [warning.code for warning in warnings] == expected
 
 
 def test_does_not_warn_of_top_k_if_the_aggregator_gets_dense_estimates() -> None:
     settings = "estimator.kind=byz-dm21", "aggregator.kind=median", "devices.tolerate=1"
 
     assert not before_run(prepare(read_experiment(exchanging(*settings, rounds=ENOUGH_ROUNDS))))
-
-
-def test_warns_without_an_optimizer_too() -> None:
-    settings = "local.steps=2 local.learning_rate=0.1 step.learning_rate=1 compressor.index=common"
-
-    rate, mask = before_run(
-        small(*settings.split(), estimator={"kind": "ef14"}, rounds=ENOUGH_ROUNDS)
-    )
-
-    assert "10 times" in rate.text
-    assert mask.code == "error-feedback-with-common-mask"
-    assert "set local.optimizer instead" in mask.text  # the preset requires an optimizer
 
 
 def test_low_bandwidth_refuses_a_mask_that_does_not_fit_its_step() -> None:

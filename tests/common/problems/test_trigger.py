@@ -149,4 +149,4 @@ def test_warns_if_pixels_are_much_brighter_than_the_trigger(
 
     warnings = before_run(small(problem=problem, attack={"kind": "backdoor"}))
 
-    assert ("trigger-invisible" in codes(warnings)) == warns
+    assert ("attack-ineffective" in codes(warnings)) == warns

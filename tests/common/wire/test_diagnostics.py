@@ -5,6 +5,7 @@ import math
 import pytest
 
 from comlad.errors import MessageError
+from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     WORKING,
     Diagnostics,
@@ -18,7 +19,7 @@ from comlad.wire import (
 )
 from comlad.wire._diagnostics import median_share
 
-LARGEST = Diagnostics(has_unsaved_state=True, update_digest=2**64 - 1)
+LARGEST = Diagnostics(has_unsaved_state=True)
 ENCODED = encode_diagnostics(LARGEST)
 
 
@@ -30,8 +31,14 @@ def test_round_trip_of_diagnostics() -> None:
 
 def test_sends_diagnostics_only_if_there_is_a_fact() -> None:
     assert encode_diagnostics(Diagnostics()) == b""
-    for facts in (Diagnostics(has_unsaved_state=True), Diagnostics(update_digest=1)):
-        assert parse_diagnostics(encode_diagnostics(facts)) == facts
+    assert parse_diagnostics(encode_diagnostics(LARGEST)) == LARGEST
+
+
+def test_ignores_the_retired_field_of_an_older_device() -> None:
+    # Field 2 is a fixed64, so its tag is 0x11.
+    message = pb.Diagnostics.FromString(b"\x08\x01\x11" + b"\xff" * 8)
+
+    assert parse_diagnostics(pb.TrainRequest(diagnostics=message).SerializeToString()) == LARGEST
 
 
 def test_rejects_a_message_with_a_second_event() -> None:

@@ -253,7 +253,7 @@ def test_sends_no_indices_if_it_keeps_all_coordinates() -> None:
 def test_warns_if_a_sparse_downlink_is_longer_than_a_dense_one(keep: float, count: int) -> None:
     warnings = before_run(run(downlink={"bits": 1, "keep": keep}))
 
-    assert codes(warnings).count("downlink-keep-saves-nothing") == count
+    assert codes(warnings).count("setting-unused") == count
 
 
 def test_sends_the_permutation_of_rotating_tasks_once_subsets_are_reassigned() -> None:

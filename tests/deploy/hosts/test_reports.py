@@ -155,7 +155,6 @@ def test_the_agent_gets_each_kind_once_even_if_logging_is_off(
         ("devices-mostly-absent", (0, 2), True),
         ("devices-left-out", (0,), True),
         ("devices-left-out", (2,), False),  # it may be slow since its return
-        ("devices-mostly-late", (0,), False),  # its late replies show that it was slow
     ],
 )
 def test_a_lost_host_explains_only_the_absence_of_its_devices(

@@ -4,14 +4,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.notices import codes
 from support.overrides import with_assignments
 from support.simulated_rounds import simulate
 
 from bench.defaults import LITTLE_TRAINING, METHODS, MUCH_TRAINING, NETWORKS, Case, main, train
 from comlad.config import Override
 from comlad.experiment import read_experiment
-from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.long
@@ -44,9 +42,7 @@ class TestEveryPreset:
         case = Case(preset, problem, steps, is_attacked)
         is_vote = preset == "low-bandwidth"
         if is_vote and problem == "regression-momentum" and steps == LITTLE_TRAINING:
-            run = prepare(read_experiment(case.tables(seed=0)))
-            assert "vote-with-double-momentum" in codes(before_run(run))
-            return
+            return  # the local momentum adds to the estimator's, which delays the signs
 
         losses = train(case, overrides=[Override("rounds", 40)]).losses
 

@@ -185,4 +185,4 @@ def test_warns_that_a_constant_cannot_harm_softmax_regression(kind: str, count: 
 
     codes = [notice.code for notice in experiment_warnings(experiment)]
 
-    assert codes.count("attack-shifts-all-logits") == count
+    assert codes.count("attack-ineffective") == count

@@ -35,7 +35,7 @@ def test_a_study_reports_simulated_seconds_and_warns(
     assert [float(row[seconds]) for row in rows[1:]] == [7.5, 3.0]
     assert {row[clock] for row in rows[1:]} == {"simulated"}
     assert "simulated seconds" in (tmp_path / "study.md").read_text()
-    assert "tcp-not-simulated" in codes(caplog)
+    assert "setting-not-simulated" in codes(caplog)
 
 
 def test_refuses_to_compare_simulated_with_measured_time() -> None:

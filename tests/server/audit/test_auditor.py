@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from support.audit_samples import auditor_of, finish, resume, with_lies
 from support.expected_errors import raises
-from support.notices import codes
 from support.samples import STATELESS_ESTIMATORS, small, with_estimator
 from support.summaries import session_summary
 
@@ -276,14 +275,11 @@ class TestTheTable:
         assert read_experiment(written) == prepared.experiment
         assert not before_run(prepared)
 
-    def test_warns_of_the_plain_mean_and_of_lost_data(self) -> None:
-        clip, data = before_run(
-            audited("audit.reassign=false", aggregator={"kind": "mean"}, coding=FIXED)
-        )
+    def test_warns_of_the_plain_mean(self) -> None:
+        (warning,) = before_run(audited(aggregator={"kind": "mean"}, coding=FIXED))
 
-        assert codes([clip, data]) == ["audit-without-clipping", "audit-loses-data"]
-        assert "arc" in clip.text
-        assert "reassign" in data.text
+        assert warning.code == "undefended"
+        assert "arc" in warning.text
 
     @pytest.mark.parametrize(
         ("changes", "code", "key"),

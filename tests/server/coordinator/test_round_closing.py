@@ -60,13 +60,11 @@ class TestFixedDeadline:
 
         assert driver.work(0, 100) == 25
         assert driver.coordinator.fixed_end == 25
-        assert driver.actions(outputs.DeadlineMissed) == [
-            outputs.DeadlineMissed(0, [0], 25, [(0,)])
-        ]
+        assert driver.actions(outputs.DeadlineMissed) == [outputs.DeadlineMissed(0, [0], 25)]
         assert driver.close() == Tally((1, 2, 3, 4), 1)
         assert driver.coordinator.fixed_end == math.inf
 
-    def test_does_not_call_a_process_overdue_that_has_begun_its_split_reply(self) -> None:
+    def test_reports_a_process_that_has_only_begun_its_split_reply(self) -> None:
         driver = Driver(tolerate=1, deadline_s=5.0)
         driver.now = 100
         driver.open().reply(1, 2, 3, 4)
@@ -74,7 +72,7 @@ class TestFixedDeadline:
 
         driver.proceeds_at()
 
-        assert driver.actions(outputs.DeadlineMissed) == [outputs.DeadlineMissed(0, [0], 5, [])]
+        assert driver.actions(outputs.DeadlineMissed) == [outputs.DeadlineMissed(0, [0], 5)]
 
     def test_is_not_reported_again_once_the_last_awaited_device_has_replied(self) -> None:
         driver = Driver(tolerate=1, quorum=4, deadline_s=5.0, connected=range(4)).open()
@@ -111,9 +109,7 @@ class TestWithoutDeadlineOrBudget:
 
         assert driver.proceeds_at() == SILENCE_S
         assert driver.coordinator.fixed_end == math.inf
-        assert driver.actions(outputs.DeadlineMissed) == [
-            outputs.DeadlineMissed(0, [0], 60, [(0,)])
-        ]
+        assert driver.actions(outputs.DeadlineMissed) == [outputs.DeadlineMissed(0, [0], 60)]
 
     def test_waits_for_as_long_as_a_device_shows_signs_of_life(self) -> None:
         driver = waiting_for_device_0()

@@ -11,10 +11,10 @@ import pytest
 from support.coordinator_driver import Driver
 
 from comlad.errors import RoundError
-from comlad_server.coordinator import Process, inputs, outputs
+from comlad_server.coordinator import inputs, outputs
 from comlad_server.event_loop._waiting import Waiter
 from comlad_server.events import Event
-from comlad_server.events.measurements import DelayMeasured, ReplyOverdue, WaitContinues
+from comlad_server.events.measurements import DelayMeasured, WaitContinues
 from comlad_server.events.shutdown import FinalModelPending
 from comlad_server.events.startup import DevicesAwaited
 from comlad_server.events.training import (
@@ -26,8 +26,6 @@ from comlad_server.events.training import (
     TrainingStalled,
 )
 
-_DOWN_BYTES = 123
-
 
 class Server:
     """A waiter, for which this class plays the dispatcher, the backlog and the clock.
@@ -38,7 +36,6 @@ class Server:
         waits: The round and the unanswered devices of each `WaitContinues`.
         woke_at: The end of each sleep.
         saved_at: The times at which the backlog was asked to save.
-        streamless: The processes for which the dispatcher has no transfer.
     """
 
     def __init__(self, count: int = 5, **keys: Any) -> None:
@@ -48,7 +45,6 @@ class Server:
         self.waits: list[tuple[int | None, set[int]]] = []
         self.woke_at: list[float] = []
         self.saved_at: list[float] = []
-        self.streamless: set[Process] = set()
         self.is_stopped = False
         self.is_over = False
         self.finish_evaluation: Callable[[], object] = lambda: None
@@ -68,11 +64,6 @@ class Server:
 
     def tick(self) -> list[outputs.Action]:
         return self.driver.handle(inputs.Tick())
-
-    def owed_by(self, process: Process) -> Mock | None:
-        if process in self.streamless:
-            return None
-        return Mock(exchange=self.driver.coordinator.owed[process], down_bytes=_DOWN_BYTES)
 
     async def wait_for_change(self, timeout_s: float | None) -> None:
         timeout = math.inf if timeout_s is None else self.driver.now + timeout_s
@@ -157,26 +148,22 @@ class TestRound:
     def test_reports_its_overdue_replies(self) -> None:
         server = Server(7, tolerate=2, deadline_s=3.0)
         server.driver.open().reply(0, 1, 2, 3, 4)
-        server.streamless.add((5,))
 
         server.wait()
 
-        exchange = server.driver.coordinator.owed[(6,)]
         assert server.events == [
-            ReplyOverdue(exchange, down_bytes=_DOWN_BYTES, missed_at=3),
             RepliesLate(round=0, devices=[5, 6]),
         ]
 
     def test_reports_the_wait_for_a_silent_device(self) -> None:
         server = Server(tolerate=1)
         server.driver.open().reply(0, 1, 2, 3)
-        server.streamless.add((4,))
 
         server.wait()
 
         assert server.events == [
             RoundStillOpen(round=0, seconds=30, devices=[4]),
-            DelayMeasured(outputs.Delayed([4], seconds=60, others_s=0), are_gone=True),
+            DelayMeasured(outputs.Delayed([4], seconds=60, others_s=0)),
             RepliesLate(round=0, devices=[4], waited_s=60),
         ]
 

@@ -9,7 +9,6 @@ from comlad.rounds import Devices, MetricReport
 from comlad.rounds.stages import Failure, FailureReason
 from comlad_server.advice import with_device_advice
 from comlad_server.advice._devices import check_devices
-from comlad_server.advice._lasting_problems import _describe_identical
 from comlad_server.events.script_versions import describe_versions
 from comlad_server.records import (
     Coverage,
@@ -20,7 +19,6 @@ from comlad_server.records import (
     Totals,
     device_table,
 )
-from comlad_server.records._device_record import IdenticalUpdates
 
 Line = dict[str, Any]
 SAMPLES = {"0": 600, "1": 300, "2": 100}
@@ -163,7 +161,8 @@ class TestWarnings:
 
         (warning,) = check_devices(table_of(totals)).warnings
 
-        assert warning.code == ("metrics-lack-devices" if evaluating else "final-evaluation-failed")
+        assert warning.code == "metrics-lack-devices"
+        assert ("final evaluation has failed" in warning.text) == (not evaluating)
         assert warning.devices == (0,)
 
     @pytest.mark.parametrize(
@@ -192,7 +191,7 @@ class TestWarnings:
         ]
         assert str(table.coverage()["accuracy"]) == "2 of 2 devices"
         (warning,) = check_devices(table).warnings
-        assert (warning.code, warning.devices) == ("metrics-span-retirement", (0,))
+        assert (warning.code, warning.devices) == ("metrics-lack-devices", (0,))
 
     def test_ignore_a_simulated_attacker(self) -> None:
         totals = totals_of(failed(1, "disconnected") | reported(0, 0, 2))
@@ -282,12 +281,3 @@ class TestTerminalTable:
         lines = device_table(status_of(totals), ["contribution", "failure"], limit=2, width=80)
 
         assert [line[:7].strip() for line in lines[2:]] == ["70", "90", "98 more"]
-
-
-@pytest.mark.parametrize(("size", "may_be_attack"), [(3, True), (4, False)])
-def test_attackers_can_explain_up_to_f_copies_of_an_update(size: int, may_be_attack: bool) -> None:
-    identical = IdenticalUpdates(round=0, groups=[list(range(size))])
-
-    notice = _describe_identical(identical, Devices(count=7, tolerate=2))
-
-    assert ("attackers" in notice.text) == may_be_attack

@@ -110,7 +110,6 @@ class TestRoundRecord:
             versions={0: "v2"},
             weights={0: 40},
             utilization={0: Utilization(1.0, 2.0)},
-            identical=[[0, 3]],
             hooks={"drift": 0.125},
         )
 

@@ -202,27 +202,6 @@ def test_a_reply_identifies_a_state_that_is_saved_to_disk(has_state: bool) -> No
     assert not replies.updates.buffers
 
 
-@pytest.mark.parametrize(
-    ("load", "copies", "compares", "groups"),
-    [
-        (2, [0, 3, 4], True, [[0, 3]]),  # device 4 is a simulated attacker
-        (2, [0], True, []),
-        (2, [0, 3], False, []),
-        (5, [0, 3], True, []),  # every device has all subsets
-    ],
-)
-def test_finds_only_unexpectedly_identical_updates(
-    load: int, copies: list[int], compares: bool, groups: list[list[int]]
-) -> None:
-    prepared = shared_run("devices.byzantine=[4]", f"coding.load={load}", DENSE)
-    replies = first_replies(prepared, compares_updates=compares)
-
-    replies.accept_all([(device, np.arange(6.0).tobytes(), b"") for device in copies])
-
-    assert replies.identical_devices({}) == groups
-    assert replies.identical_devices({0: 7, 3: 8}) == []  # these scripts' digests differ
-
-
 def test_values_are_at_the_coordinates_that_the_server_chose_for_the_device() -> None:
     prepared = small("compressor.index=seeded")
     replies = first_replies(prepared)

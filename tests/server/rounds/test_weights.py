@@ -197,7 +197,7 @@ def test_the_mean_of_a_central_split_is_the_gradient_of_all_samples(estimator: A
 def test_warns_that_a_tuned_attack_ignores_the_weights() -> None:
     experiment = weighted(devices={"byzantine": 1}, attack={"kind": "opt-ipm"}).experiment
 
-    assert codes(experiment_warnings(experiment))[0] == "attack-ignores-weights"
+    assert codes(experiment_warnings(experiment))[0] == "attack-ineffective"
 
 
 @pytest.mark.parametrize(

@@ -77,8 +77,8 @@ def test_ignores_evaluations_after_a_device_has_left(later: float) -> None:
 
     assert best_round(selection) == 0
     assert not selection.should_stop
-    warning = only_notice(warnings_about(selection), "evaluations-ignored")
-    assert "4 evaluations" in warning.text
+    warning = only_notice(warnings_about(selection), "metrics-lack-devices")
+    assert "4 of the evaluations" in warning.text
     assert warning.devices == (0,)
 
 
@@ -106,9 +106,7 @@ def test_a_score_without_a_late_device_does_not_block_later_models() -> None:
     assert warnings_about(scored(history)) == []
     # The final model is saved anyway, so the earlier one is kept, but not silently.
     assert best_round(scored(history, is_final=True)) == 0
-    warning = only_notice(
-        warnings_about(scored(history, is_final=True)), "best-score-lacks-devices"
-    )
+    warning = only_notice(warnings_about(scored(history, is_final=True)), "metrics-lack-devices")
     assert "1 of the 2 devices" in warning.text
 
 
@@ -129,7 +127,7 @@ def test_tolerated_absences_do_not_add_up() -> None:
     selection = scored(history, f=1)
 
     assert best_round(selection) == 1
-    warning = only_notice(warnings_about(selection), "best-score-lacks-devices")
+    warning = only_notice(warnings_about(selection), "metrics-lack-devices")
     assert "6 of the 7 devices" in warning.text
 
 
@@ -137,7 +135,7 @@ def test_compares_samples_of_the_devices_but_states_the_coverage() -> None:
     selection = scored([{0: 0.5, 1: 0.5}, {1: 0.6, 2: 0.6}], expects_all=False)
 
     assert best_round(selection) == 1
-    warning = only_notice(warnings_about(selection), "best-score-lacks-devices")
+    warning = only_notice(warnings_about(selection), "metrics-lack-devices")
     assert "2 of the 3 devices" in warning.text
 
 

@@ -80,7 +80,7 @@ def test_draco_needs_2f_plus_1_subsets_per_device() -> None:
 def test_warns_if_the_honest_updates_are_too_few(kind: str, count: int, warns: bool) -> None:
     codes = warnings_of(f"aggregator.kind={kind}", f"devices.count={count}")
 
-    assert codes == ({"silence-stalls-aggregator"} if warns else set())
+    assert codes == ({"silence-skips-rounds"} if warns else set())
 
 
 @pytest.mark.parametrize(("drawn", "warns"), [(6, True), (7, False)])
@@ -92,14 +92,14 @@ def test_warns_unless_a_round_draws_more_than_3f(drawn: int, warns: bool) -> Non
 
 @pytest.mark.parametrize(("drawn", "warns"), [(4, True), (5, False)])
 def test_warns_unless_a_round_draws_more_than_2f(drawn: int, warns: bool) -> None:
-    assert ("too-many-attackers-sampled" in warnings_of(f"devices.per_round={drawn}")) == warns
+    assert ("undefended" in warnings_of(f"devices.per_round={drawn}")) == warns
 
 
 @pytest.mark.parametrize(("count", "warns"), [(6, False), (7, True), (8, False)])
 def test_warns_if_a_retirement_lowers_n_to_3f(count: int, warns: bool) -> None:
     codes = warnings_of(f"devices.count={count}", "devices.retired=[0]", problem=OWN_DATA)
 
-    assert ("too-few-members" in codes) == warns
+    assert ("silence-skips-rounds" in codes) == warns
 
 
 @pytest.mark.parametrize(("trim", "warns"), [(1, True), (2, False)])
@@ -115,7 +115,7 @@ def test_the_mean_tolerates_no_attacker(f: int, warns: bool) -> None:
 def test_warns_of_a_single_silent_attacker_but_not_of_none() -> None:
     krum = ("aggregator.kind=krum", "devices.count=5")
 
-    assert warnings_of(*krum, "devices.tolerate=1") == {"silence-stalls-aggregator"}
+    assert warnings_of(*krum, "devices.tolerate=1") == {"silence-skips-rounds"}
     assert not warnings_of(*krum, "devices.tolerate=0")
 
 

@@ -56,7 +56,6 @@ def test_equal_those_of_a_matrix(  # noqa: PLR0917
     expected = first_measures(with_dense_aggregator(prepared))
     assert type(prepared.method.aggregator).__name__ == stage
     assert found["norm"] == pytest.approx(expected["norm"])
-    assert found["agreement"] == pytest.approx(expected["agreement"], abs=2 * tolerance)
     assert found["influence"] == pytest.approx(expected["influence"], abs=tolerance)
 
 

@@ -29,10 +29,11 @@ def straggler_warnings(run: PreparedRun, totals: Totals) -> Iterator[Notice]:
     attackers = fixed_attackers(devices, run.experiment.seed)
     yield from LeftOutDevices(attackers).summary(totals)
 
-    # A grace period drops stragglers on purpose. If the tasks change in every round, other devices
-    # also train on their data.
+    # A grace period or a simulation drops stragglers on purpose. If the tasks change in every
+    # round, other devices also train on their data.
     has_changing_tasks = task_mode(run.experiment.coding) in ("redrawn", "rotating")
-    if devices.grace is not None and has_changing_tasks:
+    drops_stragglers = devices.grace is not None or totals.simulated_seconds is not None
+    if drops_stragglers and has_changing_tasks:
         return
 
     rarely_counted = totals.rarely_counted(attackers)

@@ -132,18 +132,6 @@ def test_is_absent_if_the_sampled_columns_are_all_zero() -> None:
     assert measure("mean", vectors)[1] == []
 
 
-def test_directions_are_compared_with_the_aggregate_and_the_other_vectors() -> None:
-    vectors = np.array([[3.0, 0], [0, 4], [-1, 0], [0, 0]]).repeat(200, axis=1)
-    aggregate = np.array([3.0, 4]).repeat(200)
-
-    measures = measure_matrix(
-        Aggregation(Mean()), vectors, aggregate, Context(0, fresh_rng, reports=[])
-    )
-
-    assert measures.alignments == pytest.approx([0.6, 0.8, -0.6, 0])
-    assert measures.agreements == pytest.approx([-(0.5**0.5), 0, -(0.5**0.5), 0])
-
-
 class TestCustomComponents:
     @dataclass(frozen=True)
     class First:

@@ -88,4 +88,4 @@ def test_is_refused_where_a_device_must_keep_its_subset() -> None:
 def test_warns_that_the_tasks_cannot_be_hidden(tasks: str, count: int) -> None:
     prepared = small(f"coding.tasks={tasks}", "downlink.permutation=own")
 
-    assert codes(before_run(prepared)).count("permutation-reveals-tasks") == count
+    assert codes(before_run(prepared)).count("setting-unused") == count

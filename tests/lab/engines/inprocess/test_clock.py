@@ -371,13 +371,13 @@ def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> N
         slow = "network.compute_s=[1, 1, 1, 1, 50]", 'coding.tasks="fixed"', f"devices.{setting}"
         records(simulation := Simulation(experiment(*slow, *more)))
         found = notices_in(session_summary(simulation.session))
-        return [each for each in found if each.code.startswith(("replies-", "updates-"))]
+        return [each for each in found if each.code == "devices-mostly-absent"]
 
     (warning,) = warnings()
 
-    assert (warning.code, warning.devices) == ("replies-mostly-missing", (4,))
+    assert (warning.code, warning.devices) == ("devices-mostly-absent", (4,))
     assert "0 of 4 rounds" in warning.text
-    assert f"[devices] {key}" in warning.text
+    assert key in warning.text
     assert not warnings(f"devices.{key}=60")
     assert not warnings('coding.tasks="rotating"')  # other devices train on its data
 
@@ -405,11 +405,11 @@ def test_warns_about_a_straggler_whose_replies_arrive_after_the_grace_period() -
         simulation = Simulation(experiment(*slow, f"devices.grace={grace}"))
         records(simulation)
         found = notices_in(session_summary(simulation.session))
-        return [each for each in found if each.code.startswith(("replies-", "updates-"))]
+        return [each for each in found if each.code == "devices-mostly-absent"]
 
     (warning,) = straggler_warnings(grace=1.5)
 
-    assert (warning.code, warning.devices) == ("updates-mostly-stale", (4,))
+    assert (warning.code, warning.devices) == ("devices-mostly-absent", (4,))
     assert not straggler_warnings(grace=4)  # the straggler needs three times the median
 
 

@@ -90,7 +90,7 @@ RECORDED = {
     "MLP, one update of 1": ("worse", "the model misses classes", "collapsed missed"),
     "MLP, one update of 1000": ("worse", "and ended at 10.0%, and the loss", "collapsed"),
     # -0.01 -> -0.01, 0.59 and -4e35
-    "ridge, rate 1e-06": ("not-improved", "chance level", "mean"),
+    "ridge, rate 1e-06": ("not-improved", "chance level", "chance"),
     "ridge, rate 0.05": ("trained", "", ""),
     "ridge, rate 1": ("worse", "r2", "worse"),
     # 0.33 -> 0.90 -> 0.82 on 30 samples
@@ -106,7 +106,6 @@ CODES = {
     "worse": "worse-than-at-start",
     "collapsed": "model-collapsed",
     "chance": "near-chance-level",
-    "mean": "no-better-than-mean",
 }
 RUNS = {run["name"]: run for run in map(json.loads, CURVES.read_text().splitlines())}
 
@@ -155,7 +154,7 @@ def test_scripts_with_the_recorded_curves_are_trained_in_the_same_cases(name: st
         ({"accuracy": [0.5, 0.95], "balanced_accuracy": [0.4, 0.5]}, "not-improved", "chance"),
         ({"accuracy": [0.5, 0.95], "auc": [0.5, 0.5]}, "not-improved", "chance"),
         ({"accuracy": [0.5, 0.95], "f1": [0.03, 0]}, "not-improved", "chance"),
-        ({"r2": [-3, -0.01], "loss": [4, 1]}, "not-improved", "mean"),
+        ({"r2": [-3, -0.01], "loss": [4, 1]}, "not-improved", "chance"),
         ({"accuracy": [0.1, 0.1], "loss": [2.3, 50]}, "worse", "worse"),
         ({"accuracy": [0.95, 0.85], "loss": [0.2, 0.5]}, "worse", "worse"),
         ({"accuracy": [0.95, 0.75], "loss": [0.2, 0.1]}, "worse", "worse"),
@@ -300,7 +299,7 @@ def test_attackers_can_neither_invent_nor_hide_a_peak_or_chance_level(
         judgment = on_devices([attacker] * 2 + [honest] * 3, f=2)
 
         assert judgment.verdict.kind == kind, lie
-        assert [code for code in codes(judgment) if code != "device-loss-not-finite"] == expected
+        assert [each.code for each in judgment.warnings if not each.devices] == expected
 
 
 @pytest.mark.parametrize("unusual", [COLLAPSING, GUESSING])

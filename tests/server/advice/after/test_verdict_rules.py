@@ -317,7 +317,7 @@ def test_names_the_few_devices_whose_loss_is_not_finite() -> None:
     verdict, (warning,) = judge(evidence=reported([(2, 1), (math.nan, math.nan), (2, 1)]))
 
     assert verdict.kind == "trained"
-    assert (warning.code, warning.devices) == ("device-loss-not-finite", (1,))
+    assert (warning.code, warning.devices) == ("final-metric-not-finite", (1,))
 
 
 def test_does_not_name_a_configured_attacker_whose_loss_is_not_finite() -> None:

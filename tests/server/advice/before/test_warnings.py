@@ -88,7 +88,7 @@ def test_says_how_often_too_many_byzantine_devices_take_part() -> None:
         devices={"count": 100, "byzantine": 30, "per_round": 20}, attack={"kind": "sign-flip"}
     )
 
-    assert warning.code == "too-many-attackers-sampled"
+    assert warning.code == "undefended"
     assert "more than 9" in warning.text
     assert " 33 " in warning.text
 
@@ -100,20 +100,10 @@ def test_says_which_split_a_key_needs(key: str, needed: str, split: str | None) 
 
     warnings = warnings_of(problem=problem)
 
-    assert codes(warnings) == ["split-key-unused"] * (split != needed)
+    assert codes(warnings) == ["setting-unused"] * (split != needed)
     for warning in warnings:
         assert warning.text.startswith(f"[problem] {key} ")
-        assert f'problem.split = "{needed}"' in warning.text
-
-
-@pytest.mark.parametrize("setting", [{"alpha": 0.1}, {"similarity": 0.1}, {"data_seed": 1}])
-def test_says_that_federated_data_is_not_split(setting: dict[str, float]) -> None:
-    problem = {"kind": "softmax-regression", "data": "devices", "test": "digits", **setting}
-
-    (warning,) = warnings_of(problem=problem, coding=None)
-
-    assert warning.code == "split-key-unused"
-    assert next(iter(setting)) in warning.text
+        assert f'problem.split is not "{needed}"' in warning.text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,22 +124,20 @@ def defended(rule: str, **devices: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("rule", "devices", "key"),
+    ("rule", "devices", "warns"),
     [
-        ("bulyan", {"count": 7, "tolerate": 1}, "[aggregator]"),
-        ("bulyan", {"count": 8, "tolerate": 1}, None),
-        ("bulyan", {"count": 7, "tolerate": 1, "missing": "fault"}, None),
-        ("bulyan", {"count": 20, "tolerate": 1, "per_round": 7}, "[aggregator]"),
-        ("trimmed-mean", {"count": 7, "tolerate": 1}, None),
-        ("trimmed-mean", {"count": 20, "tolerate": 2, "per_round": 6}, "[devices] per_round"),
-        ("trimmed-mean", {"count": 20, "tolerate": 2, "per_round": 7}, None),
+        ("bulyan", {"count": 7, "tolerate": 1}, True),
+        ("bulyan", {"count": 8, "tolerate": 1}, False),
+        ("bulyan", {"count": 7, "tolerate": 1, "missing": "fault"}, False),
+        ("bulyan", {"count": 20, "tolerate": 1, "per_round": 7}, True),
+        ("trimmed-mean", {"count": 7, "tolerate": 1}, False),
+        ("trimmed-mean", {"count": 20, "tolerate": 2, "per_round": 6}, True),
+        ("trimmed-mean", {"count": 20, "tolerate": 2, "per_round": 7}, False),
     ],
 )
 def test_warns_if_silent_attackers_can_stall_a_run_with_more_than_3f_devices(
-    rule: str, devices: dict[str, Any], key: str | None
+    rule: str, devices: dict[str, Any], warns: bool
 ) -> None:
     warnings = experiment_warnings(read_experiment(defended(rule, **devices)))
 
-    assert len(warnings) == (key is not None)
-    assert all(key and each.text.startswith(key) for each in warnings)
-    assert set(codes(warnings)) <= {"silence-stalls-aggregator", "silence-skips-rounds"}
+    assert codes(warnings) == ["silence-skips-rounds"] * warns

@@ -1,21 +1,21 @@
-"""A device that was gone gets no advice about slowness, and a slow device keeps its facts."""
+"""A device that was gone is not reported as left out, and a slow device keeps its facts."""
 
 from typing import Any
 
 import pytest
-from comlad_server.advice._during._slow_devices import SlowDevices
 from support.coordinator_driver import Driver
 from support.notices import codes
 from support.run_events import round_event
+from support.samples import tables
 
 from comlad.errors import Notice
+from comlad.experiment import read_experiment
 from comlad.rounds import Devices
+from comlad_server.advice._after._unused_updates import straggler_warnings
 from comlad_server.advice._devices import check_devices
 from comlad_server.advice._left_out import LeftOutDevices
-from comlad_server.coordinator import Exchange
-from comlad_server.coordinator.outputs import Delayed
-from comlad_server.events.measurements import ReplyOverdue
 from comlad_server.records import DeviceReview, Totals
+from comlad_server.setup import prepare
 
 Line = dict[str, Any]
 DEVICES = Devices(4, wait_budget=1.0)
@@ -34,13 +34,11 @@ def totals_of(lines: list[Line]) -> Totals:
 
 
 def closing_warnings(lines: list[Line]) -> list[Notice]:
-    """The warnings after a run in which device 2 has also missed a deadline."""
+    """The warnings after a run of four honest devices."""
     totals = totals_of(lines)
-    slow = SlowDevices(DEVICES)
-    slow.note_overdue(ReplyOverdue(Exchange((2,), (2,), 1, 0.0), down_bytes=1, missed_at=1.0))
+    experiment = read_experiment(tables(devices={"count": 4}, attack=None, aggregator=None))
     return [
-        *slow.warnings(totals, now=100.0),
-        *LeftOutDevices(DEVICES, attackers=set()).summary(totals),
+        *straggler_warnings(prepare(experiment), totals),
         *check_devices(DeviceReview(totals, DEVICES, seed=0)).warnings,
     ]
 
@@ -58,6 +56,7 @@ def test_does_not_call_a_lost_device_slow(lines: list[Line], failure: str) -> No
     warnings = closing_warnings([{}, *lines])
 
     assert codes(warnings) == ["devices-mostly-absent", "last-rounds-lack-devices"]
+    assert warnings[0].text.startswith("device 2 contributed to at most 1 of 10 rounds")
     assert warnings[1].text.endswith(f"device 2 last counted in round 0 ({failure})")
 
 
@@ -70,11 +69,11 @@ def test_a_slow_device_that_is_lost_later_keeps_its_earlier_rounds(reason: str) 
     warnings = closing_warnings([LEFT_OUT, LEFT_OUT, {}, {}, gone(reason)])
 
     assert codes(warnings) == ["devices-left-out", "last-rounds-lack-devices"]
-    assert warnings[0].text.startswith("2 of 5 rounds did not wait for device 2")
+    assert warnings[0].text.startswith("up to 2 of 5 rounds did not wait for device 2")
 
 
 def test_does_not_log_that_a_round_has_left_out_a_silent_device() -> None:
-    advice = LeftOutDevices(DEVICES, attackers=set())
+    advice = LeftOutDevices(attackers=set())
 
     assert not advice.new_warnings(round_event(0, 4, **gone("silent") | LEFT_OUT).record)
     assert advice.new_warnings(round_event(1, 4, **LEFT_OUT).record)
@@ -89,37 +88,15 @@ def test_blames_the_delay_of_a_run_only_on_slow_devices() -> None:
 
     assert delay is not None
     assert (delay.devices, delay.seconds) == ([3], 29)  # after the other replies, at 1 s
-    slow = SlowDevices(DEVICES)
-    assert "wait_budget" in slow.describe_delay(delay, were_lost=False).text
-    assert "wait_budget" not in slow.describe_delay(delay, were_lost=True).text
 
 
-@pytest.mark.parametrize(
-    ("lines", "ending"),
-    [
-        ([{}, {}], "[devices] wait_budget limits this delay"),
-        ([gone("silent"), {}], "the server lost contact with device 2 at least once"),
-    ],
-)
-def test_states_the_delay_of_a_device_that_has_returned_without_calling_it_slow(
-    lines: list[Line], ending: str
-) -> None:
-    """Without the statement, an attacker could hide its delays by missing a single round."""
+def test_counts_the_delay_of_a_device_that_has_returned() -> None:
+    """Otherwise, an attacker could hide its delays by missing a single round."""
     driver = Driver(7, tolerate=2)
     driver.play([1, 1, 30, 1, 1, 1, 1])
-    totals = totals_of(lines)
+    totals = totals_of([gone("silent"), {}])
+
     delay = driver.coordinator.delays(ignored=totals.by_device.disconnected)
+
     assert delay is not None
-
-    warning = SlowDevices(DEVICES).summarize_delay(delay, totals)
-
-    assert warning.text.startswith("rounds have waited 29 s for device 2")
-    assert warning.text.endswith(ending)
-
-
-def test_a_lost_device_does_not_hide_the_advice_about_a_slow_one() -> None:
-    delay = Delayed([2, 3], seconds=60, others_s=1)
-
-    warning = SlowDevices(DEVICES).summarize_delay(delay, totals_of([gone("silent"), {}]))
-
-    assert "wait_budget" in warning.text
+    assert (delay.devices, delay.seconds) == ([2], 29)
