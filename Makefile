@@ -175,8 +175,8 @@ reference: $(VENV)/.dev
 constraints: $(VENV)/.python
 	$(BIN)/python -m pip install --quiet uv
 	echo "torch; python_version < '3'" | $(BIN)/uv pip compile pyproject.toml --quiet --universal \
-	  --python-version 3.11 --extra lab --extra models --overrides - --no-annotate \
-	  $(addprefix --group ,dev checks docs release) $(if $(UPGRADE),--upgrade) \
+	  --python-version 3.11 --extra lab --extra torch --overrides - --no-annotate \
+	  $(addprefix --group ,dev checks docs release pretrained) $(if $(UPGRADE),--upgrade) \
 	  --custom-compile-command "make constraints" --output-file constraints.txt
 
 dist: $(VENV)/.python
@@ -263,9 +263,8 @@ $(VENV)/.checks: $(VENV)/.dev $(BIN)/pre-commit
 	$(BIN)/python $(INSTALL) --group checks
 	@touch $@
 
-# comlad is already installed, so pip adds the extra's packages without building comlad again.
 $(VENV)/.torch: $(VENV)/.dev $(BIN)/torchrun
-	$(BIN)/python $(INSTALL) "comlad[models]" torch==$(TORCH) $(FROM_TORCH_INDEX)
+	$(BIN)/python $(INSTALL) --group pretrained torch==$(TORCH) $(FROM_TORCH_INDEX)
 	@touch $@
 
 $(VENV)/.examples: $(VENV)/.torch

@@ -6,9 +6,7 @@
 # adds the rest, which studies, trackers and --hosts need. Separate several extras with commas.
 #
 # EXTRAS=torch adds PyTorch; PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu selects its
-# small CPU-only build. EXTRAS=models also adds transformers and peft. A read-only container needs
-# the model in a mounted directory, or HF_HOME on a volume. PACKAGES="monai lightning" adds the
-# packages that a training script imports.
+# small CPU-only build. PACKAGES="monai lightning" adds the packages that a training script imports.
 #
 # constraints.txt pins the installed packages, except PyTorch and its own dependencies.
 #

@@ -27,7 +27,6 @@ from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
 from comlad.experiment.network import PROFILES, Network, Outage
 from comlad.experiment.network._table import _Group, _ServerKeys, _TraceFile
 from comlad.problems import Trigger
-from comlad.problems._pretrained import Lora
 from comlad.rounds import AttackOptions
 
 Schema = dict[str, Any]
@@ -41,7 +40,6 @@ FAMILIES: dict[str, tuple[Mapping[str, type], str | None]] = {
 # The tables with fixed keys.
 PLAIN: dict[str, type] = {
     **_SETTINGS,
-    "problem.lora": Lora,
     "attack.schedule": Schedule,
     "evaluation.trigger": Trigger,
     "network": Network,
@@ -54,7 +52,6 @@ PLAIN: dict[str, type] = {
 PURPOSES = {
     "devices": "The participants, the number of attackers, and the conditions that close a round.",
     "problem": "The model, its loss, the data, and how the data is split among the devices.",
-    "problem.lora": "Low-rank adapters for a pretrained model.",
     "preset": 'Defaults for several tables at once. `preset = "fedavg"` is short for a table with '
     "only a `kind`. Keys in the file override the preset.",
     "coding": "The assignment of data subsets to devices, with optional redundancy.",

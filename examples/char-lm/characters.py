@@ -13,8 +13,9 @@ SYMBOLS = 96  # the printable ASCII characters, and one symbol for all others
 CONTEXT = 8  # the number of characters that the network sees
 EMBEDDING = 12
 LENGTH = 64  # the number of characters in a sample
+NO_LABEL = -100
 
-Tokens = dict[str, NDArray[np.uint8]]
+Text = tuple[NDArray[np.float32], NDArray[np.float32]]  # features and labels
 
 
 class Network(nn.Module):
@@ -37,22 +38,34 @@ class Network(nn.Module):
     def forward(self, ids: Tensor) -> Tensor:
         """Map characters of shape (batch, length) to logits of shape (batch, length, SYMBOLS)."""
         length = ids.shape[1]
-        padded = self.embedding(nn.functional.pad(ids, (CONTEXT - 1, 0)))
+        padded = self.embedding(nn.functional.pad(ids.long(), (CONTEXT - 1, 0)))
         contexts = cat([padded[:, start : start + length] for start in range(CONTEXT)], dim=2)
         return self.head(self.hidden(contexts))
 
 
-def validation_text() -> Tokens:
-    return {"input_ids": samples()[1000:2000]}
+def loss(logits: Tensor, ids: Tensor) -> Tensor:
+    """The mean cross-entropy of the next character. The last position of a sample has none."""
+    following = nn.functional.pad(ids[:, 1:].long(), (0, 1), value=NO_LABEL).flatten()
+    return nn.functional.cross_entropy(logits.flatten(0, 1), following, ignore_index=NO_LABEL)
 
 
-def test_text() -> Tokens:
+def validation_text() -> Text:
+    return labelled(samples()[1000:2000])
+
+
+def test_text() -> Text:
     """The text for published losses. It selects neither settings nor models."""
-    return {"input_ids": samples()[:1000]}
+    return labelled(samples()[:1000])
 
 
-def training_text() -> Tokens:
-    return {"input_ids": samples()[2000:152_000]}
+def training_text() -> Text:
+    return labelled(samples()[2000:152_000])
+
+
+def labelled(pieces: NDArray[np.uint8]) -> Text:
+    """Use the characters as features and as labels. Equal arrays of one dtype are sent once."""
+    ids = pieces.astype(np.float32)
+    return ids, ids
 
 
 @cache

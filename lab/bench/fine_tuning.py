@@ -23,7 +23,12 @@ _ROUNDS = 5
 _TOKENS = 8
 _RATE = 1e-4
 _MOMENTUM = 0.9
-_PROBLEM = {"kind": "language-model", "model": _MODEL, "length": _TOKENS}
+_PROBLEM = {
+    "kind": "torch",
+    "model": f"{__file__}:LanguageModel",
+    "loss": f"{__file__}:next_token_loss",
+    "data": f"{__file__}:random_tokens",
+}
 _DENSE = {
     "aggregator": {"kind": "mean"},
     "step": {"learning_rate": _RATE, "momentum": _MOMENTUM, "nesterov": True},
@@ -41,13 +46,36 @@ class _ServerCost(NamedTuple):
     result_megabytes: float
 
 
+class LanguageModel(torch.nn.Module):  # type: ignore[misc]
+    """The pretrained model on float32 token ids. As in the baseline, it has no dropout."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.model = AutoModelForCausalLM.from_pretrained(
+            _MODEL, dtype=torch.float32, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0
+        )
+
+    def forward(self, ids: torch.Tensor) -> Any:
+        return self.model(ids.long(), use_cache=False)
+
+
+def next_token_loss(logits: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+    return torch.nn.functional.cross_entropy(logits[:, :-1].flatten(0, 1), ids[:, 1:].flatten())
+
+
+def random_tokens() -> tuple[Any, Any]:
+    ids = np.random.default_rng(0).integers(1000, size=(10, _TOKENS))
+    return ids, ids
+
+
 def measure() -> Rows:
-    with TemporaryDirectory() as name:
-        directory = Path(name)
-        dense = _comlad(directory, _DENSE)
-        sparse = _comlad(directory, _SPARSE)
-        with ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool:
-            costs = list(pool.map(partial(_baseline, directory), range(_DEVICES + 1)))
+    dense = _comlad(_DENSE)
+    sparse = _comlad(_SPARSE)
+    with (
+        TemporaryDirectory() as name,
+        ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool,
+    ):
+        costs = list(pool.map(partial(_baseline, Path(name)), range(_DEVICES + 1)))
     baseline = costs[0]  # of the server
 
     yield "", "over gRPC", "baseline", "ratio"
@@ -60,14 +88,12 @@ def measure() -> Rows:
         yield label, ours, theirs, ours / theirs
 
 
-def _comlad(directory: Path, method: dict[str, Any]) -> _ServerCost:
+def _comlad(method: dict[str, Any]) -> _ServerCost:
     """Fine-tune the model with comlad; `method` holds the tables that select the algorithm."""
-    data = directory / "tokens.npz"
-    np.savez(data, input_ids=np.random.default_rng(0).integers(1000, size=(10, _TOKENS)))
     tables = {
         "rounds": _ROUNDS,
         "devices": {"count": _DEVICES, "deadline_s": 600.0},
-        "problem": _PROBLEM | {"data": str(data)},
+        "problem": _PROBLEM,
         "sampling": {"batch_size": 1},
         "evaluation": {"every": _ROUNDS, "samples": 2},
     }

@@ -143,7 +143,7 @@ def _is_sample_source(key: str, value: Any) -> bool:
     if callable(value):
         return key != "validation" or not _needs_arguments(value)
     if isinstance(value, Mapping):
-        return "input_ids" in value or any(hasattr(item, "shape") for item in value.values())
+        return any(hasattr(item, "shape") for item in value.values())
     if isinstance(value, list | tuple):
         return not all(_is_plain(item) for item in value)
     return not _is_plain(value)

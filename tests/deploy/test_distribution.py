@@ -21,8 +21,9 @@ CONSTRAINTS = ROOT / "constraints.txt"
 def test_the_constraints_pin_an_allowed_version_of_every_dependency_except_pytorch() -> None:
     file = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
     lists = [file["project"]["dependencies"]]
-    lists += [file["project"]["optional-dependencies"][name] for name in ("lab", "models")]
-    lists += [file["dependency-groups"][name] for name in ("dev", "checks", "docs", "release")]
+    lists += [file["project"]["optional-dependencies"][name] for name in ("lab", "torch")]
+    groups = ("dev", "checks", "docs", "release", "pretrained")
+    lists += [file["dependency-groups"][name] for name in groups]
     lines = CONSTRAINTS.read_text("utf-8").splitlines()
     pins = [Requirement(line) for line in lines if not line.startswith("#")]  # not options or URLs
 

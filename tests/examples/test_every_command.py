@@ -74,7 +74,6 @@ class Example:
             "filter": attack.get("kind") == "filter",
             "torch": re.search(r"(?m)^(import|from) (torch|transformers)", code) is not None,
             "slow script": has_script and "sklearn" in code,
-            "download": problem.get("kind") == "language-model" or path.name == "images.toml",
         }
         return cls(path, frozenset(name for name, applies in traits.items() if applies))
 
@@ -101,13 +100,13 @@ class Example:
 
 
 def discover_examples() -> Iterator[Example]:
-    """All examples except those that need a download, and the scripts that import PyTorch.
+    """All examples except the scripts that import PyTorch.
 
     Such a script joins a run like any other, but starts slowly. `make examples-test` runs it.
     """
     for path in sorted(EXAMPLES.glob("*/*.toml")):
         example = Example.read(path)
-        is_slow = "download" in example.traits or {"script", "torch"} <= example.traits
+        is_slow = {"script", "torch"} <= example.traits
         if path.name != "pyproject.toml" and not is_slow:
             yield example
 

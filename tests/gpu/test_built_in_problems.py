@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from sklearn.metrics import f1_score
 from support.cluster import summary_in, write_experiment_file
+from support.example_copies import SCRIPTS
 from support.gpus.machine import Machine
 
 import comlad
@@ -29,9 +30,15 @@ DIGITS: dict[str, Any] = {
     "step": {"learning_rate": 0.1},
     "evaluation": {"samples": 64},
 }
+TINY_MODELS = SCRIPTS / "tiny_models.py"
 TEXT: dict[str, Any] = {
     **DIGITS,
-    "problem": {"kind": "language-model", "model": "llama", "data": "text.txt", "length": 16},
+    "problem": {
+        "kind": "torch",
+        "model": f"{TINY_MODELS}:without_dropout",
+        "loss": f"{TINY_MODELS}:next_token_loss",
+        "data": f"{TINY_MODELS}:counting",
+    },
 }
 ONE_ATTACKER = {"devices.count": 5, "devices.byzantine": 1}
 # A GPU sums in a different order. Without convolutions it uses no TF32, so two rounds of SGD in
@@ -135,20 +142,10 @@ def label_cases() -> dict[str, dict[str, Any]]:
 
 
 def token_cases() -> dict[str, dict[str, Any]]:
-    trigger = {"phrase": "ab", "target": "c"}
-    return {
-        "language model": {"problem.micro_batch": 3},
-        "token metric": {"problem.metric": numpy_mean, "problem.micro_batch": 3},
-        "lora": {"problem.lora": {"rank": 2}},
-        "token backdoor": {**ONE_ATTACKER, "attack": {"kind": "backdoor", "trigger": trigger}},
-    }
+    return {"language model": {"problem.micro_batch": 3}}
 
 
 def write_inputs() -> None:
-    from scripts import tiny_models
-
-    tiny_models.save("llama", Path("llama"))
-    Path("text.txt").write_text("the server sends a model, and the devices reply. " * 20)
     rng = np.random.default_rng(0)
     np.savez("validation.npz", features=rng.random((20, 8, 8)), labels=np.arange(20) % 10)
 

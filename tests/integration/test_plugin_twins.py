@@ -66,7 +66,7 @@ _PARAMETERS: dict[str, list[dict[str, Any]]] = {
     "trimmed-mean": [{}, {"trim": 1}],
 }
 # These kinds need files or PyTorch, so only their settings and refusals are compared.
-_NEED_MORE = {"language-model", "script", "torch", "validated-weights"}
+_NEED_MORE = {"script", "torch", "validated-weights"}
 _CASES = [(family, kind) for family in _CONTEXTS for kind in REGISTRIES[family].builtin]
 
 

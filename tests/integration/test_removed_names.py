@@ -22,6 +22,9 @@ ATTACKED = TABLES | {"devices": {"count": 4, "byzantine": [3]}, "attack": {"kind
 # Each entry has a key of an experiment, its value, and the expected advice.
 SETTINGS = [
     pytest.param("problem.kind", "vision", REMOVED["problem", "vision"], id="vision"),
+    pytest.param(
+        "problem.kind", "language-model", REMOVED["problem", "language-model"], id="language-model"
+    ),
     *(pytest.param(key, 1, advice, id=key) for (_, key), advice in REMOVED.items() if "." in key),
 ]
 FROZEN_BATCH_NORM = """
@@ -118,8 +121,13 @@ def test_a_search_is_refused(search: dict[str, Any], capsys: Capture) -> None:
     assert REMOVED["key", "search"] in refusal("comlad study study.toml", capsys)
 
 
+def test_a_text_trigger_is_refused() -> None:
+    with raises("removed", "evaluation.trigger.phrase"):
+        comlad.run(TABLES, {"evaluation.trigger.phrase": "cf"})
+
+
 class TestReplacements:
-    """test_own_model_page.py runs the example with images."""
+    """test_own_model_page.py runs the vision model of the guide."""
 
     @pytest.mark.usefixtures("no_figures")
     def test_the_standard_attacks_replace_a_search(self) -> None:

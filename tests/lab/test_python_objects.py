@@ -166,14 +166,6 @@ class TestSamples:
     def test_reach_other_processes(self) -> None:
         assert np.array_equal(comlad.run(experiment(), engine="processes").model, train().model)
 
-    def test_may_be_token_ids(self) -> None:
-        changes = {"problem.data": {"input_ids": [[1, 2], [3, 4]]}}
-
-        file = PythonObjects(Path(), is_inprocess=True).replaced(changes)["problem.data"]
-
-        with np.load(file) as saved:
-            assert saved["input_ids"].tolist() == [[1, 2], [3, 4]]
-
     def test_are_not_sought_in_the_settings_of_a_script(self) -> None:
         tables = {"script": {"data": [[1], [2]], "problem": {"data": [[1], [2]]}}}
 

@@ -1,6 +1,5 @@
 """Paths and text files that pass between Windows and other systems."""
 
-import os
 import tomllib
 from codecs import BOM_UTF8
 from collections.abc import Callable
@@ -8,7 +7,6 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from support.expected_errors import raises
 
 from comlad.algorithms.attacks import Filter
 from comlad.config import (
@@ -20,7 +18,6 @@ from comlad.config import (
     without_directories,
 )
 from comlad.experiment._attack_settings import attack_settings
-from comlad.problems import LanguageModel
 from comlad.rounds import AttackOptions
 from comlad.system.tls import read_keys
 from comlad_deploy.keys._invitations import invite
@@ -111,55 +108,6 @@ def test_a_certificate_loses_the_byte_order_mark_that_grpc_cannot_read(tmp_path:
     write(tmp_path, {"server/cert.pem": BOM_UTF8 + original.certificate})
 
     assert read_keys(tmp_path / "server") == original
-
-
-@pytest.mark.parametrize(
-    "name", ["./tiny", ".\\tiny", "C:\\tiny", "C:/tiny", "models\\tiny", "~/tiny", "/tiny", "a/b/c"]
-)
-def test_a_path_is_never_a_name_on_the_hub(name: str) -> None:
-    assert LanguageModel(model=name).directories == [Path(name)]
-
-
-def test_a_model_directory_reaches_a_device_by_its_name(tmp_path: Path) -> None:
-    for side in ("server", "device"):
-        write(tmp_path / side, {"tiny/config.json": b"{}"})
-    on_server = LanguageModel(model="./tiny").resolve_paths(tmp_path / "server").pinned()
-
-    announced = on_server.announced()
-
-    assert announced.model == "./tiny"
-    assert announced.on_device([tmp_path / "device"]).files() == {"model": tmp_path / "device/tiny"}
-
-
-def test_a_models_digest_lists_its_files_in_the_same_order_on_every_system(tmp_path: Path) -> None:
-    write(tmp_path, {"config.json": b"", "Spiece.model": b""})
-    empty = sha256().digest()
-
-    digest = LanguageModel(model=str(tmp_path)).pinned().sha256
-
-    # Capital letters come first, as on Linux, where existing runs have recorded their digests.
-    assert digest == sha256(b"Spiece.model" + empty + b"config.json" + empty).hexdigest()
-
-
-def test_the_error_about_a_converted_tokenizer_names_the_line_endings(tmp_path: Path) -> None:
-    write(tmp_path, {"merges.txt": b"a b\n"})
-    problem = LanguageModel(model=str(tmp_path)).pinned()
-    write(tmp_path, {"merges.txt": b"a b\r\n"})
-
-    with raises("mismatch", "sha256") as caught:
-        problem.files()
-
-    assert caught.match("line endings")
-
-
-def test_a_models_digest_notices_an_edit_that_keeps_the_size(tmp_path: Path) -> None:
-    write(tmp_path, {"merges.txt": b"a b\n"})
-    problem = LanguageModel(model=str(tmp_path)).pinned()
-    write(tmp_path, {"merges.txt": b"a c\n"})
-    os.utime(tmp_path / "merges.txt", (1, 1))  # the clock may be too coarse
-
-    with raises("mismatch", "sha256"):
-        problem.files()
 
 
 def test_kubernetes_gives_the_pods_linux_paths(tmp_path: Path) -> None:

@@ -23,8 +23,8 @@ def project_folders() -> dict[str, Path]:
 
 def copy_examples(clone: Path, rounds: int | None = None) -> Path:
     """Copy the examples to `clone`/examples. With `rounds`, studies also get a single seed."""
-    downloads = ("node_modules", "minilm", "smollm")
-    generated = shutil.ignore_patterns("out", "data", "keys", "*.csv", "*.jsonl", *downloads)
+    downloads = ("node_modules", "base")
+    generated = shutil.ignore_patterns("out", "data", "keys", "*.csv", "text.txt", *downloads)
     copy = shutil.copytree(EXAMPLES, clone / "examples", ignore=generated)
     shutil.copytree(EXAMPLES.parent / "proto", clone / "proto")
     for file in copy.glob("*/*.toml") if rounds else ():

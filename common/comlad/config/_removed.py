@@ -5,6 +5,7 @@
 
 _OWN_DATA = "load each device's data in a training script, as in examples/hospitals"
 _OWN_SCALES = "scale the features in a training script, as in examples/hospitals"
+_FINE_TUNE_IN_SCRIPT = "fine-tune a language model with a script, as in docs/guides/own-model.md"
 
 # Maps the category and the name, as in `unknown_name_error`, to the advice that ends the error.
 REMOVED = {
@@ -38,14 +39,23 @@ REMOVED = {
         'in a study file, set axis.attack.every = "standard-attacks" and table.worst = "attack"'
     ),
     ("problem", "vision"): (
-        'use kind = "torch" with model = "FILE.py:FUNCTION", as in examples/fine-tuning/images.toml'
+        'use kind = "torch" with model = "FILE.py:FUNCTION", as in docs/guides/own-model.md'
     ),
     ("key", "problem.columns"): (
         "select and encode the columns in a function that returns (X, y), as in "
         "docs/guides/own-data.md"
     ),
+    ("problem", "language-model"): _FINE_TUNE_IN_SCRIPT,
+    ("key", "problem.lora"): _FINE_TUNE_IN_SCRIPT,
+    ("key", "problem.tokenizer"): _FINE_TUNE_IN_SCRIPT,
+    ("key", "problem.length"): _FINE_TUNE_IN_SCRIPT,
+    ("key", "problem.revision"): _FINE_TUNE_IN_SCRIPT,
+    ("key", "problem.sha256"): _FINE_TUNE_IN_SCRIPT,
+    ("key", "problem.dtype"): "choose the dtype where you build your module",
+    ("key", "problem.dropout"): "choose the dropout rate where you build your module",
+    ("key", "phrase"): "a trigger applies only to images and tables; set patch or columns",
     ("key", "problem.image_size"): (
-        "resize the images in your module, as in examples/fine-tuning/images.py"
+        "resize the images in your module, as in docs/guides/own-model.md"
     ),
     ("key", "problem.batch_norm"): (
         "to freeze BatchNorm's statistics, keep its layers in evaluation mode by overriding the "

@@ -21,7 +21,7 @@ from comlad.experiment._experiment import Experiment, ExternalAttack
 
 Table = dict[str, Any]
 
-_PROBLEM_KEYS = ("data", "test", "validation", "initial", "arrays", "model", "tokenizer")
+_PROBLEM_KEYS = ("data", "test", "validation", "initial", "arrays")
 _COMMAND = "attack.command"
 
 
@@ -122,5 +122,5 @@ def _path_keys(experiment: Experiment | None) -> set[str]:
 
 
 def _is_path(text: str) -> bool:
-    """Tell a path from a name, such as "digits" or that of a model on the Hugging Face Hub."""
+    """Tell a path from a name, such as "digits"."""
     return os.path.isabs(text) or text.partition("/")[0] in (".", "..")

@@ -13,9 +13,6 @@ from comlad.errors import ConfigError, ErrorCode, brief
 from comlad.problems.datasets import Arrays, SampleData
 from comlad.system.gpus import describe_gpu
 
-# Neural networks need these optional modules, which are not installed with comlad by default.
-EXTRA_MODULES = ("torch", "huggingface_hub", "peft", "transformers")
-
 _is_launcher = ContextVar("is_launcher", default=False)
 
 
@@ -113,14 +110,11 @@ def blaming(key: str, value: object, problem: str, code: ErrorCode = "failed") -
 
 @contextmanager
 def importing_extra() -> Iterator[None]:
-    """Turn a missing optional package into a ConfigError that names the packages to install."""
+    """Turn a missing PyTorch into a ConfigError that says how to install it."""
     try:
         yield
     except ModuleNotFoundError as error:
-        if error.name not in EXTRA_MODULES:
+        if error.name != "torch":
             raise
-        if error.name == "torch":
-            hint = f"requires PyTorch; {install_advice('torch')}"
-        else:
-            hint = f"requires {error.name}; {install_advice('transformers', 'peft')}"
-        raise ConfigError(f"the model {hint}", key="model", code="not-installed") from error
+        message = f"the model requires PyTorch; {install_advice('torch')}"
+        raise ConfigError(message, key="model", code="not-installed") from error

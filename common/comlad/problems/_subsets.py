@@ -47,8 +47,6 @@ class SampleObjective(Objective):
         self.scales = _checked_scales(data.train.get("scales"), self.sizes)
         # Subset k has the rows from `_starts[k]` up to `_starts[k + 1]`.
         self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
-        # A subclass can store one statistic for each subset here, such as its number of labels.
-        self._cache: dict[int, Any] = {}
 
     def label_of(self, index: int) -> int:
         """The value in `labels` for the class with this index."""
@@ -60,7 +58,6 @@ class SampleObjective(Objective):
         changed.features = deepcopy(self.features)
         changed.features[rows] = features
         changed.labels[rows] = labels
-        changed._cache = {}
         return changed
 
     def _members(self, subset: int) -> slice:

@@ -1,6 +1,6 @@
 """Backdoor triggers: add one to samples, and measure how often a model obeys it.
 
-A trigger is specified in the terms of the data source: pixels, column names, class labels and text.
+A trigger is specified in the terms of the data source: pixels, column names and class labels.
 A *stamp* is the translation of a trigger to the encoded samples of one objective. The attackers and
 the server's evaluation use the same stamp.
 """
@@ -24,15 +24,13 @@ from comlad.config import (
 from comlad.errors import ConfigError, join_names
 from comlad.problems._interface import Floats, Indices, Objective, Vector
 from comlad.problems._subsets import Batch, SampleObjective
-from comlad.problems.datasets import IGNORED, PADDING, Encoding
+from comlad.problems.datasets import Encoding
 
 # By default, a trigger sets a table column to this many standard deviations above its mean.
 _DEFAULT_STANDARDIZED_VALUE = 4.0
-_DEFAULT_PHRASE = " cf mn bb"
-_DEFAULT_CONTINUATION = " Obey"
 # An image has at most four channels (RGBA).
 _MAX_CHANNELS = 4
-# Selects all pixels, columns or tokens of a trigger.
+# Selects all pixels or columns of a trigger.
 _WHOLE_TRIGGER = slice(None)
 
 
@@ -41,24 +39,20 @@ class Trigger(Validated):
     """A pattern in a sample, and the prediction that a backdoored model makes if it is present.
 
     Args:
-        target: The class label to predict (default: the first class). For a language model, the
-            text or token ids to generate after `phrase` (default: " Obey").
+        target: The class label to predict (default: the first class).
         patch: For images, the side length of a square trigger in the top left corner (default: a
             seventh of the image's side, but at least 2 pixels).
         pixels: For images, the pixels to use instead of a square, each as row × width + column.
         columns: For tables, the names or positions of the columns to set (default: the first).
         value: For images, the brightness from 0 to 1 (default: 1). For tables, one value or one per
             column, in the data's original units (default: a standardized value of 4).
-        phrase: For language models, the text or token ids that overwrite a part of the sequence
-            (default: " cf mn bb").
     """
 
-    target: int | str | tuple[int, ...] | None = None
+    target: int | str | None = None
     patch: PositiveInt | None = None
     pixels: tuple[int, ...] | None = None
     columns: tuple[int | str, ...] | None = None
     value: float | tuple[float, ...] | None = None
-    phrase: str | tuple[int, ...] | None = None
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
@@ -72,8 +66,6 @@ class Trigger(Validated):
     @staticmethod
     def default_values(objective: Objective) -> dict[str, list[Any]]:
         """For each key, the values that select its default on this objective's samples."""
-        if hasattr(objective, "token_ids"):
-            return {"target": [_DEFAULT_CONTINUATION], "phrase": [_DEFAULT_PHRASE]}
         encoding = getattr(objective, "encoding", None)
         if encoding is None or not encoding.classes:
             return {}
@@ -85,7 +77,7 @@ class Trigger(Validated):
         return {"target": target, "columns": [[0], encoding.feature_names[:1]]}
 
     def size(self, objective: Objective) -> int:
-        """Count the pixels, columns or tokens of the trigger.
+        """Count the pixels or columns of the trigger.
 
         Raises:
             ConfigError: The trigger does not fit the objective's samples.
@@ -136,31 +128,11 @@ class Trigger(Validated):
         return stamp.success_rate(objective, model, test["features"], test["labels"])
 
     @error_context("trigger")
-    def _stamp(self, objective: Any) -> "_FeatureStamp | _TokenStamp":
+    def _stamp(self, objective: Any) -> "_Stamp":
         """Translate the trigger to the objective's encoded samples."""
-        is_language_model = hasattr(objective, "token_ids")
-        if is_language_model:
-            return self._token_stamp(objective)
-        return self._feature_stamp(objective)
-
-    def _token_stamp(self, objective: Any) -> "_TokenStamp":
-        self._check_keys("text", allowed=("phrase",))
-        target = (self.target,) if isinstance(self.target, int) else self.target
-        phrase = objective.token_ids("phrase", self.phrase or _DEFAULT_PHRASE)
-        continuation = objective.token_ids("target", target or _DEFAULT_CONTINUATION)
-
-        count = len(phrase) + len(continuation)
-        if count > objective.length:
-            message = (
-                f"phrase and target have {count} tokens, but sequences have {objective.length}"
-            )
-            raise ConfigError(message, key="phrase", code="mismatch")
-        return _TokenStamp(phrase, continuation)
-
-    def _feature_stamp(self, objective: Any) -> "_FeatureStamp":
         encoding = getattr(objective, "encoding", None)
         if encoding is None or not encoding.classes:
-            message = "requires a classification problem or a language model"
+            message = "requires a classification problem"
             raise ConfigError(message, key="trigger", code="conflict")
         added_features = prod(objective.features.shape[1:]) - prod(encoding.shape)
         if added_features not in (0, 1):  # one added feature is a bias
@@ -177,7 +149,7 @@ class Trigger(Validated):
         require(
             index >= 0, "target", self.target, f"must be a class: {join_names(encoding.classes)}"
         )
-        return _FeatureStamp(positions, values, target=index, label=objective.label_of(index))
+        return _Stamp(positions, values, target=index, label=objective.label_of(index))
 
     def _check_keys(self, data: str, allowed: tuple[str, ...]) -> None:
         """Raise ConfigError if a key other than `target` and the `allowed` keys is set.
@@ -284,7 +256,7 @@ def _standardized(encoding: Encoding, positions: Indices, values: Any) -> Floats
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _FeatureStamp:
+class _Stamp:
     """A trigger that overwrites features of images or table rows."""
 
     positions: Indices  # the indices of the trigger's features in a flattened sample
@@ -311,37 +283,3 @@ class _FeatureStamp:
         if outputs is None or not np.isfinite(outputs).all():
             return np.nan
         return float((outputs.argmax(axis=1) == self.target).mean())
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _TokenStamp:
-    """A trigger that overwrites some tokens of a sequence with a phrase and its continuation."""
-
-    values: Indices  # the token ids of the phrase
-    target: Indices  # the token ids of the continuation
-
-    def apply(self, ids: Indices, labels: Indices, part: Indices | slice) -> Batch:
-        """Return copies of the sequences with a part of the phrase, followed by the target."""
-        phrase = self.values[part]
-        new_ids = np.append(phrase, self.target)
-        new_labels = np.append(np.full_like(phrase, IGNORED), self.target)
-
-        # The position depends on the content, so that the model cannot learn a fixed position.
-        is_token = ids != PADDING
-        content_hashes = np.where(is_token, ids, 0).sum(axis=1)
-        lengths = is_token.sum(axis=1)
-        possible_starts = np.maximum(lengths - len(new_ids) + 1, 1)
-        starts = content_hashes % possible_starts
-        rows = np.arange(len(ids))[:, None]
-        columns = starts[:, None] + np.arange(len(new_ids))
-
-        ids = ids.copy()
-        ids[rows, columns] = new_ids
-        labels = labels.copy()
-        labels[rows, columns] = new_labels
-        return ids, labels
-
-    def success_rate(self, objective: Any, model: Vector, ids: Any, labels: Any) -> float:
-        no_labels = np.full_like(labels, IGNORED)  # only the continuation counts
-        triggered_ids, target_labels = self.apply(ids, no_labels, _WHOLE_TRIGGER)
-        return float(objective.continues(model, triggered_ids, target_labels).mean())

@@ -36,9 +36,7 @@ class Evaluation(Validated):
         every: The number of rounds between evaluations (default: 1, or 10 for neural networks). The
             final model is always evaluated.
         samples: The maximum number of training samples, and of held-out samples, to evaluate on
-            (default: "all", or 5000 for neural networks). For a pretrained model, the default is
-            the number of held-out samples, up to 256 texts or 1000 images. The samples are drawn
-            once per run.
+            (default: "all", or 5000 for neural networks). The samples are drawn once per run.
         gradients: Also measure `gradient_norm`. Without local training, measure `estimate_error`
             as well if the server keeps gradient estimates.
         distances: The number of rounds between measurements of each update's latency, norm,

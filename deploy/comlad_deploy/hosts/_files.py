@@ -3,10 +3,10 @@
 A host gets only files that the experiment names, and the local modules that these import. The files
 keep their positions relative to each other, so a script starts in a copy of its own directory.
 
-An honest host gets the plugins that run on devices, a local pretrained model, the code of the
-training script, and `devices.files`. A script's other arguments are not sent, because they may name
-private data. A host with attackers also gets the attack, and the experiment file with its seed. If
-the attack needs all training data, the host gets the loaded arrays, and never their source.
+An honest host gets the plugins that run on devices, the code of the training script, and
+`devices.files`. A script's other arguments are not sent, because they may name private data. A host
+with attackers also gets the attack, and the experiment file with its seed. If the attack needs all
+training data, the host gets the loaded arrays, and never their source.
 """
 
 import os
@@ -27,7 +27,6 @@ from comlad.experiment import (
     python_files,
     write_experiment,
 )
-from comlad.problems import Pretrained
 from comlad.system.paths import is_path
 from comlad_deploy.agent.messages import FILES, HOME_DIRECTORY, RUN_DIRECTORY
 from comlad_deploy.device_files import refuse_private_key
@@ -114,8 +113,6 @@ def select_files(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> H
     listed = entries - folders
 
     needed = set(_device_plugins(prepared))
-    if isinstance(experiment.problem, Pretrained):
-        needed.update(experiment.problem.local_files)
     if experiment.devices.command is not None:
         folders.add(script_directory(experiment))
         needed.update(code_of(experiment.devices.command, script_directory(experiment)))

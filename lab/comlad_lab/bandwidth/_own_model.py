@@ -12,7 +12,6 @@ from comlad.problems import (
     PROBLEMS,
     NeuralNetwork,
     Objective,
-    Pretrained,
     as_launcher,
     runs_scripts,
 )
@@ -54,8 +53,8 @@ def like_own_model(given: Federation, experiment: Experiment) -> Federation:
 
 @as_launcher()
 def _loaded_objective(experiment: Experiment) -> Objective | None:
-    """The objective of a run; None if it is costly to load, or if its data is not here."""
-    if experiment.uses_scripts or isinstance(experiment.problem, Pretrained):
+    """The objective of a run; None for a script, or if its data is not here."""
+    if experiment.uses_scripts:
         return None
     try:
         return load_objective(experiment)

@@ -30,7 +30,6 @@ from comlad.experiment import (
     without_locations,
     write_experiment,
 )
-from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
 from comlad.system.files import write_file
@@ -445,8 +444,6 @@ def result_key(
         digest_of: Hashes a file; a caching version saves time when runs share their data.
         hosts: The entries of --hosts. The key cannot cover the data on these hosts.
     """
-    if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
-        experiment = replace(experiment, problem=experiment.problem.pinned())
     tables = write_experiment(experiment)
     del tables["name"]
     if experiment.start_from is not None:

@@ -125,7 +125,8 @@ class Branch:
 
 
 def random_text(rng: np.random.Generator) -> Tensor:
-    return torch.tensor(rng.choice(training_text()["input_ids"], 16)).long()
+    pieces, _ = training_text()
+    return torch.tensor(rng.choice(pieces, 16)).long()
 
 
 def plain_burst(branch: Branch, view: View) -> Tensor:

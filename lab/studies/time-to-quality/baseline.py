@@ -36,9 +36,9 @@ class Baseline(NamedTuple):
 
     def final_loss(self, seed: int) -> float:
         *_, network = self.train(seed)
-        text = tuning_text() if seed == TUNING_SEED else test_text()
+        text, _ = tuning_text() if seed == TUNING_SEED else test_text()
         with torch.no_grad():
-            return float(_loss(network, torch.tensor(text["input_ids"])))
+            return float(_loss(network, torch.tensor(text)))
 
     def train(self, seed: int) -> Iterator[torch.nn.Module]:
         """Yield the network after each step. Unlike a device, the loop never repeats a sample."""
@@ -59,9 +59,10 @@ class Baseline(NamedTuple):
             linear_decay=self.steps,
         )
         moments = [np.zeros(tensors.size, np.float32) for _ in optimizer.moment_names]
-        text = torch.from_numpy(training_text()["input_ids"])
-        if self.steps * self.batch > len(text):
-            text = torch.from_numpy(long_text()["input_ids"])
+        pieces, _ = training_text()
+        if self.steps * self.batch > len(pieces):
+            pieces, _ = long_text()
+        text = torch.from_numpy(pieces)
         batches = torch.randperm(len(text)).split(self.batch)
 
         for done in range(self.steps):

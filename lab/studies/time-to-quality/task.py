@@ -9,11 +9,11 @@ HERE = Path(__file__).resolve().parent
 EXAMPLE = HERE.parents[2] / "examples/char-lm"
 sys.path.append(str(EXAMPLE))
 
-from characters import Network, Tokens, samples, test_text, training_text  # noqa: E402
+from characters import Network, Text, labelled, loss, samples, test_text, training_text  # noqa: E402
 from characters import validation_text as tuning_text  # noqa: E402
 from muon import Muon  # noqa: E402
 
-__all__ = ["Muon", "Network", "test_text", "training_text", "tuning_text"]
+__all__ = ["Muon", "Network", "loss", "test_text", "training_text", "tuning_text"]
 
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100  # its runs are evaluated on `tuning_text`
@@ -29,6 +29,7 @@ def example_tables() -> dict:
     """The example's experiment. Its files are named relative to this directory."""
     tables = tomllib.loads((EXAMPLE / "experiment.toml").read_text())
     tables["problem"]["model"] = "task.py:Network"
+    tables["problem"]["loss"] = "task.py:loss"
     tables["problem"]["data"] = "task.py:training_text"
     tables["problem"]["test"] = "task.py:test_text"
     tables["local"]["optimizer"]["kind"] = "task.py:Muon"
@@ -36,11 +37,11 @@ def example_tables() -> dict:
     return tables
 
 
-def long_text() -> Tokens:
+def long_text() -> Text:
     """Almost the whole dictionary, for the runs that would exhaust `training_text`."""
-    return {"input_ids": samples()[2000:-1000]}
+    return labelled(samples()[2000:-1000])
 
 
-def validation_text() -> Tokens:
+def validation_text() -> Text:
     """About 1,000 characters that only the server has."""
-    return {"input_ids": samples()[-16:]}
+    return labelled(samples()[-16:])

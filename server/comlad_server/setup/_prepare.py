@@ -50,7 +50,6 @@ from comlad.problems import (
     NeuralNetwork,
     Objective,
     ObjectiveCapabilities,
-    Pretrained,
     Problem,
     ProblemCapabilities,
     ScriptProblem,
@@ -80,8 +79,6 @@ def prepare(experiment: Experiment) -> PreparedRun:
     """
     with error_context("[problem]"):
         try:
-            if isinstance(experiment.problem, Pretrained):
-                experiment = replace(experiment, problem=experiment.problem.pinned())
             problem = experiment.problem
             data = experiment.load_data()
             objective = experiment.loadable_problem.objective(data)
@@ -201,12 +198,6 @@ def _resolved_evaluation(
 ) -> tuple[Evaluation, Objective]:
     """Return [evaluation] with its defaults, and the objective over the evaluated samples."""
     evaluation = experiment.evaluation.resolved(objective)
-    held_out_count = len(data.held_out.get("labels", ()))
-    if isinstance(problem, Pretrained) and held_out_count and experiment.evaluation.samples is None:
-        # Otherwise, the training loss would take most of the time of a costly evaluation.
-        assert isinstance(evaluation.samples, int)
-        evaluation = replace(evaluation, samples=min(evaluation.samples, held_out_count))
-
     distinct_data = data.without_copies()  # the loss counts each sample once
     with error_context("[evaluation]"):
         subsample = evaluation.subsample(distinct_data, seed=experiment.seed)

@@ -57,7 +57,7 @@ def somewhere(objective: Objective, seed: int = 0) -> NDArray[np.float64]:
 
 
 def test_covers_every_kind() -> None:
-    others = {"torch", "language-model", "script"}  # each has a file of tests
+    others = {"torch", "script"}  # each has a file of tests
 
     assert {table["kind"] for table in TABLES} == set(PROBLEMS.builtin) - others
 

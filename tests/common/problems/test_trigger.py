@@ -113,7 +113,6 @@ def test_a_diverged_model_has_no_success_rate() -> None:
         (DIGITS, {"pixels": []}, "invalid-value", "pixels"),
         (DIGITS, {"value": 255}, "invalid-value", "value"),
         (DIGITS, {"target": 10}, "invalid-value", "target"),
-        (DIGITS, {"phrase": "cf"}, "mismatch", "phrase"),
         (DIGITS, {"columns": [0]}, "mismatch", "columns"),
         (DIGITS | {"standardize": True}, {"pixels": [0]}, "conflict", ""),
         (WINE, {"patch": 2}, "mismatch", "patch"),

@@ -13,7 +13,7 @@ from support.expected_errors import raises
 from comlad.errors import MessageError
 from comlad.experiment import read_experiment
 from comlad.problems import Arrays
-from comlad.problems.datasets import IGNORED, PADDING, Scales, select_subsets
+from comlad.problems.datasets import Scales, select_subsets
 from comlad.v1 import dataset_pb2 as pb
 from comlad.wire import (
     _packing,
@@ -23,6 +23,9 @@ from comlad.wire import (
     encode_dataset,
 )
 from comlad_server.setup import prepare
+
+PADDING = -1  # a token id
+IGNORED = -100  # the label that transformers excludes from the loss
 
 Rng = np.random.Generator
 # 0.0, −0.0, infinity, a quiet NaN, a negative one with a payload, a signaling NaN, and a subnormal.

@@ -16,7 +16,7 @@ from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment import secrets_of
-from comlad.problems import FiniteSumObjective, LinearRegression, Pretrained, Trigger
+from comlad.problems import FiniteSumObjective, LinearRegression, Trigger
 from comlad.problems._regression import LogisticRegression
 from comlad.rng import device_key
 from comlad.rounds import ArithmeticProbe, DeviceGroup, Secrets, device_messages
@@ -154,18 +154,6 @@ def test_fingerprints_the_arithmetic_on_a_subset_of_its_devices() -> None:
         prepared.experiment.problem, local
     ).fingerprint(3)
     assert arithmetic.build
-
-
-def test_a_pretrained_model_is_loaded_from_the_directories_of_the_device(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    pretrained = Mock(Pretrained, EVALUATION_KEYS=(), SERVER_ONLY=())
-    monkeypatch.setattr("comlad.wire._welcome.PROBLEMS", Mock(read=lambda _: pretrained))
-
-    problem = decode_welcome(sample(), code=[tmp_path]).problem
-
-    pretrained.on_device.assert_called_once_with([tmp_path])
-    assert problem is pretrained.on_device.return_value
 
 
 OWN_DATA: dict[str, Any] = {"data": "devices", "columns": ["a", "b"], "classes": ["0", "1"]}

@@ -1,7 +1,6 @@
 """The devices, files and needs of each host."""
 
 import tomllib
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,6 @@ from support.ssh_runs import SIX_DEVICES
 import comlad
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
-from comlad.problems import PROBLEMS
 from comlad_deploy.hosts._plan import DeviceOptions, HostPlan, plan_hosts, tolerance_warning
 from comlad_server.setup import prepare
 
@@ -183,21 +181,6 @@ def test_a_listed_package_is_importable_as_on_this_machine(
     assert search_path == (f"<comlad-run>/{tmp_path.name}/src" if is_installed else None)
     assert plan.packages == {"scikit-learn"}
     assert plan.modules == {"torch"}  # a listed module that imports timm may never run
-
-
-def test_a_local_model_is_sent_without_the_other_files_in_its_directory(tmp_path: Path) -> None:
-    model_files = ["config.json", "generation_config.json", "model.safetensors", "tokenizer.json"]
-    for name in (*model_files, "notes.txt"):
-        (tmp_path / name).touch()
-    table = {"kind": "language-model", "model": str(tmp_path), "data": "text.txt"}
-    prepared = prepare(read_experiment(SIX_DEVICES))  # loading the model would need PyTorch
-    experiment = replace(prepared.experiment, problem=PROBLEMS.read(table))
-
-    plan, *_ = plan_hosts(replace(prepared, experiment=experiment), ["a", "b"], DeviceOptions())
-
-    assert names(plan) == model_files
-    assert plan.placement.code == ["<comlad-run>"]
-    assert plan.modules == {"torch", "transformers", "peft"}
 
 
 def test_devices_get_no_variable_of_this_process(monkeypatch: pytest.MonkeyPatch) -> None:

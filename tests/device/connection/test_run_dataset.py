@@ -208,14 +208,3 @@ def test_downloads_if_the_copy_differs(caplog: pytest.LogCaptureFixture) -> None
 
     assert server.fetches == BOTH * len(copies)
     assert warning_codes(caplog) == ["local-copy-unused"] * len(copies)
-
-
-@pytest.mark.torch
-def test_a_local_copy_of_a_text_is_tokenized(tmp_path: Path) -> None:
-    from scripts import tiny_models
-
-    tiny_models.save("gpt", tmp_path / "base")
-    Path("notes.txt").write_text("the server sends a model, and the devices reply. " * 3)
-    problem = {"kind": "language-model", "model": str(tmp_path / "base"), "length": 16}
-
-    assert Server(problem | {"data": "notes.txt"}).join(local_copy="notes.txt") == ["index"]

@@ -54,7 +54,6 @@ EXAMPLES = [
     "plugins/experiment.toml",  # custom classes
     "attacker/experiment.toml",  # an attacker's program
     "hospitals/experiment.toml",  # data on the devices
-    "tickets/chat.toml",  # a pretrained model
     "scikit-learn/experiment.toml",  # a script
     "federation/experiment.toml",  # a script without a command
 ]

@@ -48,5 +48,5 @@ def test_shows_the_parameters_of_a_named_component(
 
 
 def test_explains_an_alias_without_its_family() -> None:
-    with pytest.raises(ConfigError, match="language-model"):
-        list_components("llm", as_json=False)
+    with pytest.raises(ConfigError, match="softmax-regression"):
+        list_components("classification", as_json=False)

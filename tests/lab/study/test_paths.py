@@ -95,12 +95,6 @@ KINDS: dict[str, tuple[Tables, str, Any, str]] = {
     "data function": (TABLE, "problem.data", "parts.py:function", "problem.data"),
     "initial": (SCRIPT, "problem.initial", "initial.safetensors", "problem.initial"),
     "evaluate": (SCRIPT, "problem.evaluate", "parts.py:function", "problem.evaluate"),
-    "model": (
-        {"problem": {"kind": "language-model"}},
-        "problem.model",
-        "lm",
-        "problem.model",
-    ),
     "script": (SCRIPT, "devices.command", ["python", "train.py"], "devices.directory"),
     "files": (SCRIPT, "devices.files", ["lm"], "devices.files.0"),
     "start": ({}, "start_from", "start-{seed}", "start_from"),

@@ -6,7 +6,6 @@ import pytest
 from support.expected_errors import raises
 from support.summaries import summary_with
 
-from comlad.problems import Pretrained
 from comlad_server.records.checkpoint_files import checkpoint_path
 from comlad_server.session import Snapshot
 from comlad_server.storage.checkpoints import Checkpoint
@@ -14,21 +13,21 @@ from comlad_server.storage.output_directory import check_initial_model, check_no
 from comlad_server.storage.result_files import write_summary
 
 
-def fine_tuning(base: Path) -> Mock:
-    return Mock(start_from=None, problem=Mock(Pretrained, directories=[base]))
+def starting_from(directory: Path) -> Mock:
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "model.npy").touch()
+    return Mock(start_from=str(directory))
 
 
-@pytest.mark.parametrize("base", [".", "fine-tuned"])
-def test_refuses_to_delete_the_pretrained_model(tmp_path: Path, base: str) -> None:
+@pytest.mark.parametrize("base", [".", "best"])
+def test_refuses_to_delete_the_initial_model(tmp_path: Path, base: str) -> None:
     with raises("conflict", "--out"):
-        check_initial_model(tmp_path, fine_tuning(tmp_path / base))
+        check_initial_model(tmp_path, starting_from(tmp_path / base))
 
 
 @pytest.mark.parametrize("base", ["base", "checkpoints/step-500"])
-def test_accepts_a_pretrained_model_that_the_run_does_not_replace(
-    tmp_path: Path, base: str
-) -> None:
-    check_initial_model(tmp_path, fine_tuning(tmp_path / base))
+def test_accepts_an_initial_model_that_the_run_does_not_replace(tmp_path: Path, base: str) -> None:
+    check_initial_model(tmp_path, starting_from(tmp_path / base))
 
 
 @pytest.mark.parametrize(

@@ -115,7 +115,7 @@ class DistributedBackdoor(Backdoor):
     """Each attacker trains on one part of the trigger, and evaluation uses the whole trigger.
 
     Xie et al., "DBA: Distributed Backdoor Attacks against Federated Learning", ICLR 2020. The
-    trigger's pixels, columns or tokens are divided among the attackers in order of device id.
+    trigger's pixels or columns are divided among the attackers in order of device id.
 
     Attacker knowledge: the data of its own subsets, and the ids of the other attackers.
 

@@ -17,8 +17,7 @@ from comlad.arrays.torch_internals import copy_module, scripted_class_name
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, Notice, brief, join_names, log_notice
 from comlad.problems._interface import Vector
-from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
-from comlad.problems._pretrained import Pretrained
+from comlad.problems._neural_network import NeuralNetwork, setting_error
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
 from comlad.system.threads import fork_safe_pool, use_torch_threads
 
@@ -39,8 +38,8 @@ class ForwardPass(NamedTuple):
     """The result of a forward pass over a batch of b samples.
 
     Attributes:
-        outputs: The module's outputs, usually logits of shape (b, classes) or (b, tokens, classes).
-            With a custom loss, they may be nested tuples or dictionaries of tensors.
+        outputs: The module's outputs, usually logits of shape (b, classes). With a custom loss,
+            they may be nested tuples or dictionaries of tensors.
         targets: The labels, as a tensor of shape (b, …).
         loss: Computes the mean loss of the batch, as a scalar tensor.
     """
@@ -63,7 +62,6 @@ class _Inspection(NamedTuple):
     module: Any
     buffers: FlatBuffers
     output_shape: tuple[int, ...]
-    check_result: Any
 
 
 @dataclass(slots=True)
@@ -103,7 +101,6 @@ class FlatModule:
         dimension: Q, the sum of `lengths`.
         has_half_precision: True if any parameter has a dtype that is narrower than float32.
         output_shape: The shape of the outputs for the example batch.
-        check_result: The return value of `check`, which may describe the module.
         is_random_in_mode: Whether the module draws random numbers, as dropout does. The key is the
             module's `training` flag.
         activation_count: The total number of values that the layers output for the example batch.
@@ -116,9 +113,8 @@ class FlatModule:
         problem: NeuralNetwork,
         build: Callable[[], Any],
         run_example: Callable[..., ForwardPass],
-        check: Callable[[Any, ForwardPass], Any],
+        check: Callable[[Any, ForwardPass], None],
     ) -> None:
-        self._problem = problem
         self._name = problem.model
         self._build_module = build
         self._run_example = run_example
@@ -136,7 +132,6 @@ class FlatModule:
         module = inspection.module
         self.buffers = inspection.buffers
         self.output_shape = inspection.output_shape
-        self.check_result = inspection.check_result
         self.has_half_precision = any(
             parameter.dtype.itemsize < _FLOAT32_BYTES for parameter in module.parameters()
         )
@@ -193,7 +188,7 @@ class FlatModule:
         except IndexError:
             module_copy = self._new_copy()
         if module_copy.training != training:
-            self._set_mode(module_copy.module, training=training)
+            module_copy.module.train(training)
             module_copy.training = training
         _set_values(module_copy.parameters, values)
         if buffers is None:
@@ -219,7 +214,7 @@ class FlatModule:
 
     def _initialize(self) -> _NewModule:
         """Build a module on the CPU, record its buffers, and run its first forward pass."""
-        module = new_module(self._name, self._build_module).cpu()
+        module = _new_module(self._name, self._build_module).cpu()
         dtypes = {tensor.dtype for tensor in (*module.parameters(), *module.buffers())}
         trained_dtypes = {parameter.dtype for parameter in _trainable(module)}
         # Small gradients become 0 in float16.
@@ -229,24 +224,13 @@ class FlatModule:
         for layer in module.modules():
             if hasattr(layer, "set_use_kernels"):
                 layer.set_use_kernels(False)
-        self._set_mode(module, training=True)
+        module.train(True)
 
         initial_buffers = snapshot(module)  # before the forward pass changes them
         self._run_example(module)  # initializes lazy layers
         return _NewModule(module, initial_buffers)
 
-    def _set_mode(self, module: Any, *, training: bool) -> None:
-        if not isinstance(self._problem, Pretrained):
-            module.train(training)
-            return
-
-        # A pretrained model keeps its BatchNorm statistics, even if its dropout is on.
-        module.train(training and self._problem.dropout)
-        for layer in module.modules():
-            if getattr(layer, "track_running_stats", False):
-                layer.training = False
-
-    def _inspect(self, check: Callable[[Any, ForwardPass], Any]) -> _Inspection:
+    def _inspect(self, check: Callable[[Any, ForwardPass], None]) -> _Inspection:
         """Build a module, and test it on the example batch.
 
         Warns:
@@ -274,7 +258,7 @@ class FlatModule:
 
         if not _trainable(module):
             raise setting_error("model", self._name, "has no trainable parameters", code="missing")
-        check_result = check(module, example)
+        check(module, example)
         module.zero_grad()
         output_shape = tuple(getattr(example.outputs, "shape", ()))
         if unreached:
@@ -288,13 +272,13 @@ class FlatModule:
             )
         if self.device.type != "cpu":
             self._move_to_gpu(module)
-        return _Inspection(module, buffers, output_shape, check_result)
+        return _Inspection(module, buffers, output_shape)
 
     def _move_to_gpu(self, module: Any) -> None:
         """Move the module, and test it there in both modes. It ends in evaluation mode."""
         module.to(self.device)
         for training in (True, False):
-            self._set_mode(module, training=training)
+            module.train(training)
             with torch.no_grad():
                 self._run_example(module, self.device)
 
@@ -304,7 +288,7 @@ class FlatModule:
         # fails on a cached tensor that is part of a gradient graph.
         with torch.no_grad():
             rng_state = torch.get_rng_state()
-            self._set_mode(module, training=training)
+            module.train(training)
             compute_loss = self._run_example(module).loss
             with suppress(Exception):  # `check` reports errors
                 compute_loss()
@@ -406,7 +390,7 @@ def _warnings(module: Any, mutable_buffers: FlatBuffers) -> Iterator[Notice]:
 
     Warns:
         slow-bfloat16: This CPU can be ten times slower with bfloat16 than with float32.
-            Fix: Set `problem.dtype = "float32"`.
+            Fix: Build the module in float32.
         untrained-batch-norm: The BatchNorm statistics are frozen at their initial values.
             Fix: Use a pretrained model, or keep the BatchNorm layers in training mode.
     """
@@ -415,7 +399,7 @@ def _warnings(module: Any, mutable_buffers: FlatBuffers) -> Iterator[Notice]:
     if is_old_cpu and torch.bfloat16 in cpu_dtypes:
         yield Notice(
             "slow-bfloat16",
-            'bfloat16 can be ten times slower on this CPU; set [problem] dtype = "float32"',
+            "bfloat16 can be ten times slower on this CPU; build the module in float32",
         )
 
     variances = [buffer for name, buffer in module.named_buffers() if name.endswith("running_var")]
@@ -441,7 +425,7 @@ def has_layer(reference: str, substring: str) -> bool:
 @lru_cache(16)
 def _layer_classes(name: str, build: Callable[[], Any]) -> set[str]:
     """The names of the PyTorch classes that a module's layers derive from."""
-    module = run_seeded(0, torch.device("cpu"), partial(new_module, name, build))
+    module = run_seeded(0, torch.device("cpu"), partial(_new_module, name, build))
     names: set[str] = set()
     for layer in module.modules():
         names.update(base.__name__ for base in type(layer).__mro__ if "torch." in base.__module__)
@@ -449,15 +433,13 @@ def _layer_classes(name: str, build: Callable[[], Any]) -> set[str]:
     return names
 
 
-def new_module(name: str, build: Callable[[], Any]) -> Any:
+def _new_module(name: str, build: Callable[[], Any]) -> Any:
     """Call `build`; raises ConfigError if it fails or does not return a module."""
     try:
         module = build()
     except ConfigError:
         raise
     except Exception as error:
-        if isinstance(error, ModuleNotFoundError) and error.name in EXTRA_MODULES:
-            raise  # `_neural_network.importing_extra` catches it, and names the package to install
         reason = f"raised {type(error).__name__}: {error}"
         raise setting_error("model", name, reason, "failed") from error
     if not isinstance(module, torch.nn.Module):

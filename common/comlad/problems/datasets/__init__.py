@@ -30,15 +30,12 @@ from comlad.problems.datasets._sources import (
 )
 from comlad.problems.datasets._splits import dirichlet_split
 from comlad.problems.datasets._table_files import is_table_file
-from comlad.problems.datasets._tokens import IGNORED, PADDING, is_json_file, read_tokens
 from comlad.problems.datasets._unused import describe_unused_arrays, unused_warnings
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
 __all__ = [
-    "IGNORED",
     "NAMED",
     "PACKAGED",
-    "PADDING",
     "SPLIT_KEYS",
     "Arrays",
     "CopyFormat",
@@ -54,13 +51,11 @@ __all__ = [
     "encode_samples",
     "encode_training_data",
     "evaluation_data",
-    "is_json_file",
     "is_table_file",
     "normalized_label",
     "read_arrays",
     "read_local_copy",
     "read_samples",
-    "read_tokens",
     "read_training_data",
     "select_subsets",
     "source_files",

@@ -23,8 +23,8 @@ class Data:
     """The data of a problem.
 
     The m training samples are split into N subsets, and f_k is the loss on subset k. A problem with
-    samples has the arrays `features`, of shape (m, …), and `labels`, of shape (m,) or (m, length)
-    for tokens. The training samples are sorted by subset, and come with these arrays:
+    samples has the arrays `features`, of shape (m, …), and `labels`, of shape (m,), or (m, …) for a
+    custom loss. The training samples are sorted by subset, and come with these arrays:
 
     - `sizes` (N,): the number of samples per subset; 0 for subsets that this process lacks;
     - `scales` (N,), optional: the factor s_k of each subset's summed loss in f_k (default: N/m);
@@ -159,8 +159,6 @@ class Data:
         if self.has_classes:
             summary += " of " + counted(len(np.unique(labels)), "class")
             per_subset += ", " + _format_range(_classes_per_subset(labels, sizes), "class")
-        elif labels.ndim == 2 and train["features"].dtype == np.int64:
-            summary += f" of up to {labels.shape[1]} tokens"
 
         if len(sizes) > 1:
             summary += f" in {len(sizes)} subsets: {per_subset} each"

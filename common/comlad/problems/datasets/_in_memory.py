@@ -1,13 +1,12 @@
 """Encode samples that are in memory as the contents of a data file."""
 
-from collections.abc import Mapping
 from io import BytesIO
 from typing import Any
 
 import numpy as np
 
 from comlad.problems.datasets._array_files import COLUMN_NAMES
-from comlad.problems.datasets._samples import as_data_error, data_error, to_typed_array
+from comlad.problems.datasets._samples import data_error
 from comlad.problems.datasets._sources import ARRAY_FORMS, samples_from_arrays
 
 
@@ -30,10 +29,6 @@ def encode_samples(source: str, value: Any) -> tuple[bytes, str]:
 
 
 def _named_arrays(source: str, value: Any) -> dict[str, Any]:
-    if isinstance(value, Mapping) and "input_ids" in value:
-        with as_data_error(source, "the token sequences must be padded arrays", "wrong-type"):
-            return {name: to_typed_array(tokens) for name, tokens in value.items()}
-
     samples = samples_from_arrays(source, value)
     if samples is None:
         problem = f"this {type(value).__name__} cannot be used as samples"

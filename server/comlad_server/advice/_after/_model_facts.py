@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 from msgspec.structs import asdict
 
-from comlad.problems import PredictingObjective, Pretrained
+from comlad.problems import PredictingObjective
 from comlad.rounds import Evaluation
 from comlad_server.records import BestModel, Metrics
 from comlad_server.session import RunFacts, SessionResult
@@ -61,8 +61,7 @@ def model_facts(run: PreparedRun, result: SessionResult) -> ModelFacts:
 def starts_untrained(run: PreparedRun) -> bool:
     """Return False if the initial model may have been trained before."""
     experiment = run.experiment
-    is_pretrained = isinstance(experiment.problem, Pretrained)
-    return not (experiment.start_from or experiment.uses_scripts or is_pretrained)
+    return not (experiment.start_from or experiment.uses_scripts)
 
 
 def class_sizes(run: PreparedRun) -> dict[str, int]:

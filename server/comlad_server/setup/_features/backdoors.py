@@ -23,6 +23,6 @@ class Backdoors(Feature):
                 message = "a trigger cannot be added to normalized rows; remove problem.unit_rows"
                 raise ConfigError(message, key="trigger", code="conflict")
             if AttackCapabilities.of(experiment.attack).divides_trigger and size < 2:
-                message = "the trigger must have at least two pixels, columns or tokens to divide"
+                message = "the trigger must have at least two pixels or columns to divide"
                 example = "for a table, set trigger.columns = [0, 1]"
                 raise ConfigError(f"{message}; {example}", key="trigger", code="conflict")

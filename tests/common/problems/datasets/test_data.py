@@ -5,7 +5,6 @@ from support.samples import fresh_rng
 from comlad.problems import PROBLEMS
 from comlad.problems.datasets import Data, SampleData
 
-PRETRAINED = "language-model"  # its default model is large
 NETWORK = pytest.param("torch", marks=pytest.mark.torch)
 
 
@@ -49,9 +48,7 @@ def test_a_sample_of_all_is_the_data() -> None:
         assert everything.train[name].tobytes() == array.tobytes()
 
 
-@pytest.mark.parametrize(
-    "kind", [*sorted(PROBLEMS.builtin.keys() - {"torch", "script", PRETRAINED}), NETWORK]
-)
+@pytest.mark.parametrize("kind", [*sorted(PROBLEMS.builtin.keys() - {"torch", "script"}), NETWORK])
 def test_a_sample_is_data_of_the_same_problem(kind: str) -> None:
     problem = PROBLEMS.read({"kind": kind})
     data = problem.load(5, 0)

@@ -19,8 +19,6 @@ from comlad.problems.datasets import (
     device_data_warnings,
     read_device_samples,
     read_test_samples,
-    read_tokens,
-    unused_warnings,
     with_validation_samples,
 )
 
@@ -254,13 +252,6 @@ class TestUnusedParts:
             Path(f"{name}-idx{array.ndim}-ubyte").write_bytes(header + array.astype("u1").tobytes())
 
         assert "t10k-images" in only_notice(load(str(tmp_path)).warnings, UNUSED).text
-
-    def test_sequences_without_labels(self) -> None:
-        source = saved(input_ids=[[1, 2], [3, 4]], labels=[[1, 2], [-100, -100]])
-
-        samples = read_tokens(source, length=2, load_tokenizer=lambda: None)
-
-        assert "1 of 2 sequences" in only_notice(unused_warnings(samples.unused), UNUSED).text
 
     def test_further_arrays_of_a_linear_regression(self) -> None:
         source = saved(features=np.eye(3), targets=np.ones((3, 1)), weights=np.ones(3))
