@@ -101,9 +101,8 @@ def local_devices(
         if keys is not None and external:
             from comlad_deploy.keys import attacker_keys  # most runs need not load cryptography
 
-            count = experiment.devices.count
             for device in external:
-                copy = attacker_keys(keys, device, byzantine=external, device_count=count)
+                copy = attacker_keys(keys, device, byzantine=external)
                 copies[device] = stack.enter_context(copy)
         yield LocalDevices(prepared, directory, state=state, keys=keys, attacker_keys=copies)
 

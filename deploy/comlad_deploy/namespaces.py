@@ -12,7 +12,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from comlad.errors import ConfigError
@@ -20,14 +20,6 @@ from comlad.errors import ConfigError
 _PACKAGE_BY_PROGRAM = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
 _CAPABILITIES = 1 << 12 | 1 << 13 | 1 << 21  # CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN
 
-# Some distributions forbid user namespaces with a sysctl. This maps each such sysctl to the value
-# that forbids them and a value that allows them.
-_RESTRICTIONS = {
-    "kernel.apparmor_restrict_unprivileged_userns": ("1", "0"),  # Ubuntu 24.04
-    "kernel.unprivileged_userns_clone": ("0", "1"),  # Debian
-    "user.max_user_namespaces": ("0", "10000"),
-}
-_SYSCTLS = Path("/proc/sys")
 _STATUS = Path("/proc/self/status")
 
 # The script disables IPv6, because neighbor discovery would add to the byte counts. `cat` then
@@ -69,7 +61,8 @@ def check_requirements() -> None:
     probe = [*_unshare_command(), _find_program("ip"), "link", "add", "type", "veth"]
     result = subprocess.run(probe, capture_output=True, check=False)
     if result.returncode != 0:
-        raise _unavailable(f"{_one_line(result.stderr)}; {_suggest_fix(result.stderr)}")
+        fix = "allow network namespaces as described in docs/guides/troubleshooting.md"
+        raise _unavailable(f"{_one_line(result.stderr)}; {fix}")
 
 
 @contextmanager
@@ -153,21 +146,6 @@ def _is_privileged() -> bool:
 def _find_program(program: str) -> str:
     """Return a program's path, or "" if it is missing. The sbin directories are searched too."""
     return shutil.which(program, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin") or ""
-
-
-def _suggest_fix(stderr: bytes) -> str:
-    if b"Unknown device type" in stderr:
-        return "load the kernel module with sudo modprobe veth"
-    for name, (forbidding, allowing) in _RESTRICTIONS.items():
-        file = _SYSCTLS / name.replace(".", "/")
-        with suppress(OSError):
-            if file.read_text("ascii").strip() == forbidding:
-                command = f"sudo sysctl -w {name}={allowing}"
-                return f"allow user namespaces with {command}, or run as root"
-    return (
-        "this system forbids user namespaces; run as root or, in Docker, start the container with "
-        "--security-opt seccomp=unconfined --security-opt apparmor=unconfined"
-    )
 
 
 def _one_line(output: bytes) -> str:

@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 from typing import cast
 
 from comlad.algorithms.estimators import Vector
+from comlad.config import describe_devices
 from comlad.errors import Notice, RoundError, log_notice
 from comlad.experiment import Experiment
 from comlad.rng import device_key
@@ -51,13 +52,7 @@ class ScriptFailures:
         return device in self._experiment.devices.indispensable
 
     def tolerates(self, device: int, reason: str) -> bool:
-        """Record a failure. If enough devices remain, log a warning and return True.
-
-        Warns:
-            local-script-failed: A training script on this machine has failed, and the run continues
-                without its device.
-                Fix: Correct the error in the message, and test the script with `comlad check`.
-        """
+        """Record a failure. If enough devices remain, log a warning and return True."""
         devices = self._experiment.devices
         is_new = device not in self.devices
         self.devices.add(device)
@@ -75,9 +70,7 @@ class ScriptFailures:
             return False
 
         if is_new:
-            notice = Notice(
-                "local-script-failed", f"{reason}; the run continues without this device"
-            )
+            notice = Notice("script-failed", f"{reason}; the run continues without this device")
             log_notice(logger, notice)
         return True
 
@@ -247,7 +240,7 @@ def not_joined_notice(text: str, devices: tuple[int, ...] = ()) -> Notice:
     return Notice("script-not-joined", text, devices)
 
 
-def unfinished_script_notice(text: str, devices: tuple[int, ...]) -> Notice:
+def unfinished_script_notice(devices: tuple[int, ...]) -> Notice:
     """The warning about a script that is stopped after its run, locally or on a host.
 
     Warns:
@@ -255,4 +248,6 @@ def unfinished_script_notice(text: str, devices: tuple[int, ...]) -> Notice:
             the wait after the last round ended.
             Fix: List slow devices in `devices.always_await`.
     """
-    return Notice("unfinished-script-stopped", text, devices)
+    problem = f"stopping the unfinished script of {describe_devices(devices)}"
+    fix = "if a script needs more time after the last round, list it in devices.always_await"
+    return Notice("unfinished-script-stopped", f"{problem}; {fix}", devices)

@@ -80,19 +80,10 @@ class WaitLog:
         if isinstance(event, RoundStillOpen):
             self._log_long_round(event, now)
         elif notice := _describe_wait(event):
-            # Devices often need a while to start, which calls for no change of the settings.
-            is_starting = self._wait == 0 and notice.code not in self._shown
-            if isinstance(event, DevicesAwaited) and event.advice and not is_starting:
-                notice = replace(notice, text=f"{notice.text}; {event.advice}")
             self._log_if_due(notice, now)
 
     def _log_long_round(self, event: RoundStillOpen, now: float) -> None:
-        """Name the devices that keep the others waiting for much longer than ever before.
-
-        Warns:
-            long-round: Some devices have kept a round waiting for much longer than before.
-                Fix: Check those devices, or limit the wait with `devices.deadline_s`.
-        """
+        """Name the devices that keep the others waiting for much longer than ever before."""
         devices = tuple(event.devices)
         seconds = event.seconds
         is_explained = event.round == self._stuck_round
@@ -101,9 +92,8 @@ class WaitLog:
             return
 
         self._notable_round_s = seconds + min(seconds, _LONGEST_INTERVAL_S)
-        awaited = describe_devices(devices)
-        text = f"still waiting for {awaited} in round {event.round} after {seconds:,.0f} s"
-        self._log(Notice("long-round", text, devices), now)
+        awaited = f"{describe_devices(devices)} in round {event.round} after {seconds:,.0f} s"
+        self._log(_still_waiting(awaited, devices), now)
 
     def _log_if_due(self, notice: Notice, now: float) -> None:
         shown = self._shown.get(notice.code)
@@ -128,23 +118,24 @@ def _describe_wait(event: Event) -> Notice | None:
     """Return the warning for an event that explains a wait, or None.
 
     Warns:
-        sending-dataset: The run is waiting while the devices download the dataset.
-            Fix: No action is needed. The message shows the progress.
         final-model-unconfirmed: A device's confirmation of the final model has not reached the
             server.
             Fix: Keep waiting, or stop the run, whose results are already saved.
     """
     match event:
         case DevicesAwaited(devices=devices) if devices:
-            text = f"still waiting for {describe_devices(devices)} to connect"
-            return replace(event.message(), text=text)
+            return _still_waiting(f"{describe_devices(devices)} to connect", tuple(devices))
         # Once everything is sent, the devices are only loading their model.
         case DatasetDownloading(mb=sent, of_mb=total) if sent < total:
-            return Notice("sending-dataset", f"sending the dataset: {sent:.2f} of {total:.2f} MB")
+            return _still_waiting(f"the dataset download: {sent:.2f} of {total:.2f} MB")
         case FinalModelPending(devices=devices):
             text = f"still waiting for {describe_devices(devices)} to confirm the final model"
             return Notice("final-model-unconfirmed", text, tuple(devices))
     return _server_notice(event)
+
+
+def _still_waiting(awaited: str, devices: tuple[int, ...] = ()) -> Notice:
+    return Notice("waiting-for-devices", f"still waiting for {awaited}", devices)
 
 
 def _server_notice(event: Event) -> Notice | None:

@@ -317,7 +317,7 @@ follow_run() {
     done <<<"$states"
 
     [[ $states != *"report exited "[012]" "* ]] || return 0
-    ((SECONDS < deadline)) || fail "the run did not finish within $LIMIT seconds; $(limit_advice "$states")"
+    ((SECONDS < deadline)) || fail "the run did not finish within $LIMIT seconds; increase LIMIT"
     sleep 1
   done
 }
@@ -325,16 +325,6 @@ follow_run() {
 # Usage: is_expected_exit SERVICE STATUS. A device must not exit before the training has finished.
 is_expected_exit() {
   [[ $2 = 0 ]] && { [[ $1 != device-* ]] || grep -q "^training has finished" "$scratch/$server.log"; }
-}
-
-limit_advice() {
-  local stopped
-  stopped=$(awk '/^device-.* exited [^0]/ { printf " %s", $1 }' <<<"$1")
-  if [[ -n $stopped ]]; then
-    echo "it may have waited for$stopped; restart such a device with docker start, or increase LIMIT"
-  else
-    echo "increase LIMIT"
-  fi
 }
 
 show_new_lines() {
@@ -355,10 +345,9 @@ handle_exit() {
       show_dashboard
       ;;
     device-*)
-      local verdict last_line
-      last_line=$(docker logs --tail 1 "$(container "$service")" 2>&1 | cut -c 1-200 | head -n 1 || true)
+      local verdict
       if verdict=$(docker run --rm --network none --volumes-from "$server:ro" "$COMLAD_IMAGE" \
-        cluster explain-exit "${service#device-}" "$status" "$last_line" 2>&1); then
+        cluster explain-exit "${service#device-}" "$status" 2>&1); then
         [[ -z $verdict ]] || say "$verdict"
         [[ $verdict != *"was stopped"* ]] || say "to bring it back, run docker start $(container "$service")"
       else

@@ -36,14 +36,14 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 
 def refusal(directory: Path, device: int) -> str:
-    copy = attacker_keys(directory, device, byzantine=[device], device_count=4)
+    copy = attacker_keys(directory, device, byzantine=[device])
     with pytest.raises(ConfigError) as caught, copy:
         pass
     return str(caught.value)
 
 
 def test_is_a_private_and_temporary_copy_of_its_own_files(keys: Path) -> None:
-    with attacker_keys(keys, 2, byzantine=[2], device_count=10) as copy:
+    with attacker_keys(keys, 2, byzantine=[2]) as copy:
         assert contents(copy) == contents(keys / "device-2")
         assert keys not in copy.resolve().parents
         assert has_mode(copy, 0o700)
@@ -59,7 +59,7 @@ def test_has_neither_links_nor_additional_files(keys: Path, tmp_path: Path) -> N
         (tmp_path / "device-2" / name).symlink_to(keys / "device-2" / name)
     shutil.copy(keys / "ca.key", tmp_path / "device-2")
 
-    with attacker_keys(tmp_path, 2, byzantine=[2], device_count=10) as copy:
+    with attacker_keys(tmp_path, 2, byzantine=[2]) as copy:
         assert sorted(contents(copy)) == KEY_FILES
         assert not any(file.is_symlink() for file in copy.iterdir())
 
@@ -67,7 +67,7 @@ def test_has_neither_links_nor_additional_files(keys: Path, tmp_path: Path) -> N
 def test_may_be_shared_between_attackers(tmp_path: Path) -> None:
     make_keys(tmp_path, 4, ["2-3"])
 
-    with attacker_keys(tmp_path, 3, byzantine=[0, 2, 3], device_count=4) as copy:
+    with attacker_keys(tmp_path, 3, byzantine=[0, 2, 3]) as copy:
         assert contents(copy) == contents(tmp_path / "devices-2-3")
 
 
@@ -76,7 +76,7 @@ def test_must_not_be_shared_with_an_honest_device(tmp_path: Path) -> None:
 
     assert refusal(tmp_path, 3) == (
         f"{tmp_path / 'devices-2-3/cert.pem'} is for devices 2-3, so attacker 3 could impersonate "
-        "other devices; create one key per device with comlad keys NEW_DIR --devices 4"
+        "other devices; create one key per device with comlad keys NEW_DIR --devices N"
     )
 
 

@@ -452,7 +452,7 @@ def test_omits_emulated_links_with_a_warning(
 
     write_manifests(Deployment(replace(EXPERIMENT, network=network)), tmp_path)
 
-    assert "manifests-omit-network" in codes(caplog)
+    assert "server-ignores-setting" in codes(caplog)
     assert "[network" not in (tmp_path / "files" / "experiment.toml").read_text("utf-8")
 
 
@@ -615,7 +615,7 @@ def test_only_attackers_get_the_files_of_a_filter(tmp_path: Path) -> None:
     table = f"kind='filter', command=['bin/flip', 'rule.py', '-v'], directory='{tmp_path}'"
     deployment = Deployment(sized_experiment(None, 10, 2, parse_overrides([f"attack={{{table}}}"])))
 
-    description = write_manifests(deployment, tmp_path / "out")
+    write_manifests(deployment, tmp_path / "out")
 
     objects = objects_of(deployment)
     for_attackers, for_honest = objects["Kustomization", ""]["configMapGenerator"]
@@ -626,7 +626,6 @@ def test_only_attackers_get_the_files_of_a_filter(tmp_path: Path) -> None:
     assert "directory" not in attack
     files, *_ = objects["Job", "comlad-byzantine"]["spec"]["template"]["spec"]["volumes"]
     assert files["configMap"]["defaultMode"] == 0o555
-    assert "the image must be able to run the filter" in description
 
 
 @needs_posix("filter programs")

@@ -2,7 +2,6 @@
 
 import shutil
 import sys
-from pathlib import Path
 
 import pytest
 from support.expected_errors import raises
@@ -42,24 +41,12 @@ class TestOnLinux:
 
         assert "iproute2" in str(caught.value)
 
-    @pytest.mark.parametrize(
-        ("file", "value", "fix"),
-        [
-            ("kernel/apparmor_restrict_unprivileged_userns", 1, "unprivileged_userns=0"),
-            ("kernel/unprivileged_userns_clone", 0, "kernel.unprivileged_userns_clone=1"),
-            ("user/max_user_namespaces", 0, "user.max_user_namespaces="),
-            ("user/max_user_namespaces", 500, "seccomp=unconfined"),
-        ],
-    )
-    def test_names_the_setting_that_forbids_user_namespaces(
-        self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, file: str, value: int, fix: str
+    def test_names_the_guide_if_namespaces_are_forbidden(
+        self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        (tmp_path / file).parent.mkdir()
-        (tmp_path / file).write_text(f"{value}\n")
-        monkeypatch.setattr(namespaces, "_SYSCTLS", tmp_path)
         monkeypatch.setattr(shutil, "which", lambda name, path: "/bin/false")
 
         with raises("unavailable", "network") as caught:
             namespaces.check_requirements()
 
-        assert fix in str(caught.value)
+        assert "docs/guides/troubleshooting.md" in str(caught.value)

@@ -133,7 +133,7 @@ def test_prints_what_is_revoked(tmp_path: Path, capsys: pytest.CaptureFixture[st
     main(["keys", str(tmp_path), "--revoke", "1,3"])
 
     shown = capsys.readouterr().out
-    assert "the key of devices 0-2, which they share\n" in shown
+    assert "the key of devices 0-2\n" in shown
     assert "the key of device 3\n" in shown
     assert f"Copy {tmp_path / 'server/crl.pem'} to the server" in shown
 

@@ -19,7 +19,13 @@ from comlad_lab.study._warnings import REPORT_ONLY_CODES
 from comlad_server.records import JOIN_WARNING_CODES
 
 # Two programs detect each of these problems separately, and one of them describes it.
-CREATED_TWICE = {"attack-without-attackers", "device-state-lost"}
+CREATED_TWICE = {
+    "attack-without-attackers",
+    "device-state-lost",
+    "script-failed",
+    "server-ignores-setting",
+    "waiting-for-devices",
+}
 
 HOW_TO_DOCUMENT = """\
 add this section to the docstring of the function that creates the notice, and run make reference:

@@ -21,7 +21,7 @@ PROJECTS = project_folders()
 NAMES = sorted(path.parent.name for path in EXAMPLES.glob("*/train.py"))
 TWO_DEVICES = "devices.count=2"  # importing the libraries takes most of the time
 PROGRESS = re.compile(
-    r'preset "[\w-]*fedavg" \(|comlad: (still waiting|sending the dataset)|\d+ s, |\d+ min'
+    r'preset "[\w-]*fedavg" \(|comlad: still waiting|\d+ s, |\d+ min'
     r'|preset "fedavg" is overridden by your settings in \[aggregator\]$'
 )
 

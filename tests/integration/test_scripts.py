@@ -136,7 +136,7 @@ def test_matches_fedavg_by_hand_and_gives_every_device_the_final_model(engine: s
 
     assert done.returncode == 0, done.stderr
     # On a loaded machine, a slow start is reported.
-    slow_start = ("comlad: still waiting for", "comlad: sending the dataset")
+    slow_start = "comlad: still waiting for"
     assert [line for line in done.stderr.splitlines() if not line.startswith(slow_start)] == []
     saved = load_file(f"{engine}/model.safetensors")
     assert_close(saved, fedavg_by_hand(3, 4))

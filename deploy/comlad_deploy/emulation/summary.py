@@ -62,25 +62,22 @@ def summarize(
         # A late packet costs nothing while its link stays busy.
         added_s = min(added_s, rounds * (slowest["stalls"] + other_s))
 
-    problems = []
-    if rounds and added_s > _MAX_ADDED_TIME_FRACTION * total_s:
-        problems.append(f"delivered packets late for {late_s:.2g} s")
-    if overruns:
-        problems.append(f"lost {overruns:,} packets")
+    is_late = rounds > 0 and added_s > _MAX_ADDED_TIME_FRACTION * total_s
 
     network = EmulatedNetwork(
         links=links,
         late_seconds=late_s,
         overruns=overruns,
         round_seconds=round_parts,
-        is_distorted=bool(problems),
+        is_distorted=is_late or overruns > 0,
     )
-    if not problems:
+    if not network.is_distorted:
         return summary.with_network(network, warnings=[])
     warning = Notice(
         "emulator-overloaded",
-        f"the link emulator could not keep up and {' and '.join(problems)}, so the measured times "
-        "may be too long; use an idle machine, lower rates or fewer devices",
+        f"the link emulator could not keep up (late for {late_s:.2g} s; lost packets: "
+        f"{overruns:,}), so the measured times may be too long; use an idle machine, lower rates "
+        "or fewer devices",
     )
     return summary.with_network(network, warnings=[warning])
 

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path, PurePosixPath
@@ -87,6 +87,7 @@ class Host:
     Attributes:
         unrecorded_bytes: The bytes that `connect` has sent, and that hosts.json does not have yet.
         device_directories: The `run.directory` of each script, as HOST:PATH.
+        absence: The latest warning that the run has had to do without this host.
     """
 
     def __init__(self, setup: HostSetup, shared: SharedResources) -> None:
@@ -94,7 +95,7 @@ class Host:
         self.name = setup.plan.destination.name
         self.unrecorded_bytes = 0
         self.device_directories: dict[int, str] = {}
-        self._absence: Notice | None = None  # the latest one
+        self.absence: Notice | None = None
         self._setup = setup
         self._shared = shared
         self._log = LogFile(_MAX_LOG_BYTES)
@@ -152,17 +153,6 @@ class Host:
             return []
         return list(chain(*self._processes.running))
 
-    @property
-    def is_connected(self) -> bool:
-        return self._connection is not None and self._route is not None
-
-    def closing_warning(self) -> Notice | None:
-        """The line for the summary of a run that has had to do without this host."""
-        if self._absence is None:
-            return None
-        outcome = "it is back" if self.is_connected else "the model may be worse on its data"
-        return replace(self._absence, text=f"{self._absence.text}; {outcome}")
-
     def describe(self) -> str:
         """The line that shows the user which devices run on this host."""
         line = f"{self.name}: {describe_devices(self.plan.devices)}"
@@ -202,7 +192,7 @@ class Host:
         with suppress(OSError):  # the server reports a full disk
             self._record(has_tunnel=False)
         if self._setup_state is SetupState.FAILED:
-            self._report_failed_setup()
+            self._warn_of_absence(self._setup_problem)
         self._has_directory.set()
 
     async def close(self) -> None:
@@ -221,10 +211,7 @@ class Host:
     def report_unfinished_setup(self) -> None:
         """At the end of the run, warn if the host is still in its first setup."""
         if self._setup_state is SetupState.PENDING:
-            problem = f"the run ended before {self._describe_unfinished()} was set up"
-            self._warn_of_absence(
-                f"{problem}; check the host and its network", "was not set up in time"
-            )
+            self._warn_of_absence("the run ended before its setup")
 
     def handle_failures(self, *, may_restart: bool) -> None:
         """Report the failed processes, and restart those that have restarts left."""
@@ -236,9 +223,7 @@ class Host:
             if delay_s is not None:
                 self._log.write(f"{_now()} restarting {describe_devices(ids)}")
                 self._start([ids], delay_s)
-            self._shared.reports.add_failure(
-                self._origin(ids), failure, time.monotonic(), is_restarted=delay_s is not None
-            )
+            self._shared.reports.add_failure(self._origin(ids), failure, time.monotonic())
 
     async def _run_and_reconnect(self) -> None:
         retry_s = _FIRST_RETRY_S
@@ -266,10 +251,7 @@ class Host:
 
         is_late = self._directory is not None
         if is_late and self._may_show():
-            news = "is ready; starting its devices"
-            if self._setup_state is SetupState.DONE:
-                news = "is back; restarting its devices"
-            print(f"{self.name} {news}", file=sys.stderr, flush=True)
+            print(f"{self.name} is ready; starting its devices", file=sys.stderr, flush=True)
         self._setup_state = SetupState.DONE
         return self._route
 
@@ -279,7 +261,7 @@ class Host:
         self._setup_state = SetupState.FAILED
         self._setup_problem = reason
         if self._directory is not None:  # otherwise `begin` or the run's error reports it
-            self._report_failed_setup()
+            self._warn_of_absence(self._setup_problem)
 
     async def _run_until_lost(self, route: Route) -> None:
         try:
@@ -370,37 +352,26 @@ class Host:
         summary = read_summary(self._directory)
         return summary is not None and summary.were_connected_at_end(ids)
 
-    def _report_failed_setup(self) -> None:
-        problem = f"cannot use {self._describe_unfinished()} ({self._setup_problem})"
-        fact = f"could not be set up ({self._setup_problem})"
-        self._warn_of_absence(f"{problem}; a host joins when its setup succeeds", fact)
-
     def _report_loss(self, reason: str) -> None:
         self._log.write(f"{_now()} lost the host: {reason}")
         if self._processes.unfinished:
-            problem = f"lost {self._describe_unfinished()} ({reason})"
-            fact = f"was lost ({reason})"
-            self._warn_of_absence(f"{problem}; a host rejoins when SSH works again", fact)
+            self._warn_of_absence(reason)
 
-    def _warn_of_absence(self, text: str, fact: str) -> None:
-        """Warn that the unfinished processes are not running. The summary states only the `fact`.
+    def _warn_of_absence(self, reason: str) -> None:
+        """Warn that the unfinished processes are not running.
 
         Warns:
             host-lost: A host could not be set up in time, or its SSH connection was lost.
                 Fix: Check the host and its network. It joins the run when SSH works again.
         """
-        ids = self._unfinished_devices()
-        caveat = "" if set(ids).isdisjoint(self.plan.attackers) else f"; {ABSENT_ATTACKERS}"
-        notice = Notice("host-lost", text + caveat, devices=ids)
-        self._absence = replace(notice, text=f"{self._describe_unfinished()} {fact}{caveat}")
+        ids = tuple(sorted(chain(*self._processes.unfinished)))
+        problem = f"lost {self.name} with {describe_devices(ids)} ({reason})"
+        text = f"{problem}; check the host and its network"
+        if not set(ids).isdisjoint(self.plan.attackers):
+            text += f"; {ABSENT_ATTACKERS}"
+        self.absence = Notice("host-lost", text, devices=ids)
         if self._may_show():
-            log_notice(logger, notice)
-
-    def _describe_unfinished(self) -> str:
-        return f"{self.name} with {describe_devices(self._unfinished_devices())}"
-
-    def _unfinished_devices(self) -> tuple[int, ...]:
-        return tuple(sorted(chain(*self._processes.unfinished)))
+            log_notice(logger, self.absence)
 
     def _record(self, *, has_tunnel: bool) -> None:
         if self._directory is not None and self._owned.is_ours():

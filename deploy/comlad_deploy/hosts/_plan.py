@@ -4,7 +4,6 @@ The hosts get equal shares of the device IDs, in order. The placement depends on
 device finds its data on the same host whichever devices attack.
 """
 
-import math
 import os
 import re
 from collections.abc import Sequence
@@ -175,18 +174,12 @@ def tolerance_warning(experiment: Experiment, plans: Sequence[HostPlan]) -> Noti
     if not names:
         return None
 
-    verb = "runs" if len(names) == 1 else "each run"
-    problem = f"{join_names(names)} {verb} more devices than the f = {f} that the run tolerates"
     largest_count = max(len(plan.devices) for plan in plans)
-    fixes = []
-    if f > 0:
-        fixes.append(f"use at least {math.ceil(experiment.devices.count / f)} hosts")
-    if 2 * largest_count < experiment.devices.member_count:
-        fixes.append(f"set devices.tolerate = {largest_count}")
-    fix = " or ".join(fixes) or "use at least 3 hosts and set devices.tolerate"
     return Notice(
         "host-exceeds-tolerance",
-        f"{problem}, so one malicious host could control the model; to prevent that, {fix}",
+        f"one malicious host could control the model, because the run tolerates f = {f}, but the "
+        f"device count on {join_names(names)} is up to {largest_count}; use more hosts, and set "
+        "devices.tolerate to the largest device count of a host",
     )
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 Process = tuple[int, ...]  # a process is identified by its device IDs
 
 # The pause before each restart of a process. It lets the host free memory or a GPU.
-RESTART_DELAYS_S = (0.5, 1.0, 2.0)
+_RESTART_DELAYS_S = (0.5, 1.0, 2.0)
 
 
 class HostProcesses:
@@ -44,8 +44,8 @@ class HostProcesses:
             The seconds to wait before the restart, or None if the process stays down.
         """
         count = self._restart_counts[process]
-        if count == len(RESTART_DELAYS_S):
+        if count == len(_RESTART_DELAYS_S):
             return None
         self._restart_counts[process] += 1
         del self.failures[process]
-        return RESTART_DELAYS_S[count]
+        return _RESTART_DELAYS_S[count]

@@ -4,20 +4,19 @@ The reports are untrusted. They appear in quotes, and under this module's own co
 pose neither as comlad nor as a different host. Time is an argument.
 """
 
-import math
 import re
 from collections import Counter
-from collections.abc import Sequence, Set
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 
 from comlad.errors import Notice, join_names
 from comlad.system.printable import printable
 from comlad_deploy.agent.messages import kind_of
-from comlad_deploy.hosts._processes import RESTART_DELAYS_S
 
 ABSENT_ATTACKERS = "absent attackers do not attack, so the results may understate the attack"
+# A host could ask for a secret file, so this remedy names none.
+FAILURE_FIX = "correct the error, and list any file that the hosts need in devices.files"
 
 # The hosts usually have the same problem, so a report waits this long for the others.
 _GATHERING_S = 3.0
@@ -25,12 +24,6 @@ _GATHERING_S = 3.0
 _MAX_KINDS_PER_HOST = 20
 _MAX_TEXT_LENGTH = 600
 _CODE = re.compile(r"[a-z0-9-]{1,60}")
-# Every library has its own words for this, and a needless hint does little harm.
-_MISSING_FILE = re.compile(
-    r"not ?found|no such file|no module named|n.t exist|n.t find|n.t open|no valid|missing"
-    r"|not a local folder|ImportError|OSError",
-    re.IGNORECASE,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +45,6 @@ class _Kind:
         show_at: The time from which the terminal may show it.
         shown_count: The number of its hosts that the terminal has named.
         origins: The processes that have reported it.
-        is_restarted: Whether a process was restarted after such a failure.
     """
 
     code: str | None
@@ -60,7 +52,6 @@ class _Kind:
     show_at: float
     shown_count: int = 0
     origins: list[Origin] = field(default_factory=list)
-    is_restarted: bool = False
 
     @property
     def hosts(self) -> list[str]:
@@ -81,11 +72,9 @@ class HostReports:
             code = "unknown"
         self._add(origin, code, text.removeprefix("comlad: "), now)
 
-    def add_failure(self, origin: Origin, text: str, now: float, *, is_restarted: bool) -> None:
+    def add_failure(self, origin: Origin, text: str, now: float) -> None:
         """Note a failed process."""
-        kind = self._add(origin, code=None, text=text, now=now)
-        if kind is not None and is_restarted:
-            kind.is_restarted = True
+        self._add(origin, code=None, text=text, now=now)
 
     def take_due(self, now: float) -> list[Notice]:
         """The warnings that the terminal should show now. Each kind is returned only once."""
@@ -97,35 +86,27 @@ class HostReports:
         return due
 
     def take_remaining(self) -> list[Notice]:
-        """At the end: the kinds that were not due yet, and the hosts that have reported later."""
-        remaining = self.take_due(now=math.inf)
-        for kind in self._kinds.values():
-            if later := kind.hosts[kind.shown_count :]:
-                kind.shown_count = len(kind.hosts)
-                subject = "failure" if kind.code is None else "warning"
-                text = f"the {subject} of {kind.hosts[0]} was also reported by {join_names(later)}"
-                notice = replace(self._describe(kind), text=text)
-                remaining.append(notice.with_prefix(f"{kind.code}: " if kind.code else ""))
-        return remaining
+        """At the end: the kinds that were not due yet, or that further hosts have reported."""
+        kinds = self._kinds.values()
+        return [self._describe(kind) for kind in kinds if kind.shown_count < len(kind.hosts)]
 
     @property
     def notices(self) -> list[Notice]:
         """The warnings for the summary, which also name the hosts that have reported later."""
         return [self._describe(kind) for kind in self._kinds.values()]
 
-    def _add(self, origin: Origin, code: str | None, text: str, now: float) -> _Kind | None:
-        """Return the kind of a new report; None if its host has reported too many kinds."""
+    def _add(self, origin: Origin, code: str | None, text: str, now: float) -> None:
+        """Note a report, unless its host has reported too many kinds."""
         # With only the code as the key, the first host could put its words into all others' mouths.
         text = printable(text, _MAX_TEXT_LENGTH)
         key = (code, kind_of(text))
         if key not in self._kinds:
             if self._kind_counts[origin.host] == _MAX_KINDS_PER_HOST:
-                return None
+                return
             self._kind_counts[origin.host] += 1
         kind = self._kinds.setdefault(key, _Kind(code, text, show_at=now + _GATHERING_S))
         if origin not in kind.origins:
             kind.origins.append(origin)
-        return kind
 
     def _describe(self, kind: _Kind) -> Notice:
         """The warning about one kind of report.
@@ -145,48 +126,12 @@ class HostReports:
         if kind.code is not None:
             return Notice("host-device-warning", f"{kind.code}: {report}", devices)
 
-        parts = [report, missing_file_hint([kind.text])]
-        if kind.is_restarted:
-            parts.append(f"comlad restarts a process up to {len(RESTART_DELAYS_S)} times")
+        text = f"{report}; {FAILURE_FIX} (see {self._logs})"
         if any(origin.is_attacker for origin in kind.origins):
-            parts.append(ABSENT_ATTACKERS)
-        parts.append(f"see {self._logs}")
-        return Notice("host-process-failed", "; ".join(filter(None, parts)), devices)
+            text += f"; {ABSENT_ATTACKERS}"
+        return Notice("host-process-failed", text, devices)
 
 
 def quoted(text: str) -> str:
     """Mark the text of a host as a quotation, which it cannot end early."""
     return '"' + printable(text, _MAX_TEXT_LENGTH).replace('"', "'") + '"'
-
-
-def is_explained(notice: Notice, lost: Set[int], returned: Set[int]) -> bool:
-    """Return True if a warning of the server only repeats that hosts were missing.
-
-    Args:
-        notice: A warning in the summary.
-        lost: The devices of the hosts that are still missing.
-        returned: The devices of the hosts that have come back.
-    """
-    devices = set(notice.devices)
-    if notice.code == "devices-mostly-absent":
-        return devices <= {*lost, *returned}
-    # To the server, a device behind a broken link looks slow until its silence shows.
-    codes = ("last-rounds-lack-devices", "devices-left-out")
-    return notice.code in codes and devices <= lost
-
-
-def is_quoted(text: str) -> bool:
-    return text.startswith('"')
-
-
-def missing_file_hint(failures: Sequence[str]) -> str:
-    """Return advice on `devices.files` if a failure suggests a missing file, and otherwise "".
-
-    It names no file, because a host could otherwise ask for one that is secret.
-    """
-    if not any(map(_MISSING_FILE.search, failures)):
-        return ""
-    return (
-        "if the hosts need a file or a module of your project, list it in devices.files, and refer "
-        "to a host's own files by paths that start with / or ~/"
-    )

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import secrets
-import shlex
 import sys
 import tempfile
 import time
@@ -12,14 +11,11 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from msgspec import structs
-
-from comlad.config import describe_devices, require_packages
+from comlad.config import require_packages
 from comlad.errors import ConfigError, log_notice, log_notices
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
-from comlad_deploy.agent.messages import kind_of
 from comlad_deploy.fork_server import ForkServer, libraries_of
 from comlad_deploy.hosts import _supervision
 from comlad_deploy.hosts._authority import RunAuthority
@@ -30,7 +26,7 @@ from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._packages import NO_INDEX
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
-from comlad_deploy.hosts._reports import HostReports, is_explained, is_quoted, missing_file_hint
+from comlad_deploy.hosts._reports import FAILURE_FIX, HostReports
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, SetupState, Supervision
@@ -136,7 +132,7 @@ async def run_on_hosts(
             _show_placement(experiment, cluster.hosts)
         server = ServerProcess(experiment, directory, observe)
         async with _running(server, experiment, cluster, server_options):
-            await _follow(server, cluster, supervision, can_resume=saves_states)
+            await _follow(server, cluster, supervision)
             cluster.cancel([host for host in cluster.hosts if not host.running_devices])
             if await server.wait():
                 await _wait_for_devices(experiment, server.summary(), cluster.hosts)
@@ -221,7 +217,8 @@ async def _set_up_enough_hosts(cluster: _Cluster, supervision: Supervision) -> N
                 if reason.startswith(NO_INDEX):  # no host is at fault
                     raise ConfigError(reason, key="--hosts", code="unavailable")
             heading = f"cannot use {len(problems)} of {len(cluster.hosts)} hosts"
-            message = _with_reasons(heading, problems, supervision.quorum_fix(cluster.statuses))
+            fix = "fix these hosts, or remove them from --hosts"
+            message = _with_reasons(heading, problems, fix)
             raise ConfigError(message, key="--hosts", code="unavailable")
         await asyncio.sleep(_POLL_S)
 
@@ -270,27 +267,17 @@ async def _running(
 def _complete_summary(cluster: _Cluster, directory: Path) -> None:
     """Add the warnings about the hosts, and the folders of their scripts."""
     cluster.handle_failures(may_restart=False)
-    warnings = []
-    lost: set[int] = set()
-    returned: set[int] = set()
+    warnings = [host.absence for host in cluster.hosts if host.absence is not None]
+    warnings += cluster.reports.notices
     folders: dict[int, str] = {}
     for host in cluster.hosts:
         folders |= host.device_directories
-        if warning := host.closing_warning():
-            warnings.append(warning)
-            (returned if host.is_connected else lost).update(warning.devices)
-    warnings += cluster.reports.notices
-
     summary = read_summary(directory)
     if summary is not None and (warnings or folders):
-        notices = [each for each in summary.notices if not is_explained(each, lost, returned)]
-        summary = structs.replace(summary, notices=tuple(notices))
         write_summary(directory, summary.with_warnings(warnings).with_device_directories(folders))
 
 
-async def _follow(
-    server: ServerProcess, cluster: _Cluster, supervision: Supervision, *, can_resume: bool
-) -> None:
+async def _follow(server: ServerProcess, cluster: _Cluster, supervision: Supervision) -> None:
     """Pass on the server's events until it exits; raises ProcessError if it waits in vain."""
     events = asyncio.create_task(server.pass_events())
     try:
@@ -311,7 +298,7 @@ async def _follow(
             if not problems:
                 continue
             if summary is None:
-                raise _too_few_devices(problems, server.directory, can_resume=can_resume)
+                raise _too_few_devices(problems, server.directory)
             if summary.provisional:
                 server.terminate()  # only ends the server's wait for the final model
             await events
@@ -324,17 +311,12 @@ def _check_start(directory: Path, cluster: _Cluster, supervision: Supervision) -
     """Raise ProcessError if the first round cannot open."""
     if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
         heading = f"cannot start the devices on all hosts (see {_logs_in(directory)})"
-        fix = missing_file_hint(list(problems.values())) or supervision.quorum_fix(cluster.statuses)
-        raise ProcessError(_with_reasons(heading, problems, fix))
+        raise ProcessError(_with_reasons(heading, problems, FAILURE_FIX))
 
 
-def _too_few_devices(
-    problems: Mapping[str, str], directory: Path, *, can_resume: bool
-) -> ProcessError:
+def _too_few_devices(problems: Mapping[str, str], directory: Path) -> ProcessError:
     heading = f"too few devices remain, even after restarts (see {_logs_in(directory)})"
-    fix = "fix the cause, and repeat the command"
-    if can_resume:
-        fix += f" with --out {shlex.quote(str(directory))} --resume"
+    fix = "fix the cause, and repeat the command; add --resume to continue a comlad run"
     return ProcessError(_with_reasons(heading, problems, fix))
 
 
@@ -354,10 +336,7 @@ async def _wait_for_devices(
         await asyncio.sleep(_POLL_S)
 
     if experiment.uses_scripts and running:
-        ids = tuple(sorted(running))
-        fix = "if a script needs more time after the last round, list it in devices.always_await"
-        text = f"stopping the unfinished script of {describe_devices(ids)}; {fix}"
-        log_notice(logger, unfinished_script_notice(text, devices=ids))
+        log_notice(logger, unfinished_script_notice(tuple(sorted(running))))
 
 
 def _show_placement(experiment: Experiment, hosts: Sequence[Host]) -> None:
@@ -376,12 +355,6 @@ def _private_directory() -> tempfile.TemporaryDirectory[str]:
     return tempfile.TemporaryDirectory(prefix="comlad-", dir=None if is_short else "/tmp")
 
 
-def _with_reasons(heading: str, problems: Mapping[str, str], fix: str = "") -> str:
-    lines = []
-    first_hosts: dict[str, str] = {}  # by the kind of failure
-    for name, reason in problems.items():
-        first = first_hosts.setdefault(kind_of(reason), name) if is_quoted(reason) else name
-        lines.append(f"  {name}: {reason if first == name else f'the same failure as on {first}'}")
-    if fix:
-        lines.append(fix)
-    return "\n".join([f"{heading}:", *lines])
+def _with_reasons(heading: str, problems: Mapping[str, str], fix: str) -> str:
+    lines = [f"  {name}: {reason}" for name, reason in problems.items()]
+    return "\n".join([f"{heading}:", *lines, fix])

@@ -38,6 +38,7 @@ _SLOW_STEP_TIMEOUT_FACTOR = 5
 # A host that keeps asking for software would otherwise fill the server's link.
 _MAX_TRANSFERS_PER_BUNDLE = 3
 _PROGRESS_INTERVAL_S = 5.0
+_ENVIRONMENT_FIX = "install it in an environment on the host, and name that as in HOST=~/venv"
 
 
 @dataclass(slots=True)
@@ -85,7 +86,7 @@ class HostSetup:
         """Prepare a host after `pack_sources`; raises HostError if it is unusable."""
         if missing := _join_reported(sorted(self.plan.modules), platform.missing_modules):
             problem = f"it cannot import {missing}, which comlad does not send"
-            raise HostError(f"{problem}; {_environment_advice(self.plan)}")
+            raise HostError(f"{problem}; {_ENVIRONMENT_FIX}")
 
         with _packing():
             await self._install_software(connection, platform)
@@ -123,9 +124,7 @@ class HostSetup:
     def _show_replaced_packages(self, own: Mapping[str, str]) -> None:
         for wheel in self._wheels:
             if wheel.package in own:
-                requirement = required_version(wheel.package)
-                needed = "a different version" if requirement is None else requirement.specifier
-                problem = f"has {wheel.package} {own[wheel.package]}, but comlad needs {needed}"
+                problem = f"has {wheel.package} {own[wheel.package]}, which does not fit comlad"
                 self._show(f"{problem}, so the devices and scripts get {wheel.version}")
 
     async def _install_files(self, connection: Connection) -> None:
@@ -275,18 +274,12 @@ def _short_path(file: Path) -> str:
     return str(file.relative_to(directory)) if file.is_relative_to(directory) else file.name
 
 
-def _environment_advice(plan: HostPlan) -> str:
-    if plan.destination.python is None:
-        return f"name an environment on the host, as in {plan.destination.name}=~/venv"
-    return f"install what is missing in {plan.destination.python}, or name a different environment"
-
-
 def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
     """Explain everything that the host lacks, each with its fix."""
     problems = []
     if reply.import_error and plan.modules:
         problem = f"it cannot import {join_names(sorted(plan.modules))}, which comlad does not send"
-        problems.append(f"{problem} ({printable(reply.import_error)}); {_environment_advice(plan)}")
+        problems.append(f"{problem} ({printable(reply.import_error)}); {_ENVIRONMENT_FIX}")
 
     for module in sorted(plan.modules & reply.versions.keys()):
         requirement = required_version(module)
@@ -294,7 +287,7 @@ def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
             version = Version(reply.versions[module][:50])
             if requirement and not requirement.specifier.contains(version, prereleases=True):
                 problem = f"it has {module} {version}, but needs {module}{requirement.specifier}"
-                problems.append(f"{problem}; {_environment_advice(plan)}")
+                problems.append(f"{problem}; {_ENVIRONMENT_FIX}")
 
     if programs := _join_reported(plan.programs, reply.missing_programs):
         problems.append(f"it has no program {programs}; install it there")

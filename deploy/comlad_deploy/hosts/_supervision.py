@@ -142,20 +142,6 @@ class Supervision:
                     )
         return problems
 
-    def quorum_fix(self, hosts: Sequence[HostStatus]) -> str:
-        """The advice on a quorum that avoids the failed hosts; empty if none would help."""
-        devices = self._devices
-        usable = _running(hosts) - _devices_of(hosts, SetupState.FAILED)
-        can_train = len(usable) > 2 * devices.tolerated and usable.issuperset(devices.always_await)
-        if not can_train or self._suffice(usable):
-            return ""
-
-        # The quorum applies to every round, so it must not require the updates of f attackers.
-        f = devices.tolerated_per_round
-        per_round = min(len(usable), devices.participants)
-        quorum = max(per_round - f, 2 * f + 1)
-        return f"to start without the failed hosts, set devices.quorum = {quorum}"
-
     def hopeless_wait(
         self, hosts: Sequence[HostStatus], *, has_rounds_left: bool
     ) -> dict[str, str]:

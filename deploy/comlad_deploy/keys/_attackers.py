@@ -13,18 +13,17 @@ from comlad.system.files import write_key_file
 from comlad.system.tls import PeerIdentity, read_keys
 from comlad_deploy.keys._x509 import load_certificate
 
+_NEW_KEYS = "create one key per device with comlad keys NEW_DIR --devices N"
+
 
 @contextmanager
-def attacker_keys(
-    directory: Path, device: int, *, byzantine: Collection[int], device_count: int
-) -> Iterator[Path]:
+def attacker_keys(directory: Path, device: int, *, byzantine: Collection[int]) -> Iterator[Path]:
     """Copy a device's ca.pem, cert.pem and key.pem to a temporary directory, and yield its path.
 
     Args:
         directory: The directory of `comlad keys`.
         device: The ID of the attacker.
         byzantine: The IDs of all attackers. They may share a certificate, because they may collude.
-        device_count: The number of devices in the run.
 
     Raises:
         ConfigError: The device has no certificate, or its certificate is valid for anybody but
@@ -35,10 +34,10 @@ def attacker_keys(
     holder = _holder_of(file)
     if device not in holder:
         problem = f"{file} is for {holder}, not for device {device}"
-        raise ConfigError(f"{problem}; {_new_keys(device_count)}", key="--keys", code="mismatch")
+        raise ConfigError(f"{problem}; {_NEW_KEYS}", key="--keys", code="mismatch")
     if not PeerIdentity.of_devices(byzantine).covers(holder):
         problem = f"{file} is for {holder}, so attacker {device} could impersonate other devices"
-        raise ConfigError(f"{problem}; {_new_keys(device_count)}", key="--keys", code="conflict")
+        raise ConfigError(f"{problem}; {_NEW_KEYS}", key="--keys", code="conflict")
 
     with TemporaryDirectory(prefix=f"comlad-device-{device}-") as name:
         copy = Path(name)
@@ -56,7 +55,3 @@ def _holder_of(file: Path) -> PeerIdentity:
     except (x509.ExtensionNotFound, ValueError, ConfigError) as error:
         message = f"{file} does not name its holder; create it with comlad keys"
         raise ConfigError(message, key="--keys", code="mismatch") from error
-
-
-def _new_keys(device_count: int) -> str:
-    return f"create one key per device with comlad keys NEW_DIR --devices {device_count}"

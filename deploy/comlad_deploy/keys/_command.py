@@ -253,10 +253,8 @@ def _describe_members(keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) 
 def _describe_revocations(directory: Path, revoked: Sequence[RevokedKey]) -> Iterator[str]:
     for revoked_key in revoked:
         note = ""
-        if revoked_key.identity.count > 1:
-            note += ", which they share"
         if revoked_key.identity == SERVER_IDENTITY:
-            note += ", which devices still accept until it expires"
+            note = ", which devices still accept until it expires"
         yield f"revoked on {revoked_key.since:%Y-%m-%d}: the key of {revoked_key.identity}{note}"
 
     if revoked:

@@ -1,7 +1,7 @@
 """Usage: cluster COMMAND.
 
 The commands are plan, check-attack, setup DEVICES, server, wait, report, keep-output, and
-explain-exit DEVICE STATUS LAST_LINE.
+explain-exit DEVICE STATUS.
 """
 
 import logging

@@ -1,7 +1,5 @@
 """Decide what the exit of a device's container means for `make cluster-demo`."""
 
-import re
-
 from comlad.config import read_fields, read_saved_tables
 from comlad.errors import ComladError
 from comlad.rounds import Devices, process_groups
@@ -11,11 +9,9 @@ from comlad_server.records import read_summary
 from comlad_server.storage.audit_files import read_findings
 
 _SIGNAL_STATUSES = ("130", "137", "143")  # after docker stop or docker kill
-# The final error of a device, and of `cluster wait`.
-_NO_SERVER = re.compile(r"no server at \S+ for [\d.]+ seconds")
-_FILTER_HINT = (
-    'if its program is a filter, set attack.kind = "filter", or give ATTACKER_IMAGE the line '
-    "LABEL comlad.attack=filter"
+_ATTACK_FIX = (
+    'correct its program; a filter needs attack.kind = "filter", or LABEL comlad.attack=filter in '
+    "ATTACKER_IMAGE"
 )
 
 
@@ -24,16 +20,13 @@ def keep_output(volumes: Volumes, _variables: Variables) -> None:
     Copies(volumes.root / "state/work").keep_only_output()
 
 
-def explain_exit(
-    volumes: Volumes, _variables: Variables, device_id: str, status: str, last_line: str = ""
-) -> None:
+def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status: str) -> None:
     """Print a line about a device that has exited, if the run's result still decides the demo.
 
     An exit at the end of the run needs no line.
 
     Args:
         status: The exit status, or "out-of-memory".
-        last_line: The end of the device's log.
 
     Raises:
         ComladError: The run cannot start, or it would wrongly appear to withstand an attack.
@@ -48,10 +41,7 @@ def explain_exit(
     rounds_file = volumes.results / "rounds.jsonl"
     has_started = rounds_file.exists() and rounds_file.stat().st_size > 0
     if status in _SIGNAL_STATUSES:
-        text = f"device {device} was stopped"  # the server reports whether the run needs it
-        if not has_started:
-            text += "; the start of the run waits for it, unless the experiment has a quorum"
-        print(text)
+        print(f"device {device} was stopped")  # the server reports whether the run needs it
         return
 
     if summary is not None and summary.stopped is not None:
@@ -75,16 +65,9 @@ def explain_exit(
 
     # As under comlad run, an attacker may leave on purpose.
     has_left = status == "0" and has_started
-    is_needed = is_attacker or not has_started
-    if is_needed and _NO_SERVER.search(last_line):
-        problem = (
-            f"device {device} gave up, because the server did not listen within the time limit"
-        )
-        raise ComladError(f"{problem}; if the machine is overloaded, try again with fewer DEVICES")
     if is_attacker and not has_left:
         problem = f"the attack has failed: Byzantine device {device} {ending}"
-        may_be_filter = is_external and not has_started
-        raise ComladError(f"{problem}; {_FILTER_HINT}" if may_be_filter else problem)
+        raise ComladError(f"{problem}; {_ATTACK_FIX}")
     if not has_started:
         raise ComladError(f"device {device} {ending} before the run started")
     print(f"device {device} {ending}")

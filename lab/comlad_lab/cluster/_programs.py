@@ -8,17 +8,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from comlad.algorithms.attacks import runs_program
-from comlad.config import install_advice
 from comlad.errors import ConfigError
 from comlad.experiment import ExternalAttack
 from comlad.system.paths import expand_home, is_path
 from comlad.system.programs import find_program
 from comlad_lab.cluster._plan import Plan
-
-_OWN_PROGRAM = (
-    "put a static Linux executable next to the experiment file, or build an image as in "
-    "examples/attacker/Dockerfile and set ATTACKER_IMAGE"
-)
 
 
 def check_script(plan: Plan) -> None:
@@ -31,15 +25,10 @@ def check_script(plan: Plan) -> None:
     scripts = [directory / word for word in devices.command if word.endswith(".py")]
     for script in filter(os.path.isfile, scripts):
         missing = sorted(set(_missing_modules(script)))
-        if "torch" in missing:
-            missing.remove("torch")
-            fix = "set EXTRAS=torch"
-            if missing:
-                fix += f", and add the packages of {', '.join(missing)} to PACKAGES"
-            raise ConfigError(f"{script} imports torch, which the image lacks; {fix}")
         if missing:
             problem = f"{script} imports {', '.join(missing)}, which the image lacks"
-            raise ConfigError(f"{problem}; {install_advice(*missing)}", code="unavailable")
+            fix = "list the packages in PACKAGES, or set EXTRAS=torch for PyTorch"
+            raise ConfigError(f"{problem}; {fix}", code="unavailable")
 
     if obstacle := _obstacle(devices.command, directory):
         fix = "correct the command, or install the program with PACKAGES or PYTHON_IMAGE"
@@ -61,11 +50,10 @@ def check_attack(plan: Plan) -> None:
     if obstacle is None:
         return
 
-    if plan.image is None:
-        message = f"[attack] command cannot run in the comlad image: {obstacle}; {_OWN_PROGRAM}"
-    else:
-        problem = f"[attack] command cannot run in the image {plan.image.name}: {obstacle}"
-        message = f"{problem}; add the program to the image, or correct the command"
+    message = (
+        f"[attack] command cannot run in the attackers' image: {obstacle}; correct the command, or "
+        "build an image with the program as in examples/attacker/Dockerfile, and set ATTACKER_IMAGE"
+    )
     raise ConfigError(message, key="attack.command", code="unavailable")
 
 

@@ -107,8 +107,9 @@ class DevicesAwaited(Event, frozen=True, tag="waiting"):
     """The run cannot start or continue without more of these devices.
 
     Warns:
-        waiting-for-devices: Too few devices are available to start or continue the run.
-            Fix: Start the missing devices, and check their `--server` address. To train without
+        waiting-for-devices: The run is waiting for devices to connect, to download the dataset, or
+            to finish an unusually long round.
+            Fix: Check that the devices are running with the right `--server`. To train without
             them, set or lower `devices.quorum`.
     """
 

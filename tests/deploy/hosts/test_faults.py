@@ -32,8 +32,8 @@ def agent_of(host: BareHost) -> psutil.Process:
 
 
 def absence_warnings(run: LiveRun) -> list[str]:
-    """The closing warnings that name a device, except for those about unusual updates."""
-    return re.findall(r"^warning: (?!check ).*devices? \d.*", run.output, re.MULTILINE)
+    """The closing warnings about lost hosts."""
+    return re.findall(r"^warning: lost .*", run.output, re.MULTILINE)
 
 
 def test_ctrl_c_ends_only_the_processes_of_its_own_run(bed: Bed) -> None:
@@ -71,7 +71,7 @@ def test_hosts_clean_up_after_the_network_is_lost(bed: Bed) -> None:
             assert not list((host.directory / "tmp").iterdir())
 
         bed.laptop.restore_link()
-        run.wait_for_output("host-c is back")
+        run.wait_for_output("host-c is ready")
         run.wait_for_round(missing=[])
 
 
@@ -87,11 +87,11 @@ def test_a_lost_host_is_missing_until_ssh_works_again(bed: Bed) -> None:
 
         run.interrupt()
 
-    assert run.output.count("lost host-b with devices 2-3") == 1
-    assert "host-b is back" in run.output
+    assert run.output.count("lost host-b with devices 2-3") == 2  # at once, and at the end
+    assert "host-b is ready" in run.output
     (warning,) = absence_warnings(run)
-    assert warning.startswith("warning: host-b with devices 2-3 was lost (")
-    assert warning.endswith("; it is back")
+    assert warning.startswith("warning: lost host-b with devices 2-3 (")
+    assert warning.endswith("; check the host and its network")
     assert leftovers(bed) == []
     purposes = [set(host["uploaded"]) for host in summary_in(run.out)["hosts"]]
     assert purposes == [{"setup"}, {"setup", "recovery"}, {"setup"}]
@@ -111,8 +111,8 @@ def test_the_closing_lines_name_each_lost_host_once(bed: Bed) -> None:
         run.interrupt()
 
     assert [warning.partition(" (")[0] for warning in absence_warnings(run)] == [
-        "warning: host-a with devices 0-1 was lost",
-        "warning: host-b with devices 2-3 was lost",
+        "warning: lost host-a with devices 0-1",
+        "warning: lost host-b with devices 2-3",
     ]
 
 
@@ -127,7 +127,7 @@ def test_a_new_agent_ends_the_devices_of_a_connection_that_only_the_launcher_has
         agent_of(bed["host-a"]).suspend()  # it cannot notice the end of its connection
         bed["host-a"].drop_connections()
 
-        run.wait_for_output("host-a is back")
+        run.wait_for_output("host-a is ready")
         assert not set(old_devices) & set(processes_with("-m comlad_device", bed["host-a"]))
         run.wait_for_round(missing=[])
 
@@ -141,7 +141,7 @@ def test_a_host_rejoins_with_the_files_from_the_start_of_the_run(bed: Bed) -> No
         bed["host-a"].run("rm -r .cache/comlad/bundles/files-*")
         bed["host-a"].drop_connections()
 
-        run.wait_for_output("host-a is back")
+        run.wait_for_output("host-a is ready")
         run.wait_for_round(missing=[])
 
 

@@ -123,7 +123,7 @@ def test_a_script_leaves_its_output_in_the_runs_directory(bed: Bed, words: list[
     assert saved == ["final-2.npz", "final-3.npz"]
 
 
-def test_a_script_that_cannot_start_gives_its_reason_once(bed: Bed) -> None:
+def test_a_script_that_cannot_start_gives_its_reason_for_each_host(bed: Bed) -> None:
     tables = script_experiment(bed, "python", "broken.py")
     (bed.laptop.home / "broken.py").write_text("import a_missing_package\n")
 
@@ -132,7 +132,7 @@ def test_a_script_that_cannot_start_gives_its_reason_once(bed: Bed) -> None:
     assert done.returncode == 1
     assert "cannot start the devices on all hosts" in done.stderr
     assert '\n  host-a: "device ' in done.stderr
-    assert "\n  host-b: the same failure as on host-a" in done.stderr
+    assert '\n  host-b: "device ' in done.stderr
     for host in bed.hosts:
         log = bed.laptop.home / f"out/logs/{host.name}.log"
         assert "No module named 'a_missing_package'" in log.read_text()

@@ -129,7 +129,7 @@ def test_without_a_quorum_an_unreachable_host_is_an_error(tmp_path: Path) -> Non
         asyncio.run(run_on_hosts(prepared, tmp_path / "out", ["obedient", "unreachable"]))
 
     assert "\n  unreachable: Connection refused" in str(caught.value)
-    assert "set devices.quorum = 2" in str(caught.value)
+    assert "remove them from --hosts" in str(caught.value)
     assert not (tmp_path / "out").exists()
 
 

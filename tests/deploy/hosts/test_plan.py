@@ -71,22 +71,21 @@ def test_refuses_emulated_links() -> None:
 
 
 @pytest.mark.parametrize(
-    ("hosts", "tolerate", "fix"),
+    ("hosts", "tolerate", "fact"),
     [
         ("abc", 2, None),  # two devices per host
-        ("abc", 1, "use at least 6 hosts or set devices.tolerate = 2"),
-        ("ab", 2, "to prevent that, use at least 3 hosts"),  # f = 3 is not below half of 6
-        ("abc", 0, "to prevent that, set devices.tolerate = 2"),
+        ("abc", 1, "f = 1, but the device count on a, b, c is up to 2; use more hosts"),
+        ("ab", 2, "f = 2, but the device count on a, b is up to 3; use more hosts"),
     ],
 )
 def test_warns_if_a_host_has_more_than_f_devices(
-    hosts: str, tolerate: int, fix: str | None
+    hosts: str, tolerate: int, fact: str | None
 ) -> None:
     planned = plans({"devices": {"count": 6, "tolerate": tolerate}}, hosts=hosts)
 
     warning = tolerance_warning(planned[0].experiment, planned)
 
-    assert (warning is None) if fix is None else (warning and warning.text.endswith(fix))
+    assert (warning is None) if fact is None else (warning and fact in warning.text)
 
 
 def test_only_the_attackers_host_gets_the_attack_and_the_seed(tmp_path: Path) -> None:

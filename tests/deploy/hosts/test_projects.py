@@ -1,7 +1,6 @@
 """Whole runs of a project with several files. A script replaces ssh, and the hosts are local."""
 
 import os
-import shlex
 import sys
 from pathlib import Path
 from typing import Any
@@ -108,7 +107,7 @@ def test_a_project_survives_a_crash_and_a_stalled_host_and_reports_its_warnings(
     assert done.returncode == 0, done.stderr
     assert [record["missing"] for record in read_rounds(laptop.out)] == [[0]] * 4
     # The launcher has not waited for the login to time out, which would be a different warning.
-    assert "the run ended before c with device 0 was set up" in done.stderr
+    assert "lost c with device 0 (the run ended before its setup)" in done.stderr
 
     (crash,) = notices(laptop, "host-process-failed")
     assert crash["text"].startswith('a reports "device 1 failed: the script was killed by SIGKILL')
@@ -156,8 +155,8 @@ def test_a_run_stops_for_a_script_that_stays_down_and_resumes_to_the_same_model(
     assert '\n  b: "device 1 failed: the script was killed by SIGKILL' in stopped.stderr
     assert len(notices(laptop, "host-process-failed")) == 1  # all four crashes are of one kind
 
-    _, _, advice = stopped.stderr.rpartition("repeat the command with ")
-    resumed = laptop.run("run", tables, *shlex.split(advice))
+    assert "add --resume" in stopped.stderr
+    resumed = laptop.run("run", tables, "--resume")
 
     assert resumed.returncode == 0, resumed.stderr
     assert summary_in(laptop.out)["model_sha256"] == undisturbed
@@ -173,8 +172,8 @@ def test_a_missing_file_gives_the_exception_and_the_setting(
 
     assert done.returncode == 1
     assert "FileNotFoundError: [Errno 2] No such file or directory: 'config.json'" in done.stderr
-    assert (done.stdout + done.stderr).count("FileNotFoundError") == 1
-    assert done.stderr.count("list it in devices.files") == 1
+    assert (done.stdout + done.stderr).count("FileNotFoundError") == done.stderr.count(': "device ')
+    assert done.stderr.count("need in devices.files") == 1
 
 
 @pytest.mark.long

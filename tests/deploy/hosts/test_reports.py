@@ -8,7 +8,7 @@ import pytest
 from comlad.errors import WARNINGS_FILE, Notice, log_notice
 from comlad_deploy.agent._output import LastError, WarningFile
 from comlad_deploy.agent.messages import Warned
-from comlad_deploy.hosts._reports import HostReports, Origin, is_explained, missing_file_hint
+from comlad_deploy.hosts._reports import HostReports, Origin
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 1\n    main()\n'
 EXITED = "device 0 failed: the script exited with status 1 before it called comlad.join"
@@ -32,7 +32,7 @@ def test_shows_a_kind_once_with_the_hosts_that_report_it_together(reports: HostR
     )
     assert reports.take_due(now=100) == []
     (later,) = reports.take_remaining()
-    assert later.text == "wrong-base: the warning of a was also reported by c"
+    assert later.text.endswith("(also reported by b, c)")
     (summarized,) = reports.notices
     assert summarized.devices == (0, 1, 2)
     assert "b, c" in summarized.text
@@ -43,7 +43,7 @@ def test_failures_that_differ_only_in_numbers_and_directories_are_one_kind(
 ) -> None:
     texts = ["round 5: no /home/al/x.json", "round 12: no /srv/x.json", "device 2: SIGKILL"]
     for device, text in enumerate(texts):
-        reports.add_failure(Origin("abc"[device], (device,)), text, now=0, is_restarted=True)
+        reports.add_failure(Origin("abc"[device], (device,)), text, now=0)
 
     assert [notice.devices for notice in reports.notices] == [(0, 1), (2,)]
 
@@ -77,22 +77,6 @@ def test_a_host_with_many_warnings_cannot_silence_a_different_host(reports: Host
     reports.add_warning(Origin("b", (1,)), "wrong-base", "it differs", now=0)
 
     assert [notice.devices for notice in reports.notices] == [(0,)] * 20 + [(1,)]
-
-
-@pytest.mark.parametrize(
-    ("failure", "is_missing_file"),
-    [
-        ("FileNotFoundError: [Errno 2] No such file or directory: 'config.json'", True),
-        ("ModuleNotFoundError: No module named 'tickets'", True),
-        ("OSError: minilm is not a local folder and is not a valid model identifier", True),
-        ("Cannot find primary config 'config'. Check that it's in your config search path.", True),
-        ("ValueError: Directory data does not exist", True),
-        ("ZeroDivisionError: division by zero", False),
-        ("the script was killed by SIGKILL", False),
-    ],
-)
-def test_a_missing_file_names_the_setting(failure: str, is_missing_file: bool) -> None:
-    assert ("devices.files" in missing_file_hint([failure])) == is_missing_file
 
 
 @pytest.mark.parametrize(
@@ -145,19 +129,3 @@ def test_the_agent_gets_each_kind_once_even_if_logging_is_off(
     for text in ("round 1: the decay", "round 2: the decay", "round 2: the rates"):
         log_notice(logger, Notice("ignored", text))
     assert [each.text for each in file.new_kinds()] == ["round 1: the decay", "round 2: the rates"]
-
-
-@pytest.mark.parametrize(
-    ("code", "devices", "expected"),
-    [
-        ("last-rounds-lack-devices", (0, 1), True),
-        ("last-rounds-lack-devices", (0, 4), False),  # device 4 has a problem of its own
-        ("devices-mostly-absent", (0, 2), True),
-        ("devices-left-out", (0,), True),
-        ("devices-left-out", (2,), False),  # it may be slow since its return
-    ],
-)
-def test_a_lost_host_explains_only_the_absence_of_its_devices(
-    code: str, devices: tuple[int, ...], expected: bool
-) -> None:
-    assert is_explained(Notice(code, "", devices), lost={0, 1}, returned={2, 3}) == expected

@@ -70,7 +70,7 @@ def test_a_host_behind_a_tunnel_rejoins(bed: Bed) -> None:
 
         bed["host-a"].drop_connections()
 
-        run.wait_for_output("host-a is back")
+        run.wait_for_output("host-a is ready")
         run.wait_for_round(missing=[])
 
 
@@ -141,7 +141,7 @@ def test_checks_the_environment_for_pytorch_before_the_run(bed: Bed) -> None:
 
     assert "cannot use 2 of 3 hosts" in output
     assert "host-a: it cannot import torch" in output
-    assert "as in host-a=~/venv" in output
+    assert "as in HOST=~/venv" in output
     assert "host-b: it has torch 1.13.0, but needs torch>=2.4" in output
     assert not (bed.laptop.home / "out").exists()
 

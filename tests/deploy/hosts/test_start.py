@@ -58,7 +58,7 @@ def test_a_stalled_host_does_not_hold_up_a_resume(laptop: Laptop) -> None:
 
     assert done.returncode == 0, done.stderr
     assert [record["missing"] for record in read_rounds(laptop.out)] == [[], [], [3]]
-    assert "the run ended before c with device 3 was set up" in done.stderr
+    assert "lost c with device 3 (the run ended before its setup)" in done.stderr
 
 
 @pytest.mark.long

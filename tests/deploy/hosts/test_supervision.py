@@ -134,23 +134,6 @@ def test_a_crash_does_not_prevent_a_start_that_the_quorum_allows() -> None:
         assert supervision.start_problems(statuses(0), now) == {}
 
 
-@pytest.mark.parametrize(
-    ("keys", "fix"),
-    [
-        ({"tolerate": 0}, "devices.quorum = 4"),
-        ({"tolerate": 1}, "devices.quorum = 3"),  # one of the four devices may be late on purpose
-        ({"tolerate": 1, "per_round": 3}, "devices.quorum = 3"),  # a round needs 2f + 1 anyway
-        ({"tolerate": 2}, ""),  # four devices are fewer than 2f + 1
-    ],
-)
-def test_suggests_a_quorum_that_needs_no_attacker(keys: dict[str, Any], fix: str) -> None:
-    supervision = Supervision(Devices(count=6, **keys))
-
-    _, _, setting = supervision.quorum_fix(in_setup("ddf")).partition("set ")
-
-    assert setting == fix
-
-
 def test_the_time_to_connect_begins_after_the_setup() -> None:
     supervision = after(DevicesAwaited(devices=[4, 5]), quorum=4)
 

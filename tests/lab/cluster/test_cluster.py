@@ -1,6 +1,5 @@
 """The settings of a Compose cluster, without Docker; test_cluster_demo.py runs the containers."""
 
-import asyncio
 import inspect
 import json
 import os
@@ -16,7 +15,6 @@ from typing import Any
 import pytest
 import tomli_w
 import yaml
-from support.clients import new_client
 from support.command_lines import unknown_options
 from support.document_text import code_blocks, read_page
 from support.example_copies import run_script
@@ -27,7 +25,6 @@ from comlad.algorithms.attacks import Filter
 from comlad.config import read_toml
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import ExternalAttack, read_experiment_file, write_experiment
-from comlad_device.connection.reconnect import NoServerError
 from comlad_lab.cli import main
 from comlad_lab.cluster import _baselines, _setup
 from comlad_lab.cluster._exits import explain_exit
@@ -180,7 +177,7 @@ class TestVariables:
             ({"ATTACK": "alie", "ATTACK_PARAMETERS": "factor=-2"}, "unknown key 'attack.factor'"),
             ({"ATTACK_PARAMETERS": "-2"}, "NAME=VALUE"),
             ({"ATTACK": "alie", "BYZANTINE": ""}, "ATTACK has no effect"),
-            ({"DEVICES": "4"}, r"as in BYZANTINE='\[0\]'"),
+            ({"DEVICES": "4"}, "with DEVICES: .*less than half of the 4 devices"),
             ({"DEVICES": "many"}, "with DEVICES: .*count"),
             ({"BYZANTINE": "[10]"}, "from 0 to 9"),
             ({"ROUNDS": "-1"}, "with ROUNDS: .*rounds"),
@@ -211,8 +208,8 @@ class TestVariables:
 
         _, *advice = re.findall(r"BYZANTINE='?([^' ]+)", str(refusal.value))
         as_id, as_count = (read_plan(volumes, {"BYZANTINE": text}).experiment for text in advice)
-        assert as_id.byzantine == {number}
-        assert len(as_count.byzantine) == number
+        assert as_id.byzantine == {3}
+        assert len(as_count.byzantine) == 3
 
     @pytest.mark.parametrize("folder", [".", "hospitals"])
     def test_the_env_file_suggests_the_attackers_of_its_experiment(
@@ -240,7 +237,7 @@ class TestVariables:
     def test_byzantine_devices_need_an_attack(self, volumes: Volumes) -> None:
         write(volumes, SMALL.replace(", byzantine = [1]", ""))
 
-        with pytest.raises(ConfigError, match="add ATTACK=sign-flip"):
+        with pytest.raises(ConfigError, match=r"with BYZANTINE: .*set attack\.kind"):
             read_plan(volumes, {"BYZANTINE": "[0]"})
         assert read_plan(volumes, {"BYZANTINE": "[0]", "ATTACK": "sign-flip"}).experiment.byzantine
 
@@ -690,16 +687,6 @@ class TestEnding:
         else:
             with pytest.raises(ComladError, match=failure):
                 explain_exit(volumes, {}, device, status)
-
-    @pytest.mark.parametrize("device", ["0", "1"], ids=["honest", "attacker"])
-    def test_a_device_that_finds_no_server_is_not_blamed(
-        self, volumes: Volumes, device: str
-    ) -> None:
-        with pytest.raises(NoServerError) as timeout:
-            asyncio.run(new_client("127.0.0.1:1", (0,), connect_timeout_s=0.01).run())
-
-        with pytest.raises(ComladError, match="the server did not listen"):
-            explain_exit(volumes, {}, device, "1", f"comlad-device: {timeout.value}")
 
     @pytest.mark.parametrize("status", ["1", "out-of-memory"])
     def test_an_external_attacker_may_fail_only_after_it_has_completed_the_run(
