@@ -357,8 +357,8 @@ def is_writable_array(value: Any) -> bool:
 
 def _unsupported(name: str, path: str, value: Any) -> ConfigError:
     message = (
-        f"{path} is a {type(value).__name__}, which comlad cannot restore; give it the methods "
-        "state_dict and load_state_dict, or pass the parts that change: arrays, numbers, a Keras "
-        "object's `variables`, or a PrivacyEngine's `accountant` in never_undo="
+        f"{path} has the type {type(value).__name__}, which comlad cannot restore; give it the "
+        "methods state_dict and load_state_dict, or pass the parts that change: arrays, numbers, a "
+        "Keras object's `variables`, or a PrivacyEngine's `accountant` in never_undo="
     )
     return ConfigError(message, key=name, code="wrong-type")

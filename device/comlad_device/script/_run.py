@@ -312,7 +312,7 @@ class Run:
                 lost.
         """
         if self._round is not None and self._round.is_open:
-            self._round.skip("round.send() was not called")
+            self._round.skip("round.send() was not called; call it at the end of the loop body")
         if self._has_final_model:
             raise StopIteration
 
@@ -468,8 +468,10 @@ class Run:
                 return
 
             if error is None:
-                reason = "left the loop before the run was over"
-                reason += " (to stop early, set evaluation.patience)"
+                reason = (
+                    "left the loop before the run was over; let `for round in run` finish, and set "
+                    "evaluation.patience to stop early"
+                )
             else:
                 reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
             where = "" if self._round is None else f" in round {self._round.number}"

@@ -306,7 +306,7 @@ def test_the_signature_includes_the_local_tensors_and_ignores_the_order() -> Non
             [type("Half", (), {"load_state_dict": dict, "set_state": dict, "numpy": None})()],
             "arrays",
         ),
-        ([make_dataclass("Mutable", ["steps"])(0)], "is a Mutable"),
+        ([make_dataclass("Mutable", ["steps"])(0)], "has the type Mutable"),
         ([Holder(lambda: None)], "cannot save state"),
     ],
 )
