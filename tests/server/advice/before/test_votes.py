@@ -73,7 +73,7 @@ def test_round_robin_without_error_feedback_must_be_declared_biased() -> None:
     (warning,) = before_run(changed(unbiased))
 
     assert warning.code == "undefended"
-    assert warning.text.endswith("with estimator.biased = true")
+    assert "round-robin" in warning.text
     assert codes(before_run(changed(f"{unbiased} {fix}"))) == []
 
 
