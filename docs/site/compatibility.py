@@ -9,7 +9,7 @@ _HEAD = """\
 
 comlad's features can be combined freely, except as listed on this page. comlad refuses to start an
 experiment that breaks one of these rules, and prints the reason and the fix shown here.
-Combinations that work but [train poorly](../guides/compression.md#presets) only get a warning.
+Some combinations that are allowed still [train poorly](../guides/compression.md#presets).
 
 | Training data | Robust aggregation, compression | Gradient coding | Audits | Privacy |
 |---|---|---|---|---|

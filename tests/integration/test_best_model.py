@@ -125,7 +125,7 @@ def test_evaluate_changes_no_model_and_reports_of_own_weights_select_nothing() -
     assert evaluated["best"]["value"] == pytest.approx(site_error(best), rel=1e-12)
     np.testing.assert_equal(dict(np.load("best-0.npz")), best)
     assert "best" not in reported
-    assert "on their own weights" in reported["warnings"][-1]
+    assert "site_local/mse" in reported["warnings"][-1]
     assert log.count("can neither select a best model nor stop early") == 1
     assert log.count("is recorded as 'local/mse'") == len(SITES)
 

@@ -127,7 +127,8 @@ def test_names_a_device_without_metrics() -> None:
 
     warnings = summary_in(Path("out"))["warnings"]
     assert [warning for warning in warnings if "of 2 devices" in warning] == [
-        "the final site metrics cover only 1 of 2 devices, without device 0"
+        "the latest site metrics cover only 1 of 2 devices, without device 0, so do not compare "
+        "them with values that cover different devices"
     ]
 
 

@@ -140,7 +140,7 @@ def test_lost_notes_are_refused_and_a_lost_directory_is_a_warning() -> None:
         assert succeeds(server.address, *SCRIPT, "counter"), site_log()
         server.finish()
 
-    assert "may have repeated its noise" in (server.out / "summary.json").read_text("utf-8")
+    assert "privacy spending, may be incomplete" in (server.out / "summary.json").read_text("utf-8")
 
 
 def test_no_update_leaves_if_never_undo_cannot_be_saved() -> None:

@@ -224,7 +224,7 @@ class TestStartFrom:
         assert not [code for code in codes(caplog) if code.startswith("start-")]
 
         comlad.run(experiment, start_from="a")
-        assert "set problem.test = 'digits'" in caplog.text
+        assert "problem.test = digits" in caplog.text
 
     def test_keeps_the_scales_that_devices_stated(self) -> None:
         def means(factor: int, **options: Any) -> Any:

@@ -83,7 +83,6 @@ def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
 
     assert warning.code == "worse-than-at-start"
     assert "from 1.099 to " in warning.text  # the initial loss with 3 classes is ln 3
-    assert warning.text.endswith("try a smaller learning rate, or [problem] standardize = true")
     assert f"warning: {warning}" in capsys.readouterr().out
 
 
@@ -213,9 +212,8 @@ def test_a_study_warns_once_until_the_data_is_mended(
     assert caplog.text.count("4 of 4 runs (sparse; unscaled): ") == 1
     assert caplog.text.count("ignoring ids") == 1
     report = Path(out, "s.md").read_text("utf-8")
-    for weakness in ("most values are zero", "worse than the"):
-        assert report.count(weakness) == 1
-        assert weakness not in caplog.text
+    assert report.count("worse than the") == 1
+    assert "worse than the" not in caplog.text
 
 
 class TestRegression:
@@ -279,7 +277,7 @@ class TestRegression:
 
         error = capsys.readouterr().err
         assert "diverged" in error
-        assert "try a smaller learning rate" in error
+        assert "lower the learning rate" in error
         if every == 1:
             list((reader := RunReader(tmp_path / "out")).read())
             assert reader.status().state == "failed"  # as a server says

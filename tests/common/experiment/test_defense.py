@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import tomli_w
 from support.expected_errors import raises
-from support.notices import codes
 from support.samples import exchanging
 
 from comlad.algorithms.aggregation import (
@@ -176,14 +175,6 @@ class TestWorkerMomentum:
 
         assert worker_momentum(read(BATCHES).devices, SignStep())["momentum"] == 0.5
 
-    def test_is_part_of_the_advice_for_an_undefended_run(self) -> None:
-        undefended = read(f"{BATCHES} aggregator.kind=mean")
-        (warning,) = all_warnings(undefended)
-
-        lines = warning.text.rpartition(", set ")[2].replace(" and ", "\n")
-
-        assert read_experiment({**undefended.chosen, **tomllib.loads(lines)}) == read(BATCHES)
-
 
 @pytest.mark.parametrize(("devices", "load"), [(4, 2), (10, 3), (30, 9), (31, 9), (1000, 9)])
 def test_the_load_of_low_bandwidth_stops_growing(devices: int, load: int) -> None:
@@ -232,7 +223,8 @@ def test_keeps_the_mean_without_f_or_with_another_defense(preset: str, settings:
     experiment = read(f"{preset} {settings}", ATTACKED)
 
     assert experiment.aggregator == MEAN
-    assert "undefended" not in codes(all_warnings(experiment))
+    assert not experiment.is_undefended
+    assert not any("ignores f" in warning.text for warning in all_warnings(experiment))
 
 
 @pytest.mark.parametrize(
@@ -315,9 +307,7 @@ class TestNamedMean:
         (warning,) = all_warnings(read(f"aggregator.kind=mean {settings}"))
 
         assert warning.code == "undefended"
-        advice = warning.text.rpartition(", set ")[2]
-        expected = FOR_LOCAL_STEPS if settings == FEDAVG else DEFAULT
-        assert read_experiment(BASE | tomllib.loads(advice)).aggregator == expected
+        assert warning.text.endswith("remove [aggregator] to get the default defense")
 
     def test_gets_one_warning_with_top_k(self) -> None:
         tables = exchanging("devices.tolerate=1", "aggregator.kind=mean", rounds=20)

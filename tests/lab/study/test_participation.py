@@ -111,7 +111,7 @@ def test_a_finished_run_has_the_same_numbers_in_a_study_and_in_its_report(tmp_pa
     report = (tmp_path / "report.txt").read_text()
     (row,) = [line.split() for line in report.splitlines() if line.startswith("payload")]
     assert row[2] == row[4] == "80"
-    assert "none of the attack's 15 updates" in report
+    assert "0 of the attack's 15 updates" in report
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_a_finished_run_has_the_same_numbers_in_a_study_and_in_its_report(tmp_pa
             0,
             "rejected 3 (value 0 of the reply is not finite",
         ),
-        ({"attack": {"kind": "./attacks.py:Forgetful"}}, 0, "30 were never sent"),
+        ({"attack": {"kind": "./attacks.py:Forgetful"}}, 0, "30 were late or never sent"),
         ({"attack": {"kind": "non-finite"}, "devices": DEVICES | {"redraw": True}}, 0, "rejected"),
         (slow(0), 2 / 3, "10 were"),
     ],

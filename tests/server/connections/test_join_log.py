@@ -53,7 +53,7 @@ class Server:
     def warnings(self) -> list[Notice]:
         """The warnings for the summary."""
         records = joins_by_device(self.log.summary())
-        return JoinReview(self._experiment).warnings(records, is_complete=True)
+        return JoinReview(self._experiment).warnings(records)
 
     def join(
         self, *devices: int, role: Role = "honest", version: str = __version__, host: int = 1
@@ -77,7 +77,7 @@ class Server:
             self.log.add_attack(stream)
 
 
-def test_names_wrong_attackers_at_their_join_and_the_setting_at_the_start(tmp_path: Path) -> None:
+def test_names_wrong_attackers_at_their_join_and_at_the_start(tmp_path: Path) -> None:
     server = Server(tmp_path, SIGN_FLIP, byzantine=[0, 4, 6])
 
     server.join(7, 8, 9, role="byzantine")
@@ -86,10 +86,9 @@ def test_names_wrong_attackers_at_their_join_and_the_setting_at_the_start(tmp_pa
 
     extra, missing, complete = server.logged
     assert (extra.devices, missing.devices) == ((7, 8, 9), (0, 4, 6))
-    assert "devices.byzantine = [" not in extra.text + missing.text  # more attackers could follow
-    assert "0,4,6 joined as honest, but devices.byzantine selects them," in missing.text
-    assert "selects devices 0,4,6," in extra.text
-    assert complete.text.endswith("devices.byzantine = [7, 8, 9]")
+    assert missing.text.startswith("devices 0,4,6 joined as honest, contrary to devices.byzantine")
+    assert extra.text.startswith("devices 7-9 joined as Byzantine, contrary to devices.byzantine")
+    assert complete.devices == (0, 4, 6, 7, 8, 9)
     assert server.warnings() == [complete]
 
 
@@ -118,27 +117,25 @@ def test_accepts_roles_that_fit_the_experiment(
 
 
 @pytest.mark.parametrize(
-    ("attack", "devices", "roles", "named", "ending"),
+    ("attack", "devices", "roles", "named"),
     [
-        (SIGN_FLIP, {"byzantine": [0]}, ["honest"], (0,), "devices.byzantine = []"),
+        (SIGN_FLIP, {"byzantine": [0]}, ["honest"], (0,)),
         # Device 0 may well attack, and device 2 has not taken part.
-        (SIGN_FLIP, {"byzantine": [0, 2]}, ["unknown", "byzantine"], (1,), "= [0, 1]"),
-        (SIGN_FLIP, {"byzantine": 1, "redraw": True}, ["honest"], (0,), "comlad-byzantine"),
-        (COMMAND, {"byzantine": [0]}, ["honest", "byzantine"], (1,), "= [0, 1]"),
-        (None, {"tolerate": 3}, ["byzantine"], (0,), "= [0] and their [attack]"),
-        # An experiment cannot have five attackers among ten devices.
-        (SIGN_FLIP, {"byzantine": [0]}, ["byzantine"] * 5, (1, 2, 3, 4), "comlad-device"),
+        (SIGN_FLIP, {"byzantine": [0, 2]}, ["unknown", "byzantine"], (1,)),
+        (SIGN_FLIP, {"byzantine": 1, "redraw": True}, ["honest"], (0,)),
+        (COMMAND, {"byzantine": [0]}, ["honest", "byzantine"], (1,)),
+        (None, {"tolerate": 3}, ["byzantine"], (0,)),
+        (SIGN_FLIP, {"byzantine": [0]}, ["byzantine"] * 5, (1, 2, 3, 4)),
     ],
     ids=["no attacker", "silent", "redrawn", "command", "no attack", "half"],
 )
-def test_suggests_only_a_setting_that_describes_the_run(
+def test_names_only_the_devices_with_a_wrong_role(
     tmp_path: Path,
     *,
     attack: Any,
     devices: dict[str, Any],
     roles: list[Role],
     named: tuple[int, ...],
-    ending: str,
 ) -> None:
     server = Server(tmp_path, attack, **devices)
 
@@ -147,7 +144,7 @@ def test_suggests_only_a_setting_that_describes_the_run(
 
     warning = only_notice(server.warnings(), "roles-differ")
     assert warning.devices == named
-    assert warning.text.endswith(ending)
+    assert warning.text.endswith("start a new run with a matching devices.byzantine")
 
 
 def test_names_each_different_attack_with_its_own_devices(tmp_path: Path) -> None:
@@ -239,8 +236,8 @@ def test_invented_versions_neither_hide_nor_change_those_of_other_devices(tmp_pa
 
     warning = only_notice(server.warnings(), "comlad-versions-differ")
     honest, *invented, others, _ = warning.text.split("; ")
-    assert honest == f"device 7 joined with comlad 0.0.9 while the server had {__version__}"
-    assert invented[1].startswith("device 1 joined with comlad 9.1.0, 9.1.1")
+    assert honest == f"device 7 stated comlad 0.0.9 (server: {__version__})"
+    assert invented[1].startswith("device 1 stated comlad 9.1.0 (server: ")
     assert others.startswith("devices 3-4 also")
     assert warning.devices == (0, 1, 2, 3, 4, 7)
 
@@ -259,8 +256,8 @@ def test_compares_a_version_with_that_of_the_server_at_the_time(
 
     warning = only_notice(upgraded.warnings(), "comlad-versions-differ")
     assert warning.devices == (1, 2)
-    assert f"device 1 joined with comlad {__version__} while the server had 9.0" in warning.text
-    assert f"device 2 joined with comlad 9.0 while the server had {__version__}" in warning.text
+    assert f"device 1 stated comlad {__version__} (server: 9.0)" in warning.text
+    assert f"device 2 stated comlad 9.0 (server: {__version__})" in warning.text
 
 
 @pytest.mark.parametrize("has_started", [False, True])

@@ -148,8 +148,8 @@ class TestWarnings:
             "the last rounds lack the updates of 1 of 3 devices with 60% of the samples, so the "
             "model may be worse on their data: device 0 (Lyon) last counted in round 0 "
             "(signal in round 1)",
-            "the final site metrics cover only 2 of 3 devices with 40% of the samples, without "
-            "device 0 (Lyon); an improvement may only reflect the change of devices",
+            "the latest site metrics cover only 2 of 3 devices with 40% of the samples, without "
+            "device 0 (Lyon), so do not compare them with values that cover different devices",
         ]
 
     @pytest.mark.parametrize("evaluating", [(), (1, 2)])

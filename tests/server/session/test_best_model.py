@@ -127,7 +127,8 @@ def test_tolerated_absences_do_not_add_up() -> None:
     selection = scored(history, f=1)
 
     assert best_round(selection) == 1
-    warning = only_notice(warnings_about(selection), "metrics-lack-devices")
+    ignored, warning = warnings_about(selection)
+    assert ignored.code == warning.code == "metrics-lack-devices"
     assert "6 of the 7 devices" in warning.text
 
 
@@ -176,7 +177,7 @@ def test_warns_once_during_a_run_of_a_metric_that_never_arrives(
             advisor.observe(event)
 
     (message,) = caplog.messages
-    assert "too few devices reported site_dise; they reported site_dice" in message
+    assert "too few finite values of site_dise (site metrics: site_dice)" in message
 
 
 def test_counts_evaluations_that_improve_too_little_or_are_not_finite() -> None:

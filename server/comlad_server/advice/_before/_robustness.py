@@ -37,8 +37,8 @@ def robustness_warnings(experiment: Experiment) -> Iterator[Notice]:
         if experiment.rounds > 0:
             yield undefended_notice(
                 "[aggregator] the mean ignores f, so a single attacker can ruin the model; unless "
-                "this run is an undefended baseline, set a robust aggregator.kind, such as "
-                "trimmed-mean"
+                "this run is an undefended baseline, remove [aggregator] to get the default "
+                "defense"
             )
         return  # the limits of a defense do not matter without one
 

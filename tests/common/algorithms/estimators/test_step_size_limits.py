@@ -7,9 +7,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from support.document_text import read_page
-from support.notices import only_notice
 
-import comlad
 from comlad.algorithms.estimators import (
     ESTIMATORS,
     LAST_MODEL,
@@ -92,16 +90,3 @@ def test_the_page_states_the_limits(kind: str) -> None:
 
     (row,) = (line for line in section.splitlines() if line.startswith(f"| `{kind}` |"))
     assert row.endswith(f"| {' | '.join(cells)} |")
-
-
-def test_the_advice_for_a_rising_loss_is_a_larger_eta() -> None:
-    unstable = comlad.run(experiment("byz-dm21", 0.1, 2.0, rounds=40), progress=False)
-
-    assert "a larger estimator.eta" in only_notice(unstable.summary, "worse-than-at-start").text
-
-
-@pytest.mark.parametrize(("kind", "eta"), [("byz-dm21", 0.8), ("byz-vr-dm21", 0.1)])
-def test_a_larger_eta_is_not_advised_if_it_lowers_the_limit(kind: str, eta: float) -> None:
-    run = comlad.run(experiment(kind, eta, 50.0, rounds=5), progress=False)
-
-    assert "estimator.eta" not in only_notice(run.summary, "worse-than-at-start").text

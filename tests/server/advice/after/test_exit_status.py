@@ -24,7 +24,7 @@ def test_no_advice_changes_the_exit_status(kind: VerdictKind) -> None:
     notices = [Notice("any", "text")]
 
     for grade in get_args(VerdictKind):  # including those that are no grades
-        advice = RunAdvice(grade=Grade(grade, "a grade"), fix="a fix", notices=notices)
+        advice = RunAdvice(grade=Grade(grade, "a grade"), notices=notices)
         advised = summary.with_advice(advice)
 
         assert advised.verdict.exit_status == summary.verdict.exit_status
@@ -35,7 +35,7 @@ def test_no_advice_changes_the_exit_status(kind: VerdictKind) -> None:
 
 # With float64, the server's loss overflows. With float32, the coordinator rejects the updates.
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
-def test_adds_the_fix_to_a_divergence_that_the_session_has_found(dtype: str) -> None:
+def test_keeps_the_verdict_on_a_divergence_that_the_session_has_found(dtype: str) -> None:
     compressor = {"kind": "identity", "dtype": dtype}
     prepared = small("rounds=12", "step.learning_rate=1e30", compressor=compressor)
     simulation = Simulation(prepared)
@@ -51,9 +51,9 @@ def test_adds_the_fix_to_a_divergence_that_the_session_has_found(dtype: str) -> 
     advised = result.summary.with_advice(advice)
 
     assert result.summary.verdict.kind == advised.verdict.kind == "diverged"
-    assert advice.fix.startswith("try a smaller learning rate")
-    assert advised.stopped == f"{session.progress.failure}; {advice.fix}"
-    assert advised.verdict.reason == f"{result.summary.verdict.reason}; {advice.fix}"
+    assert advised.stopped == str(session.progress.failure)
+    assert advised.verdict == result.summary.verdict
+    assert "; lower the learning rate" in advised.verdict.reason
 
 
 def test_a_run_is_saved_even_if_its_advice_fails(

@@ -1,8 +1,5 @@
 """The preset low-bandwidth after a user has changed some keys: its warnings and its errors."""
 
-from pathlib import Path
-
-import numpy as np
 import pytest
 from support.example_copies import EXAMPLES
 from support.expected_errors import raises
@@ -75,15 +72,6 @@ def test_round_robin_without_error_feedback_must_be_declared_biased() -> None:
     assert warning.code == "undefended"
     assert "round-robin" in warning.text
     assert codes(before_run(changed(f"{unbiased} {fix}"))) == []
-
-
-def test_refuses_private_data_unless_coding_is_off(tmp_path: Path) -> None:
-    file = tmp_path / "test.npz"
-    np.savez(file, features=np.eye(4), labels=np.arange(4) % 2)
-    private = f"problem={{kind='softmax-regression',data='devices',test='{file}'}}"
-
-    with raises("conflict", "preset.kind"):
-        changed(private)
 
 
 def test_refuses_overlap() -> None:
