@@ -282,7 +282,7 @@ class TestNetworks:
         net = notebook(cell)["Net"]
 
         main(["report", "a"])
-        with raises("missing", "model"):
+        with raises("missing", "problem.model"):
             read_experiment_file(Path("a/experiment.toml"))
         resumed = comlad.run(experiment(model=net), out="a", resume=True)
         assert np.array_equal(resumed.model, train(model=net).model)

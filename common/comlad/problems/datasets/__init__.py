@@ -7,7 +7,7 @@ Start with `SampleData.load` in `_sample_data.py`. It reads `Samples` (`_sources
 from comlad.problems.datasets._array_files import read_arrays
 from comlad.problems.datasets._data import Arrays, Data, select_subsets
 from comlad.problems.datasets._data_file import encode_training_data, read_training_data
-from comlad.problems.datasets._encoding import Encoding, Scales, normalized_label
+from comlad.problems.datasets._encoding import Encoding, Scales
 from comlad.problems.datasets._in_memory import encode_samples
 from comlad.problems.datasets._local_copy import CopyFormat, read_local_copy
 from comlad.problems.datasets._sample_data import (
@@ -17,25 +17,14 @@ from comlad.problems.datasets._sample_data import (
     states_samples_at_join,
     weights_by_samples,
 )
-from comlad.problems.datasets._samples import (
-    Samples,
-    UnusedPart,
-    data_error,
-)
-from comlad.problems.datasets._sources import (
-    NAMED,
-    PACKAGED,
-    read_samples,
-    source_files,
-)
+from comlad.problems.datasets._samples import Samples, UnusedPart, data_error
+from comlad.problems.datasets._sources import read_samples, source_files
 from comlad.problems.datasets._splits import dirichlet_split
 from comlad.problems.datasets._table_files import is_table_file
 from comlad.problems.datasets._unused import describe_unused_arrays, unused_warnings
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
 __all__ = [
-    "NAMED",
-    "PACKAGED",
     "SPLIT_KEYS",
     "Arrays",
     "CopyFormat",
@@ -52,7 +41,6 @@ __all__ = [
     "encode_training_data",
     "evaluation_data",
     "is_table_file",
-    "normalized_label",
     "read_arrays",
     "read_local_copy",
     "read_samples",

@@ -31,7 +31,7 @@ def validation_loss_of(run: LoadedRun) -> ValidationLoss:
     if isinstance(problem, NeuralNetwork):  # its metric may be slow, or fail on a bad candidate
         problem = replace(problem, metric=None)
     assert run.data.encoding is not None
-    data = evaluation_data(problem, run.data.encoding, run.data.validation, subsets=1)
+    data = evaluation_data(problem, run.data.encoding, run.data.validation)
     if "class_weights" in run.data.train:  # "balanced" weights depend on the training samples
         class_weights = run.data.train["class_weights"]
         data = replace(data, train={**data.train, "class_weights": class_weights})

@@ -32,7 +32,7 @@ def _in_a_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         b"\xef\xbb\xbfx,y,label\r\n1,2.5,a b\r\n3,4,c\r\n\r\n",
         b"x,y,label\r1,2.5,a b\r3,4,c\r",
         b'"x","y","label"\n"1","2.5","a b"\n"3","4","c"\n',
-        b"x, y, label\n1, 2.5, a b\n,,\n3, 4, c\n,,\n",
+        b"x, y, label\n1, 2.5, a b\n,,\n3, 4, c\n,,\n \n",
         b"x,label,y\n+1,a b,25E-1\n3.0,c,4\n",
     ],
     ids=["plain", "Excel", "old Mac", "quotes", "spaces and blank rows", "label in the middle"],
