@@ -313,7 +313,7 @@ class TestNetworks:
     @pytest.mark.parametrize(
         ("model", "features", "message"),
         [
-            ("normalised", [[1, 2]], "device 0 has one sample"),
+            ("normalised", [[1, 2]], "one sample.*here of size 1, must both be at least 2"),
             ("text", [[1, 2], [3, 77], [1, 1]], "features from 1 to 77"),
         ],
     )

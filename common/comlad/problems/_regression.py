@@ -102,8 +102,8 @@ class LogisticRegression(SampleData):
         is_digits = self.data == "digits" and self.standardize is None
         return is_digits or SampleData.standardizes(self, shape)
 
-    def read(self, subsets: int) -> Samples:
-        samples = SampleData.read(self, subsets)
+    def read(self) -> Samples:
+        samples = SampleData.read(self)
         if self.data != "digits":
             return samples
         is_odd = samples.labels % 2 == 1

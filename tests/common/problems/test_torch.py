@@ -242,7 +242,7 @@ class TestModule:
         ("counts_all_batches", "conflict", "changes its buffer batches"),
         ("two_outputs", "mismatch", "(2, 2)"),
         ("returns_tuple", "mismatch", "tuple"),
-        ("large_images", "failed", "(2, 1, 8, 8) (mat1 and mat2 shapes"),
+        ("large_images", "failed", "(2, 1, 8, 8) on the CPU, where comlad tests it (mat1 and mat2"),
         ("nothing_to_train", "missing", "trainable"),
         ("with_argument", "failed", "missing 1 required positional argument"),
         ("no_module", "wrong-type", "'a network'"),

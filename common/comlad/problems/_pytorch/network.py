@@ -135,9 +135,6 @@ class FlatModule:
         self.has_half_precision = any(
             parameter.dtype.itemsize < _FLOAT32_BYTES for parameter in module.parameters()
         )
-        if not problem.is_kept_off_gpu():  # the warnings depend on the hardware
-            for warning in _warnings(module, self.buffers):
-                log_notice(logger, warning.with_prefix(f"{self._name}: "))
 
         parameters = _trainable(module)
         self.shapes = {
@@ -383,32 +380,6 @@ def _with_gradient_tracking(value: Any) -> Any:
         return value
     # `requires_grad_()` would modify the caller's tensor, and forbid in-place operations on it.
     return value + value.new_zeros((), requires_grad=True)
-
-
-def _warnings(module: Any, mutable_buffers: FlatBuffers) -> Iterator[Notice]:
-    """Warn about a module that will train slowly or badly.
-
-    Warns:
-        slow-bfloat16: This CPU can be ten times slower with bfloat16 than with float32.
-            Fix: Build the module in float32.
-        untrained-batch-norm: The BatchNorm statistics are frozen at their initial values.
-            Fix: Use a pretrained model, or keep the BatchNorm layers in training mode.
-    """
-    is_old_cpu = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
-    cpu_dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_cpu}
-    if is_old_cpu and torch.bfloat16 in cpu_dtypes:
-        yield Notice(
-            "slow-bfloat16",
-            "bfloat16 can be ten times slower on this CPU; build the module in float32",
-        )
-
-    variances = [buffer for name, buffer in module.named_buffers() if name.endswith("running_var")]
-    are_frozen = bool(variances) and not mutable_buffers.names
-    if are_frozen and all((variance == 1).all() for variance in variances):
-        yield Notice(
-            "untrained-batch-norm",
-            "BatchNorm statistics are untrained and frozen; use a pretrained model or train them",
-        )
 
 
 def has_layer(reference: str, substring: str) -> bool:
