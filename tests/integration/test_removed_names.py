@@ -97,6 +97,12 @@ def test_verify_is_refused(arguments: str, capsys: Capture) -> None:
     assert REMOVED["command", "verify"] in refusal(f"comlad verify {arguments}", capsys)
 
 
+def test_init_refuses_a_label(capsys: Capture) -> None:
+    advice = REMOVED["option", "comlad init --label"]
+
+    assert advice in refusal("comlad init table.csv --label churned", capsys)
+
+
 def test_a_study_refuses_listen(capsys: Capture) -> None:
     advice = REMOVED["option", "comlad study --listen"]
 

@@ -13,6 +13,9 @@ REMOVED = {
     ("command", "study DIR"): (
         "pass a study file, or compare finished runs with comlad dashboard or comlad.load_results"
     ),
+    ("option", "comlad init --label"): (
+        "write an experiment that sets problem.label, as in docs/guides/own-data.md"
+    ),
     ("option", "comlad study --listen"): (
         "use --hosts, or start comlad-server once for each variant, with its own --set and --out"
     ),
