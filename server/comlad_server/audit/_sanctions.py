@@ -27,7 +27,6 @@ class Sanctions:
         queue: The mismatches that are not yet confirmed.
         planned_rounds: T, the length of the run without any finding.
         added_rounds: The minimum number of rounds that follow a failed audit.
-        hint: A possible innocent cause of a wrong reply, which is added to the reason for a ban.
         recorded: The findings from a checkpoint.
 
     Attributes:
@@ -45,7 +44,6 @@ class Sanctions:
         queue: ConfirmationQueue,
         planned_rounds: int,
         added_rounds: int,
-        hint: str,
         recorded: Iterable[Finding],
     ) -> None:
         self.findings: list[Finding] = []
@@ -56,7 +54,6 @@ class Sanctions:
         self._coordinator = coordinator
         self._planned_rounds = planned_rounds
         self._added_rounds = added_rounds
-        self._hint = f"; {hint}" if hint else ""
 
         self.apply_findings(recorded)
         self._recorded_count = len(self.findings)
@@ -259,14 +256,14 @@ class Sanctions:
         if self._first_ban_round(device) > round:
             self._ban_for_earlier_reply(device, round, wrong_round=round)
             return
-        self.apply_findings([Finding(device, round, kind="wrong", reason=reason + self._hint)])
+        self.apply_findings([Finding(device, round, kind="wrong", reason=reason)])
 
     def _ban_for_earlier_reply(self, device: int, round: int, wrong_round: int) -> None:
         if device in self._coordinator.roster.banned:
             return
         round = max(round, self._first_ban_round(device))
         reason = f"its reply in round {wrong_round} was wrong"
-        self.apply_findings([Finding(device, round, kind="earlier", reason=reason + self._hint)])
+        self.apply_findings([Finding(device, round, kind="earlier", reason=reason)])
 
     def _first_ban_round(self, device: int) -> int:
         """The earliest round of a ban that none of the device's existing findings would lift.

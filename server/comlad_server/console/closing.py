@@ -4,9 +4,9 @@ They give the verdict, the main metric, the attackers' influence, the bytes with
 the path of the results. An incident adds a line only if it changes the meaning of these numbers.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from comlad.errors import ConfigError, counted
 from comlad.rounds import SITE_PREFIX, Evaluation
@@ -123,7 +123,7 @@ def outcome_lines(summary: Summary, outcome: Outcome) -> list[str]:
     if success_rate is not None:
         attackers += f"; attack success rate {format_share(success_rate)}"
 
-    traffic = _traffic(outcome.saving, summary.experiment)
+    traffic = _traffic(outcome.saving)
     entries = [_Entry("attackers", attackers), *traffic]
     return [str(entry) for entry in entries]
 
@@ -143,7 +143,7 @@ def _describe_influence(influence: Influence) -> str:
     return f"{count}, with {share} of the influence{sampling}{period}"
 
 
-def _traffic(saving: Saving | None, experiment: Mapping[str, Any]) -> Iterator[_Entry]:
+def _traffic(saving: Saving | None) -> Iterator[_Entry]:
     if saving is None:
         yield _Entry("bytes", "not measured per round and device")
         return
@@ -157,22 +157,9 @@ def _traffic(saving: Saving | None, experiment: Mapping[str, Any]) -> Iterator[_
         text = f"{saving.factor:.1f}× in payload, compared with uncompressed float32"
     else:
         text = f"none: {1 / saving.factor:.1f}× as much payload as uncompressed float32"
-    if saving.factor < 1 and _sends_float64(saving, experiment):
-        text += ", because the run sends float64"
     if saving.has_shared_downloads:
         text += "; the devices of a process share a download"
     yield _Entry("saving", text)
-
-
-def _sends_float64(saving: Saving, experiment: Mapping[str, Any]) -> bool:
-    """Return True if the updates or the model travel as float64."""
-    compressor = experiment.get("compressor")
-    if isinstance(compressor, dict) and compressor.get("dtype") == "float64":
-        return True
-
-    # By default, the model keeps its own type. In float64, it is as large as two float32 vectors.
-    dtype = experiment.get("downlink", {}).get("dtype", "float64")
-    return dtype == "float64" and saving.down >= saving.float32
 
 
 def _main_metric(summary: Summary) -> _Entry:
@@ -194,7 +181,7 @@ def _main_metric(summary: Summary) -> _Entry:
         if coverage := summary.sites.coverage.get(name.removeprefix(SITE_PREFIX)):
             text += f" ({coverage})"
     if evaluated is not None and evaluated != summary.rounds:
-        text += f" after {_count_rounds(evaluated)}; the run ended"
+        text += f" after {counted(evaluated, 'round')}; the run ended"
     return _Entry(printable(name), f"{text} {length}")
 
 
@@ -210,7 +197,7 @@ def _custom_site_metrics(summary: Summary, shown: str) -> Iterator[_Entry]:
     if custom:
         text = ", ".join(describe_covered(custom, summary.sites.coverage))
         if summary.sites.rounds != summary.rounds:
-            text += f" after {_count_rounds(summary.sites.rounds)}"
+            text += f" after {counted(summary.sites.rounds, 'round')}"
         yield _Entry("sites", text)
 
 
@@ -232,17 +219,13 @@ def _describe_length(summary: Summary) -> str:
     if summary.simulated_seconds is not None:
         duration = f"{summary.simulated_seconds:,.2f} s, simulated from [network]"
     suffix = " (stopped early)" if summary.stopped_early else ""
-    return f"after {_count_rounds(summary.rounds)} in {duration}{suffix}"
-
-
-def _count_rounds(rounds: int) -> str:
-    return "1 round" if rounds == 1 else f"{rounds} rounds"
+    return f"after {counted(summary.rounds, 'round')} in {duration}{suffix}"
 
 
 def _incidents(summary: Summary) -> Iterator[_Entry]:
     best = summary.best
     if best is not None and best.rounds != summary.rounds:
-        text = f"{best.metric} {best.value:.6g} after {_count_rounds(best.rounds)}"
+        text = f"{best.metric} {best.value:.6g} after {counted(best.rounds, 'round')}"
         yield _Entry("best", f"{text}; saved in best/")
     if summary.audit is not None:
         yield _Entry("audits", describe_audit_result(summary.audit))
@@ -261,8 +244,8 @@ def _faults(summary: Summary) -> Iterator[str]:
     if faults.strangers:
         yield f"{counted(faults.strangers, 'connection')} rejected"
     if summary.skipped is not None:
-        yield f"{_count_rounds(summary.skipped.rounds)} skipped"
+        yield f"{counted(summary.skipped.rounds, 'round')} skipped"
     if summary.decode_failed:
-        yield f"decoding failed in {_count_rounds(summary.decode_failed)}"
+        yield f"decoding failed in {counted(summary.decode_failed, 'round')}"
     if summary.final_model is not None and summary.final_model.missing:
         yield f"{name_devices_briefly(summary.final_model.missing)} did not confirm the final model"

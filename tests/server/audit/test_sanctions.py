@@ -20,7 +20,7 @@ ALWAYS = 99
 class Server(ScriptedAudits):
     """Plans ten rounds, and adds two after a finding. `saved` is an earlier server."""
 
-    def __init__(self, *assignments: str, saved: "Server | None" = None, hint: str = "") -> None:
+    def __init__(self, *assignments: str, saved: "Server | None" = None) -> None:
         super().__init__(*assignments)
         state = saved.sanctions.queue.state(self.method.coding) if saved else HookState({}, {})
         state = state._replace(values=json.loads(json.dumps(state.values)))
@@ -30,7 +30,6 @@ class Server(ScriptedAudits):
             queue=ConfirmationQueue(self.confirmation, state),
             planned_rounds=10,
             added_rounds=2,
-            hint=hint,
             recorded=saved.sanctions.findings if saved else (),
         )
 
@@ -235,7 +234,7 @@ class TestConfirmsAtOnce:
 
 
 def test_a_certificate_is_banned_once_with_the_final_ban_and_no_further() -> None:
-    server = Server(hint="check its files")
+    server = Server()
     server.sanctions.shared_certificates = {1: {1, 2}, 2: {2, 3}}
     server.run_round(0, {1: ALWAYS})
     assert server.bans == {1: "provisional"}
@@ -244,20 +243,19 @@ def test_a_certificate_is_banned_once_with_the_final_ban_and_no_further() -> Non
     server.run_round(2)
 
     assert [each.sentence for each in server.sanctions.findings] == [
-        "device 1 was caught in round 0: its reply is wrong; check its files",
+        "device 1 was caught in round 0: its reply is wrong",
         "device 2 was excluded in round 1: it has the same certificate as device 1",
     ]
 
 
-@pytest.mark.parametrize(("hint", "ending"), [("", ""), ("check its files", "; check its files")])
-def test_a_wrong_earlier_reply_bans_for_good_but_only_once(hint: str, ending: str) -> None:
-    server = Server(hint=hint)
+def test_a_wrong_earlier_reply_bans_for_good_but_only_once() -> None:
+    server = Server()
 
     server.run_round(5, {2: ALWAYS}, earlier={1: 3, 2: 4})
 
     assert server.findings == [("wrong", 2, 5), ("earlier", 1, 5)]
     assert server.bans == {1: "final", 2: "provisional"}
-    assert server.sanctions.findings[-1].reason == "its reply in round 3 was wrong" + ending
+    assert server.sanctions.findings[-1].reason == "its reply in round 3 was wrong"
 
 
 def test_only_exactly_f_failed_audits_rule_out_further_attackers() -> None:

@@ -91,7 +91,6 @@ class Audits(Feature):
             probe=ArithmeticProbe(method.local),
             alarm=alarm,
             entropy=context.entropy,
-            hint=self._ban_hint(),
             saved=context.saved.get(Auditor.name),
         )
         yield auditor
@@ -120,15 +119,6 @@ class Audits(Feature):
         rng = server_generator(seed, RandomStream.LOSS_ALARM)
         objective = experiment.problem.objective(run.data.without_copies().sampled(count, rng))
         return SampleLoss(objective.loss, cost=count / per_gradient / _LOSSES_PER_GRADIENT)
-
-    def _ban_hint(self) -> str:
-        """Point to the data digest if a host's outdated files could look like an attack."""
-        if PROBLEMS.is_builtin(self.experiment.problem) or self.run.data_digests:
-            return ""
-        return (
-            "if the problem reads files on each host, this host's copy may be outdated; define "
-            "data_digest(subset) in the objective to refuse such a host when it joins"
-        )
 
     def summary(self, summary: JobSummary, facts: SummaryFacts) -> JobSummary:
         experiment = self.experiment
