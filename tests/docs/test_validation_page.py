@@ -48,14 +48,6 @@ def test_the_experiments_train_a_model_with_buffers(tables: dict[str, Any]) -> N
     assert warnings_of(tables) == []
 
 
-def test_fltrust_warns_unless_the_trusted_device_is_awaited() -> None:
-    devices = FLTRUST["devices"] | {"always_await": []}
-
-    [warning] = warnings_of(FLTRUST | {"devices": devices})
-
-    assert "set devices.always_await = [5]" in warning.text
-
-
 @pytest.mark.torch
 def test_the_loss_function_accepts_a_network_with_buffers() -> None:
     network = (

@@ -197,10 +197,10 @@ def test_an_attacker_cannot_hide_that_no_honest_device_trains(tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_the_advice_after_a_worse_model_works(tmp_path: Path) -> None:
+def test_a_smaller_server_step_repairs_a_worse_model(tmp_path: Path) -> None:
     tables = scripts(tmp_path, rate=10)
 
-    assert "step.learning_rate" in finished(tables).summary["warnings"][0]
+    assert finished(tables).summary["verdict"]["kind"] == "worse"
     lower = finished(tables | {"step": {"learning_rate": 0.05}})
     assert lower.summary["verdict"]["kind"] == "trained"
 

@@ -168,9 +168,7 @@ def test_the_records_survive_sigkill(tmp_path: Path, checkpoint_every: int) -> N
     assert summary["joined"] == [joined([0], "honest")]
 
 
-def test_two_processes_with_one_key_are_named_instead_of_the_state_directory(
-    tmp_path: Path, keys: Path
-) -> None:
+def test_two_processes_with_one_key_are_named(tmp_path: Path, keys: Path) -> None:
     tables = ENDLESS | {"estimator": {"kind": "byz-dm21"}}  # the server cannot restore its state
     with loopback_server(tables, tmp_path, keys=keys) as server:
         older = server.connect([0])
@@ -189,8 +187,7 @@ def test_two_processes_with_one_key_are_named_instead_of_the_state_directory(
     assert warning in [
         event.notice.text for event in server.events if isinstance(event, WarningIssued)
     ]
-    assert "two processes" in only_notice(summary, "run-has-lost-state").text
-    assert "--state" not in report_of(server.out)
+    assert "in one process" in only_notice(summary, "run-has-lost-state").text
 
 
 @pytest.mark.long

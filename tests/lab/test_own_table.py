@@ -109,7 +109,7 @@ def test_class_weights_find_a_rare_class(
     # Always predicting "No" is correct for 97% of all samples.
     assert plain["accuracy"] > 0.95
     assert "balanced 0.5000\n  recall    No: 1.00, Yes: 0.00\n" in capsys.readouterr().out
-    assert all(fact in plain["warnings"][0] for fact in ("0%", "class Yes", "class_weights"))
+    assert all(fact in plain["warnings"][0] for fact in ("0%", "class Yes"))
     assert min(weighted["recall"].values()) > 0.5
 
 

@@ -55,10 +55,9 @@ def closing_lines(summary: Summary, directory: Path) -> list[str]:
         summary: The run's summary.
         directory: The run's output directory.
     """
-    lines = []
-    if verdict := summary.verdict:
-        text = verdict.kind if verdict.exit_status else str(verdict)
-        lines.append(f"verdict: {printable(text, _MAX_TEXT_LENGTH)}")
+    verdict = summary.verdict
+    text = verdict.kind if verdict.exit_status else str(verdict)
+    lines = [f"verdict: {printable(text, _MAX_TEXT_LENGTH)}"]
 
     main_metric = _main_metric(summary)
     lines.append(str(main_metric))
@@ -181,7 +180,7 @@ def _main_metric(summary: Summary) -> _Entry:
         if coverage := summary.sites.coverage.get(name.removeprefix(SITE_PREFIX)):
             text += f" ({coverage})"
     if evaluated is not None and evaluated != summary.rounds:
-        text += f" after {counted(evaluated, 'round')}; the run ended"
+        text += f" after {_count_rounds(evaluated)}; the run ended"
     return _Entry(printable(name), f"{text} {length}")
 
 
@@ -197,7 +196,7 @@ def _custom_site_metrics(summary: Summary, shown: str) -> Iterator[_Entry]:
     if custom:
         text = ", ".join(describe_covered(custom, summary.sites.coverage))
         if summary.sites.rounds != summary.rounds:
-            text += f" after {counted(summary.sites.rounds, 'round')}"
+            text += f" after {_count_rounds(summary.sites.rounds)}"
         yield _Entry("sites", text)
 
 
@@ -219,13 +218,17 @@ def _describe_length(summary: Summary) -> str:
     if summary.simulated_seconds is not None:
         duration = f"{summary.simulated_seconds:,.2f} s, simulated from [network]"
     suffix = " (stopped early)" if summary.stopped_early else ""
-    return f"after {counted(summary.rounds, 'round')} in {duration}{suffix}"
+    return f"after {_count_rounds(summary.rounds)} in {duration}{suffix}"
+
+
+def _count_rounds(rounds: int) -> str:
+    return "1 round" if rounds == 1 else f"{rounds} rounds"
 
 
 def _incidents(summary: Summary) -> Iterator[_Entry]:
     best = summary.best
     if best is not None and best.rounds != summary.rounds:
-        text = f"{best.metric} {best.value:.6g} after {counted(best.rounds, 'round')}"
+        text = f"{best.metric} {best.value:.6g} after {_count_rounds(best.rounds)}"
         yield _Entry("best", f"{text}; saved in best/")
     if summary.audit is not None:
         yield _Entry("audits", describe_audit_result(summary.audit))
@@ -244,8 +247,8 @@ def _faults(summary: Summary) -> Iterator[str]:
     if faults.strangers:
         yield f"{counted(faults.strangers, 'connection')} rejected"
     if summary.skipped is not None:
-        yield f"{counted(summary.skipped.rounds, 'round')} skipped"
+        yield f"{_count_rounds(summary.skipped.rounds)} skipped"
     if summary.decode_failed:
-        yield f"decoding failed in {counted(summary.decode_failed, 'round')}"
+        yield f"decoding failed in {_count_rounds(summary.decode_failed)}"
     if summary.final_model is not None and summary.final_model.missing:
         yield f"{name_devices_briefly(summary.final_model.missing)} did not confirm the final model"

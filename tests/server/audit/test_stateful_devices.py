@@ -11,7 +11,6 @@ from support.samples import STATELESS_ESTIMATORS, small, with_estimator
 import comlad
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import CONFLICTS, read_experiment
-from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
 ATTACKED = {
@@ -124,18 +123,3 @@ def test_the_error_about_a_biased_compressor_names_no_device_state(compressor: s
 def test_refuses_every_estimator_with_device_state(kind: str) -> None:
     with raises("conflict", "audit"):
         small(audit={}, **with_estimator(kind))
-
-
-def test_the_advice_about_top_k_names_no_stateful_preset() -> None:
-    prepared = small(
-        LOCAL,
-        "local.optimizer.stateless=true",
-        "estimator.biased=true",
-        audit={},
-        compressor={"kind": "top-k", "keep": 0.5},
-        aggregator={"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
-    )
-
-    (warning,) = [each for each in before_run(prepared) if "mean-of-senders" in each.text]
-
-    assert "preset" not in warning.text

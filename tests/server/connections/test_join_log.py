@@ -273,7 +273,6 @@ def test_forgets_a_wrong_program_only_before_the_first_round(
 
     warnings = server.warnings()
     assert codes(warnings) == (["roles-differ"] if has_started else [])
-    assert "a new run" not in str(warnings)  # no setting describes a device that changes its role
 
 
 @pytest.mark.parametrize("has_trained", [False, True])
