@@ -180,7 +180,7 @@ def _main_metric(summary: Summary) -> _Entry:
         if coverage := summary.sites.coverage.get(name.removeprefix(SITE_PREFIX)):
             text += f" ({coverage})"
     if evaluated is not None and evaluated != summary.rounds:
-        text += f" after {_count_rounds(evaluated)}; the run ended"
+        text += f" after {counted(evaluated, 'round')}; the run ended"
     return _Entry(printable(name), f"{text} {length}")
 
 
@@ -196,7 +196,7 @@ def _custom_site_metrics(summary: Summary, shown: str) -> Iterator[_Entry]:
     if custom:
         text = ", ".join(describe_covered(custom, summary.sites.coverage))
         if summary.sites.rounds != summary.rounds:
-            text += f" after {_count_rounds(summary.sites.rounds)}"
+            text += f" after {counted(summary.sites.rounds, 'round')}"
         yield _Entry("sites", text)
 
 
@@ -218,17 +218,13 @@ def _describe_length(summary: Summary) -> str:
     if summary.simulated_seconds is not None:
         duration = f"{summary.simulated_seconds:,.2f} s, simulated from [network]"
     suffix = " (stopped early)" if summary.stopped_early else ""
-    return f"after {_count_rounds(summary.rounds)} in {duration}{suffix}"
-
-
-def _count_rounds(rounds: int) -> str:
-    return "1 round" if rounds == 1 else f"{rounds} rounds"
+    return f"after {counted(summary.rounds, 'round')} in {duration}{suffix}"
 
 
 def _incidents(summary: Summary) -> Iterator[_Entry]:
     best = summary.best
     if best is not None and best.rounds != summary.rounds:
-        text = f"{best.metric} {best.value:.6g} after {_count_rounds(best.rounds)}"
+        text = f"{best.metric} {best.value:.6g} after {counted(best.rounds, 'round')}"
         yield _Entry("best", f"{text}; saved in best/")
     if summary.audit is not None:
         yield _Entry("audits", describe_audit_result(summary.audit))
@@ -247,8 +243,8 @@ def _faults(summary: Summary) -> Iterator[str]:
     if faults.strangers:
         yield f"{counted(faults.strangers, 'connection')} rejected"
     if summary.skipped is not None:
-        yield f"{_count_rounds(summary.skipped.rounds)} skipped"
+        yield f"{counted(summary.skipped.rounds, 'round')} skipped"
     if summary.decode_failed:
-        yield f"decoding failed in {_count_rounds(summary.decode_failed)}"
+        yield f"decoding failed in {counted(summary.decode_failed, 'round')}"
     if summary.final_model is not None and summary.final_model.missing:
         yield f"{name_devices_briefly(summary.final_model.missing)} did not confirm the final model"
