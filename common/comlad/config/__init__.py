@@ -70,7 +70,6 @@ from comlad.config._origins import (
 )
 from comlad.config._overrides import Override, add_change_options, parse_overrides, with_overrides
 from comlad.config._plugin_files import (
-    DEVICE_ID,
     import_root,
     is_reference,
     load_references,
@@ -101,7 +100,6 @@ from comlad.config._toml import inline_toml, read_toml
 
 __all__ = [
     "CHOSEN_HEADER",
-    "DEVICE_ID",
     "INITIAL_FILE",
     "NOT_A_KEY",
     "RESOLVED_FILE",

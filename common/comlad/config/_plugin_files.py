@@ -25,7 +25,6 @@ from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec, module_from_spec
 from inspect import getmodule
-from itertools import count
 from os.path import isdir, isfile
 from pathlib import Path, PurePath
 from traceback import walk_tb
@@ -67,8 +66,6 @@ _class_references: WeakKeyDictionary[type[Any], str] = WeakKeyDictionary()
 # Maps each of these classes to the version of the file that defined it.
 _class_files: WeakKeyDictionary[type[Any], _LoadedFile] = WeakKeyDictionary()
 
-# The placeholder for the device ID in the name of a data source.
-DEVICE_ID = "{device}"
 _INIT = "__init__.py"
 
 
@@ -314,32 +311,17 @@ def _find_in_code_directories(
 
 
 def _load_reference(key: str, path: PurePath, name: str) -> str:
-    """Load the class or function `name` from a file, and return its absolute reference.
-
-    For the key `data`, the name may contain {device}. The functions for the devices 0, 1, 2, … are
-    then loaded, up to the first one that the file does not define.
-    """
+    """Load the class or function `name` from a file, and return its absolute reference."""
     path = Path(path).resolve()
-    module = _load_module(path)
+    _load_module(path)
 
-    member_names = []
-    if key == "data" and DEVICE_ID in name:
-        for device in count():
-            numbered = name.replace(DEVICE_ID, str(device))
-            if numbered not in vars(module):
-                break
-            member_names.append(numbered)
-    else:
-        member_names.append(name)
-
-    for member_name in member_names:
-        reference = f"{path}:{member_name}"
-        member = _checked_member(key, path, member_name)
-        _loaded_members[reference] = member
-        if key == "kind" and _is_component(member):
-            _class_references[member] = reference
-            _class_files[member] = _loaded_files[path]
-    return f"{path}:{name}"
+    reference = f"{path}:{name}"
+    member = _checked_member(key, path, name)
+    _loaded_members[reference] = member
+    if key == "kind" and _is_component(member):
+        _class_references[member] = reference
+        _class_files[member] = _loaded_files[path]
+    return reference
 
 
 def _checked_member(key: str, path: Path, name: str) -> Any:

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from comlad.config import DEVICE_ID, is_reference
+from comlad.config import is_reference
 from comlad.errors import join_names
 from comlad_deploy.device_files import refuse_private_key
 from comlad_lab.cluster._volumes import OutsideRootError, Volumes
@@ -88,8 +88,8 @@ def _named_paths(root: Path, file: Path, tables: Mapping[str, Any]) -> Iterator[
             fix = "use make cluster-demo EXPERIMENT=FILE, which mounts the necessary directory"
             raise OutsideRootError(f"{problem}; {fix}", code="unreadable")
 
-        if DEVICE_ID in name or "{seed}" in name:
-            pattern = str(path).replace(DEVICE_ID, "[0-9]*").replace("{seed}", "[0-9]*")
+        if "{device}" in name or "{seed}" in name:
+            pattern = str(path).replace("{device}", "[0-9]*").replace("{seed}", "[0-9]*")
             yield from (match.relative_to(root) for match in root.glob(pattern))
         elif not file.is_relative_to(path):  # "" and "." would select every file
             yield path

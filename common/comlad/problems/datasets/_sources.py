@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from comlad.config import DEVICE_ID, install_advice, is_reference, loaded_function
+from comlad.config import install_advice, is_reference, loaded_function
 from comlad.errors import ConfigError
 from comlad.problems.datasets._array_files import (
     idx_files,
@@ -42,8 +42,8 @@ def read_samples(source: str, label: str = "label", owner: str | None = None) ->
     Raises:
         ConfigError: The source is missing or malformed.
     """
-    problem = f"{DEVICE_ID} is not allowed; to give each device its own file, use a training script"
-    check_data(DEVICE_ID not in source, source, problem)
+    problem = "{device} is not allowed; to give each device its own file, use a training script"
+    check_data("{device}" not in source, source, problem)
 
     if source in PACKAGED:
         return _read_packaged(source)
