@@ -2,7 +2,7 @@
 
 A dataclass defines the keys and types of each TOML table. Read _fields.py first: it converts tables
 to dataclasses. _registry.py selects the dataclass by the table's `kind`. _checks.py and _names.py
-build the error messages, and _installation.py says how to install a missing package.
+build the error messages.
 _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
 _copies.py gives each user of a plug-in its own copy, and _reuse.py recycles unchanged copies.

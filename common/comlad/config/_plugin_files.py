@@ -348,12 +348,12 @@ def _is_component(value: object) -> bool:
     return isinstance(value, type) and is_dataclass(value)
 
 
-def _load_module(path: Path) -> ModuleType:
+def _load_module(path: Path) -> None:
     """Execute a file as a module, unless the same content is already loaded."""
     root = import_root(path)
     digests = source_digests(path)
     if path in _loaded_files and _loaded_files[path].digests == digests:
-        return _loaded_files[path].module
+        return
     _evict_stale_modules(path, {root / name: digest for name, digest in digests.items()})
 
     # Extend the search path, so that the file's imports and spawned processes find its neighbors.
@@ -369,7 +369,6 @@ def _load_module(path: Path) -> ModuleType:
     except (Exception, SystemExit) as error:
         raise _load_error(path, error) from error
     _loaded_files[path] = _LoadedFile(digests, module, code)
-    return module
 
 
 def _check_local_imports(path: Path, digests: Mapping[str, bytes]) -> None:
