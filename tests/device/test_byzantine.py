@@ -1,6 +1,5 @@
 """The options of comlad-byzantine."""
 
-import shlex
 from pathlib import Path
 
 import pytest
@@ -172,9 +171,9 @@ def test_a_program_as_the_attack_gets_the_options_that_run_it(
 
     with raises("wrong-type", "attack.kind") as caught:
         client(*options, "--attack", "./evil")
-    remedy = shlex.split(str(caught.value).partition(", use ")[2])
-    attack = client(*options, *remedy).attack
+    attack = client(*options, "--attack=filter", '--set=command=["./evil"]').attack
 
+    assert 'use the kind "filter" with the parameter command' in str(caught.value)
     assert isinstance(attack, Filter)
     assert attack.files() == [tmp_path / "evil"]
 

@@ -34,14 +34,14 @@ def rejection_of(devices: list[int]) -> MessageError:
 
 
 class TestJoin:
-    @pytest.mark.parametrize(("version", "older"), [(5, "device"), (7, "server")])
-    def test_must_have_the_version_of_the_server(self, version: int, older: str) -> None:
+    @pytest.mark.parametrize("version", [5, 7])
+    def test_must_have_the_version_of_the_server(self, version: int) -> None:
         request = pb.TrainRequest(join=pb.Join(device_ids=[0], protocol=version))
 
         with raises("mismatch", "protocol", MessageError) as caught:
             parse_join(request, 5)
 
-        assert f"update the {older}" in str(caught.value)
+        assert f"protocol {version}, but the server uses 6; update the program" in str(caught.value)
 
     @pytest.mark.parametrize("devices", [(0,), (3, 4, 1)])
     def test_has_the_devices_by_slot(self, devices: tuple[int, ...]) -> None:

@@ -71,15 +71,19 @@ def test_requires_a_training_script() -> None:
     "assignment",
     [
         *("problem.lr=1", "problem.config={lr=1}", "config.lr=1"),
-        *("epochs=2", "local.epochs=2", "sampling.batch_size=8"),
-        "problem.dropout=0.1",
+        *("epochs=2", "local.epochs=2", "problem.mixup=0.1"),
     ],
 )
 def test_a_misplaced_setting_points_to_the_script_table(assignment: str) -> None:
     with pytest.raises(ConfigError, match=r"in \[script\]") as caught:
         read_experiment(changed_tables(TABLES, parse_overrides([assignment]), Path()))
 
-    assert "[step] learning_rate" not in str(caught.value)
+    assert "[step] configures only the server's optimizer" in str(caught.value)
+
+
+def test_a_batch_size_points_to_the_script_table() -> None:
+    with pytest.raises(ConfigError, match=r"in \[script\]"):
+        read_experiment(TABLES | {"sampling": {"batch_size": 8}})
 
 
 @pytest.mark.parametrize(
