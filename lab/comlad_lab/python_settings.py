@@ -4,7 +4,6 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import is_dataclass
 from pathlib import Path
-from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -92,19 +91,14 @@ def _flattened(changes: Mapping[str, Any], is_inprocess: bool) -> Iterator[Overr
 
 def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
     """Convert a component such as `Krum()` to the table that configures it."""
-    table_name, _, last_key = key.rpartition(".")
-    if last_key == "kind":  # {"aggregator.kind": Mine}
-        raise _needs_instance(component, table_name)
     registry = _registry_of(key)
-    if registry is None:
-        hint = 'pass a function as "./FILE.py:NAME"'
-        if last_key == "model":
-            hint = "pass a torch.nn.Module, or a function that returns one"
-        raise invalid_value_error(
-            key, component, "must be a TOML-compatible value", hint, code="wrong-type"
+    if registry is None or isinstance(component, type) or not is_dataclass(component):
+        requirement = "must be a TOML-compatible value, or an instance of a dataclass"
+        hint = (
+            'pass a component as a whole table, as in {"aggregator": Krum()}, and a function as '
+            '"./FILE.py:NAME"'
         )
-    if isinstance(component, type) or not is_dataclass(component):
-        raise _needs_instance(component, key)
+        raise invalid_value_error(key, component, requirement, hint, code="wrong-type")
 
     registry.admit(component)
     table = to_toml_value(registry.write(component), is_inprocess)
@@ -131,18 +125,3 @@ def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
 def _registry_of(key: str) -> Registry[Any] | None:
     last_key = key.rpartition(".")[2]
     return REGISTRIES.get("preaggregators" if last_key == "before" else f"{last_key}s")
-
-
-def _needs_instance(component: Any, key: str) -> ConfigError:
-    """The error for an object in place of a `kind`, or one that is not a dataclass instance."""
-    definition = component if isinstance(component, type | FunctionType) else type(component)
-    name = definition.__name__ if definition.__name__.isidentifier() else "Mine"
-    instance = f"[{name}()]" if key.endswith("before") else f"{name}()"
-    message = f'pass an instance of a dataclass as the whole table, as in {{"{key}": {instance}}}'
-
-    if registry := _registry_of(key):
-        try:
-            registry.validated_class(definition)
-        except ConfigError as error:
-            message += f"; {error}"
-    return ConfigError(message, key=key, code="wrong-type")

@@ -249,7 +249,9 @@ MODES = {
         check_study,
         only_for=("script",),
     ),
-    "study": Mode(f"comlad study {FILE} {{out}}", {"experiment": "from = "}, check_study),
+    "study": Mode(
+        f"comlad study {FILE} {{out}}", {"experiment": "experiment.from = "}, check_study
+    ),
     "study-from": Mode(
         "comlad study study.toml {out}",
         {

@@ -199,7 +199,7 @@ def test_repetitions_name_the_rounds_that_only_they_decode(
     (out / "rounds.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
     (out / "summary.json").write_text(json.dumps(summary | {"model_sha256": "other"}))
     options = ["--engine=inprocess", f"--replay={out}/rounds.jsonl", f"--out={tmp_path}/again"]
-    text = "the replay decoded rounds 2-4,7"
+    text = "only the run or only its replay decoded: 2-4,7"
 
     main(["run", str(out / "experiment.toml"), *options])
     with pytest.raises(SystemExit):

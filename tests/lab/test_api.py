@@ -164,7 +164,7 @@ class TestRun:
         comlad.run(MOMENTUM, {"rounds": 7}, out="a", resume=True)
 
         for rounds in (3, 5):
-            assert f"{rounds} rounds without the devices' [estimator] momentum" in caplog.text
+            assert f"{rounds} rounds without the devices' state" in caplog.text
         (warning,) = [each for each in result.notices if each.code == "run-has-lost-state"]
         assert warning.devices == (0, 1, 2)
         assert "script" not in warning.text

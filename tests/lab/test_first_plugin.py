@@ -86,7 +86,8 @@ def test_a_misplaced_class_is_told_how_to_pass_an_instance(changes: dict[str, An
     with pytest.raises(ConfigError) as caught:
         comlad.run(EXPERIMENT, changes, progress=False)
 
-    assert str(caught.value).endswith('{"aggregator": Mine()}')
+    assert "an instance of a dataclass" in str(caught.value)
+    assert '{"aggregator": Krum()}' in str(caught.value)
     custom = comlad.run(EXPERIMENT, {"aggregator": Mine()}, progress=False)
     assert custom.model == pytest.approx(comlad.run(EXPERIMENT, progress=False).model)
 

@@ -1,4 +1,4 @@
-"""The table and the conclusion that a measurement prints. The report has everything else.
+"""The table and the savings that a measurement prints. The report has everything else.
 
 All bytes are those of the median honest device, at the outermost layer that was measured. The
 first method is the baseline.
@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from rich.console import Console
 
-from comlad.errors import join_with_and
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth._text import (
     RoundBytes,
@@ -36,9 +35,6 @@ from comlad_lab.study import (
 )
 from comlad_server.records import finite
 
-# The conclusion ignores smaller relative differences, since it rests on a single seed.
-_TIME_NOISE = 0.1
-_QUALITY_NOISE = 0.01
 _LOOPBACK = "loopback"
 _NO_COUNTERS = "This system has no TCP counters; measure on Linux to count joins and datasets."
 
@@ -57,7 +53,7 @@ class Goal:
         metric: The metric that shows the quality; None if the runs have none.
         best: Which value of the metric is best; None if that is unknown.
         target: The value that a run must reach and keep; None to compare whole runs.
-        remark: A sentence that says where the target comes from, or why there is none.
+        remark: A sentence that says why there is no target, although one was wanted.
     """
 
     metric: str | None
@@ -106,6 +102,8 @@ class _Method:
         marks = marks_of(runs)
         if any(run.tunneled_hosts for run in finished):
             marks.append(TUNNELED)
+        if run.is_untrained:  # such a run must not impress with its few bytes
+            marks.append(f"verdict {run.verdict}")
         return cls(
             name=name,
             runs_by_link=runs_by_link,
@@ -135,11 +133,8 @@ class _Method:
         return "without joins and datasets" if _lacks_tcp(self.run) else "including the setup"
 
 
-def print_comparison(results: StudyResults, goal: Goal, *, compares_all: bool) -> None:
-    """Print one row per method, the meaning of the columns, and the conclusion.
-
-    The conclusion compares the cheapest method with the baseline, or all with `compares_all`.
-    """
+def print_comparison(results: StudyResults, goal: Goal) -> None:
+    """Print one row per method, the meaning of the columns, and the savings."""
     methods = _methods(results, goal)
     links = list(methods[0].runs_by_link)
 
@@ -160,13 +155,12 @@ def print_comparison(results: StudyResults, goal: Goal, *, compares_all: bool) -
 
     notes = list(_notes(results, methods, goal))
     notes += [f"{note}." for note in explain_figure_marks(cell for row in rows for cell in row[1:])]
-    conclusion = _conclusion(methods, goal, compares_all=compares_all)
     print(f"\n{paragraph(notes)}\n")
-    print("\n".join(paragraph([text]) for text in conclusion), end="\n\n")
+    print("\n".join(paragraph([text]) for text in _savings(methods)), end="\n\n")
 
 
-def comparison_json(results: StudyResults, goal: Goal, *, compares_all: bool) -> dict[str, Any]:
-    """The target, each method's cost of reaching it, and the conclusion. None means "never"."""
+def comparison_json(results: StudyResults, goal: Goal) -> dict[str, Any]:
+    """The target, each method's cost of reaching it, and the savings. None means "never"."""
     methods = _methods(results, goal)
     costs = {
         method.name: {
@@ -175,14 +169,13 @@ def comparison_json(results: StudyResults, goal: Goal, *, compares_all: bool) ->
         }
         for method in methods
     }
-    conclusion = _conclusion(methods, goal, compares_all=compares_all)
     return {
         "metric": goal.metric,
         "target": goal.target,
         "layer": results.finished[0].layer if results.finished else None,
         "baseline": methods[0].name if len(methods) > 1 else None,
         "methods": costs,
-        "conclusion": " ".join(conclusion) if results.finished else None,
+        "conclusion": " ".join(_savings(methods)) if results.finished else None,
     }
 
 
@@ -229,11 +222,11 @@ def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Ite
         yield f"Rounds, total and time count until {target}."
     if goal.remark:
         yield goal.remark
+    if goal.target is not None and any(goal.cost(each.run, "rounds") == 0 for each in methods):
+        yield "The initial model already meets the target."
 
     if not _lacks_tcp(results.finished[0]):
-        files = "files, " if results.study.hosts else ""
-        parts = f"joining, {files}dataset, first and final model"
-        yield f"The setup ({parts}) is in the total, but only the first model is timed."
+        yield "The total includes the setup, of which only the first model is timed."
     experiments = [results.study.resolve(variant.tables) for variant in results.study.variants()]
     if any(experiment and experiment.devices.per_round for experiment in experiments):
         yield "With per_round, the total counts only a device's share of the rounds."
@@ -248,28 +241,16 @@ def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Ite
         yield explain_tunnel(results.tunneled_hosts)
 
 
-def _conclusion(methods: Sequence[_Method], goal: Goal, *, compares_all: bool) -> list[str]:
-    """One paragraph for each saving against the baseline, and one with the recommendation."""
-    successful = [method for method in methods if math.isfinite(method.total)]
-    # A method that has not trained its model must not win by sending few bytes.
-    trained = [method for method in successful if not method.run.is_untrained]
-    ranking = sorted(trained or successful, key=lambda method: method.total)
-
+def _savings(methods: Sequence[_Method]) -> Iterator[str]:
+    """Compare each method with the baseline, or a single method with uncompressed float32."""
     baseline, *others = methods
-    paragraphs = []
+    if not baseline.round_bytes.up > 0:
+        return
+    if not others:
+        yield from _saving_over_float32(baseline)
     for method in others:
-        has_bytes = method.round_bytes.up > 0 and baseline.round_bytes.up > 0
-        if has_bytes and (compares_all or method in ranking[:1]):
-            paragraphs.append(_saving(method, baseline))
-
-    needs_no_round = all(goal.cost(method.run, "rounds") == 0 for method in successful)
-    if not successful:
-        advice = "No method reaches the target; choose an easier one, or increase --rounds."
-    elif goal.target is not None and needs_no_round:
-        advice = "The initial model already meets the target; choose a harder one."
-    else:
-        advice = _recommendation(ranking, goal, has_rivals=bool(others))
-    return [*paragraphs, advice]
+        if method.round_bytes.up > 0:
+            yield _saving(method, baseline)
 
 
 def _saving(method: _Method, baseline: _Method) -> str:
@@ -279,70 +260,22 @@ def _saving(method: _Method, baseline: _Method) -> str:
         return per_round
 
     in_total = f"{fewer_bytes(baseline.total / method.total)} {method.scope}"
-    link, seconds = next(iter(method.seconds.items()))
-    if link != _LOOPBACK and math.isfinite(seconds + baseline.seconds[link]):
-        place = f" on {link}" if len(method.seconds) > 1 else ""
-        baseline_time = readable_time(baseline.seconds[link])
-        in_total += f", and {readable_time(seconds)} instead of {baseline_time}{place}"
     return f"{per_round} In total, {method.label} needs {in_total}."
 
 
-def _recommendation(ranking: Sequence[_Method], goal: Goal, *, has_rivals: bool) -> str:
-    """Name the first of the successful methods, which needs the fewest bytes, and its drawbacks."""
-    cheapest, *others = ranking
-    if not has_rivals:
-        saving = _saving_over_float32(cheapest)
-        fact = f"Compared with uncompressed float32, {cheapest.label} needs {saving}"
-    elif others:
-        fact = f"The total is smallest with {cheapest.label}"
-    else:
-        fact = f"Only {cheapest.label} succeeds"
-
-    if drawbacks := list(_drawbacks(cheapest, others, goal)):
-        return f"{fact}, but {join_with_and(drawbacks)}."
-    if not has_rivals or goal.best is None:
-        return f"{fact}."
-    reason = "it needs the fewest bytes" if others else "no other method succeeds"
-    return f"Choose {cheapest.label}, since {reason}."
-
-
-def _saving_over_float32(method: _Method) -> str:
+def _saving_over_float32(method: _Method) -> Iterator[str]:
     """Compare with the same rounds, setup and protocol overhead, but dense float32 payloads."""
     run = method.run
     per_round = method.round_bytes.up + method.round_bytes.down
     payload = sum(run.per_round(direction, "payload") for direction in ("up", "down"))
     ratio = (per_round - payload + run.float32_bytes) / per_round
-    if not math.isfinite(ratio):  # no honest update was accepted
-        return "an unknown number of bytes"
+    if not math.isfinite(ratio + method.total):  # the run has failed, or has missed the goal
+        return
 
     setup = run.setup(run.layer) if run.setup_bytes else 0
     uncompressed_total = setup + ratio * (method.total - setup)
-    with_setup = fewer_bytes(uncompressed_total / method.total)
-    return (
-        f"{fewer_bytes(ratio)} per round ({readable_bytes(per_round)} instead of "
-        f"{readable_bytes(ratio * per_round)}), and {with_setup} {method.scope}"
+    yield (
+        f"Compared with uncompressed float32, {method.label} needs {fewer_bytes(ratio)} per round "
+        f"({readable_bytes(per_round)} instead of {readable_bytes(ratio * per_round)}), and "
+        f"{fewer_bytes(uncompressed_total / method.total)} {method.scope}."
     )
-
-
-def _drawbacks(cheapest: _Method, others: Sequence[_Method], goal: Goal) -> Iterator[str]:
-    if cheapest.run.is_untrained:
-        yield f'its verdict is "{cheapest.run.verdict}"'
-    if any(mark != TUNNELED for method in (cheapest, *others) for mark in method.marks):
-        yield "the marked runs may mislead"
-    if not others:
-        return
-
-    links_by_winner: dict[str, list[str]] = {}
-    for link, seconds in cheapest.seconds.items():
-        fastest = min(others, key=lambda other: other.seconds[link])
-        # Times on loopback mostly show the load of this machine.
-        if link != _LOOPBACK and fastest.seconds[link] < (1 - _TIME_NOISE) * seconds:
-            links_by_winner.setdefault(fastest.label, []).append(link)
-    for label, links in links_by_winner.items():
-        yield f"{label} is faster on {join_with_and(links)}"
-
-    if goal.best is not None:
-        sign = 1 if goal.best == "largest" else -1
-        best = max(others, key=lambda other: sign * other.quality)
-        if sign * (best.quality - cheapest.quality) > _QUALITY_NOISE * abs(cheapest.quality):
-            yield f"{best.label} ends with a better {goal.name}"

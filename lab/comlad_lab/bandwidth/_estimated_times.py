@@ -1,7 +1,8 @@
 """The transfer times of a round in closed form, for an estimate without a run.
 
 All devices transfer at once, and the slowest one determines the time. A transfer takes as long as
-the slower of the device's own link and its equal share of the server's link.
+the slower of the device's own link and its equal share of the server's link. A trace counts with
+its mean rate.
 """
 
 from collections.abc import Mapping
@@ -9,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from comlad.errors import ConfigError
-from comlad.experiment.network import PACKET_BYTES, Channel, Network, Trace, packet_bytes
+from comlad.experiment.network import PACKET_BYTES, Channel, Network, packet_bytes
 
 # The keys of [network] and its subtables whose effect this model covers.
 _MODELED_KEYS = ("profile", "uplink", "downlink", "rtt_ms", "devices", "egress", "ingress")
@@ -42,11 +43,9 @@ class TransferTimes:
 
     Attributes:
         paths: The distinct pairs of a downlink and an uplink.
-        has_trace: Whether a link follows a trace, which counts with its mean rate.
     """
 
     paths: frozenset[tuple[_Path, _Path]]
-    has_trace: bool
 
     @classmethod
     def of(cls, network: Network, devices: int) -> "TransferTimes":
@@ -61,9 +60,7 @@ class TransferTimes:
 
         links = network.distinct_links(devices)
         paths = [(path(link.down, server.down), path(link.up, server.up)) for link in links]
-        channels = [channel for link in links for channel in (link.down, link.up)]
-        has_trace = any(isinstance(channel.capacity, Trace) for channel in channels)
-        return cls(frozenset(paths), has_trace)
+        return cls(frozenset(paths))
 
     def download(self, message_bytes: int, *, is_new_connection: bool = False) -> float:
         """The time to send a message to every device. A new connection begins with slow start."""

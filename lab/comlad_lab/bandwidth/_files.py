@@ -3,10 +3,8 @@
 import logging
 import sys
 from collections.abc import Sequence
-from inspect import signature
 from pathlib import Path
 
-from comlad.algorithms.compression import COMPRESSORS
 from comlad.config import Override
 from comlad.errors import ConfigError, log_notices
 from comlad.experiment import Experiment, describe_overridden, read_experiment_file
@@ -31,25 +29,8 @@ def files_by_label(files: Sequence[Path]) -> dict[str, Path]:
 
 def read_method(file: Path, overrides: Sequence[Override]) -> Experiment:
     """Read an experiment file, and report if its method differs from the one that it names."""
-    try:
-        experiment = read_experiment_file(file, overrides)
-    except ConfigError as error:
-        if not _is_missing_compressor_key(error, overrides):
-            raise
-        # The usual remedy, a different compressor, would also compress the baseline.
-        problem = f"{file}: its compressor has no key {error.key}, and --set changes every file"
-        message = f"{problem}; to change one method, edit its file"
-        raise ConfigError(message, key=error.key, code=error.code) from error
-
+    experiment = read_experiment_file(file, overrides)
     if overridden := describe_overridden(experiment):
         print(f"{file}: {overridden}", file=sys.stderr)
     log_notices(logger, experiment.override_warnings)
     return experiment
-
-
-def _is_missing_compressor_key(error: ConfigError, overrides: Sequence[Override]) -> bool:
-    """Return True if --set names a key that only a different compressor has."""
-    kinds = COMPRESSORS.builtin.values()
-    known = {f"compressor.{name}" for kind in kinds for name in signature(kind).parameters}
-    keys = known.intersection(override.key for override in overrides)
-    return error.code == "unknown-name" and error.key in keys

@@ -9,8 +9,6 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from comlad.arrays.tensors import Layout, read_layout, total_size
 from comlad.config import Override, error_context, invalid_value_error, read_toml, require
 from comlad.errors import ConfigError, counted
@@ -51,25 +49,25 @@ _ESTIMATE_NOTE = (
     "Quality is not estimated: a method that sends less may need more rounds, or not resist "
     "attackers. The setup excludes datasets, and times exclude training."
 )
-_SETUP_NOTE = (
+_ASSUMPTIONS = (
+    _ESTIMATE_NOTE,
     "The setup is a script's download of the final model, and the first model unless every round "
-    "sends it. It includes the uncompressed first upload of an estimator with a warm start."
-)
-_PROCESSING_NOTE = (
+    "sends it. It includes the uncompressed first upload of an estimator with a warm start.",
     f"Processing is compressing, saving state, decoding and averaging on {REFERENCE_MACHINE}; "
-    "robust aggregators take longer. The two rates in bit/s assume symmetric links and an "
-    "unlimited server. Training is assumed to change every parameter, and no packet is lost."
-)
-_EXPERIMENTS_NOTE = (
+    "robust aggregators take longer. A custom compressor is assumed to be as fast as top-k or "
+    "chunk-quantization. The two rates in bit/s assume symmetric links and an unlimited server. "
+    "Training is assumed to change every parameter, and no packet is lost.",
+    "With a compressed downlink, a script that has the initial weights skips the first download, "
+    "except for buffers. The server's link is unlimited unless --link sets server.egress or "
+    "server.ingress. A trace counts with its mean rate, so a short transfer may take much longer.",
     "The given model replaces each experiment's model, and --link replaces its [network]. Every "
     "device is assumed to take part in every round, even with devices.per_round. An estimator's "
     "uncompressed rounds count with their probability. Datasets and audits are excluded. With "
-    "overlap, training can hide the transfer."
-)
-_DOWNLOADS_NOTE = (
-    "With a compressed downlink, a script that has the initial weights skips the first download, "
-    "except for buffers. The server's link is unlimited unless --link sets "
-    "server.egress or server.ingress."
+    "overlap, training can hide the transfer.",
+    f"{RANGE_NOTE} All other figures use the upper end.",
+    "16-bit weights travel as float32. Buffers, which include all integer tensors, are sent "
+    "uncompressed whenever they change. Only normalization statistics and scalars are assumed to "
+    "change; comlad check measures a script's changes.",
 )
 
 
@@ -254,7 +252,7 @@ class _Report:
                 "break_even_bits_per_s": None if break_even == math.inf else break_even,
             }
         return {
-            "note": " ".join(self._assumptions()),
+            "note": " ".join(_ASSUMPTIONS),
             "parameters": total_size(layout.parameters),
             "buffers": total_size(layout.buffers),
             "changing_buffers": self.federation.changing_buffers,
@@ -274,7 +272,7 @@ class _Report:
         notes.append("--json has all details.")
 
         title = paragraph([self._title()])
-        conclusion = [paragraph(sentences) for sentences in self._conclusion()]
+        conclusion = map(paragraph, self._savings()) if self.has_experiments else ()
         return "\n\n".join([title, self._table().to_text(), paragraph(notes), *conclusion])
 
     def _title(self) -> str:
@@ -306,65 +304,22 @@ class _Report:
             return Table([*headings, "time per\nround", "time for\nsetup"], rows)
         return Table([*headings, *time_headings("round", list(self.times))], rows)
 
-    def _conclusion(self) -> Iterator[list[str]]:
-        """Compare each file, or the preset with the shortest round, with the baseline."""
+    def _savings(self) -> Iterator[list[str]]:
+        """Compare each experiment file with the first."""
         link, times = next(iter(self.times.items()))
         seconds = {method: Seconds.of(cost, times).round for method, cost in self.costs.items()}
-        fastest = min(seconds, key=lambda method: seconds[method])
         baseline = self.costs[self.baseline]
         baseline_bytes = RoundBytes(self.baseline, baseline.sizes.up, baseline.sizes.down)
         baseline_time = readable_time(seconds[self.baseline])
 
         for method, cost in self.costs.items():
-            if method == self.baseline or not (self.has_experiments or method == fastest):
+            if method == self.baseline:
                 continue
             method_bytes = RoundBytes(method, cost.sizes.up, cost.sizes.down)
             in_total = baseline.total_bytes(_COMPARED_ROUNDS) / cost.total_bytes(_COMPARED_ROUNDS)
             round_time = readable_time(seconds[method])
-            sentences = [
+            yield [
                 describe_saving(method_bytes, baseline_bytes),
                 f"A run of {_COMPARED_ROUNDS} rounds needs {fewer_bytes(in_total)} including the "
                 f"setup. On {link}, a round takes {round_time} instead of {baseline_time}.",
             ]
-            if not self.has_experiments:
-                sentences.append("No preset has a shorter round.")
-            yield sentences
-
-    def _assumptions(self) -> Iterator[str]:
-        yield _ESTIMATE_NOTE
-        yield _SETUP_NOTE
-        yield _PROCESSING_NOTE
-        if any(cost.is_guess for cost in self.costs.values()):
-            yield "A custom compressor is assumed to be as fast as top-k or chunk-quantization."
-        yield _DOWNLOADS_NOTE
-        if self.has_experiments:
-            yield _EXPERIMENTS_NOTE
-        if any(cost.sizes.is_range for cost in self.costs.values()):
-            yield f"{RANGE_NOTE} All other figures use the upper end."
-        if any(times.has_trace for times in self.times.values()):
-            yield "A trace counts with its mean rate, so a short transfer may take much longer."
-
-        layout = self.federation.layout
-        if layout.half_precision:
-            yield (
-                "The model has 16-bit weights, but they travel as float32. With diloco, "
-                "preset.bits = 16 halves the bytes per round."
-            )
-        if layout.buffers:
-            yield _buffers_note(layout, self.federation.changing_buffers)
-
-
-def _buffers_note(layout: Layout, changing: int) -> str:
-    note = (
-        "Buffers, which include all integer tensors, are sent uncompressed whenever they change. "
-        f"Normalization statistics and scalars ({changing:,} values) are assumed to change in "
-        "every round."
-    )
-    constant = total_size(layout.buffers) - changing
-    if not constant:
-        return note
-    size = readable_bytes(constant * np.dtype(layout.dtype).itemsize)
-    return (
-        f"{note} The other {constant:,} values are assumed to be constant; otherwise they add up "
-        f"to {size} per round in each direction. comlad check measures a script's changes."
-    )

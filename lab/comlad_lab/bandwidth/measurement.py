@@ -38,6 +38,10 @@ _USUAL_METRICS = ("loss", "accuracy")
 _MAX_LABEL_LENGTH = 30
 # Ends the introduction of time-to-accuracy.toml, unless the links are real.
 _ABOUT_EMULATION = "Every device has its own emulated link."
+_NO_TARGET = (
+    "There is no target, which needs a metric that every run has and some run improves: the "
+    "accuracy, the loss, or one in evaluation.minimize or evaluation.maximize."
+)
 # The table for timed runs that have no target to reach.
 _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
 
@@ -45,8 +49,7 @@ _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
 def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
     """Run the study that `bandwidth_study` builds from the options, and print its answer."""
     study = bandwidth_study(**options)
-    has_files = bool(options["files"])
-    if has_files:
+    if options["files"]:
         with TemporaryDirectory(prefix="comlad-") as scratch:
             script_models = ScriptModels(Path(scratch))
             _check_methods(study, script_models, needs_accuracy=options["accuracy"] is not None)
@@ -69,11 +72,11 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
 
     def show(report: StudyReport) -> None:
         if as_json:
-            answer = {"comparison": comparison_json(results, goal, compares_all=has_files)}
+            answer = {"comparison": comparison_json(results, goal)}
             print(json.dumps(report.to_json(curves=False) | answer, indent=2))
             return
         if results.finished:
-            print_comparison(results, goal, compares_all=has_files)
+            print_comparison(results, goal)
         report.print_caveats()
         print(f"Full report: {out / study.name}.md")
 
@@ -119,9 +122,8 @@ def bandwidth_study(
         message = "--loopback only compares bytes; it cannot be combined with links or a target"
         raise ConfigError(message, key="--loopback", code="conflict")
     if hosts is not None and (links or loopback):
-        other = "--link" if links else "--loopback"
-        message = f"--hosts measures real links, so it cannot be combined with {other}"
-        raise ConfigError(f"{message}; remove one of them", key=other, code="conflict")
+        message = "--hosts measures real links, so it cannot be combined with --link or --loopback"
+        raise ConfigError(f"{message}; remove one of them", key="--hosts", code="conflict")
 
     if overrides and not files:
         message = "the built-in methods are fixed; pass experiment files with --set"
@@ -178,9 +180,7 @@ def _built_in_study(changes: Changes, *, loopback: bool) -> Study:
 def _label_of(hosts: Sequence[str]) -> str:
     """The heading of the hosts' column in the tables."""
     listing = ",".join(hosts)
-    if len(listing) <= _MAX_LABEL_LENGTH:
-        return listing
-    return f"{len(hosts)} hosts" if len(hosts) > 1 else "1 host"
+    return listing if len(listing) <= _MAX_LABEL_LENGTH else "the hosts"
 
 
 def _check_methods(study: Study, script_models: ScriptModels, *, needs_accuracy: bool) -> None:
@@ -224,20 +224,12 @@ def _choose_goal(results: StudyResults, table: TableOptions) -> Goal:
 
     if table.value is not None:
         shared = [name for name in shared if name.removeprefix(SITE_PREFIX) == table.value]
-    if not shared and table.value is not None:
-        return replace(whole_runs, remark=f"A target needs the {table.value} of every run.")
-    if not shared:
-        fix = "To set a target, name a metric in evaluation.minimize or evaluation.maximize."
-        return replace(whole_runs, remark=fix)
-
-    metric = shared[0]
-    target = Cells(results, replace(table, value=metric, best=ranked[metric])).target
-    if target is None or math.isnan(target):
-        return replace(whole_runs, remark="There is no target, because no run has improved.")
-    goal = Goal(metric, ranked[metric], target)
-    if table.target == "common":
-        return replace(goal, remark="All trained models end at least that well.")
-    return goal
+    if shared:
+        metric = shared[0]
+        target = Cells(results, replace(table, value=metric, best=ranked[metric])).target
+        if target is not None and not math.isnan(target):
+            return Goal(metric, ranked[metric], target)
+    return replace(whole_runs, remark=_NO_TARGET)
 
 
 def _byte_tables(

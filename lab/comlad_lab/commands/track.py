@@ -110,12 +110,8 @@ def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callab
             tracker-failed: The experiment tracker has failed, which does not affect the run.
                 Fix: Export the run afterwards with `comlad track`.
         """
-        again = f"comlad track {directory} --to {kind}"
-        notice = Notice(
-            "tracker-failed",
-            f"--track {kind} failed ({reason}); to log the run later, use: {again}",
-        )
-        log_notice(logger, notice)
+        text = f"--track {kind} failed ({reason}); log the run later with comlad track"
+        log_notice(logger, Notice("tracker-failed", text))
 
     try:
         yield start

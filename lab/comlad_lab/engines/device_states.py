@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack
 from comlad_deploy.launch import device_processes
@@ -32,7 +31,7 @@ class ResumePoint(NamedTuple):
 
 def state_directory(experiment: Experiment, out: Path) -> Path | None:
     """The directory for the states of device processes; None if the server can restore them all."""
-    if experiment.device_state.has_script or _private_states(experiment):
+    if experiment.device_state.has_script or _has_private_state(experiment):
         return out.absolute() / DEVICE_STATES
     return None
 
@@ -89,7 +88,7 @@ def has_states_on_hosts(
     return not is_inprocess and has_same_placement(experiment, hosts, out)
 
 
-def warn_of_lost_states(prepared: PreparedRun, round: int, *, are_large: bool) -> None:
+def warn_of_lost_states(prepared: PreparedRun, round: int) -> None:
     """Warn if a run that resumes without its devices' states may give a different model.
 
     Warns:
@@ -99,33 +98,23 @@ def warn_of_lost_states(prepared: PreparedRun, round: int, *, are_large: bool) -
             only for unfinished runs.
     """
     experiment = prepared.experiment
-    lost = _private_states(experiment)
-    if not lost or not 0 < round < experiment.rounds:
+    if not _has_private_state(experiment) or not 0 < round < experiment.rounds:
         return
 
-    if are_large:
-        hint = "large states are kept only for unfinished runs resumed with the same --engine"
-    else:
-        options = "--engine, --hosts and --per-process"
-        hint = f"to keep that state, start and resume a run with the same {options}"
     notice = Notice(
         "resumed-without-device-states",
-        f"resumed after {round} rounds without the devices' {' and '.join(lost)} state, so the "
-        f"model may differ from an uninterrupted run; {hint}",
+        f"resumed after {round} rounds without the devices' state, so the model may differ from "
+        "an uninterrupted run; resume only unfinished runs, with the same --engine, --hosts and "
+        "--per-process",
     )
     log_notice(logger, notice)
 
 
-def _private_states(experiment: Experiment) -> list[str]:
-    """The settings whose device state the server cannot restore, apart from a script's state."""
+def _has_private_state(experiment: Experiment) -> bool:
+    """Return True if devices have state that the server cannot restore, apart from a script's."""
     state = experiment.device_state
-    names = []
-    if state.has_optimizer:
-        names.append("[local] optimizer")
-    elif state.overlaps and not state.has_script:
-        names.append("[devices] overlap")
-    elif not (state.is_recoverable or state.has_script):
-        names.append(f"[estimator] {ESTIMATORS.kind_of(experiment.estimator)}")
     if experiment.devices.byzantine_count and attackers_have_state(experiment):
-        names.append("[attack]")
-    return names
+        return True
+    if state.has_optimizer:
+        return True
+    return not state.has_script and (state.overlaps or not state.is_recoverable)

@@ -10,7 +10,6 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.attacks import (
-    ATTACKS,
     AttackCapabilities,
     StatefulAttack,
     closing_attack,
@@ -42,23 +41,11 @@ from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
 
-_ATTACKER_STATE_LIMITATION = (
-    "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
-    "a replay cannot be exact if that process lost a round, or if it or the server was restarted"
+_LIMITATION = (
+    "a replay cannot be exact if a script or an attacker is not deterministic, or if one that "
+    "remembers earlier rounds has missed a round or was restarted"
 )
-_ATTACK_ASSUMPTION = (
-    "a replay simulates the attack of the server's experiment, so comlad-byzantine must run the "
-    "same [attack], with the same parameters, on exactly the devices in devices.byzantine"
-)
-_CUSTOM_ATTACK_ASSUMPTION = "a custom attack must draw all of its random numbers from view.rng"
-_FILTER_LIMITATION = (
-    "a replay is exact only if the filter program is unchanged and deterministic, and if no "
-    "program that remembers earlier rounds has missed a round or was restarted"
-)
-_SCRIPT_STATE_LIMITATION = (
-    "a replay is exact only if the script is deterministic, and if no script with an optimizer "
-    "state or a random generator has missed a round or was restarted"
-)
+_CONDITIONS = 'see "Replay a run" in docs/guides/failures.md'
 # A smaller relative difference between two norms may be the result of floating-point rounding.
 _NORM_TOLERANCE = 1e-4
 
@@ -110,7 +97,7 @@ class ReplayResult:
             parts.append(f"the sample counts of devices {ids} have changed since the run")
         if self.limitation:
             parts.append(self.limitation)
-        return "; ".join(parts)
+        return "; ".join([*parts, _CONDITIONS])
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,9 +138,10 @@ def replay_run(run: RunReader) -> ReplayResult:
         check_replayable(experiment)
         prepared = prepare(with_former_members(experiment, participation))
     if experiment.uses_scripts and experiment.devices.command is None:
-        problem = "the run has not recorded the command of its scripts"
-        command = f"comlad run EXPERIMENT.toml --engine inprocess --replay {file}"
-        message = f"{problem}; set devices.command in its experiment file, and use {command}"
+        message = (
+            "the run has not recorded the command of its scripts; set devices.command in its "
+            "experiment file, and use comlad run --engine inprocess --replay"
+        )
         raise ConfigError(message, key="devices.command", code="missing")
 
     recorded_run = RunInfo.of_summary(run.final_summary())
@@ -167,10 +155,10 @@ def replay_run(run: RunReader) -> ReplayResult:
     state = replayed.simulation.session.state
     digest = model_sha256(state.model, state.buffers)
     equal = digest == run.final_summary().model_sha256
-    divergence = _describe_divergence(file, replayed.norms, prepared.experiment)
+    divergence = _describe_divergence(file, replayed.norms)
     limitation = ""
-    if divergence or not equal:
-        limitation = _limitation(prepared.experiment, file, totals.rounds)
+    if (divergence or not equal) and _has_unrecorded_state(experiment, file, totals.rounds):
+        limitation = _LIMITATION
     return ReplayResult(
         equal=equal,
         model_sha256=digest,
@@ -210,9 +198,7 @@ def _replay_rounds(
     return _ReplayedRounds(simulation, undecoded, norms)
 
 
-def _describe_divergence(
-    file: Path, replayed_norms: Sequence[Mapping[int, float]], experiment: Experiment
-) -> str:
+def _describe_divergence(file: Path, replayed_norms: Sequence[Mapping[int, float]]) -> str:
     """Name the first round and the devices whose update norms differ from those in rounds.jsonl.
 
     A round is compared only if both runs have measured it. Return "" if no norm differs.
@@ -220,16 +206,9 @@ def _describe_divergence(
     records = _first_records(file, len(replayed_norms))
     for record, replayed in zip(records, replayed_norms, strict=False):
         devices = _devices_with_different_norms(record.replies.get("norm", ()), replayed)
-        if not devices:
-            continue
-
-        text = f"the update norms first differ in round {record.round}"
-        text += f", for {describe_devices(devices)}"
-        if experiment.attack is not None and not ATTACKS.is_builtin(experiment.attack):
-            text += f"; {_CUSTOM_ATTACK_ASSUMPTION}"
-        if record.was_networked:
-            text += f"; {_ATTACK_ASSUMPTION}"
-        return text
+        if devices:
+            names = describe_devices(devices)
+            return f"the update norms first differ in round {record.round}, for {names}"
     return ""
 
 
@@ -259,15 +238,12 @@ def _devices_with_changed_data(
     return sorted(changed)
 
 
-def _limitation(experiment: Experiment, file: Path, rounds: int) -> str:
-    """Explain why the recorded files may not suffice for an exact replay, or return ""."""
-    if experiment.uses_scripts:
-        return _SCRIPT_STATE_LIMITATION
-    if attackers_have_state(experiment) and was_networked(file, rounds):
-        return _ATTACKER_STATE_LIMITATION
-    if runs_program(experiment.attack):
-        return _FILTER_LIMITATION
-    return ""
+def _has_unrecorded_state(experiment: Experiment, file: Path, rounds: int) -> bool:
+    """Return True if the recorded files may not suffice for an exact replay."""
+    if experiment.uses_scripts or runs_program(experiment.attack):
+        return True
+    was_networked = any(record.was_networked for record in _first_records(file, rounds))
+    return was_networked and attackers_have_state(experiment)
 
 
 def attackers_have_state(experiment: Experiment) -> bool:
@@ -315,11 +291,6 @@ def undecoded_in(file: Path, rounds: int) -> list[int]:
     return [record.round for record in _first_records(file, rounds) if record.decode_failed]
 
 
-def was_networked(file: Path, rounds: int) -> bool:
-    """Return True if any of the first `rounds` rounds in rounds.jsonl ran over a network."""
-    return any(record.was_networked for record in _first_records(file, rounds))
-
-
 def _first_records(file: Path, rounds: int) -> Iterator[RoundRecord]:
     with translate_read_errors(file), file.open(encoding="utf-8") as lines:
         for line in islice(lines, rounds):
@@ -333,13 +304,8 @@ def describe_decoding(recorded: Sequence[int], replayed: Sequence[int]) -> str:
         recorded: The rounds in which decoding failed in the original run.
         replayed: The rounds in which decoding failed in the replay.
     """
-    differences = []
-    only_recorded = sorted(set(recorded) - set(replayed))
-    if only_recorded:
-        ids = format_ids(only_recorded)
-        differences.append(f"the replay decoded rounds {ids}, but the original run did not")
-    only_replayed = sorted(set(replayed) - set(recorded))
-    if only_replayed:
-        ids = format_ids(only_replayed)
-        differences.append(f"the original run decoded rounds {ids}, but the replay did not")
-    return "; ".join(differences)
+    if differing := set(recorded) ^ set(replayed):
+        return (
+            f"rounds that only the run or only its replay decoded: {format_ids(sorted(differing))}"
+        )
+    return ""

@@ -40,6 +40,7 @@ from comlad_server.advice import (
 from comlad_server.dashboard import Dashboard
 from comlad_server.events import Event, Observer
 from comlad_server.events.defense import AuditFailed, RollbackDecided
+from comlad_server.events.devices import StateLost
 from comlad_server.events.startup import (
     DashboardServed,
     RunAlreadyFinished,
@@ -264,9 +265,7 @@ def _run_networked(
             if not logger.isEnabledFor(logging.INFO):  # otherwise the server's own log is shown
                 event.log()
             if not has_states:
-                warn_of_lost_states(
-                    prepared, event.restart.round, are_large=_has_large_states(prepared)
-                )
+                warn_of_lost_states(prepared, event.restart.round)
         watch(event)
         if isinstance(event, ServerListening) and settings.dashboard and is_emulated:
             _serve_dashboard(dashboard_stack, directory, watch)
@@ -336,7 +335,7 @@ def _run_simulated(
         engine_warnings = simulation_warnings(experiment)
     log_notices(logger, engine_warnings)
     if resumed is not None and not resumed.snapshot.device_states():
-        warn_of_lost_states(prepared, resumed.snapshot.round, are_large=_has_large_states(prepared))
+        warn_of_lost_states(prepared, resumed.snapshot.round)
     saves_checkpoints = settings.checkpoint_every != 0
     disk_warnings = disk_space_warnings(
         prepared, out, saves_checkpoints=saves_checkpoints, runs_devices=True
@@ -493,13 +492,7 @@ def _publish_round(
     notices: RunNotices,
     watch: Observer,
 ) -> None:
-    """Write a round and its audit findings to the run's directory, and send its events.
-
-    Warns:
-        simulated-script-state-lost: The in-process engine cannot restore a script's state, so the
-            script continues from a fresh state.
-            Fix: Resume with the same --engine, `state=` and `keep_local`.
-    """
+    """Write a round and its audit findings to the run's directory, and send its events."""
     for finding in write_audits(results.checked_directory(), simulation.session.hooks):
         notices.report([AuditFailed.of(finding).message()])
     results.add_round(record)
@@ -507,13 +500,7 @@ def _publish_round(
         advisor.observe(problem)
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):
-            notice = Notice(
-                "simulated-script-state-lost",
-                f"device {device} has lost its state, so its script continues from a fresh state; "
-                "resume with the same --engine, state= and keep_local",
-                devices=(device,),
-            )
-            notices.report([notice])
+            notices.report([StateLost(round=record.round, device=device).message()])
 
     rollback = record.participation.rollback
     if rollback is not None:

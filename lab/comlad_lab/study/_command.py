@@ -3,14 +3,14 @@
 import json
 import logging
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from comlad.config import Override, require, unknown_name_error
-from comlad.errors import ConfigError, Notice, RoundError, log_notice, log_notices
+from comlad.errors import ConfigError, Notice, RoundError, log_notices
 from comlad.experiment import override_warnings
 from comlad.system.paths import shell_command
 from comlad_lab.engines.run import Engine
@@ -145,7 +145,9 @@ def run_studies(
             directory = out
 
         if dry_run:
-            _list_runs(study, directory, options)
+            # The final runs of a study with [tune] depend on the results of the tuning.
+            first_phase = study if study.tune is None else study.tuning()
+            Runner(first_phase, directory, options).describe()
             continue
 
         command = changes.command(path)
@@ -154,16 +156,10 @@ def run_studies(
             results.log_warnings(directory)  # before the tables, which should end the output
             report_results(results, directory, as_json=as_json, command=command)
         except UnfinishedShardsError:
-            print("other shards have not finished yet; the last one to finish writes the results")
-            if study.tune is not None:
-                fix = "start all shards again to run it with the tuned values"
-                print(f"this study uses [tune]: {fix}")
-
-
-def _list_runs(study: Study, out: Path, options: RunOptions) -> None:
-    """Print the runs of a dry run. Runs that depend on the results of others cannot be listed."""
-    first_phase = study if study.tune is None else study.tuning()
-    Runner(first_phase, out, options).describe()
+            print(
+                "other shards have not finished yet; the last one to finish writes the results "
+                "(with [tune], start all shards a second time)"
+            )
 
 
 def report_results(
@@ -188,7 +184,6 @@ def report_results(
     from comlad_lab.study._report import StudyReport
 
     report = StudyReport(results, command)
-    _warn_of_dropped_runs(report, out)
     report.write(out)
     if as_json:
         print(json.dumps(report.to_json(curves=False), indent=2))
@@ -213,30 +208,41 @@ def complete_study(
         ConfigError: No variant is valid, the study names an unknown metric, or its report would
             overwrite unrelated files in `out`.
         UnfinishedShardsError: Runs of other shards are still missing.
+
+    Warns:
+        tuned-on-final-seeds: Tuning uses seeds of the final runs, which biases the results toward
+            lucky choices.
+            Fix: Set `tune.seeds` to a count, which selects separate seeds.
     """
     _require_no_unrelated_files(out, study.name)
 
-    tuning = None
-    seed_warnings = []
-    if study.tune is not None:
-        seed_warnings = list(_shared_seed_warnings(study))
-        if warn:
-            log_notices(logger, seed_warnings)
-        tuning = Runner(study.tuning(), out, options).run(warn=warn)
-        study = study.with_choice(Choices(tuning).labels())
+    if study.tune is None:
+        return Runner(study, out, options).run(warn=warn)
 
-    has_warned = tuning is not None
-    results = Runner(study, out, options).run(warn=warn and not has_warned)
-    warnings = [*seed_warnings, *results.setting_warnings]
-    if tuning is not None:  # the report also keeps the warnings about labels that were not chosen
-        codes = {warning.code for warning in warnings}
-        warnings += [warning for warning in tuning.setting_warnings if warning.code not in codes]
-    uploaded_bytes = results.uploaded_bytes + (tuning.uploaded_bytes if tuning else 0)
+    warnings = []
+    if set(study.seeds).intersection(study.tuning().seeds):
+        warnings.append(
+            Notice(
+                "tuned-on-final-seeds",
+                "[tune] seeds includes seeds of the final runs, so the results are biased toward "
+                "lucky choices; set tune.seeds to a count, which selects separate seeds",
+            )
+        )
+    if warn:
+        log_notices(logger, warnings)
+    tuning = Runner(study.tuning(), out, options).run(warn=warn)
+    chosen = study.with_choice(Choices(tuning).labels())
+    results = Runner(chosen, out, options).run(warn=False)
+
+    # The report also keeps the warnings about labels that were not chosen.
+    warnings += results.setting_warnings
+    codes = {warning.code for warning in warnings}
+    warnings += [warning for warning in tuning.setting_warnings if warning.code not in codes]
     return replace(
         results,
         tuning=tuning,
         setting_warnings=warnings,
-        uploaded_bytes=uploaded_bytes,
+        uploaded_bytes=results.uploaded_bytes + tuning.uploaded_bytes,
     )
 
 
@@ -252,46 +258,3 @@ def _require_no_unrelated_files(out: Path, name: str) -> None:
         problem = f"the study would overwrite unrelated files in {out} ({', '.join(replaced)})"
         fix = "choose a different --out, or move them"
         raise ConfigError(f"{problem}; {fix}", key="--out", code="exists")
-
-
-def _shared_seed_warnings(study: Study) -> Iterator[Notice]:
-    """Warn if tuning and the final runs share seeds.
-
-    Warns:
-        tuned-on-final-seeds: Tuning uses seeds of the final runs, which biases the results toward
-            lucky choices.
-            Fix: Set `tune.seeds` to a count, which selects separate seeds.
-    """
-    if set(study.seeds).intersection(study.tuning().seeds):
-        yield Notice(
-            "tuned-on-final-seeds",
-            "[tune] seeds includes seeds of the final runs, so the results are biased toward lucky "
-            "choices; set tune.seeds to a count, which selects separate seeds",
-        )
-
-
-def _warn_of_dropped_runs(report: "StudyReport", out: Path) -> None:
-    """Warn if the report in `out` contains runs that the new report lacks.
-
-    Warns:
-        report-replaced: The new report replaces one that had different runs. Those runs stay in
-            `runs/`.
-            Fix: To keep both reports, give each study its own --out.
-    """
-
-    def finished_runs(results: dict[str, Any]) -> set[str]:
-        return {
-            json.dumps([run["seed"], run["rounds"], run["metrics"]], sort_keys=True)
-            for run in results["runs"]
-            if run["failure"] is None
-        }
-
-    with suppress(OSError, ValueError, KeyError, TypeError):  # there is no readable report
-        previous = json.loads((out / "results.json").read_bytes())
-        dropped_runs = finished_runs(previous) - finished_runs(report.to_json())
-        if dropped_runs:
-            notice = Notice(
-                "report-replaced",
-                f"replacing the report in {out}; its earlier runs are kept in {out / 'runs'}",
-            )
-            log_notice(logger, notice)

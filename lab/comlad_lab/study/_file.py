@@ -5,7 +5,6 @@ set of overrides of the experiment. A *variant* is a combination of one label fr
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from itertools import product
 from pathlib import Path
@@ -266,8 +265,8 @@ class _StudyKeys(_Settings):
 
 # The keys of a study file that `read_study` handles itself, rather than through `_StudyKeys`.
 _NESTED_KEYS = ("from", "experiment", "network", "axis", "table", "tune")
-_FILE_HINT = 'to use an experiment file, write experiment = {{ from = "{}" }}'
-_EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name"}
+_EXPERIMENT_HINT = 'write the experiment in [experiment], or set experiment.from = "FILE.toml"'
+_EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name", "seed"}
 
 
 def study_file(name: str) -> Path:
@@ -314,8 +313,8 @@ def read_study(
             message = f"remove --set {override}: a study sets the seed and name of each run"
             raise ConfigError(message, key="--set", code="conflict")
 
-    with error_context(f"{path}:"), _advice_for_copies(path, unmerged):
-        _refuse_misplaced_experiment(tables, unmerged, path)
+    with error_context(f"{path}:"):
+        _refuse_misplaced_experiment(tables)
         top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
         keys = read_fields(_StudyKeys, without_origins(top_level), _NESTED_KEYS)
 
@@ -352,53 +351,17 @@ def read_study(
         return Study(experiment=experiment, axes=axes, **settings)
 
 
-@contextmanager
-def _advice_for_copies(path: Path, tables: Tables) -> Iterator[None]:
-    """If a copy of a built-in study lacks the files next to the original, suggest `from`."""
-    try:
-        yield
-    except ConfigError as error:
-        original = _built_in_study(Path(str(tables.get("name", path.stem))))
-        if original is None or "from" in tables or not isinstance(_root_cause(error), OSError):
-            raise
-        problem, _, _ = str(error).partition("; ")
-        fix = f'replace the copy with a file that has from = "{original.name}" and your changes'
-        message = f"{problem}; to extend the built-in study, {fix}"
-        raise ConfigError(message, key=error.key, code=error.code) from error
-
-
-def _root_cause(error: BaseException) -> BaseException:
-    return error if error.__cause__ is None else _root_cause(error.__cause__)
-
-
-def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables, path: Path) -> None:
-    """Raise ConfigError if the experiment is anywhere but in the `[experiment]` table.
-
-    Args:
-        tables: The study, merged into the file that its key `from` names.
-        unmerged: The study before that merge.
-        path: The study's file.
-    """
-    misplaced = sorted(key for key in tables if key in _EXPERIMENT_KEYS and key not in _NESTED_KEYS)
-    if misplaced:
-        key = misplaced[0]
-        if key not in unmerged:
-            message = f"`from` must name a study file; {_FILE_HINT.format(unmerged['from'])}"
-            raise ConfigError(message, key="from", code="conflict")
-        is_experiment = "problem" in tables and not {"experiment", "axis"} & tables.keys()
-        if is_experiment:
-            line = f'experiment = {{ from = "{path.name}" }}'
-            fix = f"run it with comlad run, or write a study file with {line}"
-            message = f"this is an experiment, not a study; {fix}"
+def _refuse_misplaced_experiment(tables: Tables) -> None:
+    """Raise ConfigError if the experiment is anywhere but in the `[experiment]` table."""
+    for key in tables:
+        if key in _EXPERIMENT_KEYS and key not in _NESTED_KEYS:
+            message = f"{key!r} is a key of an experiment, not of a study; {_EXPERIMENT_HINT}"
             raise ConfigError(message, key=key, code="unknown-name")
-        fix = "use 'seeds'" if key == "seed" else "in a study, put it in [experiment]"
-        raise ConfigError(f"unknown key {key!r}; {fix}", key=key, code="unknown-name")
 
-    experiment = tables.get("experiment")
-    if isinstance(experiment, str):
-        hint = _FILE_HINT.format(experiment)
+    experiment = tables.get("experiment", {})
+    if not isinstance(experiment, dict):
         raise invalid_value_error(
-            "experiment", experiment, "must be a table", hint, code="wrong-type"
+            "experiment", experiment, "must be a table", _EXPERIMENT_HINT, code="wrong-type"
         )
 
 

@@ -16,7 +16,13 @@ from comlad.errors import ConfigError, Notice
 from comlad.rounds import is_local_metric
 from comlad_lab.study._file import Study, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
-from comlad_lab.study._warnings import Occurrence, log_doubts, log_report_only_count, once_per_code
+from comlad_lab.study._warnings import (
+    Occurrence,
+    failure_warning,
+    log_doubts,
+    once_per_code,
+    print_report_only_count,
+)
 
 
 class Values(dict[Any, NDArray[np.float64]]):
@@ -109,24 +115,19 @@ class StudyResults:
         """
         warnings = self.run_warnings(with_failures=with_failures)
         log_doubts(warnings)
-        log_report_only_count([*self.setting_warnings, *warnings], out / f"{self.study.name}.md")
+        print_report_only_count([*self.setting_warnings, *warnings], out / f"{self.study.name}.md")
 
     def run_warnings(self, *, with_failures: bool = False) -> list[Notice]:
         """One warning for each kind that the runs have, which names the affected variants.
 
         Pass `with_failures` unless a printed report lists the failed runs.
-
-        Warns:
-            run-failed: A run of the study has failed.
-                Fix: Correct the cause in the message, and run the study again.
         """
         occurrences = []
         for labels, seed, run in self.all_runs():
             variant = ", ".join(labels.values()) or self.study.name
             occurrences += [Occurrence(notice, variant, seed) for notice in run.notices]
             if with_failures and run.failure is not None:
-                notice = Notice("run-failed", f"failed: {run.failure}")
-                occurrences.append(Occurrence(notice, variant, seed))
+                occurrences.append(Occurrence(failure_warning(run.failure), variant, seed))
         return once_per_code(occurrences, run_count=len(self.runs) * len(self.study.seeds))
 
     def check_value(self, key: str, name: str) -> None:

@@ -271,8 +271,7 @@ class StudyReport:
 
     def _warnings(self) -> list[Notice]:
         """Each kind of warning once, so that a reader of the files sees them too."""
-        warnings = [*self.results.setting_warnings, *self.results.run_warnings()]
-        return [warning for warning in warnings if warning.code != "default-defense"]  # a remark
+        return [*self.results.setting_warnings, *self.results.run_warnings()]
 
     def _caveats(self) -> Iterator[tuple[str, list[str]]]:
         """Yield a heading and a list for each kind of run whose numbers are not comparable."""

@@ -34,6 +34,18 @@ from comlad_server.ledger import LAYERS, Figure, Figures
 
 _SETUP_MEANING = "one-time TCP traffic per device, such as the dataset and the first model"
 
+# A caption defines each of these byte counts and savings if its table shows it.
+_DEFINITIONS = {
+    ("payload_bits_bound",): (
+        "Payload bits: per parameter and update; the bound assumes optimal index coding."
+    ),
+    ("uplink_bytes",): "Uplink bytes: the median device's messages, scaled to all devices.",
+    ("saving",): "Saving: the size of a dense float32 vector divided by the payload size.",
+    ROUND_BYTES: "Bytes up and down: payload per round and device.",
+    ("tcp_bytes",): "TCP bytes: per round and device, in both directions together.",
+    ("two_way_saving",): "Two-way saving: compared with uncompressed float32 in both directions.",
+}
+
 _PARTS_CAPTION = (
     "Mean milliseconds per round on the slowest device, from the times of its packets. Download "
     "and upload: the link is busy. Latency: one round trip. Stalls: the link is idle during a "
@@ -181,7 +193,9 @@ def caption(cells: Cells, *, has_bold: bool = True) -> str:
 
     if cells.options.target == "common":
         text += " The target is the worst value in the last tenth of any trained run."
-    text += _byte_definitions(cells)
+    for values, definition in _DEFINITIONS.items():
+        if set(values).intersection(cells.values):
+            text += f" {definition}"
     if setup := _traffic_caption(cells) + _setup_caption(cells):
         text += setup + _upload_caption(cells.results)
     text += _payload_caveats(cells)
@@ -207,24 +221,6 @@ def cell_notes(cells: Cells) -> list[str]:
     return notes
 
 
-def _byte_definitions(cells: Cells) -> str:
-    """Define the byte counts and savings that a table shows."""
-    text = ""
-    if "payload_bits_bound" in cells.values:
-        text += " Payload bits: per parameter and update; the bound assumes optimal index coding."
-    if "uplink_bytes" in cells.values:
-        text += " Uplink bytes: the median device's messages, scaled to all devices."
-    if "saving" in cells.values:
-        text += " Saving: the size of a dense float32 vector divided by the payload size."
-    if set(ROUND_BYTES) & set(cells.values):
-        text += " Bytes up and down: payload per round and device."
-    if "tcp_bytes" in cells.values:
-        text += " TCP bytes: per round and device, in both directions together."
-    if "two_way_saving" in cells.values:
-        text += " Two-way saving: compared with uncompressed float32 in both directions."
-    return text
-
-
 def _traffic_caption(cells: Cells) -> str:
     """Say which bytes a table counts if it compares runs by their traffic."""
     runs = cells.results.finished
@@ -247,10 +243,6 @@ def _setup_caption(cells: Cells) -> str:
     if counts := [run.setup("tcp") for run in runs if run.setup("tcp") > 0]:
         sizes = dict.fromkeys(map(readable_bytes, (min(counts), max(counts))))
         return f" Savings exclude {' to '.join(sizes)} of setup: {_SETUP_MEANING}."
-
-    if counts := [run.setup("payload") for run in runs if run.setup("payload") > 0]:
-        first = f"up to {readable_bytes(max(counts))} per device for the first model or update"
-        return f" Savings exclude {first}, and the other setup bytes, which were not measured."
     return " Savings exclude the setup bytes, which were not measured in these runs."
 
 
@@ -308,13 +300,10 @@ def _tuning_caption(choices: Choices) -> str:
     )
     seeds = ", ".join(map(str, choices.grid.study.seeds))
     best = "largest" if cells.largest_is_best(cells.columns[0]) else "smallest"
-    text = f"Tuning of {choices.axis}. {objective}: mean over seeds {seeds}."
-    text += f" The {best} value is chosen."
-
-    at_end = [choice for choice in choices.methods.values() if choice.is_at_end]
-    if at_end:
-        text += f" {len(at_end)} of {len(choices.methods)} choices are at the end of the grid,"
-        text += " so a wider grid may give better results."
+    text = (
+        f"Tuning of {choices.axis}. {objective}: mean over seeds {seeds}. "
+        f"The {best} value is chosen."
+    )
     return " ".join([text, *explain_marks(marks_of(choices.grid.finished))])
 
 

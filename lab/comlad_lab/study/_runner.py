@@ -51,7 +51,7 @@ from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warn
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._script_models import ScriptModels
 from comlad_lab.study._splits import split_warnings
-from comlad_lab.study._warnings import Occurrence, log_doubts, once_per_code
+from comlad_lab.study._warnings import Occurrence, failure_warning, log_doubts, once_per_code
 from comlad_lab.study._workers import (
     RunJob,
     Submit,
@@ -173,13 +173,7 @@ class Runner:
             self._warnings[warning] = self._variants[labels]
 
     def _warn_of_unequal_defaults(self) -> None:
-        """Warn if f selects different aggregators for variants that name none.
-
-        Warns:
-            default-defenses-differ: Variants with f = 0 get no defense, whereas the others get the
-                default defense.
-                Fix: Set `devices.tolerate` or `aggregator.kind` for the whole study.
-        """
+        """Warn if f selects different aggregators for variants that name none."""
         defended = []
         undefended = []
         for labels, experiment in self._experiments.items():
@@ -191,11 +185,9 @@ class Runner:
                 undefended.append(self._variants[labels])
 
         if defended and undefended:
-            warning = Notice(
-                "default-defenses-differ",
-                f"has f = 0 and therefore no defense, whereas {defended[0]} has the default "
-                "defense; to compare them with one aggregator, set devices.tolerate or "
-                "aggregator.kind for the whole study",
+            warning = _defaults_warning(
+                f"has f = 0 and so no defense, whereas {defended[0]} has the default defense",
+                key="devices.tolerate",
             )
             self._warnings[warning] = undefended[0]
 
@@ -293,10 +285,8 @@ class Runner:
                 can_start = can_start or attempt.failure is None
 
         if can_start:  # otherwise each run reports its own error
+            hint = f'the name of a metric that the devices report begins with "{SITE_PREFIX}"'
             for key, name in named_metrics:
-                hint = ""
-                if not self._has_server_data:
-                    hint = f'if the devices report this metric, write "{SITE_PREFIX}{name}"'
                 require_known(key, name, [*metrics, *RunResult().totals], hint)
         return cached
 
@@ -328,10 +318,7 @@ class Runner:
             print(f"invalid   {self._variants[labels]}: {error}")
         log_notices(logger, self._setting_warnings())  # a dry run writes no report
 
-        summary = f"{len(self.jobs)} runs, {finished_count} finished"
-        if invalid_count:
-            summary += f", {invalid_count} cannot start"
-        print(summary)
+        print(f"{len(self.jobs)} runs, {finished_count} finished, {invalid_count} cannot start")
 
     def run(self, *, warn: bool = True) -> StudyResults:
         """Compute the missing runs of this shard, and return the results of the whole study.
@@ -341,14 +328,10 @@ class Runner:
 
         Raises:
             UnfinishedShardsError: The results of other shards are still missing.
-
-        Warns:
-            invalid-variant: A variant has invalid settings, so its runs count as failed.
-                Fix: Correct the setting that the message names, or remove the variant.
         """
         if warn:
             invalid_variants = once_per_code(
-                Occurrence(Notice("invalid-variant", str(error)), str(self._variants[labels]))
+                Occurrence(failure_warning(str(error)), str(self._variants[labels]))
                 for labels, error in self._errors_by_variant.items()
             )
             log_doubts([*invalid_variants, *self._setting_warnings()])
@@ -385,10 +368,8 @@ class Runner:
         )
 
     def _setting_warnings(self) -> list[Notice]:
-        comparisons = [
-            Occurrence(warning, str(variant)) for warning, variant in self._warnings.items()
-        ]
-        return once_per_code([*comparisons, *self._experiment_warnings])
+        confounded = [each.with_prefix(f"{variant}: ") for each, variant in self._warnings.items()]
+        return [*confounded, *once_per_code(self._experiment_warnings)]
 
     def _is_in_shard(self, key: str) -> bool:
         index, shards = self._options.shard_numbers()
@@ -496,9 +477,6 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant
     Warns:
         axis-overridden: A later axis overrides a key that an earlier axis sets.
             Fix: Move the earlier axis after the later one.
-        default-tasks-differ: Variants with and without redundancy get different default tasks, so a
-            gain may come from reshuffled data.
-            Fix: Set `coding.tasks` for the whole study.
     """
     warnings: dict[Notice, Variant] = {}
     # The variants that leave `coding.tasks` to a default or to their preset.
@@ -524,13 +502,24 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant
 
     if reshuffled_with_redundancy and fixed_without_redundancy:
         variant, tasks = reshuffled_with_redundancy[0]
-        notice = Notice(
-            "default-tasks-differ",
+        notice = _defaults_warning(
             f'[coding] tasks defaults to "{tasks}" here but to "fixed" for load 1, so a gain may '
-            "come from reshuffled data rather than redundancy; set tasks explicitly",
+            "come from reshuffled data rather than redundancy",
+            key="coding.tasks",
         )
         warnings[notice] = variant
     return warnings
+
+
+def _defaults_warning(problem: str, key: str) -> Notice:
+    """The warning for variants that are not comparable unless the study sets `key`.
+
+    Warns:
+        defaults-differ: Variants get a different default defense or different default tasks, which
+            may explain their results.
+            Fix: Set the key that the message names for the whole study.
+    """
+    return Notice("defaults-differ", f"{problem}; set {key} for the whole study")
 
 
 def _has_chosen(experiment: Experiment, table: str, key: str) -> bool:

@@ -7,7 +7,6 @@ of the split varies it on purpose. Any other axis can change it in two ways:
 - It sets `problem.kind`, which replaces the whole [problem] table.
 """
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import NamedTuple
@@ -30,7 +29,6 @@ class _Entry(NamedTuple):
     Attributes:
         labels: The variant's labels on all axes.
         label: Its label on this axis.
-        experiment: Its experiment.
         settings: The values of the keys that determine its split, by dotted name.
         named_keys: The dotted names of the keys that the label sets.
         subset_counts: The number of devices among which the samples are split, for each seed.
@@ -38,7 +36,6 @@ class _Entry(NamedTuple):
 
     labels: _Labels
     label: str
-    experiment: Experiment
     settings: Mapping[str, object]
     named_keys: frozenset[str]
     subset_counts: Sequence[int]
@@ -63,7 +60,7 @@ def split_warnings(
             (Notice("axis-changes-split", f"[axis.{axis}] {problem}"), second.labels)
             for entries in _alternatives(study, axis, experiments)
             for first, second in combinations(entries, 2)
-            if (problem := _describe_side_effect(first, second, entries))
+            if (problem := _describe_side_effect(first, second))
         )
         if warning := next(warnings, None):
             yield warning
@@ -88,7 +85,6 @@ def _alternatives(
         entry = _Entry(
             labels=labels,
             label=label,
-            experiment=experiment,
             settings=settings,
             named_keys=frozenset(named_keys),
             subset_counts=[_subset_count(experiment, seed) for seed in study.seeds],
@@ -104,14 +100,18 @@ def _subset_count(experiment: Experiment, seed: int) -> int:
     return devices.count - len(copies)
 
 
-def _describe_side_effect(first: _Entry, second: _Entry, entries: Sequence[_Entry]) -> str | None:
-    """Describe how two of the entries differ in their split; None if that is intended."""
+def _describe_side_effect(first: _Entry, second: _Entry) -> str | None:
+    """Describe how two entries differ in their split; None if that is intended."""
     named_keys = first.named_keys | second.named_keys
     changed_keys = [key for key in first.settings if first.settings[key] != second.settings[key]]
     if named_keys.intersection([*changed_keys, "devices.data_copies"]):
         return None
     if changed_keys:
-        return _describe_lost_key(first, second, changed_keys[0])
+        return (
+            f'may also change the data split: "{first.label}" and "{second.label}" differ in '
+            f"{changed_keys[0]}, because problem.kind replaces the whole table; repeat that key "
+            "wherever a label sets problem.kind"
+        )
 
     counts_by_seed = zip(first.subset_counts, second.subset_counts, strict=True)
     unequal_counts = [counts for counts in counts_by_seed if counts[0] != counts[1]]
@@ -122,38 +122,5 @@ def _describe_side_effect(first: _Entry, second: _Entry, entries: Sequence[_Entr
         f"also changes the data split: the samples are split among {first_count} devices "
         f'for "{first.label}", but among {second_count} for "{second.label}", because '
         "attackers with a fixed subset get only copies; to compare them on the same data, set "
-        f"{_setting_for_same_split(entries)} in [experiment]"
+        'problem.split_among = "all" in [experiment]'
     )
-
-
-def _describe_lost_key(first: _Entry, second: _Entry, key: str) -> str:
-    """Describe a key of [problem] that one of the labels has dropped by replacing the table."""
-    replacing, other = (first, second) if "problem.kind" in first.named_keys else (second, first)
-    setting = f"{key.removeprefix('problem.')} = {json.dumps(other.settings[key])}"
-    return (
-        f'may also change the data split: "{replacing.label}" sets problem.kind, which replaces '
-        f'the whole table, whereas "{other.label}" has {setting}; repeat that key in the new table'
-    )
-
-
-def _setting_for_same_split(entries: Sequence[_Entry]) -> str:
-    """A setting that gives all entries the same split, and keeps all samples with honest devices.
-
-    If that is impossible, the setting also gives the attackers a share of the samples.
-    """
-    experiments = [entry.experiment for entry in entries]
-    most_attacked = max(experiments, key=lambda experiment: experiment.devices.byzantine_count)
-    attackers = most_attacked.devices.byzantine
-
-    def is_covered(experiment: Experiment) -> bool:
-        devices = experiment.devices
-        if not experiment.splits_among_honest:
-            return False
-        if isinstance(devices.byzantine, tuple) and isinstance(attackers, tuple):
-            return set(devices.byzantine) <= set(attackers)
-        are_both_drawn = isinstance(devices.byzantine, int) and isinstance(attackers, int)
-        return are_both_drawn or devices.byzantine_count == 0
-
-    if all(is_covered(experiment) for experiment in experiments):
-        return f"devices.data_copies = {json.dumps(attackers)}"
-    return 'problem.split_among = "all"'

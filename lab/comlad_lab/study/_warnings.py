@@ -6,11 +6,12 @@ warning is printed, including any new one that nobody has classified.
 """
 
 import logging
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from comlad.errors import Notice, counted, log_notice, log_notices
+from comlad.errors import Notice, log_notices
 
 logger = logging.getLogger(__name__)
 
@@ -46,23 +47,26 @@ class Occurrence(NamedTuple):
     seed: int | None = None
 
 
+def failure_warning(reason: str) -> Notice:
+    """The warning for a run that has failed, or that cannot start.
+
+    Warns:
+        run-failed: A run of the study has failed, or its variant has invalid settings.
+            Fix: Correct the cause in the message, and run the study again.
+    """
+    return Notice("run-failed", f"failed: {reason}")
+
+
 def log_doubts(warnings: Iterable[Notice]) -> None:
     """Log only the warnings that put a number in doubt."""
     log_notices(logger, (each for each in warnings if each.code not in REPORT_ONLY_CODES))
 
 
-def log_report_only_count(warnings: Iterable[Notice], report: Path) -> None:
-    """Say how many of these warnings `log_doubts` leaves out, and where to read them.
-
-    Warns:
-        warnings-in-report: The study has warnings about weak methods or models, which are not
-            printed.
-            Fix: Read them in the saved report.
-    """
+def print_report_only_count(warnings: Iterable[Notice], report: Path) -> None:
+    """Say how many of these warnings `log_doubts` leaves out, and where to read them."""
     count = sum(warning.code in REPORT_ONLY_CODES for warning in warnings)
     if count:
-        text = f"see {report} for {counted(count, 'warning')} about weak methods or models"
-        log_notice(logger, Notice("warnings-in-report", text))
+        print(f"warnings about weak methods or models in {report}: {count}", file=sys.stderr)
 
 
 def once_per_code(occurrences: Iterable[Occurrence], run_count: int = 0) -> list[Notice]:

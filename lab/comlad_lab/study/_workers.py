@@ -33,9 +33,8 @@ from comlad.errors import (
     Notice,
     RoundError,
     describe_exception,
-    log_notice,
 )
-from comlad.experiment import Experiment, describe_default_defense, read_experiment
+from comlad.experiment import Experiment, read_experiment
 from comlad.problems import as_launcher
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.files import FILES_FOLDER
@@ -105,20 +104,12 @@ _WAIT_SENDER = WaitSender()  # only a worker process installs it
 
 
 def planning_warnings(study: Study, experiment: Experiment) -> list[Notice]:
-    """The warnings about a run that need no data. `compute` returns the remaining ones.
-
-    Warns:
-        default-defense: A variant expects attackers but names no aggregator, so it uses the default
-            defense.
-            Fix: Set `aggregator` in the variant to compare a different one.
-    """
+    """The warnings about a run that need no data. `compute` returns the remaining ones."""
     # Only the whole study shows whether an unused attack is a mistake or belongs to a control.
     if not experiment.devices.byzantine_count:
         experiment = replace(experiment, attack=None)
 
     warnings = experiment_warnings(experiment)
-    if defense := describe_default_defense(experiment):
-        warnings.append(Notice("default-defense", defense))
     if study.engine == "inprocess":
         warnings += simulation_warnings(experiment)
     return warnings
@@ -168,9 +159,8 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     notices = [notice for notice in before_run(prepared) if notice not in shown_when_planned]
     notices += [notice for notice in result.notices if notice not in notices]
     if not result.metrics and result.failure is None:
-        fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
-        problem = "the run has no metric, only bytes and seconds"
-        notices.append(Notice("run-has-no-metric", f"{problem}; to get one, {fix}"))
+        text = "the run has no metric, only bytes and seconds; pass evaluate= to comlad.join"
+        notices.append(Notice("run-has-no-metric", f"{text}, or set problem.evaluate"))
 
     return replace(result, bits=_payload_bits(prepared, result), notices=notices)
 
@@ -272,18 +262,10 @@ def worker_processes(count: int, gpus: Sequence[str] = ()) -> Iterator[Submit]:
     jobs of a pool fail if one of its processes dies. A job whose process dies is tried once more.
 
     The processes are terminated immediately if the block raises an exception.
-
-    Warns:
-        no-shared-memory: The study computes one run at a time, because worker processes need
-            `/dev/shm`.
-            Fix: Mount a writable `/dev/shm`.
+    Without `/dev/shm`, which a process pool needs, this process computes one run at a time.
     """
     if not _has_semaphores():
-        notice = Notice(
-            "no-shared-memory",
-            "computing one run at a time, because worker processes need /dev/shm",
-        )
-        log_notice(logger, notice)
+        logger.info("computing one run at a time, because worker processes need /dev/shm")
         with _worker_thread() as submit:
             yield submit
         return

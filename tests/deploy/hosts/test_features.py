@@ -222,7 +222,7 @@ def test_resumes_with_the_states_that_the_hosts_have_saved(bed: Bed) -> None:
 
     moved = run_on_hosts(bed, tables | {"rounds": rounds + 1}, "--resume", hosts="host-b,host-a")
 
-    assert "without the devices' [estimator] momentum state" in moved.stderr
+    assert "without the devices' state" in moved.stderr
 
 
 def test_resumes_although_an_audit_has_banned_a_device_and_a_host_is_gone(bed: Bed) -> None:

@@ -1,4 +1,4 @@
-"""The table and the conclusion of a measurement, for synthetic runs."""
+"""The table and the savings of a measurement, for synthetic runs."""
 
 import json
 from collections.abc import Callable, Sequence
@@ -92,7 +92,6 @@ def test_a_total_includes_the_setup(compare: Compare) -> None:
     assert row(output, "dense") == "4 410 B 410 B 1.00 kB 4.28 kB 4.00 s 0.9000"
     assert row(output, "small") == "4 20 B 20 B 1.00 kB 1.16 kB 4.00 s 0.9000"
     assert "In total, small needs 3.7× fewer bytes including the setup" in prose(output)
-    assert "Choose small" in output
 
 
 def with_download(run: RunResult, size: int) -> RunResult:
@@ -126,7 +125,6 @@ def test_a_failed_baseline_gives_no_saving(compare: Compare) -> None:
     output = compare("--loopback", dense=RunResult(failure="it has diverged"), small=run_of(20))
 
     assert "Compared with" not in output
-    assert "Choose small, since no other method succeeds." in output
 
 
 @pytest.mark.parametrize("names", [["small"], ["small", "other"]])
@@ -198,20 +196,14 @@ def test_a_passing_peak_does_not_reach_a_given_target(compare: Compare) -> None:
     output = compare("--link=lte --target=0.15", dense=run_of(410), small=peaking)
 
     assert row(output, "small").endswith("– never 0.2000")
-    assert "Choose dense, since no other method succeeds" in prose(output)
+    assert "In total" not in output
 
 
 def test_says_that_the_initial_model_meets_the_target(compare: Compare) -> None:
     output = compare("--link=lte --target=5", dense=run_of(410), small=run_of(20))
 
     assert row(output, "small").startswith("0 20 B 20 B 1.00 kB 1.00 kB")
-    assert "The initial model already meets the target" in output
-
-
-def test_times_on_loopback_decide_nothing(compare: Compare) -> None:
-    output = compare("--loopback", dense=run_of(410), small=run_of(20, round_s=5))
-
-    assert "Choose small" in output
+    assert "The initial model already meets the target" in prose(output)
 
 
 def test_a_run_without_rounds_has_no_target_to_meet(compare: Compare) -> None:
@@ -239,10 +231,10 @@ def test_json_has_the_answer_of_the_table(compare: Compare) -> None:
     assert comparison["conclusion"].startswith("Compared with dense, small uploads 20× fewer")
 
 
-def test_a_ruined_model_does_not_win_on_loopback(compare: Compare) -> None:
+def test_marks_a_ruined_model(compare: Compare) -> None:
     ruined = replace(run_of(20, [0.1, 0.4, 0.3, 0.2, 0.2]), verdict="worse")
 
-    assert "Choose dense" in compare("--loopback", dense=run_of(410), small=ruined)
+    assert "small (verdict worse)" in compare("--loopback", dense=run_of(410), small=ruined)
 
 
 def test_prints_no_table_if_every_run_has_failed(
@@ -254,10 +246,11 @@ def test_prints_no_table_if_every_run_has_failed(
     assert capsys.readouterr().out.startswith("Failed runs:\n- small (seed 0): it has diverged")
 
 
-def test_says_what_to_do_if_no_method_reaches_the_target(compare: Compare) -> None:
+def test_shows_no_total_if_no_method_reaches_the_target(compare: Compare) -> None:
     output = compare("--link=lte --accuracy=0.99", dense=run_of(410), small=run_of(20))
 
-    assert "No method reaches the target; choose an easier one" in output
+    assert row(output, "dense").endswith("– never 0.9000")
+    assert "In total" not in output
 
 
 def test_a_ruined_model_sets_no_target(compare: Compare) -> None:
@@ -266,31 +259,6 @@ def test_a_ruined_model_sets_no_target(compare: Compare) -> None:
     output = compare("--link=lte", dense=run_of(410), small=ruined)
 
     assert "reaches and keeps 0.9." in prose(output)
-    assert "Choose dense" in output
-
-
-@pytest.mark.parametrize(
-    ("small", "drawback"),
-    [
-        (run_of(20, round_s=1.2), "but dense is faster on lte."),
-        (run_of(20, [0.1, 0.8, 0.8, 0.8, 0.8]), "but dense ends with a better accuracy."),
-        (replace(run_of(20), absences="device 3"), "but the marked runs may mislead."),
-    ],
-)
-def test_recommends_no_method_with_a_drawback(
-    compare: Compare, small: RunResult, drawback: str
-) -> None:
-    output = compare("--link=lte", dense=run_of(410), small=small)
-
-    assert drawback in prose(output)
-    assert "Choose" not in output
-
-
-def test_calls_no_method_faster_within_the_noise(compare: Compare) -> None:
-    output = compare("--link=lte", dense=run_of(410), small=run_of(20, round_s=1.05))
-
-    assert "Choose small" in output
-    assert "including the setup, and 4.20 s instead of 4.00 s." in prose(output)
 
 
 def test_shows_a_time_for_each_link_and_the_most_bytes(compare: Compare) -> None:
@@ -300,7 +268,6 @@ def test_shows_a_time_for_each_link_and_the_most_bytes(compare: Compare) -> None
     output = compare("--link=lte --link=dsl", dense=run_of(410), small=small)
 
     assert row(output, "small") == "30 B 30 B 1.00 kB 1.24 kB 4.00 s 8.00 s 0.9000"
-    assert "but dense is faster on dsl." in prose(output)
 
 
 def test_names_a_failed_run_and_its_cause(compare: Compare) -> None:

@@ -149,10 +149,11 @@ def test_charges_only_a_script_for_saving_its_momentum() -> None:
 
 
 def test_says_that_it_guesses_the_speed_of_a_custom_compressor() -> None:
-    note = "A custom compressor is assumed"
+    custom = estimate_json(f"{EXAMPLES}/plugins/experiment.toml --parameters 1e6")
 
-    assert note in estimate_json(f"{EXAMPLES}/plugins/experiment.toml --parameters 1e6")["note"]
-    assert note not in estimate_json("--parameters 1e6")["note"]
+    assert "A custom compressor is assumed" in custom["note"]
+    assert custom["experiments"]["experiment"]["processing_is_guess"]
+    assert not estimate_json("--parameters 1e6")["presets"]["com-lad"]["processing_is_guess"]
 
 
 def test_says_what_it_ignores_and_which_bytes_it_counts() -> None:
@@ -178,11 +179,13 @@ def test_prints_one_table_on_one_screen(arguments: str) -> None:
 
 
 def test_concludes_with_the_saving_per_round_and_with_the_setup() -> None:
-    text = " ".join(estimate("--parameters 20M --link lte").split())
+    files = write_methods(dense="fedavg", sparse="robust-fine-tuning")
+
+    text = " ".join(estimate(f"{files} --parameters 20M --link lte").split())
 
     # A round takes 2 × 390 kB instead of 2 × 80 MB. With the first and the final model, 100 rounds
     # take 160 MB + 199 × 390 kB = 238 MB instead of 80 MB + 200 × 80 MB = 16,080 MB.
-    assert "Compared with fedavg, robust-fine-tuning uploads 205× fewer bytes per round." in text
+    assert "Compared with dense, sparse uploads 205× fewer bytes per round." in text
     assert "A run of 100 rounds needs 68× fewer bytes including the setup." in text
 
 
@@ -247,7 +250,7 @@ def test_set_changes_every_file_or_preset(presets: dict[str, str]) -> None:
     [
         (
             "sparse.toml dense.toml --set compressor.keep=0.1",
-            "^dense.toml: its compressor has no key",
+            "^dense.toml: unknown key .*keep",
         ),
         ("--set compressor.keep=0.1", "^lad: unknown key .*keep"),
         ("--set preset=lad", "pass experiment files"),
@@ -418,18 +421,6 @@ def test_the_documentation_shows_the_real_output(monkeypatch: pytest.MonkeyPatch
     assert len(outputs) == 2
     for excerpt, output in zip(shown, outputs, strict=True):
         assert set(excerpt.strip("\n").split("\n\n")) <= set(output.split("\n\n"))
-
-
-@pytest.mark.parametrize("mode", ["--loopback", "--parameters=11M"])
-def test_does_not_advise_compressing_the_baseline(
-    mode: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    files = [str(EXAMPLES / f"digits/{name}.toml") for name in ("lad", "com-lad")]
-
-    with pytest.raises(SystemExit):
-        main(["bandwidth", *files, mode, "--set=compressor.keep=0.1"])
-
-    assert capsys.readouterr().err.endswith("to change one method, edit its file\n")
 
 
 def test_corrects_a_misspelled_compressor_key(capsys: pytest.CaptureFixture[str]) -> None:

@@ -60,7 +60,6 @@ def test_a_trace_counts_with_its_mean_rate(tmp_path: Path) -> None:
 
     times = times_of({"downlink": {"trace": str(tmp_path / "trace")}})
 
-    assert times.has_trace
     assert times.download(SIZE) == pytest.approx(1)
 
 

@@ -189,16 +189,11 @@ class TestReplay:
         text = (run / "report.txt").read_text("utf-8")
         assert "1 missing or rejected replies: A DIFFERENT MODEL" in text
 
-    @pytest.mark.parametrize("was_networked", [False, True])
-    def test_names_the_devices_that_ran_a_different_attack(
-        self, was_networked: bool, run: Path
-    ) -> None:
+    def test_names_the_devices_that_ran_a_different_attack(self, run: Path) -> None:
         file = run / "resolved.toml"
         tables = tomllib.loads(file.read_text("utf-8"))
         tables["resolved"]["attack"] = {"kind": "sign-flip", "factor": -7.0}
         file.write_text(tomli_w.dumps(tables))
-        if was_networked:
-            change(run, 0, phases={"aggregate": 0.1})
 
         with pytest.raises(SystemExit):
             comlad(["report", str(run), "--replay"])
@@ -206,7 +201,7 @@ class TestReplay:
         attackers = format_ids(summary_in(run)["configured_byzantine"])
         text = (run / "report.txt").read_text("utf-8")
         assert re.search(f"first differ in round 0, for devices {attackers}[;\n]", text)
-        assert ("comlad-byzantine" in text) == was_networked
+        assert "docs/guides/failures.md" in text
 
     def test_warns_that_it_ignores_an_edited_experiment(
         self, run: Path, report: Report, caplog: pytest.LogCaptureFixture
@@ -236,7 +231,7 @@ class TestReplay:
         )
 
     @pytest.mark.parametrize("generator", ["view.rng", "np.random.default_rng()"])
-    def test_tells_a_random_attack_where_to_draw_its_numbers(
+    def test_repeats_a_random_attack_only_if_it_uses_the_given_generator(
         self, generator: str, tmp_path: Path
     ) -> None:
         (tmp_path / "noise.py").write_text(RANDOM_ATTACK.format(generator=generator))
@@ -247,7 +242,7 @@ class TestReplay:
         replay = replay_run(reader)
 
         assert replay.equal == (generator == "view.rng")
-        assert ("from view.rng" in str(replay)) == (not replay.equal)
+        assert ("docs/guides/failures.md" in str(replay)) == (not replay.equal)
 
     def test_stops_after_as_many_rounds_as_the_run(self, run: Path, report: Report) -> None:
         shorter = run.parent / "shorter"

@@ -202,7 +202,7 @@ def test_a_run_goes_on_when_its_tracker_fails(
     (message,) = caplog.messages
     assert summary_in(directory)["rounds"] == 10
     assert reason in message
-    assert f"comlad track {directory} --to mlflow" in message
+    assert "log the run later with comlad track" in message
 
 
 @pytest.mark.long

@@ -1,8 +1,6 @@
 """A run without attackers is a control: it differs from an attacked run only in the attack."""
 
 import json
-import re
-import tomllib
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -103,20 +101,22 @@ def test_a_file_without_attackers_splits_the_samples_among_all_devices() -> None
 
 
 @pytest.mark.parametrize(
-    ("labels", "fix"),
+    "labels",
     [
-        ({"0": attackers(0), "1": attackers(1), "3": {}}, "devices.data_copies = 3"),
-        ({"3": {}, "4": attackers(4)}, "devices.data_copies = 4"),
-        ({"1": attackers([9]), "3": attackers([7, 8, 9])}, "devices.data_copies = [7, 8, 9]"),
-        ({"1": attackers([0]), "3": attackers([7, 8, 9])}, 'problem.split_among = "all"'),
-        ({"1": attackers([0]), "3": {}}, 'problem.split_among = "all"'),
-        ({"1": {}, "3": {"coding": {"load": 3}}}, 'problem.split_among = "all"'),
-        ({"fixed": {}, "new": {"devices": {"redraw": True}}}, 'problem.split_among = "all"'),
+        {"0": attackers(0), "1": attackers(1), "3": {}},
+        {"3": {}, "4": attackers(4)},
+        {"1": attackers([9]), "3": attackers([7, 8, 9])},
+        {"1": attackers([0]), "3": attackers([7, 8, 9])},
+        {"1": attackers([0]), "3": {}},
+        {"1": {}, "3": {"coding": {"load": 3}}},
+        {"fixed": {}, "new": {"devices": {"redraw": True}}},
     ],
 )
 def test_following_the_warning_gives_all_variants_the_same_data(
-    labels: dict[str, Any], fix: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    labels: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    fix = 'problem.split_among = "all"'
+
     (warning,) = split_warnings(study_with(labels), tmp_path, caplog)
     fixed = study_with(labels, fix)
 
@@ -157,7 +157,6 @@ def test_warns_if_the_labels_add_the_attackers(
     (warning,) = split_warnings(study, tmp_path, caplog)
 
     assert 'among 10 devices for "none", but among 7 for "alie"' in warning
-    assert "devices.data_copies = [7, 8, 9]" in warning
 
 
 def test_warns_if_a_different_model_drops_the_split(
@@ -166,10 +165,10 @@ def test_warns_if_a_different_model_drops_the_split(
     problem = {"kind": "softmax-regression", "standardize": True}
 
     (warning,) = split_warnings(study_with({"a": {}, "b": {"problem": problem}}), tmp_path, caplog)
-    (setting,) = re.findall(r'"a" has (.*);', warning)
-    fixed = study_with({"a": {}, "b": {"problem": problem | tomllib.loads(setting)}})
+    fixed = study_with({"a": {}, "b": {"problem": problem | {"split": "dirichlet"}}})
 
-    assert setting == 'split = "dirichlet"'
+    assert '"a" and "b" differ in problem.split' in warning
+    assert "repeat that key" in warning
     assert split_warnings(fixed, tmp_path, caplog) == []
 
 

@@ -8,7 +8,7 @@ from support.study_samples import AXES, EXPERIMENT, study_of, written
 
 from comlad.algorithms.attacks import ATTACKS
 from comlad.config import parse_overrides
-from comlad.errors import ErrorCode
+from comlad.errors import ConfigError, ErrorCode
 from comlad_lab.study import Changes, read_study
 from comlad_lab.study._options import TableOptions
 
@@ -231,13 +231,14 @@ def test_needs_no_axis(tmp_path: Path) -> None:
     assert str(variant) == "alone"
 
 
-@pytest.mark.parametrize(("key", "code"), [("experiment", "wrong-type"), ("from", "conflict")])
+@pytest.mark.parametrize(("key", "code"), [("experiment", "wrong-type"), ("from", "unknown-name")])
 def test_explains_how_to_use_an_experiment_file(tmp_path: Path, key: str, code: ErrorCode) -> None:
     (tmp_path / "e.toml").write_text(EXPERIMENT.replace("[experiment]", ""))
     (study := tmp_path / "s.toml").write_text(f'{key} = "e.toml"')
 
-    with raises(code, key) as caught:
+    with pytest.raises(ConfigError, match=r'set experiment\.from = "FILE\.toml"') as caught:
         read_study(study)
 
-    study.write_text(str(caught.value).rpartition("write ")[2])
+    assert caught.value.code == code
+    study.write_text('experiment.from = "e.toml"')
     assert read_study(study).experiment["rounds"] == 4

@@ -371,14 +371,6 @@ def test_a_reader_can_extend_figure_4(name: str, root: Path) -> None:
     assert study.claims == f"{study_file('fig4').with_name('lad.py').resolve()}:fig4_claims"
 
 
-@pytest.mark.parametrize("name", ["fig4", "dm21"])
-def test_a_copy_of_a_built_in_study_is_told_to_use_from(name: str) -> None:
-    shutil.copy(study_file(name), "mine/copy.toml")
-
-    with pytest.raises(ConfigError, match=f'from = "{name}.toml"'):
-        read_study(Path("mine/copy.toml"))
-
-
 @pytest.mark.parametrize("name", ["results.csv", "table.md", "curves.png", "study.md"])
 def test_a_study_keeps_unrelated_files_in_its_output_directory(name: str, capsys: Capture) -> None:
     Path("base", name).write_text("seed,score\n")

@@ -96,7 +96,7 @@ def test_warns_if_only_some_variants_get_the_default_defense(
 
     Runner(study, tmp_path, RunOptions()).describe()
 
-    assert ("default-defenses-differ" in codes(caplog)) == is_unequal
+    assert ("defaults-differ" in codes(caplog)) == is_unequal
 
 
 COM_LAD = {"preset": "com-lad"}
@@ -108,10 +108,10 @@ FLIP = {"devices": {"byzantine": 1}, "attack": {"kind": "sign-flip"}}
     ("axes", "code", "warns"),
     [
         # The preset redraws the tasks at every load, and has a load above 1 by default.
-        ({"method": {"lad": COM_LAD}, "load": LOADS}, "default-tasks-differ", False),
-        ({"method": {"plain": {}, "lad": COM_LAD}}, "default-tasks-differ", True),
+        ({"method": {"lad": COM_LAD}, "load": LOADS}, "defaults-differ", False),
+        ({"method": {"plain": {}, "lad": COM_LAD}}, "defaults-differ", True),
         # The preset names its aggregator, whatever f is.
-        ({"method": {"lad": COM_LAD, "attacked": FLIP}}, "default-defenses-differ", False),
+        ({"method": {"lad": COM_LAD, "attacked": FLIP}}, "defaults-differ", False),
         # The second axis only adds to the preset, although it changes its spelling.
         (
             {

@@ -117,17 +117,16 @@ def test_bandwidth_shows_the_metrics_that_a_script_reports(
 
 
 @pytest.mark.parametrize(
-    ("metrics", "options", "reason"),
+    ("metrics", "options"),
     [
-        ({"site_loss": FALLING}, ["--accuracy=0.5"], "A target needs the accuracy of every run."),
-        ({"site_loss": RISING}, [], "no run has improved"),
-        ({"site_dice": RISING}, [], "name a metric in evaluation.minimize or evaluation.maximize"),
+        ({"site_loss": FALLING}, ["--accuracy=0.5"]),
+        ({"site_loss": RISING}, []),
+        ({"site_dice": RISING}, []),
     ],
 )
 def test_bandwidth_says_why_it_has_no_target(
     metrics: dict[str, Sequence[float]],
     options: list[str],
-    reason: str,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -135,7 +134,7 @@ def test_bandwidth_says_why_it_has_no_target(
 
     output = " ".join(capsys.readouterr().out.split())
     assert "cover the whole run" in output
-    assert reason in output
+    assert "There is no target, which needs a metric that every run has" in output
 
 
 @pytest.mark.parametrize("option", ["--loopback", LINK])
@@ -174,7 +173,7 @@ def test_a_study_refuses_a_server_metric_that_scripts_lack_before_it_trains(name
     with raises("unknown-name", "table.value") as caught:
         complete_study(study, Path("out"), RunOptions())
 
-    assert f"site_{name}" in str(caught.value)
+    assert 'devices report begins with "site_"' in str(caught.value)
     assert not Path("out").exists()
 
 

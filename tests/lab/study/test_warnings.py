@@ -13,7 +13,7 @@ from comlad_lab.study import StudyReport
 
 
 def test_prints_doubts_and_unknown_warnings_and_saves_all(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     doubts = ["attack-did-not-arrive", "test-set-in-training-data", "not-classified-yet"]
     notices = [Notice(code, f"text of {code}") for code in (*doubts, "undefended", "loss-unstable")]
@@ -23,8 +23,8 @@ def test_prints_doubts_and_unknown_warnings_and_saves_all(
     results.log_warnings(tmp_path)
 
     page = StudyReport(results).page()
-    assert codes(caplog) == [*doubts, "warnings-in-report"]
-    assert f"{tmp_path / 'rules.md'} for 2 warnings" in caplog.messages[-1]
+    assert codes(caplog) == doubts
+    assert f"{tmp_path / 'rules.md'}: 2" in capsys.readouterr().err
     assert all(notice.text in page for notice in notices)
 
 

@@ -72,6 +72,6 @@ def aggregation_warnings(prepared: PreparedRun, simulation: Simulation) -> list[
         Notice(
             "aggregation-not-simulated",
             f"the simulated time omits the server's aggregation, which took {measured_s:.2f} s per "
-            f"round on this machine; set network.server.aggregate_s = {measured_s:.2f}",
+            "round on this machine; set network.server.aggregate_s",
         )
     ]
