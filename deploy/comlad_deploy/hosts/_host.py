@@ -251,7 +251,8 @@ class Host:
 
         is_late = self._directory is not None
         if is_late and self._may_show():
-            print(f"{self.name} is ready; starting its devices", file=sys.stderr, flush=True)
+            news = "is back" if self._setup_state is SetupState.DONE else "is ready"
+            print(f"{self.name} {news}; starting its devices", file=sys.stderr, flush=True)
         self._setup_state = SetupState.DONE
         return self._route
 
