@@ -36,7 +36,7 @@ def study_with(labels: dict[str, Any], *assignments: str) -> Any:
 
 
 def experiments_of(study: Any, seed: int) -> list[Experiment]:
-    return [read_experiment(study.run_of(variant, seed)[0]) for variant in study.variants()]
+    return [read_experiment(study.run_of(variant, seed)) for variant in study.variants()]
 
 
 def subsets_of(experiment: Experiment) -> list[bytes]:

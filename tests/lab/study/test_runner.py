@@ -101,6 +101,7 @@ def test_warns_if_only_some_variants_get_the_default_defense(
 
 COM_LAD = {"preset": "com-lad"}
 LOADS = {"one": {"coding": {"load": 1}}, "three": {"coding": {"load": 3}}}
+FIXED_TASKS = {"coding": {"tasks": "fixed"}}
 FLIP = {"devices": {"byzantine": 1}, "attack": {"kind": "sign-flip"}}
 
 
@@ -111,7 +112,7 @@ FLIP = {"devices": {"byzantine": 1}, "attack": {"kind": "sign-flip"}}
         ({"method": {"lad": COM_LAD}, "load": LOADS}, "defaults-differ", False),
         ({"method": {"plain": {}, "lad": COM_LAD}}, "defaults-differ", True),
         # The preset names its aggregator, whatever f is.
-        ({"method": {"lad": COM_LAD, "attacked": FLIP}}, "defaults-differ", False),
+        ({"method": {"lad": COM_LAD, "attacked": FLIP | FIXED_TASKS}}, "defaults-differ", False),
         # The second axis only adds to the preset, although it changes its spelling.
         (
             {

@@ -241,7 +241,7 @@ class TestRunner:
         (mean, _), (krum, _) = results.runs.values()
         assert mean.failure is None
         assert (krum.failure or "").startswith("[aggregator]")
-        assert "krum: [aggregator]" in caplog.text
+        assert "krum: failed: [aggregator]" in caplog.text
 
     def test_refuses_a_study_of_which_nothing_can_run(self, tmp_path: Path) -> None:
         with raises("invalid-value", "coding.load"):
