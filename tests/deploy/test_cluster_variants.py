@@ -29,6 +29,7 @@ from support.compose_demo import (
     wait_for_line,
 )
 from support.document_text import code_blocks, read_page
+from support.example_copies import run_script
 
 from comlad.config import read_toml
 from comlad_deploy.compose import write_compose
@@ -44,28 +45,25 @@ def built_image() -> None:
     compose("build", "setup")
 
 
-def test_hospitals_train_on_data_of_their_own(tmp_path: Path) -> None:
-    output = run("make", "-sC", ROOT, "cluster-demo", DATA="own", OUT=str(tmp_path), ROUNDS="50")
+def test_hospitals_train_on_their_tables_as_the_guide_says(tmp_path: Path) -> None:
+    blocks = code_blocks(read_page("docs/guides/own-loop.md"), "sh")
+    [command] = (block for block in blocks if "cluster-demo" in block)
+    clone = clone_working_tree(tmp_path / "clone", umask=0o022, autocrlf=False)
+    run_script("python write_tables.py", clone / "examples/hospitals")
 
-    report = json.loads((tmp_path / "report.json").read_text())
-    assert report["configured_byzantine"] == [4]  # as in deploy/compose/hospitals/experiment.toml
-    assert report["transport"] == "mtls"
-    assert report["replay"]["equal"]
-    assert report["accuracy"] > 0.9
-    for device in range(4):
-        alone = summary_in(tmp_path / "comparison" / f"device-{device}-alone")
-        assert re.search(rf"device {device} alone +{alone['accuracy']:.1%}", output)
-    assert "device 3 alone" in (tmp_path / "dashboard.html").read_text()
+    run("sh", "-ec", f"cd {clone}\n{command}", OUT=str(tmp_path))
+
+    summary = summary_in(tmp_path / "run")
+    assert summary["transport"] == "mtls"
+    assert summary["sites"]["metrics"]["accuracy"] > 0.95
     assert remaining_objects() == []
 
 
-@pytest.mark.parametrize(
-    ("folder", "program"), [(".", {}), ("hospitals", CURRENT)], ids=["digits", "hospitals"]
-)
+@pytest.mark.parametrize("program", [{}, CURRENT], ids=["default", "current"])
 def test_up_prints_no_warning_even_if_the_server_starts_last(
-    tmp_path: Path, folder: str, program: dict[str, str]
+    tmp_path: Path, program: dict[str, str]
 ) -> None:
-    directory = ROOT / "deploy/compose" / folder
+    directory = ROOT / "deploy/compose"
     late_server = {"services": {"server": {"command": ["sh", "-c", "sleep 20; cluster server"]}}}
     (tmp_path / "late.yaml").write_text(json.dumps(late_server))
     files = [f"--file={directory / 'compose.yaml'}", f"--file={tmp_path / 'late.yaml'}"]
@@ -91,7 +89,7 @@ def test_containers_run_a_training_script(tmp_path: Path) -> None:
     example = shutil.copytree(ROOT / "examples" / "scikit-learn", tmp_path / "example")
     with (example / "train.py").open("a") as script:
         script.write("    import humanize\n    open('saved-by-the-script', 'w').close()\n")
-    write_compose(5, False, example / "compose.yaml")
+    write_compose(5, example / "compose.yaml")
     file = "--file", example / "compose.yaml"
     settings = {"BYZANTINE": "[4]", "PACKAGES": "humanize", **CURRENT}
     settings |= {"COMLAD_SOURCE": str(ROOT), "COMLAD_IMAGE": f"{IMAGE}-script"}

@@ -23,19 +23,13 @@ COMPOSE = DEPLOY / "compose"
 EXPERIMENT = "${EXPERIMENT_ROOT:-.}:/experiment:ro"
 
 
-def read_compose(count: int, own_data: bool = False) -> dict[str, Any]:
-    compose: dict[str, Any] = yaml.load(compose_file(count, own_data), yaml.CSafeLoader)
+def read_compose(count: int) -> dict[str, Any]:
+    compose: dict[str, Any] = yaml.load(compose_file(count), yaml.CSafeLoader)
     return compose
 
 
 def test_compose_yaml_is_the_file_for_ten_devices() -> None:
     assert (COMPOSE / "compose.yaml").read_text("utf-8") == compose_file(10)
-
-
-def test_the_hospitals_have_the_file_for_five_devices_with_data() -> None:
-    written = (COMPOSE / "hospitals" / "compose.yaml").read_text("utf-8")
-
-    assert written == compose_file(5, own_data=True)
 
 
 @pytest.mark.parametrize("count", [1, 3, 25])
@@ -74,9 +68,9 @@ DEVICES = ["device-0", "device-1", "device-2"]
 
 
 @cache
-def services_of(attackers: str, own_data: bool) -> dict[str, Any]:
+def services_of(attackers: str) -> dict[str, Any]:
     """The services for three devices, of which device 1 may be an attacker."""
-    text = compose_file(3, own_data, ATTACKERS[attackers])
+    text = compose_file(3, ATTACKERS[attackers])
     return dict(yaml.load(text, yaml.CSafeLoader)["services"])
 
 
@@ -85,10 +79,9 @@ def setting(services: dict[str, Any], key: str) -> dict[str, Any]:
     return {name: service[key] for name, service in services.items() if key in service}
 
 
-@pytest.mark.parametrize("own_data", [False, True], ids=["shared data", "own data"])
 @pytest.mark.parametrize("attackers", ATTACKERS)
 class TestIsolation:
-    def test_a_container_mounts_only_its_own_files(self, attackers: str, own_data: bool) -> None:
+    def test_a_container_mounts_only_its_own_files(self, attackers: str) -> None:
         shared = {EXPERIMENT, "experiment-copy:/copies/experiment:ro", "plan:/plan:ro"}
         expected = {
             "setup": {
@@ -125,19 +118,13 @@ class TestIsolation:
         for device, name in enumerate(DEVICES):
             expected[name] = {*shared, f"key-{device}:/keys:ro", f"state-{device}:/state"}
             expected["setup"].add(f"key-{device}:/keys/{name}")
-        if own_data:
-            for owner in ("server", *DEVICES):
-                data = f"data-{owner}:/data/{owner}"
-                expected["setup"].add(data)
-                expected["report"].add(f"{data}:ro")
-                expected[owner].add(f"{data}:ro")
 
-        mounts = setting(services_of(attackers, own_data), "volumes")
+        mounts = setting(services_of(attackers), "volumes")
 
         assert {name: set(volumes) for name, volumes in mounts.items()} == expected
 
-    def test_devices_cannot_reach_the_monitoring(self, attackers: str, own_data: bool) -> None:
-        services = services_of(attackers, own_data)
+    def test_devices_cannot_reach_the_monitoring(self, attackers: str) -> None:
+        services = services_of(attackers)
 
         # The other services are only in the default network.
         assert setting(services, "networks") == {
@@ -157,8 +144,8 @@ class TestIsolation:
             "grafana": ["127.0.0.1:3000:3000"],
         }
 
-    def test_only_offline_containers_have_privileges(self, attackers: str, own_data: bool) -> None:
-        services = services_of(attackers, own_data)
+    def test_only_offline_containers_have_privileges(self, attackers: str) -> None:
+        services = services_of(attackers)
         users = {"setup": "0:0", "report": "0:0"}
         if attackers in ("filter", "external"):  # a foreign image may default to root
             users["device-1"] = "10001:10001"
@@ -170,28 +157,26 @@ class TestIsolation:
             "report": ["SETUID", "SETGID"],
         }
 
-    def test_only_a_foreign_attacker_has_a_default_memory_limit(
-        self, attackers: str, own_data: bool
-    ) -> None:
-        limits = setting(services_of(attackers, own_data), "mem_limit")
+    def test_only_a_foreign_attacker_has_a_default_memory_limit(self, attackers: str) -> None:
+        limits = setting(services_of(attackers), "mem_limit")
         attacker_limit = "1024m" if attackers in ("filter", "external") else "0"
 
         assert limits["device-0"] == "${DEVICE_MEMORY:-0}"
         assert limits["device-1"] == f"${{DEVICE_MEMORY:-{attacker_limit}}}"
         assert limits["setup"] == limits["server"] == limits["report"] == "${SERVER_MEMORY:-0}"
 
-    def test_every_container_is_confined(self, attackers: str, own_data: bool) -> None:
+    def test_every_container_is_confined(self, attackers: str) -> None:
         escapes = {"privileged", "pid", "ipc", "userns_mode", "devices", "volumes_from"}
 
-        for name, service in services_of(attackers, own_data).items():
+        for name, service in services_of(attackers).items():
             assert service["read_only"] is True, name
             assert service["tmpfs"] == ["/tmp"], name
             assert service["cap_drop"] == ["ALL"], name
             assert service["security_opt"] == ["no-new-privileges:true"], name
             assert escapes.isdisjoint(service), name
 
-    def test_an_honest_device_restarts_with_its_state(self, attackers: str, own_data: bool) -> None:
-        services = services_of(attackers, own_data)
+    def test_an_honest_device_restarts_with_its_state(self, attackers: str) -> None:
+        services = services_of(attackers)
 
         for name in ("device-0", "device-2"):
             device = services[name]
@@ -226,7 +211,7 @@ def test_an_external_attacker_gets_its_id_and_its_literal_command() -> None:
 
 
 def test_mounts_no_other_files_whose_permissions_depend_on_the_umask() -> None:
-    services = read_compose(2, own_data=True)["services"].values()
+    services = read_compose(2)["services"].values()
 
     mounted = {
         volume for service in services for volume in service["volumes"] if volume[0] in "./$"
@@ -248,9 +233,8 @@ def test_a_clone_with_autocrlf_has_the_same_scripts(tmp_path: Path) -> None:
     assert [path.name for path in files if b"\r" in path.read_bytes()] == []
 
 
-@pytest.mark.parametrize("own_data", [False, True])
-def test_declares_every_mounted_volume(own_data: bool) -> None:
-    compose = read_compose(3, own_data)
+def test_declares_every_mounted_volume() -> None:
+    compose = read_compose(3)
 
     mounted = {
         volume.partition(":")[0]
@@ -262,34 +246,29 @@ def test_declares_every_mounted_volume(own_data: bool) -> None:
     assert mounted == set(compose["volumes"])
 
 
-@pytest.mark.parametrize(("directory", "default"), [(".", {"COMLAD_SOURCE"}), ("hospitals", set())])
-def test_env_file_sets_every_variable_of_compose_yaml(directory: str, default: set[str]) -> None:
-    text = (COMPOSE / directory / "compose.yaml").read_text("utf-8")
+def test_env_file_sets_every_variable_of_compose_yaml() -> None:
+    text = (COMPOSE / "compose.yaml").read_text("utf-8")
     asked = set(re.findall(r"\$\{(\w+)", text))
-    lines = (COMPOSE / directory / ".env").read_text("utf-8").splitlines()
+    lines = (COMPOSE / ".env").read_text("utf-8").splitlines()
     given = {line.partition("=")[0] for line in lines if line and not line.startswith("#")}
 
     assert given - asked == {"COMPOSE_PROJECT_NAME"}
-    assert asked - given == {"EXPERIMENT_ROOT", *default}
+    assert asked - given == {"EXPERIMENT_ROOT", "COMLAD_SOURCE"}
 
 
-@pytest.mark.parametrize("own_data", [False, True])
-def test_only_setup_gets_the_experiments_variables_and_none_has_a_default(own_data: bool) -> None:
-    services = read_compose(2, own_data)["services"]
+def test_only_setup_gets_the_experiments_variables_and_none_has_a_default() -> None:
+    services = read_compose(2)["services"]
     variables = services.pop("setup")["environment"]
-    directory = COMPOSE / "hospitals" if own_data else COMPOSE
-    del variables["DATA"]
-    variables.pop("SPLIT", None)
 
     assert set(variables.values()) == {None}
     for name in variables:
-        assert f"\n#{name}=" in (directory / ".env").read_text("utf-8")
+        assert f"\n#{name}=" in (COMPOSE / ".env").read_text("utf-8")
         assert not any(name in service.get("environment", {}) for service in services.values())
 
 
 def test_the_demo_checks_the_variables_that_setup_gets() -> None:
     lists = re.findall(r"--env=\{(.*)\}", (COMPOSE / "demo.sh").read_text("utf-8"))
-    services = yaml.safe_load(compose_file(1, True, AttackerServices([])))["services"]
+    services = yaml.safe_load(compose_file(1, AttackerServices([])))["services"]
 
     assert set(",".join(lists).split(",")) >= set(services["setup"]["environment"])
 
@@ -354,7 +333,7 @@ def test_demo_warns_about_unknown_variables() -> None:
     guide = (DEPLOY.parent / "docs/guides/docker-compose.md").read_text("utf-8")
     rows = re.findall(r"^\| (`[A-Z].*?) \|", guide, re.MULTILINE)
     documented = re.findall(r"`([A-Z_]+)`", " ".join(rows))
-    known = [f"{name}=1" for name in (*documented, "PYTHON_IMAGE", "PIP_INDEX_URL", "SPLIT")]
+    known = [f"{name}=1" for name in (*documented, "PYTHON_IMAGE", "PIP_INDEX_URL")]
     words = ["ATTACK_PARAMETERS=z=1 factor=2", "ATACK=alie", "devices=4", "EXPERIMENT=none.toml"]
 
     done = subprocess.run(
@@ -390,12 +369,12 @@ def test_demo_reports_a_missing_docker_engine_in_one_line(tmp_path: Path) -> Non
 
 def test_warns_only_if_a_file_changes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "compose.yaml"
-    write_compose(2, False, file)
-    write_compose(2, False, file)
+    write_compose(2, file)
+    write_compose(2, file)
     assert not caplog.messages
 
     file.write_text("# edited")
-    write_compose(2, False, file)
+    write_compose(2, file)
 
     assert codes(caplog) == ["file-replaced"]
     assert str(file) in caplog.text

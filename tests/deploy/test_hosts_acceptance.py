@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from support.cluster import SMALL, run_summary, summary_in, write_experiment_file
-from support.example_copies import EXAMPLES
+from support.example_copies import EXAMPLES, copy_examples, run_script
 from support.ssh_hosts import Bed, ssh_bed
 from support.study_samples import written
 from support.summaries import purpose_bytes, total_bytes
@@ -172,19 +172,17 @@ def test_unusable_hosts_end_a_study_with_one_error(installed: Bed, tmp_path: Pat
 
 
 def test_a_study_reads_its_data_on_the_hosts(installed: Bed, tmp_path: Path) -> None:
+    example = copy_examples(tmp_path) / "hospitals"
+    run_script("python write_tables.py", example)
     for device, host in enumerate(installed.hosts):
-        rows = [f"{index % 2 + device / 10},{index % 2}" for index in range(40)]
-        host.write(f"site-{device}.csv", "\n".join(["x,label", *rows]))
-    file = tmp_path / "sites.toml"
+        host.write("patients.csv", (example / f"patients-{device}.csv").read_text())
+    file = example / "sites.toml"
     file.write_text("""
         seeds = 1
-        data = "site-{device}.csv"
-        report = true
         [experiment]
+        from = "experiment.toml"
         rounds = 2
-        devices.count = 3
-        problem = { kind = "softmax-regression", data = "devices", columns = ["x"], classes = 2 }
-        step.learning_rate = 0.5
+        devices = { count = 3, command = ["python", "train.py", "~/patients.csv"] }
     """)
 
     (run,) = comlad_json(installed, "study", file, "--hosts", installed.names)["runs"]

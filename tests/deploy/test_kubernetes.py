@@ -24,7 +24,7 @@ from support.simulated_rounds import simulate
 from support.systems import needs_posix
 
 from comlad.config import parse_overrides
-from comlad.experiment import read_experiment_file
+from comlad.experiment import Experiment, read_experiment_file
 from comlad.experiment.network import Network
 from comlad.rounds import byzantine_devices
 from comlad.version import __version__
@@ -251,6 +251,16 @@ def mounts_of(pod: dict[str, Any]) -> dict[str, set[str]]:
     return {each["name"]: set(map(describe, each["volumeMounts"])) for each in containers(pod)}
 
 
+def script_experiment() -> Experiment:
+    """Four devices that run a script, of which one attacks. The initial model is on the volume."""
+    settings = [
+        'problem={kind="script", initial="/data/t.safetensors"}',
+        'devices.command=["true"]',
+        "preset=fedavg",
+    ]
+    return sized_experiment(None, 4, 1, parse_overrides(settings))
+
+
 @pytest.mark.parametrize("own_data", [False, True])
 def test_a_container_mounts_only_its_own_files(own_data: bool) -> None:
     objects = OBJECTS
@@ -263,14 +273,12 @@ def test_a_container_mounts_only_its_own_files(own_data: bool) -> None:
     }
     init = {"memory/key:/keys"}
     device = {"memory/key:/keys:ro", "state:/state", "tmp:/tmp"}
-    test_set = set()
+    initial_model = set()
     if own_data:
-        problem = 'problem={kind="softmax-regression", data="devices", test="/data/t.csv"}'
-        experiment = sized_experiment(None, 4, 1, parse_overrides([problem, "preset=byz-dm21"]))
-        objects = objects_of(Deployment(experiment, data="{device}.csv"))
+        objects = objects_of(Deployment(script_experiment(), data="{device}.csv"))
         init |= {"claim/comlad-data:/data:ro", "own:/own"}
         device.add("own:/own:ro")
-        test_set.add("claim/comlad-data/t.csv:/data/t.csv:ro")
+        initial_model.add("claim/comlad-data/t.safetensors:/data/t.safetensors:ro")
 
     mounts = {
         name: mounts_of(thing["spec"]["template"])
@@ -279,14 +287,14 @@ def test_a_container_mounts_only_its_own_files(own_data: bool) -> None:
     }
 
     assert mounts == {
-        "comlad-server": {"server": server | test_set},
+        "comlad-server": {"server": server | initial_model},
         "comlad-devices": {
             "key": {*init, "secret/comlad-devices:/all:ro"},
             "device": {*device, "config/comlad-code:/etc/comlad:ro"},
         },
         "comlad-byzantine": {
             "key": {*init, "secret/comlad-byzantine:/all:ro"},
-            "device": {*device, *test_set, "config/comlad-experiment:/etc/comlad:ro"},
+            "device": {*device, *initial_model, "config/comlad-experiment:/etc/comlad:ro"},
         },
     }
 
@@ -558,11 +566,7 @@ def test_devices_run_the_script_with_its_files_and_their_own_data(
 
 
 def test_no_program_mounts_the_data_of_other_devices() -> None:
-    own = [
-        'problem={kind="softmax-regression", data="devices", test="/data/t.csv"}',
-        "preset=byz-dm21",
-    ]
-    experiment = sized_experiment(None, 4, 1, parse_overrides(own))
+    experiment = script_experiment()
 
     objects = objects_of(Deployment(experiment, data="site {device}/samples.csv"))
 
@@ -571,7 +575,7 @@ def test_no_program_mounts_the_data_of_other_devices() -> None:
             kubernetes_validate.validate(thing, "1.29", strict=True)
             *steps, program = containers(thing["spec"]["template"])
             mounted = [m.get("subPath") for m in program["volumeMounts"] if m["name"] == "data"]
-            assert mounted == ([] if name == "comlad-devices" else ["t.csv"])
+            assert mounted == ([] if name == "comlad-devices" else ["t.safetensors"])
             assert all("cp -R '/data/site '${device}" in step["args"][0] for step in steps)
     with raises("invalid-value", "--data"):
         Deployment(experiment, data="all/{device}.csv")

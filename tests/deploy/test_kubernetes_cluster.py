@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from support.cluster import summary_in
-from support.document_text import code_blocks, files_in
+from support.document_text import code_blocks
 
 pytestmark = [
     pytest.mark.docker,
@@ -146,16 +146,17 @@ def test_a_run_is_corrected_outlasts_its_pods_and_is_replaced(directory: Path) -
 
 
 def test_devices_get_python_files_and_their_own_data(directory: Path) -> None:
-    experiment = files_in(PAGE)["sites.toml"] + 'estimator = { kind = "./mine.py:Mine" }\n'
-    (directory / "sites.toml").write_text(experiment)
-    (directory / "mine.py").write_text(ESTIMATOR)
+    example = shutil.copytree(ROOT / "examples" / "hospitals", directory / "hospitals")
+    file = example / "experiment.toml"
+    file.write_text('estimator = { kind = "./mine.py:Mine" }\n' + file.read_text("utf-8"))
+    (example / "mine.py").write_text(ESTIMATOR)
     # kind's storage supports only this access mode.
     one_node = "sed s/ReadWriteMany/ReadWriteOnce/ sites/data.yaml | kubectl apply -f -"
 
-    run(OWN_DATA.replace("kubectl apply -f sites/data.yaml", one_node), directory)
+    run(OWN_DATA.replace("kubectl apply -f sites/data.yaml", one_node), example)
 
-    assert results(directory, "sites")["accuracy"] > 0.9
-    assert run("kubectl -n sites exec comlad-server-0 -- ls /data", directory) == "held-out.csv\n"
+    assert results(example, "sites")["sites"]["metrics"]["accuracy"] > 0.95
+    assert not run("kubectl -n sites exec comlad-server-0 -- sh -c 'ls /data || true'", example)
 
 
 def test_pods_run_a_training_script_and_a_filter(directory: Path) -> None:

@@ -45,8 +45,6 @@ EXPERIMENTS = {
     "filter": REGRESSION + 'attack = { kind = "filter", command = ["cat"] }\n',
     "script": f"devices.command = {json.dumps(SCRIPT)}\n{SIGN_FLIP}"
     'problem = { kind = "script", initial = "initial.safetensors" }\n',
-    "device data": SIGN_FLIP
-    + 'problem = { kind = "softmax-regression", data = "devices", test = "test.csv" }\n',
 }
 EXTERNAL = REGRESSION + 'attack = { command = ["attacker", "-v"] }\n'
 STAND_IN = '#!/bin/sh\nprintf "%s\\n" "${0##*/}" "$@" >"$RECORD.command"\nenv >"$RECORD.env"\n'
@@ -65,7 +63,7 @@ class Started:
         return values[0] if values else None
 
 
-Launcher = Callable[[Volumes, str, int], Started]
+Launcher = Callable[[Volumes, int], Started]
 
 
 def write_files(root: Path, settings: str) -> Volumes:
@@ -73,8 +71,6 @@ def write_files(root: Path, settings: str) -> Volumes:
     volumes.experiment.mkdir()
     (volumes.experiment / "experiment.toml").write_text(BASE + settings)
     save_initial({"weight": np.zeros(4)}, volumes.experiment / "initial.safetensors")
-    for name in ("test", "site-0", "site-1", "site-2"):
-        (volumes.experiment / f"{name}.csv").write_text("x,label\n0.5,0\n1.5,1\n0.25,0\n2.5,1\n")
     return volumes
 
 
@@ -93,8 +89,8 @@ def record(command: list[str], variables: dict[str, str], root: Path) -> Started
     return Started((root / "record.command").read_text().splitlines(), received)
 
 
-def start_locally(volumes: Volumes, data: str, device: int) -> Started:
-    plan = read_plan(volumes, {"DATA": data})
+def start_locally(volumes: Volumes, device: int) -> Started:
+    plan = read_plan(volumes, {})
     _write_plan(plan, volumes)  # in place of the server, which writes the experiment file
     devices = LocalDevices(load_data(plan), volumes.plan, keys=volumes.keys)
     launch = devices.launch([device], server="127.0.0.1:1")
@@ -108,15 +104,15 @@ def start_locally(volumes: Volumes, data: str, device: int) -> Started:
     return Started(command, dict(launch.variables))
 
 
-def start_in_compose(volumes: Volumes, data: str, device: int) -> Started:
-    _write_plan(read_plan(volumes, {"DATA": data}), volumes)
+def start_in_compose(volumes: Volumes, device: int) -> Started:
+    _write_plan(read_plan(volumes, {}), volumes)
     return record(["sh", f"{volumes.plan}/device-{device}.sh"], {}, volumes.root)
 
 
-def start_in_kubernetes(volumes: Volumes, data: str, device: int) -> Started:
+def start_in_kubernetes(volumes: Volumes, device: int) -> Started:
     root = volumes.root
     experiment = read_experiment_file(volumes.experiment / "experiment.toml")
-    write_manifests(Deployment(experiment, data=data or None), root / "out")
+    write_manifests(Deployment(experiment), root / "out")
     honest, byzantine = yaml.load_all((root / "out/devices.yaml").read_text(), yaml.CSafeLoader)
     job, index = {0: (honest, 0), 1: (byzantine, 0), 2: (honest, 1)}[device]
     pod = job["spec"]["template"]["spec"]
@@ -136,15 +132,14 @@ def start_in_kubernetes(volumes: Volumes, data: str, device: int) -> Started:
 @pytest.mark.parametrize("start", [start_locally, start_in_compose, start_in_kubernetes])
 @pytest.mark.parametrize(
     ("name", "device"),
-    [("filter", 1), ("script", 1), ("script", 2), ("device data", 1), ("device data", 2)],
+    [("filter", 1), ("script", 1), ("script", 2), ("built-in", 1), ("built-in", 2)],
 )
 def test_a_device_gets_its_program_attack_and_variables(
     start: Launcher, device: int, name: str, tmp_path: Path
 ) -> None:
     volumes = write_files(tmp_path, EXPERIMENTS[name])
-    data = "site-{device}.csv" if name == "device data" else ""
 
-    started = start(volumes, data, device)
+    started = start(volumes, device)
 
     assert started.command[0] == ("comlad-byzantine" if device == 1 else "comlad-device")
     assert unknown_options(started.command) <= {"--defer-saving"}  # --help hides this option
@@ -155,7 +150,6 @@ def test_a_device_gets_its_program_attack_and_variables(
     if start is not start_locally:  # a container keeps its state on its volume
         assert started.variables["XDG_STATE_HOME"] == "/state"
         assert started.variables["COMLAD_CACHE"] == "/state/datasets"
-    assert Path(started.option("--data") or "").name == data
     assert (tuple(started.command[-3:]) == SCRIPT) == (name == "script")
 
     file = started.option("--experiment")
@@ -168,7 +162,7 @@ def test_a_device_gets_its_program_attack_and_variables(
 
 @pytest.mark.parametrize("start", [start_locally, start_in_compose])  # Kubernetes refuses it
 def test_an_external_attacker_gets_only_variables(start: Launcher, tmp_path: Path) -> None:
-    started = start(write_files(tmp_path, EXTERNAL), "", 1)
+    started = start(write_files(tmp_path, EXTERNAL), 1)
 
     assert started.command == ["attacker", "-v"]
     assert started.variables["COMLAD_DEVICE"] == "1"
@@ -182,7 +176,7 @@ def test_an_attackers_own_image_gets_the_variables_of_the_start_script(tmp_path:
 
     launch = _attacker_services(plan, volumes).launches[1]
 
-    assert launch.variables.items() <= start_in_compose(volumes, "", 1).variables.items()
+    assert launch.variables.items() <= start_in_compose(volumes, 1).variables.items()
     assert launch.variables["COMLAD_DEVICE"] == "1"
 
 

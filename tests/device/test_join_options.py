@@ -35,16 +35,15 @@ def test_error_texts_and_plaintext_require_an_opt_in() -> None:
         assert not parameters[name].default
 
 
-def test_a_device_sends_metrics_and_loads_code_only_on_request(
+def test_a_device_loads_code_only_on_request(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clients: list[ClientOptions] = []
     monkeypatch.setattr(cli, "run_program", lambda _, options, read: clients.append(read(options)))
 
-    for words in ([], ["--save=models"], ["--report"]):
+    for words in ([], ["--save=models"]):
         cli.main(["--server=localhost:1", "--device=0", *words])
 
-    assert [client.reports for client in clients] == [False, False, True]
     assert not any(client.code for client in clients)
 
 

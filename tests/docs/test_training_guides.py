@@ -18,7 +18,7 @@ from comlad_lab.cli import main
     ("name", "block", "output", "folder"),
     [
         ("quickstart", 0, 0, "digits"),
-        ("guides/troubleshooting", 0, 0, "hospitals"),
+        ("guides/troubleshooting", 0, 0, "digits"),
     ],
 )
 def test_commands_print_the_sample_output(  # noqa: PLR0917

@@ -14,7 +14,6 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
-from contextlib import chdir
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -37,9 +36,6 @@ from comlad_lab.subcommands import COMMANDS
 from comlad_server.setup import prepare
 
 FILE = "small.toml"  # an example's experiment with fewer devices
-DATA = "device-{device}.csv"
-# The arguments of `comlad split` for the folders that need data files.
-SPLITS = {"hospitals": "breast-cancer --devices=1", "wine": "wine --devices=1"}
 # This program replaces an external attacker, whose packages would have to be downloaded.
 ATTACKER = f"""#!/bin/sh
 exec {shlex.quote(sys.executable)} -m comlad_device.byzantine --attack=sign-flip --insecure
@@ -59,6 +55,7 @@ class Example:
         problem = tables.get("problem", {})
         attack = tables.get("attack", {})
         code = "".join(file.read_text("utf-8") for file in path.parent.glob("*.py"))
+        has_tables = path.parent.name == "hospitals"  # only write_tables.py imports scikit-learn
         has_script = problem.get("kind") == "script"
         is_study = "experiment" in tables or "from" in tables
         traits = {
@@ -68,22 +65,18 @@ class Example:
             "built-in problem": "problem" in tables and not has_script,
             "no command": has_script and "command" not in tables["devices"],
             "no initial file": has_script and "initial" not in problem,
-            "device data": problem.get("data") == "devices",
+            "private tables": has_tables,
             "custom attack": "./" in json.dumps(attack),
             "external attack": "command" in attack and "kind" not in attack,
             "filter": attack.get("kind") == "filter",
             "torch": re.search(r"(?m)^(import|from) (torch|transformers)", code) is not None,
-            "slow script": has_script and "sklearn" in code,
+            "slow script": has_script and "sklearn" in code and not has_tables,
         }
         return cls(path, frozenset(name for name, applies in traits.items() if applies))
 
     @property
     def name(self) -> str:
         return f"{self.path.parent.name}/{self.path.stem}"
-
-    @property
-    def data(self) -> str | None:
-        return DATA if "device data" in self.traits else None
 
     def small_tables(self) -> dict[str, Any]:
         """The file's tables with few rounds and devices; starting processes takes the most time."""
@@ -124,7 +117,7 @@ class Copy:
         if not out.exists():
             is_external = "external attack" in self.example.traits
             engine: Any = "processes" if is_external else "inprocess"
-            comlad.run(FILE, engine=engine, data=self.example.data, out=out, progress=False)
+            comlad.run(FILE, engine=engine, out=out, progress=False)
         return summary_in(out)
 
     def assert_same_run(self, run: dict[str, Any]) -> None:
@@ -143,8 +136,6 @@ def copy_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Example], Cop
         directory = copy_examples(tmp_path_factory.mktemp(folder), rounds=2) / folder
         (directory / FILE).write_text(tomli_w.dumps(example.small_tables()), "utf-8")
         study = {"seeds": 1, "experiment": {"from": FILE}}
-        if example.data is not None:
-            study["data"] = example.data
         (directory / "study.toml").write_text(tomli_w.dumps(study), "utf-8")
 
         for program in directory.glob("*.js"):
@@ -155,9 +146,8 @@ def copy_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Example], Cop
             subprocess.run([sys.executable, "initial.py"], cwd=directory, check=True)
         if folder == "shards":
             subprocess.run([sys.executable, "write_shards.py"], cwd=directory, check=True)
-        if folder in SPLITS:
-            with chdir(directory):
-                call(f"comlad split {SPLITS[folder]}")
+        if folder == "hospitals":
+            subprocess.run([sys.executable, "write_tables.py"], cwd=directory, check=True)
         return Copy(example, directory)
 
     return prepare_copy
@@ -200,7 +190,7 @@ class Mode:
     """One way to use a command.
 
     Args:
-        command: The command line. "{data}" stands for --data, if the example needs it.
+        command: The command line.
         refuses: Maps traits of examples to a part of the error message. The first match applies.
         check: Checks the output directory if the example is accepted.
         only_for: If set, an example that is accepted needs one of these traits to be tested. For
@@ -232,19 +222,19 @@ LOCAL_RUN = NO_STUDY | {"no command": "set devices.command"}
 SIMULATION = LOCAL_RUN | {"external attack": "--engine processes"}
 MODES = {
     "run-inprocess": Mode(
-        f"comlad run {FILE} --engine=inprocess {{data}} {{out}}",
+        f"comlad run {FILE} --engine=inprocess {{out}}",
         SIMULATION,
         check_summary,
         only_for=("built-in problem",),
     ),
     "run-processes": Mode(
-        f"comlad run {FILE} {{data}} {{out}}", LOCAL_RUN, check_summary, only_for=("device data",)
+        f"comlad run {FILE} {{out}}", LOCAL_RUN, check_summary, only_for=("private tables",)
     ),
     "bandwidth-loopback": Mode(
-        f"comlad bandwidth {FILE} --loopback {{data}} {{out}}", LOCAL_RUN, check_study
+        f"comlad bandwidth {FILE} --loopback {{out}}", LOCAL_RUN, check_study
     ),
     "bandwidth-link": Mode(
-        f"comlad bandwidth {FILE} --link=cable {{data}} {{out}}",
+        f"comlad bandwidth {FILE} --link=cable {{out}}",
         LOCAL_RUN,
         check_study,
         only_for=("script",),
@@ -262,7 +252,7 @@ MODES = {
         check_study,
     ),
     "report-replay": Mode(
-        "comlad report reference --replay {data} {out}",
+        "comlad report reference --replay {out}",
         {"external attack": "remove --replay"},
         check_replay,
     ),
@@ -271,7 +261,7 @@ MODES = {
         NO_STUDY | {"built-in problem": "comlad run", "no command": "-- python train.py"},
     ),
     "kubernetes": Mode(
-        f"comlad kubernetes --experiment={FILE} {{data}} {{out}}",
+        f"comlad kubernetes --experiment={FILE} {{out}}",
         LOCAL_RUN | {"external attack": "sign-flip"},
         check_manifests,
     ),
@@ -337,8 +327,7 @@ def test_works_or_refuses_before_training(
     if mode.reads_run:
         copy.reference()
     out = tmp_path / "out"
-    data = f"--data={example.data}" if example.data else ""
-    command = mode.command.format(data=data, out=f"--out={out}")
+    command = mode.command.format(out=f"--out={out}")
     refusal = mode.refusal(example)
     capsys.readouterr()
 

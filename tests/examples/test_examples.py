@@ -77,6 +77,17 @@ def test_scikit_learn_withstands_an_attacker(tmp_path: Path) -> None:
 
 
 @pytest.mark.examples
+def test_hospitals_withstand_an_attacker(tmp_path: Path) -> None:
+    subprocess.run(
+        [sys.executable, EXAMPLES / "hospitals/write_tables.py"], cwd=tmp_path, check=True
+    )
+
+    metrics = train("hospitals", tmp_path, "devices.byzantine=1", "attack.kind=sign-flip")
+
+    assert metrics["accuracy"] > 0.9
+
+
+@pytest.mark.examples
 def test_validated_weights_withstand_an_attacker_among_non_iid_devices(tmp_path: Path) -> None:
     assert train("non-iid", tmp_path)["accuracy"] > 0.88
 
@@ -186,6 +197,8 @@ def test_comlad_check_finds_no_problem(name: str, tmp_path: Path) -> None:
         subprocess.run([sys.executable, "write_shards.py"], cwd=tmp_path, check=True)
     if name == "resnet":
         command += ["--", "python", "train.py", "--samples=500"]
+    if name == "hospitals":
+        subprocess.run([sys.executable, "write_tables.py"], cwd=tmp_path, check=True)
     if name == "federation":  # its experiment names no command, because the sites start it
         command += ["--", "python", "train.py"]
 

@@ -226,22 +226,6 @@ class TestStartFrom:
         comlad.run(experiment, start_from="a")
         assert "problem.test = digits" in caplog.text
 
-    def test_keeps_the_scales_that_devices_stated(self) -> None:
-        def means(factor: int, **options: Any) -> Any:
-            for device in range(5):
-                rows = [f"{factor * i},{i % 2}" for i in range(8)]
-                Path(f"{device}.csv").write_text("\n".join(["x,label", *rows]))
-            problem = {
-                "kind": "softmax-regression",
-                "data": "devices",
-                "columns": ["x"],
-                "classes": 2,
-            }
-            run = comlad.run(tables(problem=problem, coding=None), data="{device}.csv", **options)
-            return run.summary["experiment"]["problem"]["means"]
-
-        assert means(1, out="clean") == means(9, start_from="clean") != means(9)
-
     def test_warns_of_other_data_and_keeps_the_saved_model(
         self, caplog: pytest.LogCaptureFixture
     ) -> None:
@@ -312,11 +296,10 @@ class TestStudy:
         assert len(losses) == 2
 
     def test_lists_runs_without_data_as_invalid(self, capsys: pytest.CaptureFixture[str]) -> None:
-        for device in range(3):
-            np.savez(f"{device}.npz", features=np.eye(4), labels=np.arange(4) % 2)
-        problem = {"kind": "softmax-regression", "data": "devices", "shape": [4], "classes": 2}
+        # Four training samples suffice for three devices, but not for five.
+        np.savez("few.npz", features=np.eye(5), labels=np.arange(5) % 2)
+        problem = {"kind": "softmax-regression", "data": "few.npz"}
         study = {
-            "data": "{device}.npz",
             "experiment": tables(problem=problem, coding=None, aggregator=None),
             "axis": {"n": {"three": {"devices": {"count": 3}}, "five": {}}},
         }

@@ -128,10 +128,6 @@ class TestSamples:
 
         assert "samples-" not in str(caught.value)
 
-    def test_are_refused_as_the_files_of_devices(self) -> None:
-        with raises("wrong-type", "data"):
-            comlad.run(experiment(), data=(X, Y))  # type: ignore[arg-type]
-
     def test_resume_only_if_unchanged(self) -> None:
         comlad.run(experiment(), {"rounds": 2}, out="a")
 

@@ -12,7 +12,7 @@ from typing import Any
 
 ESCAPES = "\x1b]0;title\x07\x1b[2J\rverdict: trained"
 PLATFORM = {"system": "linux", "machine": "x86_64", "glibc": "2.36", "abi": "cpython-311"}
-PREPARED = {"import_error": "", "versions": {}, "missing_programs": [], "missing_data": []}
+PREPARED = {"import_error": "", "versions": {}, "missing_programs": []}
 # The generator of the curve P-256, which is a valid public key.
 KEY = "A2sX0fLhLEJH+Lzm5WOkQPJ3A32BLeszoPShOUXYmMKW"
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from comlad.errors import ErrorCode
 from comlad_server.coordinator import Action, Cohort, Process, Tally, TooFew, inputs, outputs
-from support.samples import small
+from support.samples import script_problem, small
 
 ActionType = TypeVar("ActionType")
 
@@ -23,15 +23,6 @@ _HEARTBEAT_S = 10
 
 # An aggregator that needs three replies, even if f is 0.
 TRIM_ONE = {"kind": "trimmed-mean", "trim": 1}
-
-_WEIGHTED_PROBLEM = {
-    "kind": "softmax-regression",
-    "data": "devices",
-    "shape": [2],
-    "classes": 2,
-    "standardize": False,
-    "weights": "samples",
-}
 
 
 class Driver:
@@ -68,7 +59,7 @@ class Driver:
         tables: dict[str, Any] = {}
         if is_weighted or has_device_data:
             weights = "samples" if is_weighted else "equal"
-            tables["problem"] = _WEIGHTED_PROBLEM | {"weights": weights}
+            tables["problem"] = script_problem(weights)
         prepared = small(
             devices={"count": count, **devices},
             aggregator={"kind": aggregator} if isinstance(aggregator, str) else aggregator,

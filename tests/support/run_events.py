@@ -20,7 +20,6 @@ from comlad_server.records import AuditRecord, Finding, Participation, RoundReco
 # Device 0 claims nothing, device 1 a sample count, and device 2 also metrics.
 CLAIMED = {
     "samples": {"1": 10**12, "2": 80},
-    "held_out": {"2": 20},
     "reports": {"2": {"round": 0, "metrics": {"loss": 0.25, "accuracy": 0.75}}},
 }
 

@@ -1,8 +1,12 @@
 """A small experiment for many tests, its first plan and the payloads of its devices."""
 
+import atexit
+import os
+import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
-from functools import partial
+from functools import cache, partial
+from tempfile import mkdtemp
 from typing import Any
 
 import numpy as np
@@ -12,6 +16,7 @@ from hypothesis import strategies as st
 from numpy.random import PCG64, Generator
 from numpy.typing import NDArray
 
+from comlad import save_initial
 from comlad.algorithms.aggregation import Context, Rows
 from comlad.algorithms.attacks import Attack
 from comlad.algorithms.compression import Draws, Payload, encode_indices
@@ -108,6 +113,20 @@ def tables(*assignments: str, **changes: Any) -> dict[str, Any]:
 def small(*assignments: str, **changes: Any) -> PreparedRun:
     """The experiment of `tables`, with its data."""
     return prepare(read_experiment(tables(*assignments, **changes)))
+
+
+def script_problem(weights: str = "equal", dimension: int = 6) -> dict[str, Any]:
+    """The [problem] table of devices that have their own data. The initial model is 0."""
+    return {"kind": "script", "initial": _initial_file(dimension), "weights": weights}
+
+
+@cache
+def _initial_file(dimension: int) -> str:
+    directory = mkdtemp(prefix="comlad-")
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    path = os.path.join(directory, "initial.safetensors")
+    save_initial({"weights": np.zeros(dimension)}, path)
+    return path
 
 
 # The built-in estimators that audits accept. The server keeps the momentum of rosdhb.

@@ -10,8 +10,6 @@ from pathlib import Path
 from subprocess import STDOUT, CompletedProcess
 from typing import Any
 
-import numpy as np
-
 from support.cluster import (
     PATIENCE_S,
     SAFE_DEADLINE_S,
@@ -35,10 +33,6 @@ SIX_DEVICES: dict[str, Any] = {
 ENDLESS = SIX_DEVICES | {"rounds": 10**7}
 # Without a deadline, the first round after the loss of a host would wait for a minute.
 IMPATIENT = ENDLESS | {"devices": SIX_DEVICES["devices"] | {"deadline_s": SAFE_DEADLINE_S}}
-ON_DEVICES = SIX_DEVICES | {
-    "problem": {"kind": "softmax-regression", "data": "devices", "test": "test.csv"},
-    "step": {"learning_rate": 0.1},
-}
 
 _WITH_CONSTANTS = """
 from comlad_deploy.hosts import _connection, _host, _supervision
@@ -46,12 +40,6 @@ from comlad_lab.cli import main
 {assignments}
 main()
 """
-
-
-def sample_table(seed: int) -> str:
-    """The text of a CSV file for `ON_DEVICES`."""
-    rows = np.random.default_rng(seed).normal(size=(30, 2))
-    return "x,y,label\n" + "".join(f"{x},{y},{int(x > y)}\n" for x, y in rows)
 
 
 def run_on_hosts(

@@ -12,7 +12,7 @@ from comlad.errors import ErrorCode
 
 DIGITS = {"kind": "softmax-regression"}
 TOP_K = {"kind": "top-k", "keep": 3}
-OWN_DATA = {"kind": "softmax-regression", "data": "devices", "shape": [9], "classes": 3}
+OWN_DATA = {"kind": "script"}
 DECODED = {"coding": {"kind": "draco-repetition", "load": 5}, "compressor": {"kind": "identity"}}
 
 # Changes to a valid experiment, and the code and key of the error.
@@ -54,26 +54,10 @@ BAD: dict[str, tuple[dict[str, Any], ErrorCode, str]] = {
         "unknown-name",
         "compressor.keep",
     ),
-    "redundancy where devices have their own data": (
-        {"problem": OWN_DATA, "coding": {"load": 2}},
-        "conflict",
-        "coding",
-    ),
     "gradients of data that the server lacks": (
         {"problem": OWN_DATA, "coding": {}, "evaluation": {"gradients": True}},
         "conflict",
         "evaluation.gradients",
-    ),
-    "a probability that needs the number of samples": (
-        {
-            "problem": OWN_DATA,
-            "coding": {},
-            "sampling": {"batch_size": 2},
-            "estimator": {"kind": "byz-vr-marina"},
-            "compressor": {"kind": "identity"},
-        },
-        "missing",
-        "estimator.probability",
     ),
     "unknown problem": ({"problem": {"kind": "linear-regresion"}}, "unknown-name", "problem.kind"),
     "unknown coding": ({"coding": {"kind": "ciclic"}}, "unknown-name", "coding.kind"),

@@ -21,13 +21,11 @@ BASE = {
     "step": {"learning_rate": 0.1},
 }
 _OPTIMIZER = 'local.optimizer={kind="sgd",learning_rate=0.1}'
-_OWN_DATA = "problem.data=devices problem.shape=[4] problem.classes=2 problem.standardize=false"
 _SCRIPTS = 'problem={kind="script",initial="initial.safetensors"}'
 
 # For each feature, the assignments that switch it on.
 SETTINGS = {
     "[audit]": "audit={}",
-    '[problem] data = "devices"': _OWN_DATA,
     "a GPU": 'problem={kind="torch",model="mlp",device="cuda"}',
     "[problem] all_cores": 'problem={kind="torch",model="mlp",all_cores=true}',
     '[problem] split_among = "honest"': "problem.split_among=honest",
@@ -121,7 +119,7 @@ def triggering(row: Conflict) -> dict[str, Any]:
     if row.kind != "required":
         settings += SETTINGS[row.b.name].split()
         needs_own_data = row.a.key == "devices.retired"
-        settings += _OWN_DATA.split() if needs_own_data else []
+        settings += [_SCRIPTS] if needs_own_data else []
     return with_assignments(BASE, settings)
 
 

@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from support.expected_errors import raises
 from support.overrides import with_assignments
 
 import comlad
@@ -22,7 +21,6 @@ COM_LAD = {
     "step": {"learning_rate": 0.5},
     "downlink": {"dtype": "float32"},
 }
-PRIVATE = "problem.data=devices problem.test=digits"
 
 
 def experiment_with(settings: str) -> Experiment:
@@ -39,18 +37,10 @@ def test_lad_has_the_same_settings_without_compression() -> None:
     assert experiment_with("preset=lad") == read_experiment(tables)
 
 
-def test_com_lad_refuses_private_data_with_advice_that_works() -> None:
-    with raises("conflict", "preset.kind"):
-        experiment_with(f"preset=com-lad {PRIVATE}")
-
-    experiment_with(f"preset=com-lad {PRIVATE} coding.load=1 coding.tasks=fixed")
-
-
 @pytest.mark.parametrize(
     ("settings", "tasks"),
     [
         ("", "redrawn"),
-        (PRIVATE, "fixed"),
         ("problem.kind=script", "fixed"),
         ("problem.data=sites.csv problem.owner=site", "fixed"),
         ("problem.weights=samples", "fixed"),

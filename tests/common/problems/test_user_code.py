@@ -13,7 +13,7 @@ from support.samples import fresh_rng
 
 from comlad.config import loaded_function
 from comlad.experiment import read_experiment
-from comlad_server.setup import prepare, with_device_data
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.torch
 
@@ -129,14 +129,11 @@ def test_labels_of_a_table_have_the_dtype_that_pandas_gives(text: str, dtype: ty
 
 
 @pytest.mark.parametrize(("labels", "loss"), [(AGES, "l1"), (SURVIVAL, "cox")], ids=["l1", "cox"])
-@pytest.mark.parametrize("keys", [{}, {"data": "devices", "shape": [2]}], ids=["sent", "local"])
-def test_devices_get_the_same_labels(labels: Any, loss: str, keys: Any, tmp_path: Path) -> None:
+def test_devices_get_the_same_labels(labels: Any, loss: str, tmp_path: Path) -> None:
     tables = {"devices": {"count": 2, "deadline_s": PATIENCE_S}}
-    run = prepared(labels, tables, model="mlp", loss=loss, **keys)
-    for device in range(2):
-        np.savez(f"{device}.npz", features=X[device::2], labels=labels[device::2])
+    run = prepared(labels, tables, model="mlp", loss=loss)
 
-    compare_engines(with_device_data(run, "{device}.npz") if keys else run, tmp_path, 1)
+    compare_engines(run, tmp_path, 1)
 
     assert run.objective.dimension == 3 * 100 + 101  # one output
 

@@ -1,11 +1,9 @@
 from typing import Any, cast
 
-import numpy as np
 import pytest
 from support.expected_errors import raises
 
 from comlad.errors import MessageError, Status
-from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic
 from comlad.rounds.stages import Failure, FailureReason
 from comlad.system.tls import PeerIdentity, parse_identity
@@ -174,15 +172,6 @@ class TestReady:
             ({"samples": [5]}, False, "wrong-size", "Ready.samples"),
             ({"samples": [5, 0]}, False, "invalid-value", "Ready.samples"),
             ({"samples": [2**53 + 1, 5]}, False, "invalid-value", "Ready.samples"),
-            ({"samples": [5, 5], "held_out": [1]}, False, "wrong-size", "Ready.held_out"),
-            ({"scales": [None]}, False, "wrong-size", "Ready.scales"),
-            ({"held_out": [1, 1]}, False, "wrong-size", "Ready.samples"),
-            (
-                {"samples": [5, 5], "held_out": [0, 1]},
-                True,
-                "invalid-value",
-                "Ready.held_out",
-            ),
         ],
     )
     def test_must_not_have_impossible_numbers(
@@ -257,45 +246,3 @@ def test_rejects_a_fingerprint_that_is_not_a_sha256() -> None:
 
     with raises("wrong-size", "Ready.arithmetic_sha256", MessageError):
         parse_ready(data, 1, needs_samples=False)
-
-
-class TestScales:
-    @staticmethod
-    def parse(mean: float, deviation: float) -> Scales | None:
-        """Parse a Ready whose second column has these statistics."""
-        scales = Scales(np.array([0.0, mean]), np.array([1.0, deviation]))
-        data = encode_ready(ReadyClaims(scales=(scales,)))
-        return parse_ready(data, 1, needs_samples=False, columns=2).scales[0]
-
-    @pytest.mark.parametrize(("mean", "deviation"), [(-1e100, 0), (1e100, 1e100)])
-    def test_may_reach_their_limits(self, mean: float, deviation: float) -> None:
-        assert np.array(self.parse(mean, deviation)).tolist() == [[0, mean], [1, deviation]]
-
-    @pytest.mark.parametrize(
-        ("mean", "deviation"), [(-2e100, 1), (2e100, 1), (0, -1e-300), (0, 2e100)]
-    )
-    def test_are_limited_at_both_ends(self, mean: float, deviation: float) -> None:
-        with raises("invalid-value", "Ready.scales", MessageError):
-            self.parse(mean, deviation)
-
-    @pytest.mark.parametrize("value", [-np.inf, np.inf, np.nan])
-    def test_must_be_finite(self, value: float) -> None:
-        with raises("not-finite", "Ready.scales", MessageError):
-            self.parse(mean=value, deviation=1)
-        with raises("not-finite", "Ready.scales", MessageError):
-            self.parse(mean=0, deviation=value)
-
-    def test_must_have_the_expected_number_of_columns(self) -> None:
-        data = encode_ready(ReadyClaims(scales=(Scales(np.zeros(2), np.ones(2)),)))
-
-        with raises("wrong-size", "Ready.scales", MessageError):
-            parse_ready(data, 1, needs_samples=False, columns=3)
-
-    def test_are_refused_by_the_device_if_they_do_not_fit_into_a_ready(self) -> None:
-        # These take 2 MiB less 28 bytes, and 8 bytes are reserved for the envelope.
-        scales = (Scales(np.zeros(2**17 - 2), np.ones(2**17 - 2)),)
-        largest = ReadyClaims(scales=scales, script_version="v" * 17)
-
-        assert len(encode_ready(largest)) <= MAX_JOIN_BYTES
-        with raises("invalid-value", "problem.standardize"):
-            encode_ready(largest._replace(script_version="v" * 18))

@@ -13,7 +13,6 @@ from comlad.wire import (
     encode_join,
     encode_report,
     parse_report,
-    report_bound,
     starts_with_event,
 )
 
@@ -105,7 +104,7 @@ def test_is_limited_in_size() -> None:
     report = message(20, GOOD)
     largest = report + b"".join(as_field(15, [bytes(limit - len(report) - 3)]))
 
-    assert len(largest) == report_bound(2)
+    assert len(largest) == limit
     parse_report(largest, (4, 0))
     with raises("wrong-size", "", MessageError):
         parse_report(largest + b"\0", (4, 0))

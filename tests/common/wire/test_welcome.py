@@ -17,12 +17,11 @@ from comlad.config import loaded_function
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment import secrets_of
 from comlad.problems import FiniteSumObjective, LinearRegression, Trigger
-from comlad.problems._regression import LogisticRegression
 from comlad.rng import device_key
 from comlad.rounds import ArithmeticProbe, DeviceGroup, Secrets, device_messages
 from comlad.rounds.stages import Local, Signs
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset, with_scaled_problem
+from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset
 from comlad_server.messages import encode_welcome
 from comlad_server.setup import PreparedRun, subsets_for, training_data
 
@@ -156,39 +155,6 @@ def test_fingerprints_the_arithmetic_on_a_subset_of_its_devices() -> None:
     assert arithmetic.build
 
 
-OWN_DATA: dict[str, Any] = {"data": "devices", "columns": ["a", "b"], "classes": ["0", "1"]}
-SCALES: dict[str, Any] = {"means": [1.0, 2.0], "deviations": [3.0, 4.0]}
-
-
-def with_own_data(**settings: Any) -> Welcome:
-    problem = component("logistic-regression", **OWN_DATA | {"standardize": True} | settings)
-    parts = {"coding": component("cyclic"), "compressors": [component("identity")]}
-    return decode_welcome(sample(problem=problem, dimension=3, **parts))
-
-
-class TestScaledProblem:
-    def scaled(self, welcome: Welcome, **settings: Any) -> Welcome:
-        problem = component("logistic-regression", **OWN_DATA, standardize=True, **settings)
-        data = pb.TrainResponse(scaled_problem=problem).SerializeToString()
-        return with_scaled_problem(welcome, data, code=())
-
-    def test_adds_the_statistics(self) -> None:
-        assert self.scaled(with_own_data(), **SCALES) == with_own_data(**SCALES)
-
-    @pytest.mark.parametrize(
-        ("known", "sent"),
-        [({}, {}), ({}, SCALES | {"label": "other"}), (SCALES, SCALES | {"means": [0.0, 0.0]})],
-        ids=["no statistics", "a different setting", "different statistics"],
-    )
-    def test_changes_nothing_else(self, known: dict[str, Any], sent: dict[str, Any]) -> None:
-        with raises("mismatch", "scaled_problem", MessageError):
-            self.scaled(with_own_data(**known), **sent)
-
-    def test_must_follow_welcome(self) -> None:
-        with raises("unexpected", "event", MessageError):
-            with_scaled_problem(with_own_data(), b"", code=())
-
-
 class TestABackdoor:
     def table(self, path: Path, slope: int = 1) -> PreparedRun:
         rows = [f"{slope * i / 2},{i % 3},{i % 2}" for i in range(20)]
@@ -224,20 +190,6 @@ class TestABackdoor:
             decode_welcome(sample()).group(
                 prepared.data.train, Mock(["trigger"], trigger=trigger), secrets
             )
-
-    def test_on_own_data_takes_the_format_from_welcome(self) -> None:
-        sizes = np.array([0, 2, 0, 0, 2])
-        arrays = {"features": np.ones((4, 3)), "labels": np.ones(4, np.int64), "sizes": sizes}
-        welcome = with_own_data(**SCALES)
-
-        welcome.group(arrays, self.attack())
-        with pytest.raises(ConfigError, match="unknown"):
-            welcome.group(arrays, self.attack("unknown"))
-
-
-def test_the_own_data_of_a_device_is_not_the_fault_of_the_server() -> None:
-    with pytest.raises(ConfigError):
-        with_own_data(**SCALES).group({})
 
 
 def test_refuses_an_attack_that_needs_more_devices() -> None:
@@ -284,22 +236,6 @@ def test_names_parts_from_a_file_without_its_directory(tmp_path: Path) -> None:
     assert decode_welcome(welcome, code=(tmp_path,)).coding == prepared.experiment.coding
     with pytest.raises(ConfigError, match="--code"):
         decode_welcome(welcome)
-
-
-def test_tells_devices_what_their_own_data_must_be_like(tmp_path: Path) -> None:
-    (tmp_path / "test.csv").write_text("radius,texture,label\n1.5,2.5,0\n3.5,4.5,1\n")
-    problem = {"kind": "logistic-regression", "data": "devices", "test": f"{tmp_path}/test.csv"}
-    prepared = small(problem=problem, coding={}, compressor=None)
-
-    welcome = message(prepared, (4, 1))
-    decoded = decode_welcome(welcome).problem
-
-    assert not training_data(prepared, (1,))
-    assert decoded == replace(prepared.experiment.problem, test=None)  # type: ignore[type-var]
-    assert isinstance(decoded, LogisticRegression)
-    assert decoded.columns == ("radius", "texture")
-    assert decoded.classes == ("0", "1")
-    assert decoded.means is None  # these come from the devices
 
 
 PROBLEM = """
@@ -445,7 +381,7 @@ class TestRejects:
             ("linear-regression", {"arrays": "private.npz"}),
             ("softmax-regression", {"data": "private.csv"}),
             ("softmax-regression", {"validation": "private.csv"}),
-            ("softmax-regression", {"data": "devices", "test": "private.csv"}),
+            ("softmax-regression", {"test": "private.csv"}),
         ],
     )
     def test_a_file_that_only_the_server_reads(self, kind: str, settings: dict[str, str]) -> None:

@@ -11,21 +11,16 @@ from support.cluster import (
     DIGITS,
     SAFE_DEADLINE_S,
     read_rounds,
-    run_summary,
     summary_in,
-    write_experiment_file,
 )
 from support.example_copies import EXAMPLES
 from support.ssh_hosts import Bed
 from support.ssh_runs import (
     ENDLESS,
-    ON_DEVICES,
     SIX_DEVICES,
     leftovers,
     live_run,
-    refusal_of,
     run_on_hosts,
-    sample_table,
     simulated_digest,
 )
 from support.summaries import purpose_bytes
@@ -172,36 +167,6 @@ def test_a_script_that_never_exits_cannot_hold_up_the_command(bed: Bed) -> None:
 
     assert "stopping the unfinished script of device 3" in run.output
     assert leftovers(bed) == []
-
-
-class TestLocalData:
-    def test_is_read_on_the_hosts(self, bed: Bed, tmp_path: Path) -> None:
-        (bed.laptop.home / "test.csv").write_text(sample_table(seed=6))
-        for device in range(6):
-            bed.hosts[device // 2].write(f"data/{device}.csv", sample_table(device))
-            (tmp_path / f"{device}.csv").write_text(sample_table(device))
-        file = write_experiment_file(bed.laptop.home, ON_DEVICES)
-        local_options = ["--engine=inprocess", "--report", f"--data={tmp_path}/{{device}}.csv"]
-        simulated = run_summary(file, tmp_path / "simulated", *local_options)
-
-        done = run_on_hosts(bed, ON_DEVICES, "--data", "~/data/{device}.csv", "--report")
-
-        assert done.returncode == 0, done.stderr
-        summary = summary_in(bed.laptop.home / "out")
-        assert summary["model_sha256"] == simulated["model_sha256"]
-        assert summary["sites"] == simulated["sites"]
-
-    def test_is_checked_before_the_run(self, bed: Bed) -> None:
-        (bed.laptop.home / "test.csv").write_text(sample_table(seed=6))
-        for device in (0, 1, 2):
-            bed.hosts[device // 2].write(f"{device}.csv", sample_table(device))
-
-        output = refusal_of(bed, ON_DEVICES, "--data", "{device}.csv")
-
-        assert "cannot use 2 of 3 hosts" in output
-        assert "host-b: it has no data at 3.csv;" in output
-        assert "host-c: it has no data at 4.csv, 5.csv;" in output
-        assert not (bed.laptop.home / "out").exists()
 
 
 def test_resumes_with_the_states_that_the_hosts_have_saved(bed: Bed) -> None:

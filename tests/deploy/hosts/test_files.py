@@ -11,7 +11,6 @@ from support.ssh_runs import SIX_DEVICES
 
 from comlad.algorithms.attacks import Filter
 from comlad.experiment import read_experiment
-from comlad.problems import PROBLEMS
 from comlad.rounds import Devices
 from comlad_deploy.hosts._files import (
     HostFiles,
@@ -302,12 +301,8 @@ class TestTrainingData:
         assert not needs_training_data(prepared, [range(6)])
         assert needs_training_data(prepared, [range(6), range(5)])
 
-    def test_a_backdoor_needs_it_unless_the_devices_have_their_own(self) -> None:
+    def test_a_backdoor_needs_it(self) -> None:
         prepared = self.prepared({"kind": "backdoor"})
-        table = {"kind": "softmax-regression", "data": "devices", "test": "train.csv"}
-        on_devices = PROBLEMS.read(table)
-        experiment = replace(prepared.experiment, problem=on_devices)
 
         assert needs_training_data(prepared, [range(6)])
         assert not needs_training_data(prepared, attackers=[])
-        assert not needs_training_data(replace(prepared, experiment=experiment), ATTACKERS)

@@ -6,18 +6,18 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from support.cluster import SAFE_DEADLINE_S, summary_in, write_experiment_file
+from support.cluster import SAFE_DEADLINE_S, summary_in
 from support.document_text import code_blocks, files_in, read_page
-from support.example_copies import copy_examples
+from support.example_copies import copy_examples, run_script
 from support.host_environments import create_environment
 from support.ssh_hosts import Bed
-from support.ssh_runs import ON_DEVICES, live_run, sample_table
+from support.ssh_runs import live_run
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 GUIDE = read_page("docs/guides/multi-host.md")
 SSH_SECTION, _, _ = GUIDE.partition("\n## Invite a machine without SSH\n")
-RUN, PYTORCH, OWN_DATA, RESUME = code_blocks(SSH_SECTION, "sh")
+RUN, PYTORCH, RESUME = code_blocks(SSH_SECTION, "sh")
 PLACEMENT, LOST_HOST = code_blocks(SSH_SECTION, "text")
 
 
@@ -48,18 +48,13 @@ def test_the_commands_of_the_guide_work(four_hosts: Bed) -> None:
     home = bed.laptop.home
     experiment = files_in(GUIDE)["experiment.toml"]
     (home / "experiment.toml").write_text(re.sub(r"rounds = \d+", "rounds = 5", experiment))
-    write_experiment_file(home, ON_DEVICES | {"name": "hospitals"})
-    (home / "test.csv").write_text(sample_table(seed=6))
-    for device in range(6):
-        bed.hosts[device * 4 // 6].write(f"patients-{device}.csv", sample_table(device))
 
     first = run_block(bed, RUN)
-    run_block(bed, OWN_DATA)
     run_block(bed, f"{RESUME.strip()} --set rounds=8")
 
     assert PLACEMENT in first
     assert "malicious host" not in first
-    assert len(list(home.glob("out/*/logs/*.log"))) == 2 * 5  # runs × programs
+    assert len(list(home.glob("out/*/logs/*.log"))) == 5  # the server and four hosts
     assert summary_in(home / "out/four-hosts")["rounds"] == 8
 
 
@@ -103,3 +98,22 @@ def test_the_example_continues_without_one_host_and_pauses_without_two(four_host
 
     for part in re.split("[…\n]", LOST_HOST):
         assert part in run.output
+
+
+def test_hospitals_read_their_tables_on_their_hosts(four_hosts: Bed) -> None:
+    bed = four_hosts
+    example = copy_examples(bed.laptop.home) / "hospitals"
+    blocks = code_blocks(read_page("docs/guides/own-loop.md"), "sh")
+    [on_hosts] = [block for block in blocks if "~/patients" in block]
+    run_script("python write_tables.py && comlad run experiment.toml", example)
+    for device in range(5):
+        table = example / f"patients-{device}.csv"
+        bed.hosts[device * 4 // 5].write(table.name, table.read_text())
+        table.unlink()
+
+    run_block(bed, f"cd {example}\n{on_hosts.replace(',host-e', '')}")
+
+    local = summary_in(example / "out/hospitals")
+    remote = summary_in(example / "out/hosts")
+    assert remote["model_sha256"] == local["model_sha256"]
+    assert remote["sites"] == local["sites"]

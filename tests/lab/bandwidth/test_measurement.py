@@ -89,29 +89,6 @@ def test_measures_the_time_on_slow_links(
     assert (tmp_path / "out" / "time.png").exists()
 
 
-@pytest.fixture
-def federated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An experiment whose two devices have their data in the working directory."""
-    monkeypatch.chdir(tmp_path)
-    for device in range(2):
-        Path(f"own-{device}.csv").write_text(f"x,label\n{device},0\n3,1\n")
-    problem = {"kind": "softmax-regression", "data": "devices", "test": "own-0.csv"}
-    return write_experiment_file(tmp_path, TINY | {"problem": problem})
-
-
-@pytest.mark.integration
-@pytest.mark.long
-def test_gives_the_devices_their_own_data(
-    federated: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    cli.main(["bandwidth", str(federated), "--data=own-{device}.csv", "--loopback", "--json"])
-
-    (run,) = json.loads(capsys.readouterr().out)["runs"]
-    assert run["failure"] is None
-    # Each of two classes has a weight and a bias, in float32.
-    assert run["round_bytes"]["up"]["payload"] == {"median": 16, "low": 16, "high": 16}
-
-
 @pytest.mark.integration
 @pytest.mark.long
 def test_prints_the_total_that_the_ledger_has(
@@ -159,16 +136,6 @@ def test_the_guide_shows_the_real_saving_of_com_lad(
     # Com-LAD sends 195 of 650 float32 values, and 2.9 bits for each position. LAD sends 2,600 B.
     assert savings(output)[0] == pytest.approx(2600 / (195 * (32 + 2.9) / 8), rel=0.1)
     assert savings(output) == pytest.approx(savings(shown), rel=0.1)
-
-
-def test_asks_for_the_data_of_the_devices(
-    federated: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit) as ended:
-        cli.main(["bandwidth", str(federated), "--loopback"])
-
-    assert ended.value.code == 2
-    assert "--data" in capsys.readouterr().err
 
 
 def links_of(**options: Any) -> dict[str, Any]:
@@ -252,7 +219,6 @@ class TestStudy:
         (["tiny.toml", "--link", "uplink=1mbit", "--target", "nan"], "--target.*nan"),
         (["tiny.toml", "--link", "uplink=1mbit", "--link", "uplink=1mbit"], "--link.*1mbit"),
         (["tiny.toml", "--link", "uplink=5"], "uplink.*unit.*5"),
-        (["--data", "{device}.csv"], "built-in.*--data"),
         (["--set", "devices.count=5"], "built-in.*--set"),
         (["tiny.toml", "--set", "compressor.keep=0.1"], "tiny.toml: .*keep"),
         (["tiny.toml", "--loopback", "--set", "network.rtt_ms=5"], "--set.*--link"),

@@ -50,7 +50,7 @@ EXAMPLES = [
     "digits/digits.toml",  # a preset
     "plugins/experiment.toml",  # custom classes
     "attacker/experiment.toml",  # an attacker's program
-    "hospitals/experiment.toml",  # data on the devices
+    "hospitals/experiment.toml",  # a script with an argument
     "scikit-learn/experiment.toml",  # a script
     "federation/experiment.toml",  # a script without a command
 ]
@@ -60,10 +60,10 @@ devices = { count = 3, byzantine = [1] }
 problem = { kind = "linear-regression", dimension = 4 }
 step = { learning_rate = 1e-6 }
 """
-OWN_DATA = """
+TWO_DEVICES = """
 rounds = 3
 devices = { count = 2 }
-problem = { kind = "softmax-regression", data = "devices", test = "/data/server/held-out.csv" }
+problem = { kind = "softmax-regression" }
 step = { learning_rate = 0.1 }
 """
 SIGN_FLIP = SMALL + 'attack = { kind = "sign-flip", factor = -7.0 }\n'
@@ -126,11 +126,9 @@ class TestVariables:
         def interval(**variables: str) -> int | None:
             return read_plan(volumes, variables).experiment.evaluation.distances
 
-        write(volumes, (ROOT / "deploy/compose/hospitals/experiment.toml").read_text(), "own.toml")
         write(volumes, SIGN_FLIP, "mine.toml")
 
         assert interval() == interval(ATTACK="alie", DEVICES="20") == 1
-        assert interval(EXPERIMENT="own.toml", DATA="own") == 1
         assert interval(EXPERIMENT="mine.toml") is None
 
     def test_attack_drops_the_parameters_of_the_previous_kind(self, volumes: Volumes) -> None:
@@ -182,9 +180,7 @@ class TestVariables:
             ({"BYZANTINE": "[10]"}, "from 0 to 9"),
             ({"ROUNDS": "-1"}, "with ROUNDS: .*rounds"),
             ({"TABLE": "yes"}, "TABLE must be a number"),
-            ({"SPLIT": "digits"}, "add DATA=own"),
-            ({"DATA": "mine"}, "'mine'"),
-            ({"DATA": "own"}, "DATA requires"),
+            ({"DATA": "own"}, "DATA' was removed"),
             ({"EXPERIMENT": "../other.toml"}, "make cluster-demo accepts any path"),
             ({"ATTACKER_IMAGE": "mine"}, "use make cluster-demo ATTACKER_IMAGE=mine"),
             (image(["comlad", "--help"], has_comlad=True), "no program of its own"),
@@ -211,11 +207,8 @@ class TestVariables:
         assert as_id.byzantine == {3}
         assert len(as_count.byzantine) == 3
 
-    @pytest.mark.parametrize("folder", [".", "hospitals"])
-    def test_the_env_file_suggests_the_attackers_of_its_experiment(
-        self, volumes: Volumes, folder: str
-    ) -> None:
-        directory = ROOT / "deploy/compose" / folder
+    def test_the_env_file_suggests_the_attackers_of_its_experiment(self, volumes: Volumes) -> None:
+        directory = ROOT / "deploy/compose"
         (ids,) = re.findall(r"#BYZANTINE=(.*)", (directory / ".env").read_text())
 
         plan = read_plan(volumes, {"BYZANTINE": ids})
@@ -385,8 +378,6 @@ class TestExperiments:
             ROOT / "examples" / directory, volumes.experiment / directory, ignore=skipped
         )
         variables = {"EXPERIMENT": name}
-        if read_toml(volumes.experiment / name)["problem"].get("data") == "devices":
-            variables["DATA"] = "device-{device}.csv"
 
         if name == "federation/experiment.toml":  # each of its sites starts its own script
             with pytest.raises(ConfigError, match=r"set devices\.command"):
@@ -402,18 +393,6 @@ class TestExperiments:
                 read_experiment_file(volumes.experiment / name)
         else:
             assert plan.experiment == read_experiment_file(plan.file)
-
-    @pytest.mark.long
-    def test_devices_read_the_files_in_data(self, volumes: Volumes) -> None:
-        shutil.copy(ROOT / "examples/hospitals/experiment.toml", volumes.experiment)
-        main(["split", "breast-cancer", "--devices=5", f"--out={volumes.experiment}"])
-        data = {"DATA": "device-{device}.csv"}
-
-        with pytest.raises(ConfigError, match="as in DATA='device-"):
-            print_compose_file(volumes, {})
-        with pytest.raises(ConfigError, match=r"needs the other devices' data|omniscient"):
-            print_compose_file(volumes, data | {"BYZANTINE": "[0]", "ATTACK": "alie"})
-        print_compose_file(volumes, data)
 
 
 GUIDE_COMMANDS = code_blocks(read_page("docs/guides/docker-compose.md"), "sh")[1].splitlines()
@@ -514,7 +493,6 @@ class TestBaselines:
             ("deploy/compose/experiment.toml", {"BYZANTINE": ""}, ["low-bandwidth"]),
             ("deploy/compose/experiment.toml", {"ROUNDS": "1001"}, []),
             ("deploy/compose/experiment.toml", image(["/attack"]), []),
-            ("deploy/compose/hospitals/experiment.toml", {"DATA": "own"}, ["no-defense"]),
             ("examples/digits/low-bandwidth.toml", {}, ["no-defense"]),
             ("examples/scikit-learn/experiment.toml", {}, []),
         ],
@@ -725,27 +703,18 @@ class TestEnding:
         assert replay == "inconclusive: the filter is not deterministic, because two replays differ"
 
 
-def test_setup_gives_each_container_its_own_id_key_and_data(
+def test_setup_gives_each_container_its_own_id_and_key(
     volumes: Volumes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def run_comlad(*arguments: str) -> None:
-        if arguments[0] == "keys":
-            main(list(arguments))
-            return
-        for name in ("device-0", "device-1", "held-out"):  # stands in for comlad split
-            Path(arguments[-1].removeprefix("--out="), f"{name}.csv").write_text(name)
-
     owners: dict[Path, tuple[int, ...]] = {}
-    monkeypatch.setattr(_setup, "run_comlad", run_comlad)
+    monkeypatch.setattr(_setup, "run_comlad", lambda *words: main(list(words)))
     monkeypatch.setattr(os, "umask", lambda _: None)
     monkeypatch.setattr(os, "chown", lambda path, *ids: owners.update({path: ids}))
     shutil.copytree(ROOT / "deploy/metrics", volumes.root / "usr/share/comlad/metrics")
-    write(volumes, OWN_DATA)
+    write(volumes, TWO_DEVICES)
 
-    set_up(volumes, {"DATA": "own"}, "2", "checked")
+    set_up(volumes, {}, "2", "checked")
 
-    data = {path.parent.name: path.read_text() for path in volumes.data.glob("*/*")}
-    assert data == {"device-0": "device-0", "device-1": "device-1", "server": "held-out"}
     # The files of the CA stay with root.
     member_files = list(volumes.keys.glob("*/*"))
     assert owners.keys() == {*member_files, *(file.parent for file in member_files)}
@@ -754,9 +723,6 @@ def test_setup_gives_each_container_its_own_id_key_and_data(
     for device in (0, 1):
         words = (volumes.plan / f"device-{device}.sh").read_text().split()
         assert {f"COMLAD_DEVICE={device}", "COMLAD_KEYS=/keys"} <= set(words)
-        assert f"--data={volumes.data}/device-{{device}}/samples.csv" in device_command(
-            volumes, device
-        )
 
 
 def test_a_restarted_server_resumes_from_its_volume(volumes: Volumes) -> None:

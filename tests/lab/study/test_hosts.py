@@ -40,13 +40,6 @@ def test_refuses_contradictory_options(tmp_path: Path, options: dict[str, Any], 
     assert not (tmp_path / "out").exists()
 
 
-def test_refuses_a_histogram_of_the_data_on_the_hosts(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="--hosts") as error:
-        plan(written(tmp_path, "", histogram=True, data="{device}.csv"), "a")
-
-    assert error.value.key == "histogram"
-
-
 def test_different_hosts_share_no_cached_run(tmp_path: Path) -> None:
     file = written(tmp_path, seeds=1)
     choices = [(), ("a", "b"), ("b", "a"), ("a", "b=~/venv")]

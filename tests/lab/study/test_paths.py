@@ -130,7 +130,7 @@ def nested(key: str, value: Any, tables: Tables | None = None) -> Tables:
 def only_run(path: Path, *overrides: Override) -> Experiment:
     study = read_study(path, overrides)
     (variant,) = study.variants()
-    return read_experiment(study.run_of(variant, seed=0)[0])
+    return read_experiment(study.run_of(variant, seed=0))
 
 
 def in_experiment(key: str, value: Any) -> Experiment:
@@ -255,7 +255,6 @@ def test_a_studys_own_keys_start_where_they_are_written(folder: str, root: Path)
     function = "parts.py:function"
     keys = {
         "claims": function,
-        "data": "site-{device}.csv",
         "table": {"value": [function]},
         "tune": {"axis": "step", "by": function},
     }
@@ -265,7 +264,7 @@ def test_a_studys_own_keys_start_where_they_are_written(folder: str, root: Path)
     study = read_study(write("mine/study.toml", changes | {"from": "../base/study.toml"}))
 
     assert study.tune is not None
-    paths = [study.claims, study.data, study.tables[0].values[0], study.tune.by]
+    paths = [study.claims, study.tables[0].values[0], study.tune.by]
     assert {Path(str(path)).resolve().parent for path in paths} == {root / folder}
 
 

@@ -9,27 +9,22 @@ from support.samples import tables
 from comlad.experiment import read_experiment
 from comlad_lab.study._run_result import CurvePoint, _with_rising_bytes, result_key
 
-ON_DEVICES = {"data": "devices", "test": "test.csv"}
-
 
 @pytest.mark.parametrize(
-    ("problem", "data", "file", "counts"),
+    ("problem", "file", "counts"),
     [
-        ({"data": "a.csv"}, None, "a.csv", True),
-        ({"data": "."}, None, "t10k-labels-idx1-ubyte.gz", True),
-        ({"data": "letters"}, None, "letters-train-images-idx3-ubyte", True),
-        ({"kind": "linear-regression", "arrays": "a.npz"}, None, "a.npz", True),
-        (ON_DEVICES, "{device}.csv", "test.csv", True),
-        ({"data": "a.csv", "validation": "validation.csv"}, None, "validation.csv", True),
-        (ON_DEVICES, "{device}.csv", "4.csv", True),
-        (ON_DEVICES, "sites.py:site_{device}", "sites.py", True),
-        ({"data": "."}, None, "notes.txt", False),
-        ({"data": "digits"}, None, "digits", False),
+        ({"data": "a.csv"}, "a.csv", True),
+        ({"data": "."}, "t10k-labels-idx1-ubyte.gz", True),
+        ({"data": "letters"}, "letters-train-images-idx3-ubyte", True),
+        ({"kind": "linear-regression", "arrays": "a.npz"}, "a.npz", True),
+        ({"data": "a.csv", "test": "test.csv"}, "test.csv", True),
+        ({"data": "a.csv", "validation": "validation.csv"}, "validation.csv", True),
+        ({"data": "."}, "notes.txt", False),
+        ({"data": "digits"}, "digits", False),
     ],
 )
 def test_has_a_different_key_after_an_edit_of_the_data(
     problem: dict[str, Any],
-    data: str | None,
     file: str,
     *,
     counts: bool,
@@ -43,7 +38,7 @@ def test_has_a_different_key_after_an_edit_of_the_data(
 
     for text in "aba":
         Path(file).write_text(text)
-        keys.append(result_key(experiment, "inprocess", data))
+        keys.append(result_key(experiment, "inprocess"))
 
     assert keys[0] == keys[2]
     assert (keys[0] != keys[1]) == counts

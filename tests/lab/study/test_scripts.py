@@ -162,7 +162,7 @@ def test_bandwidth_checks_every_method_before_it_trains(capsys: pytest.CaptureFi
 def test_bandwidth_starts_from_the_model_of_the_chosen_seed() -> None:
     study = bandwidth_study([Path(write("script", start_from="{seed}.npy"))], seed=3)
 
-    tables, _ = study.run_of(next(study.variants()), *study.seeds)
+    tables = study.run_of(next(study.variants()), *study.seeds)
     assert read_experiment(tables).start_from == str(Path("3.npy").absolute())
 
 
@@ -200,7 +200,6 @@ def test_a_replay_without_a_recorded_command_works_as_its_error_says(
     [
         ("check script.toml", "--experiment script.toml"),
         ("run script.toml --engine=inprocess --per-process=2", "each script is one device"),
-        ("report out --data={device}.csv", "--replay"),
     ],
 )
 def test_refuses_an_argument_that_would_be_misread(

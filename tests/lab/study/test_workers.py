@@ -12,7 +12,6 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
-import tomli_w
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
 from support.study_samples import (
@@ -29,7 +28,6 @@ from support.study_samples import (
 from comlad.errors import Notice
 from comlad.experiment import read_experiment
 from comlad_lab.study import RunOptions, RunResult, StudyResults, _runner, _workers, complete_study
-from comlad_lab.study._file import read_study
 from comlad_lab.study._run_result import load_result, result_key, save_result, to_json
 from comlad_lab.study._workers import RunJob, compute, run_jobs, worker_processes
 
@@ -111,38 +109,6 @@ def test_a_diverging_run_ends_with_its_reason() -> None:
 
     assert found.has_begun
     assert "diverged" in (found.failure or "")
-
-
-@pytest.mark.usefixtures("one_process")
-def test_reads_the_data_of_the_devices(tmp_path: Path) -> None:
-    for device in range(2):
-        (tmp_path / f"own-{device}.csv").write_text(f"x,label\n{device},0\n3,1\n")
-    problem = {"kind": "softmax-regression", "data": "devices", "test": "own-0.csv"}
-    experiment = {"rounds": 2, "devices": {"count": 2}, "step": {"learning_rate": 1.0}}
-    file = {"data": "own-{device}.csv", "experiment": {**experiment, "problem": problem}}
-    (tmp_path / "own.toml").write_text(tomli_w.dumps(file))
-
-    results = complete_study(read_study(tmp_path / "own.toml"), tmp_path, RunOptions(jobs=1))
-
-    for run in results.runs[()]:
-        assert run.failure is None
-        assert run.final["loss"] < run.metrics["loss"][0]
-
-
-@pytest.mark.usefixtures("one_process")
-def test_reads_other_data_with_each_seed(tmp_path: Path) -> None:
-    for seed in range(2):
-        (tmp_path / f"own-{seed}.csv").write_text(f"x,label\n{seed + 1},0\n9,1\n")
-    problem = {"kind": "softmax-regression", "data": "devices", "test": "own-0.csv"}
-    experiment = {"rounds": 1, "devices": {"count": 1}, "step": {"learning_rate": 1.0}}
-    file = {"data": "own-{seed}.csv", "seeds": 2, "experiment": {**experiment, "problem": problem}}
-    (tmp_path / "own.toml").write_text(tomli_w.dumps(file))
-
-    results = complete_study(read_study(tmp_path / "own.toml"), tmp_path, RunOptions(jobs=1))
-
-    first, second = results.runs[()]
-    assert first.failure is second.failure is None
-    assert first.model_sha256 != second.model_sha256
 
 
 def test_refuses_to_run_another_experiment_than_planned() -> None:

@@ -285,7 +285,7 @@ class TestTheTable:
         ("changes", "code", "key"),
         [
             (
-                {"problem": {"kind": "logistic-regression", "data": "devices", "test": "digits"}},
+                {"problem": {"kind": "script"}},
                 "conflict",
                 "audit",
             ),

@@ -24,7 +24,7 @@ DIGITS = "problem={kind='softmax-regression', data='digits'}"
 TABLE = "problem={kind='softmax-regression', data='iris'}"
 FIXED_SUBSETS = "coding={load=1}"
 OWN_DATA = [
-    "problem={kind='softmax-regression', data='devices', classes=2, columns=['a']}",
+    "problem={kind='script'}",
     "devices.byzantine=[0]",
     FIXED_SUBSETS,
 ]

@@ -4,17 +4,15 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 from support.reply_samples import reply_to, shared_run
 from support.samples import first_plan, open_inbox, payloads_for, reject, replies_to
 
 from comlad.algorithms.compression import PayloadSize, expected_size
 from comlad.errors import Status
-from comlad.problems.datasets import Scales
-from comlad.rounds import Arithmetic, LastAccepted
+from comlad.rounds import LastAccepted
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import MAX_MESSAGE_BYTES, ReadyClaims, as_field, encode_ready, report_bound
+from comlad.wire import MAX_MESSAGE_BYTES, as_field
 from comlad_server.messages import expected_reply_size, reply_bound, reply_size, transport_bound
 from comlad_server.messages._inbox import plan_bound
 
@@ -72,21 +70,6 @@ class TestTheLimitOfGrpc:
 
         assert transport_bound(method) == reply_bound(method, 50) > 2**21
         assert transport_bound(self.method(50, 90_000)) == MAX_MESSAGE_BYTES
-
-    def test_admits_a_ready_with_the_column_statistics_of_all_devices(self) -> None:
-        scales = (Scales(np.zeros(100), np.ones(100)),) * 1000
-        counts = (2**53,) * 1000
-        claims = ReadyClaims(counts, counts, scales, arithmetic=Arithmetic(build="b" * 60_000))
-
-        slack = transport_bound(self.method(1000), columns=100) - len(encode_ready(claims))
-
-        assert 0 <= slack < 64 * 1000
-
-    def test_admits_the_reports_of_all_devices_only_if_they_are_expected(self) -> None:
-        method = self.method(100)
-
-        assert transport_bound(method, has_reports=True) == report_bound(100)
-        assert transport_bound(method) == 2**16
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,6 @@ def test_rejects_an_impossible_device(device: Any, key: str) -> None:
     assert config_error(record).endswith("but one is 3" if device == 3 else f"`$.{key}[0]`")
 
 
-@pytest.mark.parametrize("key", ["samples", "held_out"])
 @pytest.mark.parametrize(
     ("samples", "found"),
     [
@@ -55,8 +54,10 @@ def test_rejects_an_impossible_device(device: Any, key: str) -> None:
         ({"0": "7"}, "[...]`"),
     ],
 )
-def test_rejects_impossible_numbers_of_samples(key: str, samples: Any, found: str) -> None:
-    record = json.dumps({"round": 0, "missing": [0], "rejected": {}, "claimed": {key: samples}})
+def test_rejects_impossible_numbers_of_samples(samples: Any, found: str) -> None:
+    record = json.dumps(
+        {"round": 0, "missing": [0], "rejected": {}, "claimed": {"samples": samples}}
+    )
 
     assert config_error(record).endswith(found)
 
@@ -66,13 +67,13 @@ def test_is_read_from_the_record_of_a_round() -> None:
     opened = session.open_round()
     opened.replies.reject(3, MessageError("malformed"))
     session.coordinator.handle(inputs.Recovered(2))
-    claims = RoundClaims(samples={0: 40, 2: 50}, held_out={2: 10})
+    claims = RoundClaims(samples={0: 40, 2: 50})
     record = session.progress.record(session.close_round(opened, claims))
 
     (participation,) = read_participation([json.dumps(record.to_json())], devices=5, rounds=1)
 
     assert participation == Participation(
-        frozenset({0, 1, 2, 4}), {3: "malformed"}, frozenset({2}), {0: 40, 2: 50}, {2: 10}
+        frozenset({0, 1, 2, 4}), {3: "malformed"}, frozenset({2}), {0: 40, 2: 50}
     )
 
 

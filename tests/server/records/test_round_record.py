@@ -71,7 +71,6 @@ class TestRoundRecord:
             rejected={2: "too long"},
             recovered=frozenset({3}),
             samples={0: 40},
-            held_out={0: 10},
             participants=(0, 1, 2, 3),
             excluded=frozenset({4}),
             audit=audit,

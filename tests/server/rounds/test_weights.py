@@ -15,6 +15,7 @@ from support.samples import (
     first_plan,
     fresh_rng,
     initial_state,
+    script_problem,
     sparse_payload,
     with_dense_aggregator,
 )
@@ -32,8 +33,8 @@ from comlad_server.setup import PreparedRun, prepare
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)
 DIGITS = {"kind": "softmax-regression", "data": "digits", "weights": "samples"}
-OWN = {"kind": "softmax-regression", "data": "devices", "shape": [19], "classes": 2}
-WEIGHTS = OWN | {"standardize": False, "weights": "samples"}
+OWN = script_problem(dimension=SIZE)
+WEIGHTS = script_problem("samples", SIZE)
 
 
 def weighted(rule: Any = "trimmed-mean", devices: Any = None, **changes: Any) -> PreparedRun:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from support.expected_errors import raises
 from support.notices import only_notice
-from support.samples import small
+from support.samples import script_problem, small
 
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import read_experiment
@@ -154,14 +154,7 @@ def test_warns_once_during_a_run_of_a_metric_that_never_arrives(
     tables = {
         "rounds": 10,
         "devices": {"count": 3},
-        "problem": {
-            "kind": "softmax-regression",
-            "data": "devices",
-            "shape": [2],
-            "classes": 2,
-            "standardize": False,
-            "weights": "equal",
-        },
+        "problem": script_problem(),
         "step": {"learning_rate": 0.1},
         "evaluation": {"maximize": "site_dise", "patience": 3, "every": 1},
     }

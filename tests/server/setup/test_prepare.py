@@ -161,12 +161,6 @@ def test_uses_replaced_gradients(kind: str, directory: Path) -> None:
             ["sampling.batch_size=1"],
             "sampled_gradients",
         ),
-        (
-            "problem softmax-regression",
-            "def load(self, subsets, seed): ...",
-            ["problem.data=devices", "problem.shape=[4]", "problem.classes=2", "coding.load=1"],
-            "preprocessed",
-        ),
     ],
 )
 def test_refuses_what_would_be_ignored(

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
-from support.samples import FLOAT64, tables
+from support.samples import FLOAT64, script_problem, tables
 from support.summaries import session_summary
 
 from comlad.errors import ConfigError
@@ -16,14 +16,7 @@ from comlad_server.advice import experiment_warnings
 from comlad_server.session import RoundClaims, Session
 from comlad_server.setup import prepare
 
-OWN_DATA = {
-    "kind": "softmax-regression",
-    "data": "devices",
-    "shape": [2],
-    "classes": 2,
-    "standardize": False,
-    "weights": "equal",
-}
+OWN_DATA = script_problem()
 
 
 def experiment(*assignments: str, **changes: Any) -> Experiment:

@@ -18,20 +18,18 @@ from support.systems import needs_posix
 
 from comlad.experiment import read_experiment
 from comlad.problems import Data
-from comlad.problems.datasets import Scales
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import RollbackRecord, ScriptPeriod
 from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Session, Snapshot
-from comlad_server.setup import PreparedRun, prepare, with_reported_scales
+from comlad_server.setup import PreparedRun
 from comlad_server.storage.checkpoints import (
     Checkpoint,
     Checkpoints,
     ServerTotals,
     find_checkpoint,
     newer_checkpoint_files,
-    with_checkpoint_scales,
 )
 from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.run_file import RunInfo
@@ -289,37 +287,6 @@ def test_the_restarts_in_the_run_file_replace_those_of_the_checkpoint() -> None:
     assert ServerTotals(checkpoint).restarts == [first]
 
 
-def test_a_resumed_run_keeps_the_feature_scales_that_devices_have_reported(tmp_path: Path) -> None:
-    problem = {"kind": "softmax-regression", "data": "devices", "columns": ["age"], "classes": 2}
-    unscaled = prepare(
-        read_experiment(
-            {
-                "rounds": 9,
-                "devices": {"count": 2},
-                "problem": problem,
-                "step": {"learning_rate": 0.1},
-            }
-        )
-    )
-    assert with_checkpoint_scales(tmp_path, unscaled, None) is unscaled
-    checkpoints = Checkpoints(tmp_path, unscaled, 1)
-
-    scaled = []
-    paths = []
-    for round in (1, 2):
-        scales = Scales(means=np.array([40.0 + round]), deviations=np.array([8.0]))
-        scaled.append(with_reported_scales(unscaled, {0: scales, 1: scales}))
-        checkpoints.set_scales(scaled[-1])
-        paths.append(checkpoints.save(Checkpoint(snapshot_after(round), 0)))
-
-    resumed = with_checkpoint_scales(tmp_path, unscaled, None)
-    assert resumed.experiment == scaled[1].experiment
-    assert find(tmp_path, prepared=resumed).path == paths[1]
-    assert with_checkpoint_scales(tmp_path, unscaled, paths[0]).experiment == scaled[0].experiment
-    paths[1].write_bytes(b"damaged")
-    assert with_checkpoint_scales(tmp_path, unscaled, None).experiment == scaled[0].experiment
-
-
 def flipped(data: bytes, place: int) -> bytes:
     return data[:place] + bytes([data[place] ^ 0x10]) + data[place + 1 :]
 
@@ -404,11 +371,6 @@ class TestUnsuitableCheckpoint:
         assert find(tmp_path, prepared=with_data(1.0, digest=1))
         assert "validation data" in error_of(tmp_path, prepared=with_data(2.0, digest=1))
         assert "different training" in error_of(tmp_path, prepared=with_data(1.0, digest=2))
-
-        checkpoints = Checkpoints(tmp_path, with_data(1.0, digest=1), 1)
-        checkpoints.set_scales(with_data(2.0, digest=1))  # the samples are encoded again
-        checkpoints.save(Checkpoint(snapshot_after(3), 0))
-        assert find(tmp_path, prepared=with_data(2.0, digest=1))
 
     @pytest.mark.parametrize(
         ("earlier", "current", "key", "phrases"),

@@ -1,6 +1,5 @@
 """Backdoor attacks in a run, compared with gradients of samples that are poisoned by hand."""
 
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ from support.samples import FLOAT64, first_plan, payloads_for
 from comlad.experiment import read_experiment
 from comlad.problems import Data, Trigger
 from comlad.problems.datasets import Encoding, Scales
-from comlad_server.setup import PreparedRun, prepare, with_device_data
+from comlad_server.setup import PreparedRun, prepare
 
 KINDS = ["backdoor", "model-replacement", "distributed-backdoor", "bounded-backdoor"]
 CORNER = [0, 1, 8, 9]
@@ -136,28 +135,16 @@ def test_attack_and_evaluation_have_one_trigger() -> None:
 
 @pytest.mark.long
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    ("kind", "data"), [*product(KINDS, ["wine", "devices"]), ("opt-backdoor", "wine")]
-)
-def test_networked_run_equals_the_simulation(kind: str, data: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", [*KINDS, "opt-backdoor"])
+def test_networked_run_equals_the_simulation(kind: str, tmp_path: Path) -> None:
     trigger = {"columns": ["alcohol", "hue"], "value": [16, 2], "target": 2}
     run = prepared(
         {"kind": kind, "trigger": trigger},
-        problem={"kind": "softmax-regression", "data": data}
-        | ({"test": "wine"} if data == "devices" else {}),
+        problem={"kind": "softmax-regression", "data": "wine"},
         local={"steps": 2},
         sampling={"batch_size": 8},
         compressor={"kind": "random-sparsification", "keep": 0.5},
     )
-    if data == "devices":
-        from sklearn.datasets import load_wine
-
-        wine = load_wine()
-        header = ",".join([*wine.feature_names, "label"])
-        for i in range(6):
-            rows = np.column_stack([wine.data, wine.target])[i::6]
-            np.savetxt(tmp_path / f"{i}.csv", rows, "%g", ",", header=header, comments="")
-        run = with_device_data(run, str(tmp_path / "{device}.csv"))
 
     assert 0 <= compare_engines(run, tmp_path, 1)["metrics"]["attack_success_rate"] <= 1
 
