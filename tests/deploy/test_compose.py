@@ -195,14 +195,14 @@ def test_the_image_runs_as_the_owner_of_the_keys() -> None:
 
 
 def test_grafana_has_no_login_with_its_default_password() -> None:
-    variables = services_of("unchecked", False)["grafana"]["environment"]
+    variables = services_of("unchecked")["grafana"]["environment"]
 
     assert variables["GF_AUTH_BASIC_ENABLED"] == "false"
     assert variables["GF_AUTH_DISABLE_LOGIN_FORM"] == "true"
 
 
 def test_an_external_attacker_gets_its_id_and_its_literal_command() -> None:
-    attacker = services_of("external", False)["device-1"]
+    attacker = services_of("external")["device-1"]
 
     assert attacker["environment"] == {"COMLAD_DEVICE": "1", "HOME": "/tmp"}
     assert attacker["entrypoint"] == ["attack", "$$HOME"]  # not a variable of the host

@@ -257,6 +257,7 @@ def script_experiment() -> Experiment:
         'problem={kind="script", initial="/data/t.safetensors"}',
         'devices.command=["true"]',
         "preset=fedavg",
+        "aggregator.kind=median",
     ]
     return sized_experiment(None, 4, 1, parse_overrides(settings))
 

@@ -4,7 +4,6 @@ import json
 import logging
 import platform
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -18,13 +17,13 @@ from support.simulated_rounds import simulate
 from tools.audit_trials import WITHOUT_AVX
 
 from comlad.experiment import read_experiment
-from comlad.rounds import Arithmetic, ArithmeticProbe
+from comlad.rounds import Arithmetic
 from comlad.wire import Welcome
 from comlad_lab.cli import main
 from comlad_lab.output.text import describe_outcome
 from comlad_server.console.closing import closing_lines
 from comlad_server.records import RunReader, Summary
-from comlad_server.setup import prepare, with_device_data
+from comlad_server.setup import prepare
 
 NINE: dict[str, Any] = {
     "name": "nine",
@@ -167,25 +166,6 @@ def test_devices_with_a_part_of_the_data_match_the_server(tmp_path: Path, sampli
 
     assert server.count("arithmetic_match") == 2
     assert "mismatched_builds" not in summary
-
-
-@pytest.mark.parametrize("kind", ["logistic-regression", "softmax-regression", "ridge-regression"])
-def test_fingerprint_reveals_nothing_about_device_data(tmp_path: Path, kind: str) -> None:
-    for device in range(4):
-        (tmp_path / f"{device}.csv").write_text(f"a,b,label\n{device},2,0\n3,1,1\n")
-    problem = {
-        "kind": kind,
-        "data": "devices",
-        "test": str(tmp_path / "3.csv"),
-        "standardize": False,
-    }
-    at_server = prepare(read_experiment(SMALL | {"problem": problem}))
-    own = with_device_data(at_server, str(tmp_path / "{device}.csv"))
-    probe = ArithmeticProbe(own.method.local)
-
-    fingerprint = probe.fingerprint(probe.subset_for([2]))
-
-    assert fingerprint == replace(probe, local=at_server.method.local).fingerprint(0) != b""
 
 
 @pytest.mark.long

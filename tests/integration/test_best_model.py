@@ -23,8 +23,7 @@ from comlad.experiment._presets import PRESETS
 from comlad_device.client import Client
 from comlad_device.connection import downloads as _downloads
 from comlad_device.connection.downloads import FinalModelRequest
-from comlad_lab.engines.run import with_local_data
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -55,7 +54,7 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     comlad.save_initial(scoring_script.new_model(), "initial.safetensors")
     rng = np.random.default_rng(0)
-    for name in (*SITES, "test", "validation"):  # so few and noisy samples that models overfit
+    for name in ("data", "test", "validation"):  # so few and noisy samples that models overfit
         labels = np.arange(30) % 2
         features = rng.normal(0.3 * labels[:, None], 1, (len(labels), 20))
         np.savez(f"own-{name}.npz", features=features, labels=labels)
@@ -144,22 +143,18 @@ def test_the_selection_continues_without_a_retired_device() -> None:
     assert result.summary["best"]["value"] == pytest.approx(error, rel=1e-12)
 
 
-def built_in(metric: str = "site_loss", **tables: Any) -> dict[str, Any]:
-    problem = {"kind": "softmax-regression", "data": "devices", "standardize": False, "classes": 2}
+def built_in(**tables: Any) -> dict[str, Any]:
+    problem = {"kind": "softmax-regression", "standardize": False}
+    files = {name: os.path.abspath(f"own-{name}.npz") for name in ("data", "test")}
     return {
         "name": "scores",
         "rounds": 12,
         "devices": {"count": 2},
-        "problem": problem | {"test": os.path.abspath("own-test.npz")},
+        "problem": problem | files,
         "local": {"steps": 3, "optimizer": {"kind": "sgd", "learning_rate": 0.25}},
-        "evaluation": {"minimize": metric},
+        "evaluation": {"minimize": "held_out_loss"},
         **tables,
     }
-
-
-def reporting(experiment: dict[str, Any]) -> PreparedRun:
-    prepared = prepare(read_experiment(experiment))
-    return with_local_data(prepared, os.path.abspath("own-{device}.npz"), report=True)
 
 
 def cross_entropy(directory: str, samples: Any) -> float:
@@ -171,34 +166,27 @@ def cross_entropy(directory: str, samples: Any) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("metric", ["site_loss", "held_out_loss"])
 @pytest.mark.parametrize("preset", SETTINGS)
-def test_built_in_problems_score_the_saved_models_even_after_a_resume(
-    preset: str, metric: str
-) -> None:
-    experiment = built_in(metric, **SETTINGS[preset])
+def test_built_in_problems_score_the_saved_models_even_after_a_resume(preset: str) -> None:
+    experiment = built_in(**SETTINGS[preset])
     if preset == "validated-fedavg":
         experiment["problem"]["validation"] = os.path.abspath("own-validation.npz")
-    test_sets = [np.load("own-test.npz")]
-    if metric == "site_loss":
-        test_sets = list(reporting(experiment).held_out_by_device.values())
+    test_set = dict(np.load("own-test.npz"))
     options: dict[str, Any] = {"out": "out", "engine": "inprocess", "progress": False}
-    options |= {"data": "own-{device}.npz", "report": True}
 
     comlad.run(experiment, **options)
     result = comlad.run(experiment | {"rounds": 15}, resume=True, **options)
 
     best = result.summary["best"]
-    for directory, reported in (("out/best", best["value"]), ("out", result.metrics[metric])):
-        losses = [cross_entropy(directory, samples) for samples in test_sets]
-        assert reported == pytest.approx(np.mean(losses), rel=1e-9)
+    last_loss = result.metrics["held_out_loss"]
+    assert best["value"] == pytest.approx(cross_entropy("out/best", test_set), rel=1e-9)
+    assert last_loss == pytest.approx(cross_entropy("out", test_set), rel=1e-9)
     assert 0 < best["rounds"] < 15
 
 
 def site(address: str, devices: tuple[int, ...], directory: str | None) -> Client:
     final = FinalModelRequest(None if directory is None else Path(directory))
-    data = os.path.abspath("own-{device}.npz")
-    return new_client(address, devices, data=data, reports=True, final=final)
+    return new_client(address, devices, final=final)
 
 
 def assert_same_best(directory: str) -> None:
@@ -212,7 +200,7 @@ def assert_same_best(directory: str) -> None:
 def test_only_a_device_that_saves_downloads_the_best_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rounds: int, is_last_best: bool
 ) -> None:
-    prepared = reporting(built_in(rounds=rounds, preset="fedavg"))
+    prepared = prepare(read_experiment(built_in(rounds=rounds, preset="fedavg")))
     downloads: list[str] = []
     fetch: Callable[..., Any] = _downloads.fetch_dataset  # type: ignore[attr-defined]
 
@@ -239,7 +227,7 @@ def test_only_a_device_that_saves_downloads_the_best_model(
 def test_a_restarted_device_gets_the_best_model_from_a_restarted_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    prepared = reporting(built_in(preset=FINE_TUNING))
+    prepared = prepare(read_experiment(built_in(preset=FINE_TUNING)))
     with loopback_server(prepared, tmp_path) as server, monkeypatch.context() as patch:
         patch.setattr(FinalModelRequest, "conclude", lambda *_: None)  # as if it were killed
         killed = site(server.address, SITES, "saved")
@@ -263,7 +251,7 @@ def test_a_restarted_device_gets_the_best_model_from_a_restarted_server(
 def test_a_device_that_keeps_running_completes_the_directory_of_its_killed_predecessor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    prepared = reporting(built_in(preset="fedavg"))
+    prepared = prepare(read_experiment(built_in(preset="fedavg")))
 
     def take_part(**options: Any) -> None:
         with loopback_server(prepared, tmp_path, **options) as server:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import tomli_w
+from scripts import table_script
 from support.cluster import (
     PATIENCE_S,
     devices,
@@ -65,17 +66,13 @@ def scripts(*arguments: str, **settings: Any) -> dict[str, Any]:
 
 
 def own_data(**changes: Any) -> dict[str, Any]:
-    rng = np.random.default_rng(3)
-    labels = np.arange(40) % 2
-    for device in range(2):
-        features = rng.normal(3 * labels[:, None], 1, (len(labels), 3))
-        np.savez(f"own-{device}.npz", features=features, labels=labels)
-    problem = {"kind": "softmax-regression", "data": "devices", "shape": [3], "classes": 2}
+    home = Path.cwd()
+    table_script.write_samples(home, [40, 40])
     return {
         "name": "own",
         "rounds": 5,
-        "devices": {"count": 2},
-        "problem": problem,
+        "devices": {"count": 2, "command": table_script.command(home)},
+        "problem": table_script.problem(home),
         "step": {"learning_rate": 0.1},
         **changes,
     }
@@ -111,7 +108,7 @@ def test_scripts_evaluate_the_given_model(capsys: pytest.CaptureFixture[str]) ->
 @pytest.mark.long
 def test_does_not_present_an_old_evaluation_as_that_of_a_new_model() -> None:
     tables = own_data(rounds=0, start_from="evaluated")
-    options = ["--data=own-{device}.npz", "--report", "--resume"]
+    options = ["--resume"]
     assert run(own_data(), "evaluated", *options) == 0
     assert run(tables, "out", *options) == 0
     assert run(tables, "out", *options) == 0
@@ -169,10 +166,9 @@ def test_a_restarted_server_repeats_an_unfinished_evaluation(tmp_path: Path, nam
 
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
 def test_devices_score_an_earlier_run_as_they_did_at_its_end(engine: str) -> None:
-    data = ("--data", "own-{device}.npz", "--report")
-    run(own_data(), "trained", *data)
+    run(own_data(), "trained")
 
-    status = run(own_data(rounds=0), "out", *data, "--start-from=trained", f"--engine={engine}")
+    status = run(own_data(rounds=0), "out", "--start-from=trained", f"--engine={engine}")
 
     trained = summary_in(Path("trained"))
     evaluated = summary_in(Path("out"))
@@ -181,29 +177,8 @@ def test_devices_score_an_earlier_run_as_they_did_at_its_end(engine: str) -> Non
     assert evaluated["model_sha256"] == trained["model_sha256"]
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("training_options", "fix"),
-    [((), "train with --report"), (("--report", "--set=seed=7"), "set seed = 7")],
-)
-def test_warns_if_the_model_has_seen_the_held_out_samples(
-    training_options: tuple[str, ...], fix: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    data = ("--data", "own-{device}.npz")
-    run(own_data(), "trained", *data, *training_options)
-
-    run(own_data(rounds=0), "out", *data, "--report", "--start-from=trained")
-
-    assert fix in caplog.text
-
-
-def test_devices_with_their_own_data_need_report(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(own_data(rounds=0), "out", "--data", "own-{device}.npz") == 2
-    assert "add --report" in capsys.readouterr().err
-
-
 def test_the_server_evaluates_central_data() -> None:
-    tables = own_data(problem={"kind": "linear-regression"})
+    tables = own_data(problem={"kind": "linear-regression"}, devices={"count": 2})
     run(tables, "trained")
 
     status = run(tables | {"rounds": 0}, "out", "--start-from=trained")

@@ -1,13 +1,11 @@
 """No command destroys results unless it is given --overwrite."""
 
-import json
 import shutil
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from comlad_lab.commands.split import split_data
 from support.clients import new_client
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
@@ -15,7 +13,7 @@ from support.loopback import loopback_server
 from support.samples import small
 
 import comlad
-from comlad.config import RUN_FORMAT, parse_overrides
+from comlad.config import RUN_FORMAT
 from comlad.errors import ComladError
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.reconnect import ServerRefusedError
@@ -287,27 +285,6 @@ def test_split_replaces_different_files_only_with_overwrite(file: Path) -> None:
 
     main([*split, "--set", "data_seed=1", "--overwrite"])
     assert contents(Path()) != before
-
-
-def test_a_restarted_server_sends_the_final_model_with_the_reported_scales(tmp_path: Path) -> None:
-    split_data("breast-cancer", 3, parse_overrides(["split=iid"]), tmp_path)
-    problem = {"kind": "softmax-regression", "data": "devices", "standardize": True}
-    tables = {
-        "rounds": 2,
-        "devices": {"count": 3},
-        "problem": problem | {"test": str(next(tmp_path.glob("held-out.*")))},
-        "step": {"learning_rate": 0.1},
-    }
-    data = str(next(tmp_path.glob("device-0.*"))).replace("device-0", "device-{device}")
-    comlad.run(tables, data=data, out=tmp_path / "out", progress=False)
-
-    with loopback_server(tables, tmp_path, resume=True, stay_s=PATIENCE_S) as server:
-        final = FinalModelRequest(tmp_path / "saved")
-        server.run(new_client(server.address, (0, 1, 2), data=data, final=final)).result(PATIENCE_S)
-        server.finish()
-
-    saved, own = (json.loads((tmp_path / x / "model.json").read_bytes()) for x in ("saved", "out"))
-    assert saved["means"] == own["means"] != 0
 
 
 def test_a_restarted_server_still_refuses_a_banned_device(tmp_path: Path) -> None:

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripts import training_script
+from safetensors.numpy import load_file
+from scripts import table_script, training_script
 from support.cluster import PATIENCE_S, devices, serving, summary_in, wait_until
 from support.expected_errors import raises
 from support.loopback import loopback_server
@@ -24,12 +25,11 @@ from comlad_lab.cli import main
 from comlad_lab.engines.replay import replay_run
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.records import RunReader
-from comlad_server.setup import PreparedRun, prepare, with_device_data
+from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.result_files import ResultFiles
 
 pytestmark = pytest.mark.integration
 
-DATA = "{device}.npz"
 SIZES = (20, 24, 28, 32, 36, 40)
 FIVE = {"count": 5, "tolerate": 1}
 CHANGED = {"count": 6, "retired": [2], "tolerate": 1}
@@ -39,25 +39,21 @@ TOP_K = {"kind": "top-k", "keep": 4}
 @pytest.fixture(autouse=True)
 def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    rng = np.random.default_rng(2)
-    for device, size in enumerate(SIZES):
-        labels = np.arange(size) % 2
-        features = rng.normal(labels[:, None] + device, 1, (size, 4))
-        np.savez(f"{device}.npz", features=features, labels=labels)
+    table_script.write_samples(tmp_path, SIZES)
 
 
 def prepared(rounds: int, members: dict[str, Any], **changes: Any) -> PreparedRun:
-    problem = {"kind": "softmax-regression", "data": "devices", "shape": [4], "classes": 2}
-    problem |= {"standardize": False, "weights": changes.pop("weights", "equal")}
+    problem = table_script.problem(Path.cwd(), changes.pop("weights", "equal"))
+    script = {"command": table_script.command(Path.cwd())}
     tables = {
         "rounds": rounds,
-        "devices": members | changes.pop("devices", {}),
+        "devices": script | members | changes.pop("devices", {}),
         "problem": problem,
         "aggregator": {"kind": "trimmed-mean"},
         "step": {"learning_rate": 0.05, "inverse_time": 1.0},
         **changes,
     }
-    return with_device_data(prepare(read_experiment(tables)), DATA)
+    return prepare(read_experiment(tables))
 
 
 def resume(run: PreparedRun, out: str = "simulated") -> dict[str, Any]:
@@ -68,21 +64,21 @@ def resume(run: PreparedRun, out: str = "simulated") -> dict[str, Any]:
 def replays_exactly(out: str) -> bool:
     reader = RunReader(Path(out))
     list(reader.read())
-    return replay_run(reader, DATA).is_exact
+    return replay_run(reader).is_exact
 
 
 def test_the_schedule_continues_with_the_new_members() -> None:
     mean = {"aggregator": {"kind": "mean"}, "devices": {"tolerate": 0}}
     resume(prepared(2, FIVE, **mean))
-    before = np.load("simulated/model.npy")
-    os.remove("2.npz")  # a retired site's data is no longer needed
+    before = load_file("simulated/model.safetensors")["w"]
+    os.remove("own-2.npz")  # a retired site's data is no longer needed
     changed = prepared(3, CHANGED, **mean)
 
     summary = resume(changed)
 
-    gradients = changed.objective.gradients(before, np.array([0, 1, 3, 4, 5]))
-    expected = before - 0.05 / (1 + 2) * gradients.mean(axis=0)
-    assert np.load("simulated/model.npy") == pytest.approx(expected)
+    gradients = [table_script.gradient(before, Path.cwd(), device) for device in (0, 1, 3, 4, 5)]
+    expected = before - 0.05 / (1 + 2) * np.mean(gradients, axis=0)
+    assert load_file("simulated/model.safetensors")["w"] == pytest.approx(expected)
     assert summary["membership_changes"] == [{"round": 2, "added": [5], "retired": [2]}]
     assert summary["faults"]["missing"] == 0
 

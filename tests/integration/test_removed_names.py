@@ -103,6 +103,28 @@ def test_init_refuses_a_label(capsys: Capture) -> None:
     assert advice in refusal("comlad init table.csv --label churned", capsys)
 
 
+@pytest.mark.parametrize(
+    ("command", "row"),
+    [
+        ("comlad run iris.toml --set problem.data=devices", ("data source", "devices")),
+        ("comlad split iris --devices 3", ("command", "split")),
+        ("comlad run iris.toml --data own.csv", ("option", "--data")),
+        ("comlad-device --data own.csv", ("option", "--data")),
+        ("comlad-device --report", ("option", "--report")),
+        ("comlad compose --devices 3 --own-data", ("option", "--own-data")),
+    ],
+)
+def test_device_data_is_refused(command: str, row: tuple[str, str], capsys: Capture) -> None:
+    assert refusal(command, capsys).splitlines()[-1].endswith(REMOVED[row])
+
+
+@pytest.mark.parametrize(("key", "value"), [("data", "own-{device}.csv"), ("report", True)])
+def test_a_study_refuses_device_data(key: str, value: object, capsys: Capture) -> None:
+    Path("study.toml").write_text(tomli_w.dumps({key: value, "experiment": TABLES}))
+
+    assert REMOVED["key", key] in refusal("comlad study study.toml", capsys)
+
+
 def test_a_study_refuses_listen(capsys: Capture) -> None:
     advice = REMOVED["option", "comlad study --listen"]
 

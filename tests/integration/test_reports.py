@@ -3,21 +3,20 @@
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
+from scripts import table_script
 from scripts.stranger import Stranger, join, request
 from support.cluster import (
     PATIENCE_S,
     SMALL,
-    devices,
     read_rounds,
     run_summary,
-    serving,
     wait_until,
     write_experiment_file,
 )
@@ -34,41 +33,27 @@ from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 
-FEATURES = 3
 EVERY = 10
 
 
 @pytest.fixture
 def files(tmp_path: Path) -> Path:
     """A directory with the samples of three devices."""
-    rng = np.random.default_rng(3)
-    for device in range(3):
-        labels = np.arange(40 + 10 * device) % 2
-        features = rng.normal(3 * labels[:, None], 1, (len(labels), FEATURES))
-        np.savez(tmp_path / f"own-{device}.npz", features=features, labels=labels)
+    table_script.write_samples(tmp_path, [40, 50, 60])
     return tmp_path
 
 
-def tables(**changes: Any) -> dict[str, Any]:
+def tables(files: Path, *behaviors: str, **changes: Any) -> dict[str, Any]:
+    script = {"command": table_script.command(files, *behaviors)}
     return {
         "name": "reports",
-        "rounds": 400,
-        "devices": {"count": 3, "deadline_s": PATIENCE_S},
-        "problem": {
-            "kind": "softmax-regression",
-            "data": "devices",
-            "shape": [FEATURES],
-            "classes": 2,
-            "standardize": False,
-        },
+        "rounds": 40,
+        "devices": {"count": 3, "deadline_s": PATIENCE_S} | script | changes.pop("devices", {}),
+        "problem": table_script.problem(files),
         "evaluation": {"every": EVERY},
         "step": {"learning_rate": 0.1},
         **changes,
     }
-
-
-def own_data(files: Path) -> tuple[str, ...]:
-    return "--data", f"{files}/own-{{device}}.npz"
 
 
 def claimed_metrics(out: Path) -> list[dict[str, Any]]:
@@ -81,64 +66,51 @@ def claimed_metrics(out: Path) -> list[dict[str, Any]]:
 def test_reports_are_in_all_results_as_claims(
     files: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    own = own_data(files)
+    file = write_experiment_file(files, tables(files, "silent:2"))
+    out = files / "out"
 
-    with (
-        serving(tables(), files) as server,
-        devices(server.address, "0-1", options=(*own, "--report")),
-        devices(server.address, 2, options=own),
-    ):
-        claimed = server.finish()["claimed"]
-    comlad(["report", str(server.out), "--replay", *own])
+    claimed = run_summary(file, out)["claimed"]
+    comlad(["report", str(out), "--replay"])
 
     assert claimed.keys() == {"0", "1"}
-    assert [claimed[i]["samples"] for i in "01"] == [32, 40]
-    assert [claimed[i]["held_out"] for i in "01"] == [8, 10]
-    metrics = claimed_metrics(server.out)
-    rounds = [each["round"] for each in metrics if each["device"] == 1]
-    assert rounds == [*range(0, 400, EVERY)]
-    assert claimed["1"]["round"] == 400
-    first = metrics[1]["metrics"]
-    last = claimed["1"]["metrics"]
-    assert first["loss"] == pytest.approx(np.log(2))  # of x_0 = 0
-    assert last["loss"] < 0.5 * first["loss"]
-    assert last["accuracy"] >= 0.9
-    # Also the samples that are held out are the same.
+    metrics = [each for each in claimed_metrics(out) if each["device"] == 1]
+    assert [each["round"] for each in metrics] == [*range(0, 40, EVERY)]
+    assert metrics[0]["metrics"]["loss"] == pytest.approx(np.log(2))  # of x_0 = 0
+    assert claimed["1"]["round"] == 40
+    final = table_script.metrics(load_file(out / "model.safetensors")["w"], files, device=1)
+    assert claimed["1"]["metrics"] == pytest.approx(final)
     assert "the same model, bit for bit" in capsys.readouterr().out
 
 
 @pytest.mark.long
-def test_the_honest_devices_of_a_local_run_report(
+def test_a_replay_gives_the_same_site_metrics(
     files: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     byzantine = {"count": 3, "byzantine": [1], "deadline_s": PATIENCE_S}
-    experiment = tables(rounds=30, devices=byzantine, attack={"kind": "sign-flip"})
+    experiment = tables(files, rounds=30, devices=byzantine, attack={"kind": "sign-flip"})
     file = write_experiment_file(files, experiment)
-    own = own_data(files)
 
-    summary = run_summary(file, files / "out", *own, "--report", "--per-process", 2)
-    here = ["run", str(file), *own, "--engine", "inprocess", "--out", str(files / "again")]
+    summary = run_summary(file, files / "out")
+    here = ["run", str(file), "--engine", "inprocess", "--out", str(files / "again")]
     comlad([*here, "--replay", str(files / "out" / "rounds.jsonl"), "--json"])
     again = json.loads(capsys.readouterr().out)
 
-    assert {device for device, of in summary["claimed"].items() if "held_out" in of} == {"0", "2"}
     assert again["model_sha256"] == summary["model_sha256"]
     assert again["sites"] == summary["sites"]
 
 
 @contextmanager
-def with_stranger(files: Path, **ready: Any) -> Iterator[tuple[LoopbackServer, Stranger]]:
+def with_stranger(files: Path) -> Iterator[tuple[LoopbackServer, Stranger]]:
     """A server whose device 2 is controlled by the test."""
-    experiment = tables(rounds=10**6, devices={"count": 3, "deadline_s": PATIENCE_S})
-    prepared = replace(prepare(read_experiment(experiment)), device_source=own_data(files)[1])
+    prepared = prepare(read_experiment(tables(files, "silent:0", "silent:1", rounds=10**6)))
     with (
         loopback_server(prepared, files) as server,
-        server.devices([0, 1]),
+        server.devices([0], [1]),
         Stranger(server.address) as stranger,
     ):
         stranger.send(join([2]))
         stranger.welcome = stranger.read().welcome
-        stranger.send(request(ready=ready))
+        stranger.send(request(ready={}))
         yield server, stranger
 
 
@@ -150,9 +122,6 @@ def report_on(round: int, **metrics: float) -> Any:
 def status_of(stranger: Stranger) -> tuple[str, str]:
     """The status with which the server ends the stream."""
     return stranger.call.code().name, stranger.call.details()
-
-
-REPORTING = {"samples": [10**12], "held_out": [5]}
 
 
 @pytest.mark.parametrize(
@@ -167,7 +136,7 @@ REPORTING = {"samples": [10**12], "held_out": [5]}
 def test_a_device_with_an_impossible_report_is_cut_off(
     files: Path, rounds: list[int], metrics: dict[str, float], reason: str
 ) -> None:
-    with with_stranger(files, **REPORTING) as (server, stranger):
+    with with_stranger(files) as (server, stranger):
         assert stranger.welcome.evaluation_every == EVERY
         stranger.read_round()
         for round in rounds:
@@ -182,24 +151,23 @@ def test_a_device_with_an_impossible_report_is_cut_off(
     assert len(claimed_metrics(server.out)) == len(rounds) - 1
 
 
-def test_the_largest_report_of_a_process_with_many_devices_arrives(tmp_path: Path) -> None:
-    ids = [*range(30)]
+def test_the_largest_report_arrives(files: Path) -> None:
     metrics = {f"{i:064}": 0.5 for i in range(32)}
-    prepared = prepare(read_experiment(tables(devices={"count": len(ids)})))
+    prepared = prepare(read_experiment(tables(files, devices={"count": 1})))
 
     with (
-        loopback_server(prepared, tmp_path) as server,
-        Stranger(server.address, ids) as stranger,
+        loopback_server(prepared, files) as server,
+        Stranger(server.address, [0]) as stranger,
     ):
         plan = stranger.read_round()
         values = bytes(prepared.method.max_payload_bytes)
-        stranger.send(encode_report(0, [metrics] * len(ids)))
-        parts = [{"slot": slot, "values": values} for slot in ids]
+        stranger.send(encode_report(0, [metrics]))
+        parts = [{"slot": 0, "values": values}]
         stranger.send(request(reply={"plan_id": plan.plan_id, "parts": parts}))
         stranger.read_round()
         wait_until(lambda: len(server.rounds()) > 0, "the first round")
 
-    assert [each["metrics"] for each in claimed_metrics(server.out)] == [metrics] * len(ids)
+    assert [each["metrics"] for each in claimed_metrics(server.out)] == [metrics]
 
 
 @pytest.mark.parametrize("round", [1, 3])
@@ -225,12 +193,11 @@ def test_a_report_cannot_fail_a_run_whose_devices_have_nothing_to_evaluate(round
 
 
 @pytest.mark.long
-def test_nothing_about_the_samples_is_sent_without_the_option(files: Path) -> None:
-    with (
-        serving(tables(rounds=20), files) as server,
-        devices(server.address, "0-2", options=own_data(files)),
-    ):
-        summary = server.finish()
+def test_nothing_about_the_samples_is_sent_without_metrics_or_sample_weights(files: Path) -> None:
+    silent = [f"silent:{device}" for device in range(3)]
+    file = write_experiment_file(files, tables(files, *silent, rounds=5))
+
+    summary = run_summary(file, files / "out")
 
     assert "claimed" not in summary
-    assert "claimed" not in json.dumps(read_rounds(server.out))
+    assert "claimed" not in json.dumps(read_rounds(files / "out"))

@@ -1,13 +1,15 @@
-"""Problems on tabular samples: the example of a custom problem, and scales from the test set."""
+"""Problems on tabular samples: the example of a custom problem."""
 
 from pathlib import Path
 from typing import Any
 
+import pytest
+from support.cluster import SMALL, run_summary, write_experiment_file
 from support.example_copies import EXAMPLES
-from support.parity import compare_engines, run_simulated
+from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
-from comlad_server.setup import PreparedRun, prepare, with_device_data
+from comlad_server.setup import PreparedRun, prepare
 
 
 def prepared(problem: dict[str, Any]) -> PreparedRun:
@@ -32,10 +34,33 @@ def test_the_custom_problem_of_the_examples_trains(tmp_path: Path) -> None:
     assert loss["final"] < 0.05 * loss["initial"]
 
 
-def test_devices_get_the_scales_of_the_test_set(tmp_path: Path) -> None:
-    for name in ("0", "1", "test"):
-        write_samples(tmp_path / f"{name}.csv")
-    problem = {"kind": "softmax-regression", "data": "devices", "standardize": "test"}
-    run = prepared(problem | {"test": str(tmp_path / "test.csv")})
+WITH_WORKERS = """
+import multiprocessing, time
+import numpy as np
 
-    compare_engines(with_device_data(run, f"{tmp_path}/{{device}}.csv"), tmp_path, 2)
+def sample(seed):
+    return np.random.default_rng(seed).normal(size=3)
+
+def samples():
+    rows = []
+    for method in ("fork", "spawn"):
+        with multiprocessing.get_context(method).Pool(1) as pool:
+            rows += pool.map(sample, range(4))
+    # As a pool does with a busy worker. The signal must end it, and not its parent.
+    worker = multiprocessing.get_context("fork").Process(target=time.sleep, args=(1000,))
+    worker.start()
+    worker.terminate()
+    worker.join()
+    return np.array(rows), np.arange(8) % 2
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.long
+def test_a_data_function_can_start_workers(tmp_path: Path) -> None:
+    (tmp_path / "with_workers.py").write_text(WITH_WORKERS)
+    data = f"{tmp_path}/with_workers.py:samples"
+    problem = {"kind": "softmax-regression", "data": data}
+    file = write_experiment_file(tmp_path, SMALL | {"devices": {"count": 1}, "problem": problem})
+
+    assert run_summary(file, tmp_path / "out")["rounds"] == 10

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from scripts import table_script
 from scripts.stranger import Stranger, join, request
 from support.cluster import PATIENCE_S, read_rounds, wait_until
 from support.loopback import loopback_server
@@ -16,7 +17,7 @@ from comlad_device.client import _attempt
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import read_participation
-from comlad_server.setup import PreparedRun, describe_run, prepare, with_device_data
+from comlad_server.setup import PreparedRun, describe_run, prepare
 from comlad_server.storage.result_files import ResultFiles
 
 pytestmark = pytest.mark.integration
@@ -28,22 +29,37 @@ WEIGHTED = {"weights": "samples"}
 
 
 def prepared(directory: Path, problem: dict[str, Any], **changes: Any) -> PreparedRun:
-    """Four devices, each with a file of its own."""
-    rng = np.random.default_rng(2)
-    for device, size in enumerate(SIZES):
-        labels = np.arange(size) % 2
-        features = rng.normal(labels[:, None] + device, 1, (size, 40))
-        np.savez(directory / f"{device}.npz", features=features, labels=labels)
-    own = {"kind": "softmax-regression", "data": "devices", "shape": [40], "classes": 2}
+    """Four devices, among which the server splits the samples."""
+    labels = np.arange(sum(SIZES)) % 2
+    features = np.random.default_rng(2).normal(labels[:, None], 1, (len(labels), 40))
+    file = directory / "all.npz"
+    np.savez(file, x_train=features, y_train=labels, x_test=features[:4] + 1, y_test=labels[:4])
+    shared = {"kind": "softmax-regression", "data": str(file), "sizes": SIZES}
     tables = {
         "rounds": 6,
         "devices": UNCAPPED if problem == WEIGHTED else DEVICES,
-        "problem": own | {"standardize": False} | problem,
+        "problem": shared | problem,
         "aggregator": {"kind": "mean"},
         "step": {"learning_rate": 0.05},
         **changes,
     }
-    return with_device_data(prepare(read_experiment(tables)), f"{directory}/{{device}}.npz")
+    return prepare(read_experiment(tables))
+
+
+def with_scripts(
+    directory: Path, *behaviors: str, devices: dict[str, Any] = UNCAPPED, **changes: Any
+) -> PreparedRun:
+    """Four scripts, which have their own samples and claim their counts."""
+    table_script.write_samples(directory, SIZES)
+    tables = {
+        "rounds": 6,
+        "devices": devices | {"command": table_script.command(directory, *behaviors)},
+        "problem": table_script.problem(directory, "samples"),
+        "aggregator": {"kind": "mean"},
+        "step": {"learning_rate": 0.05},
+        **changes,
+    }
+    return prepare(read_experiment(tables))
 
 
 def claimed(out: Path) -> list[list[int]]:
@@ -118,18 +134,18 @@ def test_both_engines_weight_a_central_split(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_device_that_states_more_than_its_certified_number_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    experiment = prepared(tmp_path, WEIGHTED, devices=DEVICES | {"samples": SIZES})
-    claim(monkeypatch, 0, 10**12)
+def test_a_device_that_states_more_than_its_certified_number_is_named(tmp_path: Path) -> None:
+    devices = DEVICES | {"samples": SIZES}
+    experiment = with_scripts(tmp_path, f"claim:0:{10**12}", devices=devices)
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0], [1], [2], [3]):
         summary = server.finish()
 
     assert claimed(server.out)[-1] == [10**12, 12, 16, 90]
     assert (summary["weights"]["overstated"], server.count("warning")) == ([0], 1)
-    truthful = run_simulated(experiment, tmp_path / "truthful")["model_sha256"]
+    truthful = run_simulated(with_scripts(tmp_path, devices=devices), tmp_path / "truthful")[
+        "model_sha256"
+    ]
     assert summary["model_sha256"] == replayed(experiment, server.out, 6) == truthful
 
 
@@ -151,20 +167,19 @@ def test_a_count_that_changes_during_its_first_round_is_replayed(tmp_path: Path)
 
 
 @pytest.mark.long
-def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(tmp_path: Path) -> None:
     def experiment(rounds: int, **keys: Any) -> PreparedRun:
         devices = DEVICES | {"tolerate": 1} | keys
         rule = {"kind": "trimmed-mean"}
-        return prepared(tmp_path, WEIGHTED, rounds=rounds, devices=devices, aggregator=rule)
+        return with_scripts(
+            tmp_path, f"claim:3:{10**9}", rounds=rounds, devices=devices, aggregator=rule
+        )
 
-    claim(monkeypatch, 3, 10**9)
     stopped = experiment(1, cap=1.0, too_few="skip", deadline_s=0.2)  # saves the number
     for each in (stopped, experiment(3, samples=[16] * 4)):
         with (
             loopback_server(each, tmp_path, resume=each is not stopped) as server,
-            server.devices([0, 1, 2], [3]),
+            server.devices([0], [1], [2], [3]),
         ):
             summary = server.finish()
 
@@ -175,7 +190,7 @@ def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
 def test_the_default_cap_of_each_draw_is_announced(tmp_path: Path) -> None:
     def lines(**keys: Any) -> str:
         devices = DEVICES | {"tolerate": 1} | keys
-        lines = describe_run(prepared(tmp_path, WEIGHTED, devices=devices))
+        lines = describe_run(with_scripts(tmp_path, devices=devices))
         return "\n".join(line.text for line in lines)
 
     assert "capped at 1/3 of a round's weight" in lines(per_round=3)
@@ -187,10 +202,10 @@ def test_the_default_cap_of_each_draw_is_announced(tmp_path: Path) -> None:
 def test_the_default_cap_is_reported_and_survives_a_resume_and_a_replay(tmp_path: Path) -> None:
     devices = DEVICES | {"tolerate": 1}
     for rounds, resume in ((3, False), (6, True)):
-        experiment = prepared(tmp_path, WEIGHTED, rounds=rounds, devices=devices)
+        experiment = with_scripts(tmp_path, rounds=rounds, devices=devices)
         with (
             loopback_server(experiment, tmp_path, resume=resume) as server,
-            server.devices([0], [1, 2], [3]),
+            server.devices([0], [1], [2], [3]),
         ):
             summary = server.finish()
 
@@ -234,23 +249,23 @@ def test_a_device_without_samples_is_refused(
 
 @pytest.mark.long
 def test_the_number_that_a_device_claims_after_it_reconnects_becomes_its_weight(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
-    endless = prepared(tmp_path, WEIGHTED, rounds=10**6)
+    endless = with_scripts(tmp_path, rounds=10**6)
 
     with loopback_server(endless, tmp_path) as server, server.devices([0], [1], [2]):
         with server.devices([3]):
             wait_until(lambda: len(server.rounds()) > 10, "some rounds")
-        claim(monkeypatch, 3, 5)
-        with server.devices([3]):
-            wait_until(lambda: server.rounds()[-1].participation.samples[3] == 5, "the new number")
-            summary = server.stop()
+        changed = server.connect([3], script=table_script.command(tmp_path, "claim:3:5"))
+        wait_until(lambda: server.rounds()[-1].participation.samples[3] == 5, "the new number")
+        summary = server.stop()
+        changed.cancel()
 
     lines = claimed(server.out)
     change = lines.index([8, 12, 16, 5])
     assert lines == [[*SIZES]] * change + [[8, 12, 16, 5]] * (len(lines) - change)
     assert summary["weights"]["by_device"]["3"] == 5
-    short = prepared(tmp_path, WEIGHTED, rounds=summary["rounds"])
+    short = with_scripts(tmp_path, rounds=summary["rounds"])
     assert replayed(short, server.out, summary["rounds"]) == summary["model_sha256"]
 
 

@@ -20,7 +20,6 @@ from comlad.algorithms.aggregation import AggregatorCapabilities, Context
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS
-from comlad.problems.datasets import columns_without_scales
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run
 from comlad_server.messages._welcome import _encode_component
@@ -114,12 +113,9 @@ def test_fltrust_agrees_in_both_engines_with_a_shared_mask(tmp_path: Path) -> No
 
 
 def test_sends_devices_nothing_about_the_validation_samples() -> None:
-    for assignments in ([], ["problem.data=devices", "problem.test=test.npz"]):
-        problem = prepared_run(*assignments).experiment.problem
+    component = _encode_component(PROBLEMS, prepared_run().experiment.problem)
 
-        component = _encode_component(PROBLEMS, problem)
-
-        assert "validation" not in json.loads(component.parameters)
+    assert "validation" not in json.loads(component.parameters)
 
 
 def test_a_server_validates_outside_its_event_loop(tmp_path: Path) -> None:
@@ -158,34 +154,18 @@ def test_names_a_device_whose_norm_overflows() -> None:
     assert run.summary["site_table"][4]["norm"] > 1e6
 
 
-def test_uses_the_feature_scales_that_devices_report() -> None:
-    for device in range(5):
-        write_samples(f"site-{device}", seed=10 + device)
-    tables = experiment("problem.data=devices", "problem.test=test.npz")
-
-    run = comlad.run(tables, data="site-{device}.npz", progress=False)
-
-    assert run.metrics["accuracy"] > 0.8
-
-
 @pytest.mark.long
-def test_a_server_resumes_after_devices_have_reported_the_scales(tmp_path: Path) -> None:
-    for device in range(5):
-        write_samples(f"site-{device}", seed=10 + device)
-    federated = ("problem.data=devices", "problem.test=test.npz")
-
+def test_a_resumed_server_gives_the_same_model(tmp_path: Path) -> None:
     for rounds in (2, 4):
-        unscaled = prepared_run(*federated, f"rounds={rounds}")
-        assert columns_without_scales(unscaled.experiment.problem)
-        prepared = replace(unscaled, device_source="site-{device}.npz")
+        prepared = prepared_run(f"rounds={rounds}")
         with (
             loopback_server(prepared, tmp_path, resume=True) as server,
             server.devices(range(4), [4]),
         ):
             summary = server.finish()
 
-    tables = experiment(*federated, "rounds=4")
-    run = comlad.run(tables, data="site-{device}.npz", engine="inprocess", progress=False)
+    tables = experiment("rounds=4")
+    run = comlad.run(tables, engine="inprocess", progress=False)
     assert summary["model_sha256"] == run.summary["model_sha256"]
 
 
@@ -222,13 +202,13 @@ def test_refuses_the_test_set(test: str) -> None:
     write_samples("copy", seed=1)
 
     with raises("conflict", "problem.validation"):
-        prepared_run("problem.data=devices", f"problem.test={test}")
+        prepared_run(f"problem.test={test}")
 
 
 def test_warns_about_test_samples_and_missing_classes() -> None:
     write_samples("validation", seed=2, classes=2, count=60)
 
-    warnings = before_run(prepared_run("problem.data=devices", "problem.test=test.npz"))
+    warnings = before_run(prepared_run("problem.test=test.npz"))
 
     assert "20 of the 60" in only_notice(warnings, "test-set-in-training-data").text
     assert "validation-lacks-classes" in codes(warnings)

@@ -17,12 +17,10 @@ from comlad.algorithms.compression import COMPRESSORS
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import read_experiment
 from comlad.problems._regression import RidgeRegression
-from comlad.wire import decode_welcome, encode_dataset, parse_response
 from comlad_lab.cli import main
 from comlad_server.advice import before_run
-from comlad_server.messages import encode_welcome
 from comlad_server.records import RunReader
-from comlad_server.setup import prepare, with_device_data
+from comlad_server.setup import prepare
 
 Capture = pytest.CaptureFixture[str]
 
@@ -320,16 +318,11 @@ class TestNetworks:
     def test_samples_that_make_no_batch_are_refused_before_the_run(
         self, tmp_path: Path, model: str, features: list[list[int]], message: str
     ) -> None:
+        rows = np.array(features, np.float32)
         labels = np.zeros(len(features), np.int64)
-        arrays: dict[str, Any] = {"features": np.array(features, np.float32), "labels": labels}
-        np.savez(tmp_path / "own.npz", **arrays)
-        problem = {"model": f"./nets.py:{model}", "data": "devices", "shape": [2], "classes": 2}
-        tables = experiment_on(MLP | problem, devices={"count": 1})
-        prepared = prepare(read_experiment(tables, tmp_path))
-        sent = parse_response(encode_welcome(prepared, [0], encode_dataset({}).digest()))
-        welcome = decode_welcome(sent.welcome, code=[tmp_path])
+        np.savez(tmp_path / "own.npz", x_train=rows, y_train=labels, x_test=rows, y_test=labels)
+        problem = {"model": f"./nets.py:{model}", "data": "own.npz", "classes": 2}
+        tables = experiment_on(MLP | problem | {"standardize": False}, devices={"count": 1})
 
         with pytest.raises(ConfigError, match=message):
-            welcome.group(arrays | {"sizes": np.array([len(labels)])})  # before Ready
-        with pytest.raises(ConfigError, match=message):
-            with_device_data(prepared, str(tmp_path / "own.npz"))
+            prepare(read_experiment(tables, tmp_path))

@@ -5,7 +5,7 @@ processes, which `cluster` starts.
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterable, Iterator
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
@@ -25,7 +25,8 @@ from comlad.experiment import (
 from comlad.rounds import process_groups
 from comlad.system.programs import new_event_loop
 from comlad.system.tls import PeerIdentity, read_keys
-from comlad_device.client import Client, ClientOptions
+from comlad_device.client import Client, ClientOptions, join_one_run
+from comlad_device.launcher.launcher import ScriptLauncher
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from comlad_server.advice import before_run
@@ -127,11 +128,19 @@ class LoopbackServer:
         wait_until(has_replied, f"a reply of device {device}")
 
     def connect(
-        self, group: Iterable[int], keys: Path | None = None, address: str = ""
+        self,
+        group: Iterable[int],
+        keys: Path | None = None,
+        address: str = "",
+        script: Sequence[str] = (),
     ) -> Future[int]:
-        """Start a client, optionally with its own keys or route; it returns the round count."""
+        """Start a client, which returns the round count. Its keys, route or script may differ."""
         options = self._client_options(tuple(group), keys or self._keys)
-        return self.run(Client(replace(options, server=address or self.address)))
+        options = replace(options, server=address or self.address)
+        command = script or self._prepared.experiment.devices.command
+        if command is None:
+            return self.run(Client(options))
+        return self._start(_run_with_script(options, command))
 
     def run(self, client: Client) -> Future[int]:
         """Start a client with custom settings."""
@@ -177,6 +186,17 @@ class LoopbackServer:
                 secrets=secrets_of(experiment),
             )
         return options
+
+
+async def _run_with_script(options: ClientOptions, command: Sequence[str]) -> Any:
+    """Take part in a run with a training script. Unlike a plain client, it returns no count."""
+    scripts = ScriptLauncher(command)
+    try:
+        await asyncio.to_thread(scripts.start)
+        client = Client(options, script=scripts.current, start_script=scripts.start)
+        return await join_one_run(client, scripts)
+    finally:
+        await asyncio.to_thread(scripts.stop, "the test has ended")
 
 
 @contextmanager

@@ -33,7 +33,6 @@ from comlad_server.connections.device_claims import ClaimStore, Fingerprints, ch
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.ending import FinalModelSender
 from comlad_server.connections.streams import Stream, StreamTable
-from comlad_server.coordinator import inputs
 from comlad_server.events.devices import ArithmeticMatched
 from comlad_server.hooks import RoundHook
 from comlad_server.messages import encode_welcome, shared_welcome
@@ -173,9 +172,6 @@ class Handshake:
             hook.admit(devices, claims, is_match)
 
         self._claims.set_counts(devices, claims)
-        if self._dispatcher.opened is not None:  # otherwise the next round passes on the counts
-            samples = dict(zip(devices, claims.samples, strict=False))
-            self._dispatcher.handle(inputs.Claimed(samples))
         if self._prepared.experiment.uses_scripts:
             self._claims.set_script_version(devices, claims.script_version)
         stream.receive_ready(claims)

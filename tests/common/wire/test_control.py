@@ -11,6 +11,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
     ReadyClaims,
+    as_field,
     encode_checkpoints,
     encode_failure_report,
     encode_finished,
@@ -141,8 +142,6 @@ class TestReady:
             ReadyClaims(buffers_id=0, wants_unused=True),
             ReadyClaims(
                 samples=(1, 2**53),
-                held_out=(2**53, 1),
-                scales=(None, None),
                 arithmetic=Arithmetic(bytes(32), "a build"),
                 model_id=5,
                 resume=pb.Resume(plan_id=7, offset=8, has_round=True),
@@ -155,6 +154,14 @@ class TestReady:
     )
     def test_arrives_with_all_its_claims(self, claims: ReadyClaims) -> None:
         assert parse_ready(encode_ready(claims), 2, needs_samples=False) == claims
+
+    def test_may_have_the_retired_fields_held_out_and_scales(self) -> None:
+        held_out = b"".join(as_field(2, [bytes([5])]))
+        scales = b"".join(as_field(5, [bytes(16)]))
+        ready = pb.Ready.FromString(pb.Ready(samples=[7]).SerializeToString() + held_out + scales)
+        data = pb.TrainRequest(ready=ready).SerializeToString()
+
+        assert parse_ready(data, 1, needs_samples=True) == ReadyClaims(samples=(7,))
 
     def test_is_limited_to_2_mib(self) -> None:
         # The tags and lengths of Ready and its field take 8 bytes.

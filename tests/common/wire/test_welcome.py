@@ -149,9 +149,7 @@ def test_fingerprints_the_arithmetic_on_a_subset_of_its_devices() -> None:
 
     arithmetic = decode_welcome(message(prepared, (3,))).arithmetic(local)
 
-    assert arithmetic.fingerprint == ArithmeticProbe(
-        prepared.experiment.problem, local
-    ).fingerprint(3)
+    assert arithmetic.fingerprint == ArithmeticProbe(local).fingerprint(3)
     assert arithmetic.build
 
 

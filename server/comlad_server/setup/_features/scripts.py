@@ -39,8 +39,8 @@ class TrainingScripts(Feature):
 class _SampleCounts(RoundHook):
     """Reads the sample count of each reply. A device's latest count sets its weight.
 
-    Other devices report their count when they join, but a script knows its count only once it has
-    trained.
+    The server knows the counts of a built-in problem, but a script knows its count only once it
+    has trained.
     """
 
     name = "samples"

@@ -5,20 +5,16 @@ from typing import Any
 
 import numpy as np
 import pytest
-from comlad_lab.commands.split import split_data
 from support.expected_errors import raises
-from support.notices import codes, only_notice
+from support.notices import only_notice
 
-from comlad.config import load_references, parse_overrides
+from comlad.config import load_references
 from comlad.errors import ErrorCode
 from comlad.problems import LinearRegression, SoftmaxRegression
 from comlad.problems._regression import RidgeRegression
 from comlad.problems.datasets import (
     Data,
     SampleData,
-    device_data_warnings,
-    read_device_samples,
-    read_test_samples,
     with_validation_samples,
 )
 
@@ -175,18 +171,6 @@ class TestLabels:
         assert load(saved(X=features.reshape(30, -1), y=labels.ravel())).has_classes
 
 
-def test_split_writes_classes_for_one_hot_labels(caplog: pytest.LogCaptureFixture) -> None:
-    source = saved(x_train=X, y_train=np.eye(3)[Y], names=np.arange(3))
-
-    split_data(source, 3, parse_overrides(["split=label"]), Path("by-label"))
-    split_data(source, 3, parse_overrides(["split=iid"]), Path("iid"))
-
-    with np.load("by-label/device-0.npz") as by_label, np.load("iid/device-0.npz") as iid:
-        assert by_label["labels"].ndim == 1
-        assert iid["labels"].shape == (8, 3)  # a custom loss may need this shape
-    assert codes(caplog) == [UNUSED] * 2
-
-
 class TestUnusedParts:
     def test_the_validation_set_of_medmnist(self) -> None:
         arrays: dict[str, Any] = {}
@@ -233,18 +217,6 @@ class TestUnusedParts:
         data = with_validation_samples(problem, problem.load(3, 0))
 
         assert only_notice(data.warnings, UNUSED).text.startswith("validation.npz")
-
-    def test_federated_files_share_one_warning(self) -> None:
-        for device in range(5):
-            saved(f"{device}.npz", x_train=X, y_train=np.eye(3)[Y], x_test=X, y_test=np.eye(3)[Y])
-        settings = SoftmaxRegression(data="devices", test=saved(**OWN))
-
-        problem, _, server_warnings = read_test_samples(settings)
-        samples = read_device_samples(problem, "{device}.npz", range(5))
-
-        assert codes(server_warnings) == [UNUSED]
-        assert samples[4].labels.tolist() == Y.tolist()
-        assert "and 2 more" in only_notice(device_data_warnings(problem, samples), UNUSED).text
 
     def test_test_images_without_labels(self, tmp_path: Path) -> None:
         for name, array in (("train-images", X[..., 0]), ("train-labels", Y), ("t10k-images", X)):
