@@ -235,7 +235,7 @@ def error_of_a_gpu_model() -> Outcome:
 def test_a_model_that_names_the_gpu_is_refused_with_a_fix(tmp_path: Path) -> None:
     error = Machine.create(tmp_path, "cuda").call(error_of_a_gpu_model)
 
-    assert "create new ones on its inputs' device" in error
+    assert "create its tensors on its inputs' device" in error
 
 
 def count_copies() -> list[float]:
