@@ -243,7 +243,7 @@ def test_the_log_and_the_summary_name_a_device_that_delays_rounds(
     logged = [event.notice for event in server.events if isinstance(event, WarningIssued)]
     for warning in (logged[0], notices_in(summary)[0]):
         assert (warning.code, warning.devices) == ("devices-delay-run", (3,))
-        assert "wait_budget = 1" in warning.text
+        assert "[devices] wait_budget" in warning.text
 
 
 def test_a_waiting_budget_ends_the_wait_for_a_device_that_stays_connected(
