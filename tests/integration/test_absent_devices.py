@@ -162,7 +162,7 @@ def test_a_device_that_inflates_its_count_and_skips_cannot_use_up_a_run_unnotice
 
     assert sum(bool(record.get("skipped")) for record in read_rounds(server.out)) == skipped
     assert status == (1 if skipped else 0)
-    assert ("3 of 4 rounds were skipped" if skipped else "its weight is capped") in log
+    assert ("3 of 4 rounds were skipped" if skipped else "each weight is capped") in log
 
 
 def test_the_advice_after_too_many_skipped_rounds_works(tmp_path: Path) -> None:

@@ -530,7 +530,7 @@ def test_tracks_site_metrics_at_the_round_of_their_model(monkeypatch: pytest.Mon
 def test_a_device_that_inflates_its_count_and_then_skips_cannot_block_rounds() -> None:
     faults = ["inflate:4:0", "forget:4:1", "forget:4:2", "forget:4:3"]
     tables = experiment(*faults, count=5, devices={"tolerate": 1}, aggregator=ROBUST)
-    warning = "device 4 reports 1,000,000 samples, but its weight is capped"
+    warning = "device 4 reports 1,000,000 samples, but each weight is capped"
 
     for engine in ("inprocess", "processes"):
         done = run(tables, engine)

@@ -65,7 +65,7 @@ def test_false_claims_cause_warnings_but_do_not_change_the_model(
     assert codes(summary) == ["roles-differ", "comlad-versions-differ", *codes(simulated)]
     text = report_of(tmp_path / "out")
     assert only_notice(summary, "roles-differ").text in text
-    assert "* configured as Byzantine, but" in text
+    assert "* configured as Byzantine\n" in text
     assert "  1-4  from 127.0.0.1; version 0.0.9; role byzantine\n" in text
 
 
