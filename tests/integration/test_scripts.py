@@ -339,6 +339,7 @@ def test_stops_the_script_of_an_attacker_that_hangs_after_the_run(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("comlad_device.launcher.process._ATTACKER_EXIT_S", 0)
+    caplog.set_level("INFO", logger="comlad_device")
     tables = with_attacker(ending="test $COMLAD_DEVICE != 2 || sleep 1000")
 
     comlad.run(tables, engine="inprocess")
