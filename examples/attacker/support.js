@@ -8,12 +8,11 @@ const { PROBLEMS } = require('./training');
 function checkWelcome(welcome) {
   const { problem, coding, estimator, compressors } = welcome;
   const [compressor] = compressors;
-  const { data, weights, class_weights: classWeights } = JSON.parse(problem.parameters);
+  const { weights, class_weights: classWeights } = JSON.parse(problem.parameters);
   const { dtype = 'float32', chunk, parts = 1 } = JSON.parse(compressor.parameters);
 
   refuseUnsupported({
     [`problem ${problem.kind}`]: Object.hasOwn(PROBLEMS, problem.kind),
-    'federated data': data !== 'devices',
     'sample weights': weights !== 'samples',
     'class weights': !classWeights,
     [`coding ${coding.kind}`]: coding.kind === 'cyclic',

@@ -21,6 +21,7 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.loopback import LoopbackServer, loopback_server
+from support.recording import recorded
 from support.summaries import session_summary
 
 from comlad.experiment import read_experiment
@@ -201,3 +202,23 @@ def test_nothing_about_the_samples_is_sent_without_metrics_or_sample_weights(fil
 
     assert "claimed" not in summary
     assert "claimed" not in json.dumps(read_rounds(files / "out"))
+
+
+@pytest.mark.long
+def test_no_sample_crosses_the_network(files: Path) -> None:
+    features, _ = table_script.samples_of(files, 0, slice(None))
+    experiment = tables(files, rounds=3, devices={"count": 1})
+
+    with (
+        loopback_server(experiment, files) as server,
+        recorded(server.address) as (address, sent, received),
+    ):
+        client = server.connect([0], address=address)
+        server.finish()
+        client.result(PATIENCE_S)
+
+    model = load_file(server.out / "model.safetensors")["w"]
+    assert model[0].tobytes() in received  # shows that the record has plain values
+    assert not any(value.tobytes() in sent for value in features.ravel())
+    pairs = features.astype(np.float32).reshape(-1, 2)  # four bytes could match by chance
+    assert not any(pair.tobytes() in sent for pair in pairs)

@@ -1,5 +1,6 @@
 """Runs with `[problem] weights = "samples"`, also with devices that claim impossible numbers."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from comlad.experiment import read_experiment
 from comlad.wire import ReadyClaims, encode_ready
 from comlad_device.client import _attempt
 from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_lab.cli import main
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import read_participation
 from comlad_server.setup import PreparedRun, describe_run, prepare
@@ -284,3 +286,21 @@ def test_a_resumed_run_gives_the_same_model(tmp_path: Path) -> None:
     assert summary["model_sha256"] == whole["model_sha256"]
     assert summary["claimed"] == whole["claimed"]
     assert summary["claimed"]["3"] == {"samples": 90}
+
+
+def test_a_replay_names_the_devices_whose_sample_count_has_changed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    header, *rows = ["x,label", *(f"{row * 7 % 10},{row % 2}" for row in range(50))]
+    file = tmp_path / "all.csv"
+    file.write_text("\n".join([header, *rows]))
+    problem = {"kind": "softmax-regression", "data": str(file)} | WEIGHTED
+    tables = {"rounds": 2, "devices": {"count": 1}, "problem": problem}
+    tables["step"] = {"learning_rate": 0.05}
+    run_simulated(prepare(read_experiment(tables)), tmp_path / "out")
+    file.write_text("\n".join([header, *rows[:-5]]))
+
+    with pytest.raises(SystemExit, match="1"):
+        main(["report", str(tmp_path / "out"), "--replay"])
+
+    assert re.search(r"sample counts? of devices? 0\b", capsys.readouterr().out)

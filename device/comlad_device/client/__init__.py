@@ -5,7 +5,7 @@ Values with the same lifetime share an object, and a new lifetime is a new objec
     ClientOptions  the process; frozen
     ProcessState   the process; the devices' states, and the reply in progress
     Attempt        until --keep-running waits for the next run; the script
-    JoinedRun      until the training settings change; the local data and the model's copy
+    JoinedRun      until the training settings change; the dataset and the model's copy
     Admission      until the server cannot resume a round; the device group and the decoder
     Stream         one connection
 

@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 from support.clients import attacker_options
 from support.cluster import write_experiment_file
-from support.samples import tables
+from support.samples import script_problem, tables
 from support.systems import needs_posix
 
+from comlad.config import Override
 from comlad.experiment import read_experiment
 from comlad_deploy.hosts._files import attacker_experiment, select_files
 from comlad_server.connections.attack_claims import ExpectedAttack
@@ -24,7 +25,7 @@ DIGITS = "problem={kind='softmax-regression', data='digits'}"
 TABLE = "problem={kind='softmax-regression', data='iris'}"
 FIXED_SUBSETS = "coding={load=1}"
 OWN_DATA = [
-    "problem={kind='script'}",
+    str(Override("problem", script_problem())),
     "devices.byzantine=[0]",
     FIXED_SUBSETS,
 ]
@@ -112,7 +113,7 @@ def machine(directory: Path, **files: str) -> Path:
             "devices.byzantine=[0,1]",
             ["devices.byzantine"],
         ),
-        ([*OWN_DATA, "attack.kind=model-replacement"], "devices.retired=[4]", ["devices.retired"]),
+        ([*OWN_DATA, "attack.kind=ipm"], "devices.retired=[4]", ["devices.retired"]),
         (["attack.kind=ipm", FIXED_SUBSETS], "devices.per_round=4", ["devices.per_round"]),
         (
             ["attack.kind=ipm", DIGITS, FIXED_SUBSETS, "devices.data_copies=[1]"],

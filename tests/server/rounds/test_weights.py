@@ -21,6 +21,7 @@ from support.samples import (
 )
 from support.simulated_rounds import simulate
 
+from comlad.algorithms.compression import Attachments
 from comlad.errors import ErrorCode
 from comlad.experiment import as_control, read_experiment
 from comlad.rounds import ServerState
@@ -148,9 +149,9 @@ def test_the_latest_claim_counts_after_a_resume() -> None:
     for samples, values in ((SAMPLES, [1] * 5), ((1, 1, 1, 1, 96), [0, 0, 0, 0, 100])):
         session = Session(prepared, snapshot)
         opened = session.open_round()
-        session.coordinator.handle(inputs.Claimed(dict(enumerate(samples))))
         for device, value in enumerate(values):
-            opened.replies.accept(device, np.full(SIZE, -1.0 * value).tobytes(), b"")
+            update = np.full(SIZE, -1.0 * value).tobytes()
+            opened.replies.accept(device, update, b"", Attachments(samples=samples[device]))
         session.progress.record(session.close_round(opened))
         snapshot = session.progress.snapshot()
 
