@@ -53,9 +53,9 @@ SITES = (0, 1)
 def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     comlad.save_initial(scoring_script.new_model(), "initial.safetensors")
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng(1)
     for name in ("data", "test", "validation"):  # so few and noisy samples that models overfit
-        labels = np.arange(30) % 2
+        labels = np.arange(40 if name == "data" else 30) % 2
         features = rng.normal(0.3 * labels[:, None], 1, (len(labels), 20))
         np.savez(f"own-{name}.npz", features=features, labels=labels)
 
@@ -217,7 +217,8 @@ def test_only_a_device_that_saves_downloads_the_best_model(
         summary = server.finish()
 
     assert (summary["best"]["rounds"] == rounds) is is_last_best
-    assert sorted(downloads) == ["best model", "final model", "final model"]
+    assert downloads.count("final model") == 2
+    assert downloads.count("best model") == (0 if is_last_best else 1)
     assert_same_best("saved")
     with raises("exists", "--save"):
         FinalModelRequest(Path("saved"))

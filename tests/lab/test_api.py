@@ -296,8 +296,8 @@ class TestStudy:
         assert len(losses) == 2
 
     def test_lists_runs_without_data_as_invalid(self, capsys: pytest.CaptureFixture[str]) -> None:
-        # Four training samples suffice for three devices, but not for five.
-        np.savez("few.npz", features=np.eye(5), labels=np.arange(5) % 2)
+        # Three training samples suffice for two honest devices, but not for four.
+        np.savez("few.npz", features=np.eye(4), labels=np.arange(4) % 2)
         problem = {"kind": "softmax-regression", "data": "few.npz"}
         study = {
             "experiment": tables(problem=problem, coding=None, aggregator=None),

@@ -113,7 +113,6 @@ def machine(directory: Path, **files: str) -> Path:
             "devices.byzantine=[0,1]",
             ["devices.byzantine"],
         ),
-        ([*OWN_DATA, "attack.kind=ipm"], "devices.retired=[4]", ["devices.retired"]),
         (["attack.kind=ipm", FIXED_SUBSETS], "devices.per_round=4", ["devices.per_round"]),
         (
             ["attack.kind=ipm", DIGITS, FIXED_SUBSETS, "devices.data_copies=[1]"],
@@ -136,6 +135,17 @@ def test_names_the_setting_in_which_the_attackers_file_differs(
     server = expected_attack(*shared)
 
     assert differing(server, experiment_option(tmp_path, *shared, change)) == settings
+
+
+def test_names_the_retired_devices_for_a_plugin_that_may_count_them(tmp_path: Path) -> None:
+    file = tmp_path / "counting.py"
+    file.write_text(PLUGIN.replace("import stated_helper", ""))
+    shared = [*OWN_DATA, str(Override("attack", {"kind": f"{file}:Scaled"}))]
+    server = expected_attack(*shared)
+
+    option = experiment_option(tmp_path, *shared, "devices.retired=[4]")
+
+    assert differing(server, option) == ["devices.retired"]
 
 
 @pytest.mark.parametrize(
