@@ -219,7 +219,8 @@ def test_a_download_of_the_final_model_continues_on_a_new_connection(
     fetch = rpc.fetch_dataset
 
     async def breaking(*arguments: Any) -> AsyncIterator[bytes]:
-        offsets.append(arguments[3])
+        if arguments[-1] == "final model":
+            offsets.append(arguments[3])
         async for chunk in fetch(*arguments):
             if len(offsets) == 1:
                 yield chunk[:100]
