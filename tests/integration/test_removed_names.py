@@ -122,7 +122,11 @@ def test_device_data_is_refused(command: str, row: tuple[str, str], capsys: Capt
 def test_a_study_refuses_device_data(key: str, value: object, capsys: Capture) -> None:
     Path("study.toml").write_text(tomli_w.dumps({key: value, "experiment": TABLES}))
 
-    assert REMOVED["key", key] in refusal("comlad study study.toml", capsys)
+    assert REMOVED["study key", key] in refusal("comlad study study.toml", capsys)
+
+
+def test_a_misplaced_dataset_is_not_mistaken_for_device_data(capsys: Capture) -> None:
+    assert "[problem]" in refusal("comlad run iris.toml --set data=wine", capsys)
 
 
 def test_a_study_refuses_listen(capsys: Capture) -> None:

@@ -22,6 +22,7 @@ from comlad.config import (
     read_fields,
     read_toml,
     refuse_outdated_run,
+    refuse_removed,
     require,
     without_origins,
     written_in,
@@ -316,6 +317,8 @@ def read_study(
     with error_context(f"{path}:"):
         _refuse_misplaced_experiment(tables)
         top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
+        for key in top_level:
+            refuse_removed("study key", key, key=key)
         keys = read_fields(_StudyKeys, without_origins(top_level), _NESTED_KEYS)
 
         experiment = _merge_into_base_files(_subtable(tables, "experiment"), "[experiment] from")

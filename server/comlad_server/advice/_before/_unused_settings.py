@@ -70,5 +70,5 @@ def _unused_notice(setting: str, reason: str) -> Notice:
             `problem.alpha` without the Dirichlet split.
             Fix: Remove it, or change the setting that the message names as the cause.
     """
-    text = f"{setting} does not work as intended, because {reason}; remove it, or change the cause"
+    text = f"{setting} does not have its intended effect, because {reason}; remove it"
     return Notice("setting-unused", text)
