@@ -28,7 +28,7 @@ from typing import (
 )
 
 from comlad.config._checks import ErrorCollector, combined_error, error_context, invalid_value_error
-from comlad.config._names import suggested_key, unknown_name_error
+from comlad.config._names import unknown_name_error
 from comlad.errors import ConfigError
 
 T = TypeVar("T")
@@ -81,10 +81,9 @@ def read_fields(
     for key in unknown:
         collector.add(unknown_name_error("key", key, known=known, table=name))
 
-    suggestions = {suggested_key(key, known=known, table=name) for key in unknown}
     missing = [key for key, field in schema.items() if _is_required(field) and key not in table]
-    for key in missing:
-        if key not in suggestions:  # a misspelled key is one problem, and not two
+    if not unknown:  # a misspelled key is one problem, and not two
+        for key in missing:
             message = f"{key} is missing; set it to {_describe(hints[key])}"
             collector.add(ConfigError(message, key=key, code="missing"))
 

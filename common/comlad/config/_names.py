@@ -11,17 +11,15 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from comlad.config._removed import REMOVED
 from comlad.config._toml import read_toml
-from comlad.errors import ConfigError, ErrorCode, brief, shortened
+from comlad.errors import ConfigError, brief, shortened
 
 # A row of _aliases.toml, whose header describes the keys.
 _Alias = Mapping[str, Any]
 
-# A name counts as a misspelled alias if their similarity, on a scale from 0 to 1, reaches this.
-_ALIAS_CUTOFF = 0.8
 
 # An error must not suggest a similar key for these names, because it would provide no privacy.
 _PRIVACY_KEYS = ("privacy", "dp", "differential_privacy", "target_epsilon", "noise_multiplier")
@@ -30,13 +28,6 @@ _PRIVACY_ADVICE = (
     "comlad has no built-in differential privacy. Train with a script that uses Opacus, and pass "
     "its privacy accountant to comlad.join in never_undo (see docs/guides/federation.md)"
 )
-
-
-class _Hint(NamedTuple):
-    """The advice that ends the error about an unknown name."""
-
-    text: str
-    replacement: str | None = None  # the known name that the text suggests
 
 
 def refuse_removed(category: str, name: str, *, key: str) -> None:
@@ -69,53 +60,31 @@ def unknown_name_error(
     """
     key = name if category in ("key", "option") else "kind"
     full_name = f"{table}.{name}" if table else name
-    if advice := REMOVED.get((category, full_name)):
-        return _removal_error(category, name, advice, key=key)
+    if replacement := REMOVED.get((category, full_name)):
+        return _removal_error(category, name, replacement, key=key)
 
-    code, hint = _diagnose(category, name, sorted(known), table=table)
-    return ConfigError(f"unknown {category} {brief(name)}; {hint.text}", key=key, code=code)
-
-
-def suggested_key(key: str, known: Iterable[str], table: str) -> str | None:
-    """The known key that `unknown_name_error` suggests for an unknown key, if any."""
-    _, hint = _diagnose("key", key, sorted(known), table=table)
-    return hint.replacement
-
-
-def _diagnose(
-    category: str, name: str, names: Sequence[str], *, table: str
-) -> tuple[ErrorCode, _Hint]:
-    """The code and the hint of `unknown_name_error`, given the sorted known names."""
+    names = sorted(known)
     normalized = _normalized(name)
-    spellings = {_normalized(known_name): known_name for known_name in names}
     advice = _advice_by_alias(category, name, known=names, table=table)
+    spellings = {_normalized(known_name): known_name for known_name in names}
     for spelling, known_name in spellings.items():
         # An alias such as "MultiKrum" differs from its kind in more than the spelling.
         is_alias_of_kind = category not in ("key", "option") and spelling in advice
         if not is_alias_of_kind:
-            advice[spelling] = _Hint(f"use {known_name!r}", replacement=known_name)
+            advice[spelling] = f"use {known_name!r}"
+
+    problem = f"unknown {category} {brief(name)}"
     if normalized in advice:
-        return "renamed", advice[normalized]
+        return ConfigError(f"{problem}; {advice[normalized]}", key=key, code="renamed")
+    if normalized in _privacy_names(category, table):
+        return ConfigError(f"{problem}; {_PRIVACY_ADVICE}", key=key, code="removed")
 
-    privacy_names = _privacy_names(category, table)
-    if normalized in privacy_names:
-        return "removed", _Hint(_PRIVACY_ADVICE)
-    advice = dict.fromkeys(privacy_names, _Hint(_PRIVACY_ADVICE)) | advice
-
-    # Treat the name as a misspelled alias only if no known name is a closer match.
-    closest_known = get_close_matches(normalized, spellings, n=1)
-    closest_name_or_alias = get_close_matches(normalized, advice, n=1, cutoff=_ALIAS_CUTOFF)
-    if closest_name_or_alias and closest_name_or_alias != closest_known:
-        hint = advice[closest_name_or_alias[0]]
-    elif closest_known:
-        closest = spellings[closest_known[0]]
-        text = f"did you mean {closest!r}? Choose from {', '.join(names)}"
-        hint = _Hint(text, replacement=closest)
-    elif names:
-        hint = _Hint(f"choose from {', '.join(names)}")
+    choices = ", ".join(names)
+    if closest := get_close_matches(normalized, spellings, n=1):
+        hint = f"did you mean {spellings[closest[0]]!r}? Choose from {choices}"
     else:
-        hint = _Hint("there are none")
-    return "unknown-name", hint
+        hint = f"choose from {choices}" if names else "there are none"
+    return ConfigError(f"{problem}; {hint}", key=key, code="unknown-name")
 
 
 class OptionParser(ArgumentParser):
@@ -169,13 +138,13 @@ def _privacy_names(category: str, table: str) -> list[str]:
 
 def _advice_by_alias(
     category: str, name: str, known: Collection[str], table: str
-) -> dict[str, _Hint]:
+) -> dict[str, str]:
     """Map each normalized alias to the advice that ends its error message.
 
     `unknown_name_error` documents the arguments.
     """
     aliases = _read_aliases()
-    advice: dict[str, _Hint] = {}
+    advice: dict[str, str] = {}
     if category in ("key", "option"):
         advice = _key_advice(aliases["key"], name=name, known=known, table=table)
     if category == "key":
@@ -184,9 +153,9 @@ def _advice_by_alias(
     for alias in aliases.get(category, ()):
         replacements = [new for new in alias.get("new", ()) if new in known]
         if "set" in alias:
-            hint = _Hint(f"set {alias['set']}{_note_suffix(alias)}")
+            hint = f"set {alias['set']}{_note_suffix(alias)}"
         elif replacements:
-            hint = _replacement_hint(replacements[0], alias)
+            hint = f"use {replacements[0]!r}{_note_suffix(alias)}"
         else:
             continue
         for old in alias["old"]:
@@ -196,18 +165,18 @@ def _advice_by_alias(
 
 def _key_advice(
     aliases: Sequence[_Alias], *, name: str, known: Collection[str], table: str
-) -> dict[str, _Hint]:
+) -> dict[str, str]:
     """Map each normalized alias of an experiment key to the advice that ends its error message.
 
     A replacement that is valid at the place of the error takes precedence over a replacement in a
     different table. `unknown_name_error` documents the keyword arguments.
     """
-    advice: dict[str, _Hint] = {}
+    advice: dict[str, str] = {}
     for alias in aliases:
         target = alias["new"][0]
         target_table, _, target_key = target.rpartition(".")
         old_names = [_normalized(old) for old in alias["old"]]
-        # The replacement itself counts as an alias, so that its misspellings get advice too. An
+        # The replacement itself counts as an alias, so that its other spellings get advice too. An
         # exact match is left to `read_experiment`, which names the table in which the key belongs.
         if target_key not in (name, "kind"):
             old_names.append(_normalized(target_key))
@@ -218,17 +187,13 @@ def _key_advice(
         points_elsewhere = not alias.get("here") and not is_same_table
         for old in old_names:
             if local_keys and "text" in alias:
-                advice[old] = _Hint(alias["text"])
+                advice[old] = alias["text"]
             elif local_keys:
-                advice[old] = _replacement_hint(local_keys[0], alias)
+                advice[old] = f"use {local_keys[0]!r}{_note_suffix(alias)}"
             elif points_elsewhere:
                 text = f"did you mean the experiment key {target}{_note_suffix(alias)}?"
-                advice.setdefault(old, _Hint(text))
+                advice.setdefault(old, text)
     return advice
-
-
-def _replacement_hint(replacement: str, alias: _Alias) -> _Hint:
-    return _Hint(f"use {replacement!r}{_note_suffix(alias)}", replacement)
 
 
 @cache

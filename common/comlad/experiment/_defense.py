@@ -43,11 +43,6 @@ def audited_aggregator() -> dict[str, Any]:
     return {"kind": "mean", "before": [{"kind": "arc"}]}
 
 
-def aggregator_line(table: dict[str, Any]) -> str:
-    """The line of an experiment file that selects this aggregator."""
-    return f"aggregator = {inline_toml(table)}"
-
-
 def gradient_estimator(devices: Devices, sampling: Sampling, step: Step) -> dict[str, Any]:
     """The default defense's [estimator] table for single gradients; empty if it adds nothing.
 
@@ -56,11 +51,6 @@ def gradient_estimator(devices: Devices, sampling: Sampling, step: Step) -> dict
     """
     if sampling.batch_size is None:
         return {}
-    return worker_momentum(devices, step)
-
-
-def worker_momentum(devices: Devices, step: Step) -> dict[str, Any]:
-    """The [estimator] table for worker momentum; empty if momentum would harm the training."""
     if devices.per_round is not None:  # a sampled device's momentum would be stale
         return {}
 
@@ -90,13 +80,12 @@ def unnamed_aggregator_error(preset: str) -> ConfigError:
     Args:
         preset: The preset's name in messages.
     """
-    robust_line = aggregator_line(robust_aggregator(trains_locally=True))
-    mean_line = aggregator_line({"kind": "mean"})
+    robust = inline_toml(robust_aggregator(trains_locally=True))
     message = (
         f"{preset} uses the mean, which withstands no attacker, but [devices] tolerate or "
         "byzantine sets f > 0; name the aggregator with one of these lines at the top of the file, "
         "in place of any [aggregator] table:\n"
-        f"  {robust_line}  # withstands f attackers\n"
-        f"  {mean_line}  # no defense"
+        f"  aggregator = {robust}  # withstands f attackers\n"
+        '  aggregator = {kind = "mean"}  # no defense'
     )
     return ConfigError(message, key="aggregator.kind", code="missing")

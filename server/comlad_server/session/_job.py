@@ -40,8 +40,8 @@ class Job(Protocol):
         """The sample count that each simulated device claims; empty if replies are unweighted."""
 
     @property
-    def has_device_data(self) -> bool:
-        """True if each device brings its own data, which the server never sees."""
+    def uses_scripts(self) -> bool:
+        """True if the devices' own scripts train, on data that the server never sees."""
 
     @property
     def shares_initial_model(self) -> bool:

@@ -156,7 +156,7 @@ class Progress:
         The initial model may be the best one. Devices' losses count only if the server has none.
         """
         job = self._job
-        uses_metrics = job.evaluation.monitored is not None or job.has_device_data
+        uses_metrics = job.evaluation.monitored is not None or job.uses_scripts
         return uses_metrics and self.lacks_initial_metrics
 
     @property
@@ -360,7 +360,7 @@ class Progress:
         Without data of their own, honest devices report nothing. An attacker would then be the only
         witness, and would outnumber f in a run with audits, whose f is often 0.
         """
-        return reports if self._job.has_device_data else {}
+        return reports if self._job.uses_scripts else {}
 
     def _capture(
         self, state: ServerState, samples: Mapping[int, int], absent: DeviceIds = ()

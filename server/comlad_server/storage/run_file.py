@@ -146,7 +146,7 @@ def write_run_file(
 
 def _settings_digest(experiment: Experiment) -> str:
     tables = without_locations(fixed_settings(experiment), experiment)
-    if experiment.has_device_data:  # a run stays the same run if devices are added or retired
+    if experiment.uses_scripts:  # a run stays the same run if devices are added or retired
         for key in fields(Membership):
             tables["devices"].pop(key.name, None)
     settings = json.dumps(tables, sort_keys=True)

@@ -71,7 +71,6 @@ def test_notes_mention_only_keys_that_exist() -> None:
         ('aggregator={kind="centered-clipping",tau=2}', "use 'radius'"),
         ('aggregator={kind="trimmed-mean",beta=0.2}', "use 'trim'"),
         ("step.learning_rate_decay=0.5", "use 'factor'"),
-        ("patience=3", "[evaluation]"),
     ],
 )
 def test_does_not_suggest_a_key_with_a_different_meaning(wrong: str, expected: str) -> None:
@@ -107,12 +106,10 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
         ("NumRounds=3", "'rounds'", "rounds=3"),
         ("step.num_rounds=3", "experiment key rounds", "rounds=3"),
         ("local.epochs=3", "'steps'", "local.steps=3"),
-        ("steps=3", "[local]", "local.steps=3"),
         ("optimizer.kind=sgd", "local.optimizer", "local.optimizer.kind=sgd"),
         ("strategy=krum", "aggregator.kind", "aggregator.kind=krum"),
         ("model=cnn", "problem.model", 'problem={kind="torch",model="cnn"}'),
         ("local.batch=2", "sampling.batch_size", "sampling.batch_size=2"),
-        ("local.batch_size=2", "[sampling]", "sampling.batch_size=2"),
         ("sampling.batch=2", "'batch_size'", "sampling.batch_size=2"),
         ('estimator={kind="byz-dm21",momentum=1}', "'eta'", 'estimator={kind="byz-dm21",eta=1}'),
         (
@@ -125,10 +122,6 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
         ("step.warm_up=1", "'warmup'", "step.warmup=1"),
         ("step.Weight-Decay=0.1", "'weight_decay'", "step.weight_decay=0.1"),
         ("compressor.type=terngrad", "'kind'", "compressor.kind=terngrad"),
-        ("nesterov=false", "[step]", "step.nesterov=false"),
-        ("aggregator.redraw=true", "[devices]", "devices.redraw=true"),
-        ("devices.start_from=x", "top level", "start_from=x"),
-        ("keep=3", "'top-k'", 'compressor={kind="top-k",keep=3}'),
         ("aggregator.kind=FedAvg", "'mean'", "aggregator.kind=mean"),
         ("aggregator.kind=TrimmedMean", "'trimmed-mean'", "aggregator.kind=trimmed-mean"),
         ("aggregator.kind=centred_clipping", '"centered-clipping"', "rounds=2"),
@@ -147,18 +140,31 @@ def test_gives_our_name(wrong: str, suggestion: str, right: str) -> None:
     read(right)
 
 
-def test_names_the_kinds_that_have_a_key() -> None:
+@pytest.mark.parametrize(
+    ("wrong", "place"),
+    [
+        ("patience=3", "evaluation.patience"),
+        ("steps=3", "local.steps"),
+        ("local.batch_size=2", "sampling.batch_size"),
+        ("nesterov=false", "step.nesterov"),
+        ("aggregator.redraw=true", "devices.redraw"),
+        ("devices.start_from=x", "a top-level key"),
+        ("keep=3", "compressor.keep"),
+    ],
+)
+def test_names_the_place_of_a_misplaced_key(wrong: str, place: str) -> None:
+    with raises("unknown-name") as caught:
+        read(wrong)
+
+    _, _, places = str(caught.value).partition("the name is valid as ")
+    assert place in places
+
+
+def test_names_the_kind_that_lacks_a_key() -> None:
     with raises("unknown-name", "problem.model") as caught:
         read("problem.model=cnn")
 
-    assert "'torch'" in str(caught.value)
-
-
-def test_recognizes_a_misspelled_alias() -> None:
-    with raises("unknown-name", "n-clinets") as caught:
-        read("n-clinets=3")
-
-    assert "devices.count" in str(caught.value)
+    assert "(kind 'softmax-regression') unknown key 'model'" in str(caught.value)
 
 
 def test_suggests_only_a_similar_name() -> None:

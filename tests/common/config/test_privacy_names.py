@@ -43,13 +43,6 @@ def test_a_privacy_setting_names_its_alternative(assignments: str, key: str) -> 
     assert "[script]" not in str(caught.value)
 
 
-def test_recognizes_a_misspelled_name() -> None:
-    with raises("unknown-name", "privcy") as caught:
-        read("privcy.epsilon=2")
-
-    assert "Opacus" in str(caught.value)
-
-
 @pytest.mark.parametrize(
     "assignments", ["step.epsilon=1", 'local.optimizer={kind="sgd",learning_rate=1,epsilon=1}']
 )

@@ -29,7 +29,7 @@ from comlad.experiment import (
     read_experiment,
     write_experiment,
 )
-from comlad.experiment._defense import worker_momentum
+from comlad.experiment._defense import gradient_estimator
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.advice import before_run, sample_weight_warnings
 from comlad_server.setup import check_weights, prepare
@@ -173,7 +173,9 @@ class TestWorkerMomentum:
             def __call__(self, model: Any, aggregate: Any, round: int, state: Any) -> Any:
                 return model - aggregate / abs(aggregate), state
 
-        assert worker_momentum(read(BATCHES).devices, SignStep())["momentum"] == 0.5
+        experiment = read(BATCHES)
+        estimator = gradient_estimator(experiment.devices, experiment.sampling, SignStep())
+        assert estimator["momentum"] == 0.5
 
 
 @pytest.mark.parametrize(("devices", "load"), [(4, 2), (10, 3), (30, 9), (31, 9), (1000, 9)])
@@ -279,7 +281,7 @@ class TestFedAvg:
         tables = changed_tables(BASE, parse_overrides(FEDAVG.split()), Path.cwd())
         tables.setdefault(last_table, {})["aggregator"] = {"kind": "mean"}
 
-        with pytest.raises(ConfigError, match=r"top (level )?of the file, before the first table"):
+        with pytest.raises(ConfigError, match=r"top of the file|before the first table"):
             read_experiment(tables)
 
     def test_validated_fedavg_names_its_own_aggregator(self) -> None:

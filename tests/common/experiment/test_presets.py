@@ -252,7 +252,7 @@ def test_round_robin_has_a_rate_of_1_for_any_decay(setting: str, decay: float) -
         ("preset.bits=0.156", "invalid-value", "preset.bits", "bits_per_parameter"),
         ("preset.decay=2", "invalid-value", "preset.decay", "1"),
         ("preset.chunk=16", "invalid-value", "preset.chunk", "65"),
-        ("preset=diloco preset.decay=1", "unknown-name", "preset.decay", "sparseloco"),
+        ("preset=diloco preset.decay=1", "unknown-name", "preset.decay", "diloco"),
         ("preset=3", "wrong-type", "preset", "must be a table"),
         ("local.optimizer.clip=-1", "invalid-value", "local.optimizer.clip", "-1"),
     ],

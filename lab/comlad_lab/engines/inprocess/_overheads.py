@@ -31,7 +31,7 @@ def setup_seconds(prepared: PreparedRun, simulation: Simulation) -> float | None
 
     @cache
     def dataset_bytes(subsets: Sequence[int]) -> float:
-        if prepared.experiment.has_device_data:  # their samples never cross the network
+        if prepared.experiment.uses_scripts:  # their samples never cross the network
             return 0
         return packet_bytes(encode_dataset(training_data(prepared, subsets)).digest().size)
 
