@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, device_messages
-from comlad.rounds.stages import FailureReason, LocalUpdate
+from comlad.rounds.stages import FailureReason, ScriptUpdate
 from comlad.wire import Diagnostics, encode_declined, encode_diagnostics, encode_report
 from comlad_device.client._attempt import Attempt
 from comlad_device.connection.pending_reply import Computed
@@ -86,14 +86,11 @@ class Trainer:
 
         self._process.states.add(assignment, group, before, after, payloads)
         diagnostics = encode_diagnostics(Diagnostics(self._process.states.is_unsaved))
-        if local.evaluator is None:
+        if not isinstance(local, ScriptUpdate):
             return Computed(payloads, diagnostics=diagnostics)
 
         metrics_by_device = {
-            device: local.evaluator.round_metrics(
-                device, assignment.round, assignment.model, assignment.buffers
-            )
-            for device in group.devices
+            device: local.scripts[device].result().metrics for device in group.devices
         }
         metrics = [metrics_by_device.get(device, {}) for device in self._process.devices]
         report = encode_report(assignment.round, metrics) if any(metrics) else b""
@@ -101,7 +98,7 @@ class Trainer:
         return Computed(payloads, report, declined=declined, diagnostics=diagnostics)
 
 
-def _declined(local: LocalUpdate, devices: Sequence[int]) -> bytes:
+def _declined(local: ScriptUpdate, devices: Sequence[int]) -> bytes:
     """The Declined message of a script that has skipped its round; otherwise empty.
 
     A script that has ended does not decline, so that a round that needs it waits for its restart.

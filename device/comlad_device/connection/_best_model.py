@@ -12,7 +12,7 @@ from typing import NamedTuple
 from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, Arrays
 from comlad.problems.model_files import BEST, write_model_directory
-from comlad.rounds.stages import LocalUpdate, Scripts, TrainedModel
+from comlad.rounds.stages import LocalUpdate, ScriptUpdate, TrainedModel
 from comlad.system.files import remove, writing
 from comlad.wire import Welcome, decode_final_model
 
@@ -50,8 +50,8 @@ class BestModelChoice(NamedTuple):
         if rounds in self.candidates:
             assert rounds is not None
             best = self._save(rounds)
-        if isinstance(self.local.evaluator, Scripts):
-            self.local.evaluator.send_best(best)
+        if isinstance(self.local, ScriptUpdate):
+            self.local.scripts.send_best(best)
 
         is_settled = rounds is None or best is not None
         if self.directory is not None and is_settled:

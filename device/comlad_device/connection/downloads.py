@@ -25,7 +25,7 @@ from threadpoolctl import threadpool_limits
 from comlad.errors import ConfigError, MessageError
 from comlad.problems import PROBLEMS, Arrays
 from comlad.problems.model_files import BEST, EXPORTED, write_model_directory
-from comlad.rounds.stages import LocalUpdate, Scripts
+from comlad.rounds.stages import LocalUpdate, ScriptUpdate
 from comlad.system.files import discard, is_held_open, open_private, remove, writing
 from comlad.system.resources import available_memory
 from comlad.v1 import training_pb2 as pb
@@ -390,7 +390,7 @@ class FinalModelRequest:
             self._confirmed_offer = (offer.rounds, offer.sha256)
         self.rounds = offer.rounds
 
-        script_wants_best = isinstance(local.evaluator, Scripts) and local.evaluator.want_best
+        script_wants_best = isinstance(local, ScriptUpdate) and local.scripts.want_best
         if self.directory is not None or script_wants_best:
             candidates = {} if arrays is None else {offer.rounds: arrays}
             self._choice = BestModelChoice(candidates, welcome, local, self._saved_in)
@@ -451,9 +451,9 @@ class FinalModelRequest:
                 logger.info("saved the final model in %s", directory)
 
         metrics = []
-        if local.evaluator is not None:
+        if isinstance(local, ScriptUpdate):
             for device in welcome.devices:
-                metrics.append(local.evaluator.final_metrics(device, model, buffers))
+                metrics.append(local.scripts[device].finish(model, buffers))
         return encode_report(offer.rounds, metrics)
 
     def _begin_saving(self, directory: Path, offer: pb.FinalModel, welcome: Welcome) -> Path:

@@ -22,7 +22,6 @@ from comlad.rounds.stages._local_update import (
     LocalResult,
     LocalUpdate,
     ScriptResult,
-    Scripts,
     ScriptUpdate,
     TrainedModel,
 )
@@ -54,7 +53,6 @@ __all__ = [
     "ScriptResult",
     "ScriptSettings",
     "ScriptUpdate",
-    "Scripts",
     "SentModel",
     "Signs",
     "StateLayout",

@@ -213,8 +213,7 @@ def device_method(
 
     stage: LocalUpdate
     if ObjectiveCapabilities.of(objective).runs_scripts:
-        scripts = Scripts()
-        stage = ScriptUpdate(objective, coding, device_count, scripts=scripts, evaluator=scripts)
+        stage = ScriptUpdate(objective, coding, device_count, scripts=Scripts())
     elif local.optimizer is not None:
         stage = ModelChanges(
             objective, coding, device_count, minibatches=minibatches, settings=local
