@@ -36,9 +36,7 @@ def loopback_problem(option: str, address: str) -> str | None:
     if not is_accidental_loopback(host, resolved):
         return None
 
-    cause = f"{host} is a loopback address"
-    if host not in resolved:
-        cause = f"{host} resolves to the loopback address {resolved[0]} (see /etc/hosts)"
+    cause = f"{host} resolves to the loopback address {resolved[0]} (see /etc/hosts)"
     fix = f"pass {option} {wildcard_for(resolved)}:{port}"
     return f"other hosts cannot connect to {address}, because {cause}; {fix}"
 

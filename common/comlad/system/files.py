@@ -233,12 +233,8 @@ def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:
     """Format rows as CSV at full precision, with a column for every key that occurs in a row."""
     rows = list(rows)
     columns = list(dict.fromkeys(chain.from_iterable(rows)))  # in the order of first occurrence
-    lines = [[row.get(column) for column in columns] for row in rows]
-    return csv_text([columns, *lines])
-
-
-def csv_text(rows: Iterable[Iterable[object]]) -> str:
-    """Format rows of cells as CSV with Unix line endings; None becomes an empty cell."""
     text = io.StringIO()
-    csv.writer(text, lineterminator="\n").writerows(rows)
+    writer = csv.DictWriter(text, columns, lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(rows)
     return text.getvalue()

@@ -172,12 +172,10 @@ def suspected_server(
     failed: Collection[int], cleared: Collection[int], devices: Devices
 ) -> RoundError:
     """The error for `blames_server`; `cleared` are the devices whose bans it has lifted."""
-    outcome = "Nobody is banned"
-    if cleared:
-        outcome += f"; restart devices {format_ids(cleared)}, whose earlier bans are lifted"
     return RoundError(
         f"the server may be faulty, because {len(failed)} of {devices.member_count} devices failed "
-        f"audits although f = {devices.tolerated}; {_FIX}. {outcome}",
+        f"audits although f = {devices.tolerated}; {_FIX}. Nobody remains banned; devices to "
+        f"restart: {format_ids(cleared) or 'none'}",
         code="server-fault",
     )
 

@@ -291,12 +291,8 @@ def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]
     return (bits + steps).view(model.dtype), (bits - steps).view(model.dtype)
 
 
+@np.errstate(all="ignore")  # the honest reply may be all zeros
 def _describe_difference(sent: Vector, honest: Vector) -> str:
-    if not sent.any():
-        return "its reply is all zeros, but the honest one is not"
-    if not honest.any():
-        return "the honest reply is all zeros, but its reply is not"
-
     sent = sent.astype(np.float64)
     honest = honest.astype(np.float64)
     norm = np.hypot.reduce  # does not overflow, unlike a sum of squares
@@ -305,12 +301,10 @@ def _describe_difference(sent: Vector, honest: Vector) -> str:
     if is_multiple and abs(factor - 1) > 0.01:
         return f"its reply is {factor:.4g} times the honest one"
 
-    relative_distance = norm(sent - honest) / norm(honest)
-    if relative_distance == 0:
-        return "its reply has the honest values, but not the honest bytes"
-    if relative_distance > 9:  # a percentage would be hard to read
-        return f"its reply has {norm(sent) / norm(honest):.3g} times the norm of the honest one"
-    return f"its reply differs from the honest one by {100 * relative_distance:.3g}% in norm"
+    return (
+        f"its reply does not have the honest bytes: the difference has the norm "
+        f"{norm(sent - honest):.3g}, and the honest reply {norm(honest):.3g}"
+    )
 
 
 def _to_dense(payload: Payload, like: Vector) -> Vector:

@@ -110,12 +110,7 @@ class ClaimStore:
             if count == before or self._change_counts[device] == _MAX_CHANGES:
                 continue
             self._change_counts[device] += 1
-            advice = ""
-            if self._change_counts[device] == _MAX_CHANGES:
-                advice = "further changes appear only in rounds.jsonl"
-            self._observe(
-                SampleCountChanged(device=device, samples=count, before=before, advice=advice)
-            )
+            self._observe(SampleCountChanged(device=device, samples=count, before=before))
 
     def set_build(self, comparison: ArithmeticMatched | ArithmeticDiffered) -> None:
         """Record whether a build's floating-point results match ours, and announce any change."""

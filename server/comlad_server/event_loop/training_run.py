@@ -191,7 +191,7 @@ class TrainingRun:
 
         failure = session.progress.failure
         if failure is not None:
-            reason = summary.stopped  # the failure, with any suggested fix
+            reason = summary.stopped
             assert reason is not None
             self._observe(RunStopped(reason=reason, resumable=session.progress.is_resumable))
             raise RoundError(reason, code=failure.code) from failure

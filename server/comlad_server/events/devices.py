@@ -10,7 +10,7 @@ from comlad.errors import Notice
 from comlad.rounds.stages import FailureReason
 from comlad.system.printable import printable
 from comlad_server.events._base import Event
-from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices, with_advice
+from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices
 from comlad_server.events.script_versions import versions_notice
 
 
@@ -172,11 +172,10 @@ class SampleCountChanged(Event, frozen=True, tag="samples"):
     device: int
     samples: int
     before: int
-    advice: str = ""
 
     def message(self) -> str:
         claim = f"{self.samples:,} samples instead of {self.before:,}"
-        return with_advice(f"device {self.device} now claims {claim}", self.advice)
+        return f"device {self.device} now claims {claim}; rounds.jsonl has all its counts"
 
 
 class ScriptVersionReported(Event, frozen=True, tag="version"):

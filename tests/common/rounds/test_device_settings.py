@@ -88,16 +88,15 @@ def test_f_per_round_is_exceeded_in_fewer_than_one_in_a_million_rounds(
     ("keys", "ending"),
     [
         ({}, "3 of 5 participate in each round"),
-        ({"tolerate": 1}, "expects 1 attackers, and no round has more"),
+        ({"tolerate": 1}, "expects 1 attackers, and no round has more if no device is absent"),
         (
             {"tolerate": 2, "missing": "fault"},
             "expects 1 attackers, and one in 3 rounds has more if no device is absent",
         ),
         (
             {"tolerate": 2},
-            "expects 1 attackers, and one in 3 rounds has more if no device is absent; otherwise "
-            "at most one in 3 rounds has more than it expects, and the run pauses while more than "
-            "0 devices are absent",
+            "expects 1 attackers, and one in 3 rounds has more if no device is absent; the run "
+            "pauses while more than 0 devices are absent",
         ),
     ],
 )

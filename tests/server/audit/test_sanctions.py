@@ -305,7 +305,7 @@ class TestASuspectedServer:
     def test_repeats_the_round_if_nobody_is_banned(self, evidence: dict[str, Any]) -> None:
         server = Server()
 
-        with pytest.raises(RoundError, match=r"4 of 7 devices failed .* Nobody is banned$"):
+        with pytest.raises(RoundError, match=r"4 of 7 devices failed .* restart: none$"):
             server.run_round(1, **evidence)
 
         assert server.findings == []
@@ -318,7 +318,7 @@ class TestASuspectedServer:
         error = server.run_round(1, {2: ALWAYS})
 
         assert "3 of 7 devices failed" in str(error)
-        assert "restart devices 1,5-6," in str(error)
+        assert str(error).endswith("devices to restart: 1,5-6")
         assert server.findings[3:] == [("cleared", device, 1) for device in (1, 5, 6)]
         assert server.bans == {}
 

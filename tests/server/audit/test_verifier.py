@@ -278,19 +278,21 @@ def test_a_diverged_gradient_sets_no_scale_and_accuses_only_exact_hosts(
     assert given.verify(-GRADIENT) == AuditVerdict(4)
 
 
+DIFFERS = "its reply does not have the honest bytes: the difference has the norm"
+
+
 @pytest.mark.parametrize(
     ("true", "sent", "reason"),
     [
-        ([3, 4], [0, 0], "its reply is all zeros, but the honest one is not"),
-        ([0, 0], [0, 1], "the honest reply is all zeros, but its reply is not"),
         ([3, 4], [-6, -8.001], "its reply is -2 times the honest one"),
         ([3, 4], [3.06, 4.08], "its reply is 1.02 times the honest one"),
-        ([3, 4], [3.015, 4.02], "its reply differs from the honest one by 0.5% in norm"),
-        ([5, 0], [10, 0.02], "its reply differs from the honest one by 100% in norm"),
-        ([5, 0], [5, 45], "its reply differs from the honest one by 900% in norm"),
-        ([5, 0], [0, 45], "its reply has 9 times the norm of the honest one"),
-        ([5, 0], [0, 5e300], "its reply has 1e+300 times the norm of the honest one"),
-        ([5, 0], [5, -0.0], "its reply has the honest values, but not the honest bytes"),
+        # The vectors are repeated three times, which multiplies each norm by √3.
+        ([3, 4], [0, 0], f"{DIFFERS} 8.66, and the honest reply 8.66"),
+        ([0, 0], [0, 1], f"{DIFFERS} 1.73, and the honest reply 0"),
+        ([3, 4], [3.015, 4.02], f"{DIFFERS} 0.0433, and the honest reply 8.66"),
+        ([5, 0], [10, 0.02], f"{DIFFERS} 8.66, and the honest reply 8.66"),
+        ([5, 0], [0, 5e300], f"{DIFFERS} 8.66e+300, and the honest reply 8.66"),
+        ([5, 0], [5, -0.0], f"{DIFFERS} 0, and the honest reply 8.66"),
         ([5, 0], [5, np.nan], "its reply is invalid: "),
     ],
 )

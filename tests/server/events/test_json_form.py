@@ -42,7 +42,6 @@ EVENTS = [
     devices.ArithmeticMatched(devices=[1], build="x86"),
     devices.ArithmeticDiffered(devices=[1], build="arm"),
     devices.SampleCountChanged(device=1, samples=9000, before=10),
-    devices.SampleCountChanged(device=1, samples=9000, before=10, advice="see the records"),
     devices.ScriptVersionReported(devices=[1], sites="device 1", version="a"),
     devices.ScriptVersionChanged(previous="a", devices=[1], sites="device 1", version="b"),
     devices.ScriptVersionsDiffer([1], Notice("script-versions-differ", "a and b", (0, 1))),
