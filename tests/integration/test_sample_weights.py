@@ -17,10 +17,9 @@ from comlad.wire import ReadyClaims, encode_ready
 from comlad_device.client import _attempt
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.cli import main
-from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.records import read_participation
 from comlad_server.setup import PreparedRun, describe_run, prepare
-from comlad_server.storage.result_files import ResultFiles
 
 pytestmark = pytest.mark.integration
 
@@ -74,10 +73,8 @@ def replayed(experiment: PreparedRun, out: Path, rounds: int) -> str:
     """The digest of the model of an in-process run with the participation of the run in `out`."""
     with (out / "rounds.jsonl").open() as lines:
         participation = read_participation(lines, 4, rounds)
-    with ResultFiles(out.parent / "replayed", experiment) as results:
-        settings = RunSettings(participation=participation)
-        model: str = run_inprocess(experiment, results, settings).to_json()["model_sha256"]
-    return model
+    settings = RunSettings(participation=participation)
+    return run_prepared(experiment, out.parent / "replayed", settings).model_sha256
 
 
 @pytest.mark.parametrize(
@@ -145,9 +142,8 @@ def test_a_device_that_states_more_than_its_certified_number_is_named(tmp_path: 
 
     assert claimed(server.out)[-1] == [10**12, 12, 16, 90]
     assert (summary["weights"]["overstated"], server.count("warning")) == ([0], 1)
-    truthful = run_simulated(with_scripts(tmp_path, devices=devices), tmp_path / "truthful")[
-        "model_sha256"
-    ]
+    honest = with_scripts(tmp_path, devices=devices)
+    truthful = run_prepared(honest, tmp_path / "truthful", RunSettings()).model_sha256
     assert summary["model_sha256"] == replayed(experiment, server.out, 6) == truthful
 
 
@@ -211,10 +207,10 @@ def test_the_default_cap_is_reported_and_survives_a_resume_and_a_replay(tmp_path
         ):
             summary = server.finish()
 
-    whole = run_simulated(experiment, tmp_path / "whole")
+    whole = run_prepared(experiment, tmp_path / "whole", RunSettings()).to_json()
     assert summary["weights"] == whole["weights"]
     assert summary["weights"]["capped"] == [1, 2, 3]
-    assert server.count("warning") == 3
+    assert server.count("warning") == 1  # for all three devices
     assert summary["model_sha256"] == whole["model_sha256"] == replayed(experiment, server.out, 6)
 
 
