@@ -21,7 +21,7 @@ from comlad_deploy.launch import (
     device_launch,
 )
 from comlad_device import SHARES_GROUP
-from comlad_server.setup import PreparedRun, check_device_data
+from comlad_server.setup import PreparedRun, check_local_devices
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ def local_devices(
         attack-command-not-slowed: `network.compute_s` does not slow down an external attacker.
             Fix: If its timing matters, add a delay to the program in `attack.command`.
     """
-    check_device_data(prepared)
+    check_local_devices(prepared)
     experiment = prepared.experiment
     external = attacker_ids(experiment) if isinstance(experiment.attack, ExternalAttack) else []
 

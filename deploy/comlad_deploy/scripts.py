@@ -23,7 +23,7 @@ from comlad_device.launcher.process import ScriptError, ScriptProcess, Unconfirm
 from comlad_device.script import ScriptFacts, ScriptNotes
 from comlad_server.events.script_versions import describe_versions
 from comlad_server.records import ScriptPeriod
-from comlad_server.setup import PreparedRun, check_device_data
+from comlad_server.setup import PreparedRun, check_local_devices
 from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ def running_scripts(
         yield
         return
 
-    check_device_data(prepared)
+    check_local_devices(prepared)
     run = run or RunInfo.new().continued(experiment, from_round=0)
     facts = _facts_of(experiment, run.id, run.script_history[-1])
     failures = ScriptFailures(experiment, strict=strict)

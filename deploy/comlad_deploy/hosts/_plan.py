@@ -36,7 +36,7 @@ from comlad_deploy.launch import (
     device_processes,
 )
 from comlad_deploy.local import check_per_process
-from comlad_server.setup import PreparedRun, check_device_data
+from comlad_server.setup import PreparedRun, check_local_devices
 
 # The name of `HostPlan.training_data` among the experiment's files.
 TRAINING_DATA = "training-data.npz"
@@ -195,7 +195,7 @@ def _check_experiment(prepared: PreparedRun, options: DeviceOptions) -> None:
     require_real_links(experiment)
     check_per_process(experiment, options.per_process)
     experiment.check_compatibility("processes")
-    check_device_data(prepared)
+    check_local_devices(prepared)
 
 
 def _groups_on(devices: Sequence[int], groups: Groups) -> Groups:

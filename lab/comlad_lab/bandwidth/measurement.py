@@ -31,7 +31,7 @@ from comlad_lab.study import (
     report_results,
     study_file,
 )
-from comlad_server.setup import check_device_data, check_weights, prepare
+from comlad_server.setup import check_local_devices, check_weights, prepare
 
 # The metrics that the tables of bandwidth.toml name.
 _USUAL_METRICS = ("loss", "accuracy")
@@ -199,7 +199,7 @@ def _check_methods(study: Study, script_models: ScriptModels, *, needs_accuracy:
 @as_launcher()
 def _check_method(experiment: Experiment, *, is_local: bool, needs_accuracy: bool) -> None:
     prepared = prepare(experiment)
-    check_device_data(prepared)
+    check_local_devices(prepared)
     check_weights(prepared)
     if is_local:  # hosts are checked before their first run
         check_can_run(prepared)

@@ -55,7 +55,7 @@ from comlad_server.records.checkpoint_files import (
     remove_device_states,
 )
 from comlad_server.records.notices import RunNotices
-from comlad_server.setup import PreparedRun, check_device_data, check_weights
+from comlad_server.setup import PreparedRun, check_local_devices, check_weights
 from comlad_server.storage.audit_files import write_audits
 from comlad_server.storage.checkpoints import (
     Checkpoint,
@@ -122,7 +122,7 @@ def check_ready(prepared: PreparedRun, settings: RunSettings) -> list[Notice]:
     Raises:
         ConfigError: The devices cannot start, or the attackers may hold half of the weight.
     """
-    check_device_data(prepared)
+    check_local_devices(prepared)
     weight_warnings = []
     if settings.participation is None:  # a replay uses the recorded weights, which need no check
         check_weights(prepared)

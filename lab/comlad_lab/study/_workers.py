@@ -52,7 +52,7 @@ from comlad_lab.study._run_result import Evaluations, RunResult, read_run, resul
 from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
 from comlad_server.advice import after_run, before_run, experiment_warnings, simulation_warnings
 from comlad_server.records import EngineFacts, StorageFacts
-from comlad_server.setup import PreparedRun, check_device_data, check_weights, prepare
+from comlad_server.setup import PreparedRun, check_local_devices, check_weights, prepare
 from comlad_server.storage.result_files import versions
 
 logger = logging.getLogger(__name__)
@@ -88,7 +88,7 @@ class RunJob:
         with as_launcher(self.engine == "processes"):
             prepared = prepare(self.experiment())
 
-        check_device_data(prepared)
+        check_local_devices(prepared)
         check_weights(prepared)
         network = prepared.experiment.network
         if network is not None:

@@ -4,7 +4,7 @@ Read `_prepare.py` first: `prepare` returns a `PreparedRun`, which is ready to s
 feature has a module in `_features`.
 """
 
-from comlad_server.setup._checks import check_device_data, check_weights
+from comlad_server.setup._checks import check_local_devices, check_weights
 from comlad_server.setup._description import describe_data, describe_run
 from comlad_server.setup._distribution import data_digests_for, subsets_for, training_data
 from comlad_server.setup._features.local_training import sends_model_changes
@@ -15,7 +15,7 @@ from comlad_server.setup._start import model_file, read_start, start_tables
 
 __all__ = [
     "PreparedRun",
-    "check_device_data",
+    "check_local_devices",
     "check_membership_change",
     "check_weights",
     "data_digests_for",

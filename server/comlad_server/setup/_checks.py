@@ -12,7 +12,7 @@ def check_features(run: LoadedRun) -> None:
         feature.check()
 
 
-def check_device_data(run: LoadedRun) -> None:
+def check_local_devices(run: LoadedRun) -> None:
     """Raise ConfigError if the devices cannot run on this machine."""
     for feature in features_of(run):
         feature.check_local_devices()
