@@ -153,7 +153,7 @@ def test_wrong_settings_fail_once_before_the_cluster_starts(tmp_path: Path) -> N
     output = run_demo(tmp_path, 2, ATTACK="alie", ATTACK_PARAMETERS="factor=-2.0")
 
     _, error = output.splitlines()
-    assert "unknown key 'attack.factor'" in error
+    assert "unknown key 'factor'" in error
 
 
 def test_a_static_executable_runs_as_the_guide_and_the_error_say(tmp_path: Path) -> None:

@@ -250,9 +250,9 @@ def test_set_changes_every_file_or_preset(presets: dict[str, str]) -> None:
     [
         (
             "sparse.toml dense.toml --set compressor.keep=0.1",
-            "^dense.toml: unknown key .*keep",
+            "^dense.toml: .*'identity'. unknown key 'keep'",
         ),
-        ("--set compressor.keep=0.1", "^lad: unknown key .*keep"),
+        ("--set compressor.keep=0.1", "^lad: .*'identity'. unknown key 'keep'"),
         ("--set preset=lad", "pass experiment files"),
         ("dense.toml --set network.profile=lte", "describe the link with --link"),
         ("dense.toml --set devices.count=1000000", "devices.count must be at most"),

@@ -172,7 +172,7 @@ class TestVariables:
         ("variables", "message"),
         [
             ({"ATTACK": "typo"}, "with ATTACK: .*typo"),
-            ({"ATTACK": "alie", "ATTACK_PARAMETERS": "factor=-2"}, "unknown key 'attack.factor'"),
+            ({"ATTACK": "alie", "ATTACK_PARAMETERS": "factor=-2"}, "unknown key 'factor'"),
             ({"ATTACK_PARAMETERS": "-2"}, "NAME=VALUE"),
             ({"ATTACK": "alie", "BYZANTINE": ""}, "ATTACK has no effect"),
             ({"DEVICES": "4"}, "with DEVICES: .*less than half of the 4 devices"),
