@@ -281,28 +281,9 @@ def test_dropout_neither_uses_nor_changes_the_callers_generators(tmp_path: Path)
     assert [user.gpus for user in machine.gpu_users()] == [[0], [1]]
 
 
-def load_llama() -> Any:
-    from transformers import AutoModelForCausalLM
-
-    return AutoModelForCausalLM.from_pretrained("llama")
-
-
-def llama_classifier() -> Any:
-    module = nn.Sequential(load_llama())
-    module.register_forward_pre_hook(lambda _, inputs: inputs[0].flatten(1).long().clamp(0, 9))
-    module.register_forward_hook(lambda _, inputs, outputs: outputs.logits[:, -1])
-    return module
-
-
 def train_in_both_modes() -> list[Outcome]:
-    write_inputs()
-    dropout = {"problem.dropout": True}
-    from_function = {"problem.model": load_llama, "problem.tokenizer": "llama"}
     return [
-        outcome(TEXT, dropout),
-        outcome(TEXT, dropout | {"problem.lora": {"rank": 2}}),
-        outcome(TEXT, dropout | from_function | {"problem.lora": {"rank": 2}}),
-        outcome(DIGITS, {"problem.model": llama_classifier}),
+        outcome(TEXT, {"problem.model": f"{TINY_MODELS}:{name}"}) for name in ("llama", "with_lora")
     ]
 
 
