@@ -1,9 +1,8 @@
 """Save the server's result as a PEFT adapter."""
 
-from lora import build_model
+from lora_model import model
 from safetensors.torch import load_file
 
-model = build_model()
 trained = load_file("out/lora/model.safetensors")
 for name, weight in model.named_parameters():
     if weight.requires_grad:

@@ -1,39 +1,29 @@
-"""Fine-tune the language model in base/ on text.txt, with a LoRA adapter."""
+"""Train the adapter on text.txt."""
 
 from pathlib import Path
 
 import torch
-from peft import LoraConfig, get_peft_model
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from lora_model import model
+from transformers import AutoTokenizer
 
 import comlad
 
-
-def build_model():
-    base = AutoModelForCausalLM.from_pretrained("base", dtype="float32")
-    return get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"))
-
-
-def main():
-    tokens = AutoTokenizer.from_pretrained("base").encode(Path("text.txt").read_text("utf-8"))
-    sequences = torch.tensor(tokens).unfold(0, size=64, step=64)
-    train_set, test_set = sequences[:-16], sequences[-16:]
-    model = build_model()
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-
-    def evaluate(model):
-        return {"loss": model(test_set, labels=test_set).loss}
-
-    with comlad.join(model, evaluate=evaluate, state={"optimizer": optimizer}) as run:
-        own = train_set[run.device :: run.device_count]
-        for round in run:
-            torch.manual_seed(round.seed)
-            for batch in own[torch.randint(len(own), (4, 2))]:  # 4 steps with 2 sequences each
-                optimizer.zero_grad()
-                model(batch, labels=batch).loss.backward()
-                optimizer.step()
-            round.send(samples=len(own))
+tokens = AutoTokenizer.from_pretrained("base").encode(Path("text.txt").read_text("utf-8"))
+sequences = torch.tensor(tokens).unfold(0, size=64, step=64)
+train_set, test_set = sequences[:-16], sequences[-16:]
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
-if __name__ == "__main__":
-    main()
+def evaluate(model):
+    return {"loss": model(test_set, labels=test_set).loss}
+
+
+with comlad.join(model, evaluate=evaluate, state={"optimizer": optimizer}) as run:
+    own = train_set[run.device :: run.device_count]
+    for round in run:
+        torch.manual_seed(round.seed)
+        for batch in own[torch.randint(len(own), (4, 2))]:  # 4 steps with 2 sequences each
+            optimizer.zero_grad()
+            model(batch, labels=batch).loss.backward()
+            optimizer.step()
+        round.send(samples=len(own))

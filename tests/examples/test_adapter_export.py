@@ -18,8 +18,8 @@ RESULT = "out/lora/model.safetensors"
 
 
 @pytest.fixture
-def lora(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """The training script as a module, in a working directory with its base model."""
+def lora_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """The module that builds the model, in a working directory with its base model."""
     from scripts import tiny_models
 
     project = copy_examples(tmp_path) / "trainer-lora"
@@ -28,8 +28,8 @@ def lora(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     Path(RESULT).parent.mkdir(parents=True)
     tiny_models.llama().model.save_pretrained("base")
 
-    yield __import__("lora")
-    del sys.modules["lora"]
+    yield __import__("lora_model")
+    del sys.modules["lora_model"]
 
 
 def save_result(model: Any) -> None:
@@ -41,14 +41,17 @@ def save_result(model: Any) -> None:
     comlad.save_initial(model, RESULT)
 
 
-def test_the_adapter_of_a_classifier_has_the_trained_head(lora: Any) -> None:
-    from peft import LoraConfig
+def test_the_adapter_of_a_classifier_has_the_trained_head(lora_model: Any) -> None:
+    from peft import LoraConfig, get_peft_model
     from safetensors.torch import load_file
     from transformers import AutoModelForSequenceClassification
 
-    lora.AutoModelForCausalLM = AutoModelForSequenceClassification
-    lora.LoraConfig = lambda **_: LoraConfig(task_type="SEQ_CLS")
-    model = lora.build_model()
+    def classifier() -> Any:
+        base = AutoModelForSequenceClassification.from_pretrained("base")
+        return get_peft_model(base, LoraConfig(task_type="SEQ_CLS"))
+
+    lora_model.model = classifier()
+    model = classifier()
     save_result(model)
 
     runpy.run_path("export.py")
@@ -57,15 +60,15 @@ def test_the_adapter_of_a_classifier_has_the_trained_head(lora: Any) -> None:
     assert adapter["base_model.model.score.weight"].equal(model.score.weight)
 
 
-def test_refuses_a_result_whose_names_differ(lora: Any) -> None:
-    save_result(torch.nn.Sequential(lora.build_model()))  # adds a prefix, as DDP does
+def test_refuses_a_result_whose_names_differ(lora_model: Any) -> None:
+    save_result(torch.nn.Sequential(lora_model.model))  # adds a prefix, as DDP does
 
     with pytest.raises(KeyError, match="lora_A"):
         runpy.run_path("export.py")
 
 
-def test_refuses_a_result_without_some_adapters(lora: Any) -> None:
-    comlad.save_initial(lora.build_model(), RESULT, keep_local=["*.v_proj.lora_*"])
+def test_refuses_a_result_without_some_adapters(lora_model: Any) -> None:
+    comlad.save_initial(lora_model.model, RESULT, keep_local=["*.v_proj.lora_*"])
 
     with pytest.raises(KeyError, match="v_proj"):
         runpy.run_path("export.py")
