@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec import Struct
 
-from comlad_server.records import DeviceClaims, Summary
-from comlad_server.records._device_record import Claims
+from comlad_server.records import Summary
 from comlad_server.records._round_line import RoundLine
 
 ROOT = Path(__file__).parents[2]
@@ -24,7 +23,3 @@ def test_the_reference_page_lists_every_field(file: str, record: type[Struct]) -
     documented = re.findall(r"`(\w+)`", " ".join(first_cells))
 
     assert sorted(documented) == sorted(record.__struct_fields__)
-
-
-def test_the_summary_has_a_field_for_every_claim() -> None:
-    assert set(DeviceClaims.__struct_fields__) == set(Claims.__annotations__)

@@ -101,7 +101,7 @@ def test_a_silent_attacker_is_a_fault_but_saves_no_bytes(tmp_path: Path, capsys:
     printed = capsys.readouterr().out
     # The model travels as float64, and the updates as float32.
     assert "none: 1.5× as much payload as uncompressed float32" in printed
-    assert re.search(r"faults +\d+ replies missing \(device 0\)", printed)
+    assert re.search(r"faults +missing replies: \d+ \(device 0\)", printed)
 
 
 def test_an_unknown_influence_is_not_shown_as_a_number(tmp_path: Path) -> None:

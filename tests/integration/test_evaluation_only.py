@@ -133,9 +133,9 @@ def test_names_a_device_without_metrics() -> None:
 @pytest.mark.parametrize(
     ("tables", "reason"),
     [
-        (scripts("silent-0", "silent-1"), "no device reported metrics"),
-        (scripts("silent-0", quorum=2), "only 1 of 2 devices reported metrics"),
-        (scripts("silent-0", always_await=[0]), "device 0 of [devices] always_await"),
+        (scripts("silent-0", "silent-1"), "0 of 2 devices reported metrics (missing: 0-1)"),
+        (scripts("silent-0", quorum=2), "1 of 2 devices reported metrics"),
+        (scripts("silent-0", always_await=[0]), "reported metrics (missing: 0)"),
     ],
 )
 def test_fails_without_enough_reports(tables: dict[str, Any], reason: str) -> None:

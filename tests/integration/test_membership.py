@@ -181,7 +181,7 @@ def test_running_devices_keep_their_state_and_a_retired_one_is_told(tmp_path: Pa
                 "devices": {"byzantine": 2, "tolerate": 2},
                 "attack": {"kind": "sign-flip"},
             },
-            "to keep them, set devices.byzantine = [",
+            "], which must not change; list them in devices.byzantine",
         ),
     ],
     ids=["fewer ids", "a reused id", "trimming", "weight", "different attackers"],

@@ -94,7 +94,7 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
             server.connect([1])
             wait_until(lambda: server.count("searching") > 0, "the search")
             server.stop()
-    assert "may contain wrong updates" in describe_audits(Summary.from_json(server.summary()))[-1]
+    assert "may contain wrong updates" in describe_audits(Summary.from_json(server.summary()))[0]
 
     with loopback_server(tables, tmp_path, resume=True) as server, server.devices([0, 2, 3, 4]):
         server.finish()

@@ -276,7 +276,7 @@ def test_a_resume_after_an_early_stop_is_refused_until_the_patience_is_raised(
     resumed = finished(more_patient, engine="processes", out=out, resume=True)
 
     assert status == 2
-    assert "set evaluation.patience above 2" in log
+    assert "raise rounds (after an early stop, evaluation.patience)" in log
     assert kept == stopped.summary
     assert resumed.summary["rounds"] > kept["rounds"]
     assert not np.array_equal(resumed.model, stopped.model)

@@ -129,7 +129,7 @@ class TestRun:
     def test_says_how_the_data_is_split(self, caplog: pytest.LogCaptureFixture) -> None:
         problem = {"kind": "softmax-regression", "alpha": 100}
 
-        assert "device keeps one subset" in repr(
+        assert "1 subset per device" in repr(
             comlad.run(tables(problem=problem, coding=None, compressor=None))
         )
         assert "alpha" in only_notice(caplog, "setting-unused").text

@@ -13,7 +13,7 @@ from comlad_server.events import Event
 from comlad_server.events.devices import DevicesJoined
 from comlad_server.events.shutdown import SummaryWritten
 from comlad_server.events.startup import RunStarted
-from comlad_server.records import Summary, duplicated_devices, joins_by_device
+from comlad_server.records import Summary, joins_by_device
 from simulator.scenario import Scenario, Site
 
 _MAX_VALUES = 8  # as docs/reference/result-files.md states
@@ -118,7 +118,9 @@ class JoinOracle:
                 for device in records
                 if {*records[device].versions} - {__version__, "unknown"}
             },
-            "duplicate-processes": duplicated_devices(summary.joined),
+            "duplicate-processes": {
+                device for group in summary.joined if group.duplicates for device in group.devices
+            },
         }
         named = {notice.code: set(notice.devices) for notice in summary.notices}
         for code, devices in expected.items():

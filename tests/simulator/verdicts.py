@@ -57,7 +57,9 @@ class VerdictOracle:
         if verdict.kind == "worse" != expected:
             self._violate(f"every honest loss has fallen, but the verdict is {verdict}")
         last_reporters = {
-            device for device, claims in summary.claimed.items() if claims.round == summary.rounds
+            device
+            for device, claims in summary.claimed.items()
+            if claims.get("round") == summary.rounds
         }
         witnesses = honest & self._reporters.get(0, set()) & last_reporters
         if course == "collapses":

@@ -32,7 +32,7 @@ class Driver:
         count: N.
         aggregator: The [aggregator] table, or only its kind.
         is_weighted: Weigh updates by the sample counts that devices claim.
-        has_device_data: Give the devices their own data, even if updates are unweighted.
+        uses_scripts: Let the devices run scripts, even if updates are unweighted.
         connected: The devices that join at time 0, each in its own process (default: all).
         was_absent: As for `Coordinator`.
         own_processes: The devices that a local launcher has started.
@@ -50,14 +50,14 @@ class Driver:
         *,
         aggregator: str | Mapping[str, Any] = "median",
         is_weighted: bool = False,
-        has_device_data: bool = False,
+        uses_scripts: bool = False,
         connected: Collection[int] | None = None,
         was_absent: Set[int] | None = None,
         own_processes: Collection[int] = (),
         **devices: Any,
     ) -> None:
         tables: dict[str, Any] = {}
-        if is_weighted or has_device_data:
+        if is_weighted or uses_scripts:
             weights = "samples" if is_weighted else "equal"
             tables["problem"] = script_problem(weights)
         prepared = small(

@@ -18,15 +18,13 @@ from comlad_server.events import Event
 from comlad_server.events.startup import ServerListening
 from comlad_server.events.training import RoundProgress
 from comlad_server.records import (
-    ROLES_CODE,
-    Influence,
     Metrics,
     Outcome,
     Saving,
     Summary,
+    describe_attackers,
     describe_audit_result,
     describe_covered,
-    format_share,
     name_devices_briefly,
     parse_summary,
     site_metrics,
@@ -115,31 +113,9 @@ def outcome_lines(summary: Summary, outcome: Outcome) -> list[str]:
     if not summary.rounds:
         return []
 
-    attackers = _describe_influence(outcome.influence)
-    if any(notice.code == ROLES_CODE for notice in summary.notices):
-        attackers = "unknown, because the devices' stated roles differ from devices.byzantine"
-    success_rate = summary.metrics.get("attack_success_rate")
-    if success_rate is not None:
-        attackers += f"; attack success rate {format_share(success_rate)}"
-
-    traffic = _traffic(outcome.saving)
-    entries = [_Entry("attackers", attackers), *traffic]
+    attackers = describe_attackers(outcome.influence, summary.notices, summary.metrics)
+    entries = [_Entry("attackers", attackers), *_traffic(outcome.saving)]
     return [str(entry) for entry in entries]
-
-
-def _describe_influence(influence: Influence) -> str:
-    if not influence.attackers:
-        return "none configured"
-
-    count = f"{influence.attackers} of {influence.devices} devices"
-    if influence.is_redrawn:
-        return f"{count}, redrawn in every round; influence not measured"
-    if influence.share is None:
-        return f"{count}; influence not measured"
-    sampling = " in sampled rounds" if influence.is_sampled else ""
-    period = " since the last rollback" if influence.is_since_rollback else ""
-    share = format_share(influence.share)
-    return f"{count}, with {share} of the influence{sampling}{period}"
 
 
 def _traffic(saving: Saving | None) -> Iterator[_Entry]:
@@ -236,10 +212,8 @@ def _faults(summary: Summary) -> Iterator[str]:
     faults = summary.faults
     for kind, count in (("missing", faults.missing), ("rejected", faults.rejected)):
         if count:
-            noun = "reply" if count == 1 else "replies"
             devices = [device for device, counts in faults.by_device.items() if counts.get(kind)]
-            origin = f" ({name_devices_briefly(devices)})" if devices else ""
-            yield f"{count} {noun} {kind}{origin}"
+            yield f"{kind} replies: {count} ({name_devices_briefly(devices)})"
     if faults.strangers:
         yield f"{counted(faults.strangers, 'connection')} rejected"
     if summary.skipped is not None:

@@ -8,52 +8,36 @@ from comlad_server.records._summary_parts import AuditSummary
 
 def describe_audit_result(audit: AuditSummary) -> str:
     """One line that names the banned devices, and says whether wrong updates may remain."""
-    parts = [f"{audit.replies:,} updates recomputed"]
-    if not audit.caught:
-        parts.append("all were correct")
+    parts = [f"{audit.replies:,} updates recomputed", f"findings: {len(audit.caught):,}"]
     if banned := {ban.device for ban in standing_bans(audit.caught)}:
         parts.append(f"{describe_devices(banned)} banned")
-    elif audit.caught:
-        parts.append(f"{len(audit.caught):,} findings, but no device is banned")
     if discarded := sum(rollback.discarded for rollback in audit.rollbacks):
         parts.append(f"{discarded:,} rounds discarded")
-
     parts += _describe_unchecked(audit.caught, audit.rollbacks)
     return "; ".join(parts)
 
 
 def describe_audits(summary: Summary) -> list[str]:
-    """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
+    """The result and the cost of a run's audits, then one line per finding and rollback."""
     audit = summary.audit
     if audit is None:
         return []
-    rollbacks = audit.rollbacks
-    findings = audit.caught
-    discarded = sum(rollback.discarded for rollback in rollbacks)
-    extra_rounds = summary.rounds - summary.experiment["rounds"] - discarded
 
-    overview = f"{audit.replies:,} updates recomputed"
-    if discarded:
-        overview += f"; {discarded:,} rounds discarded"
+    overview = describe_audit_result(audit)
+    discarded = sum(rollback.discarded for rollback in audit.rollbacks)
+    extra_rounds = summary.rounds - summary.experiment["rounds"] - discarded
     if extra_rounds > 0:
         overview += f"; {extra_rounds} extra rounds after a failed audit near the end"
-    if not findings:
-        overview += "; all were correct"
 
     gradients = audit.subset_gradients
     cost = (
         f"{gradients.total:,} subset gradients in total: {gradients.devices:,} on "
         f"devices, {gradients.audits:,} for audits, {gradients.rollbacks:,} for rollbacks"
     )
-    return [overview, cost, *_describe_events(findings, rollbacks)]
 
-
-def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -> list[str]:
-    """One sentence per event in order of rounds, and a warning if wrong updates may remain."""
-    events: list[Finding | RollbackRecord] = [*rollbacks, *findings]
+    events: list[Finding | RollbackRecord] = [*audit.rollbacks, *audit.caught]
     events.sort(key=lambda event: event.round)
-    sentences = [event.sentence for event in events]
-    return sentences + _describe_unchecked(findings, rollbacks)
+    return [overview, cost, *(event.sentence for event in events)]
 
 
 def _describe_unchecked(findings: list[Finding], rollbacks: list[RollbackRecord]) -> list[str]:

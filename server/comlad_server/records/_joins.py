@@ -92,11 +92,6 @@ def joins_by_device(groups: Iterable[JoinedDevices]) -> dict[int, JoinRecord]:
     return records
 
 
-def duplicated_devices(groups: Iterable[JoinedDevices]) -> set[int]:
-    """The devices that two processes have run at the same time."""
-    return {device for group in groups if group.duplicates for device in group.devices}
-
-
 def _with_value(values: tuple[_Value, ...], value: _Value) -> tuple[_Value, ...]:
     if value in values or len(values) >= _MAX_VALUES:
         return values

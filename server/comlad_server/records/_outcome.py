@@ -3,13 +3,17 @@
 The closing lines of a run, its report and its dashboard all take them from `Outcome`.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
+from comlad.errors import Notice
 from comlad_server.ledger import TrafficSummary, float32_round_bytes, two_way_saving
+from comlad_server.records._coverage import format_share
 from comlad_server.records._device_record import DeviceRecord, DeviceRow
 from comlad_server.records._findings import RollbackRecord
+from comlad_server.records._joins import ROLES_CODE
+from comlad_server.records._metrics import Metrics
 from comlad_server.records._reader import saved_devices
 from comlad_server.records._summary import Summary
 
@@ -66,6 +70,18 @@ class Influence:
             is_since_rollback=is_since_rollback,
             is_sampled=experiment.get("evaluation", {}).get("distances") != 1,
         )
+
+    def __str__(self) -> str:
+        if not self.attackers:
+            return "none configured"
+        count = f"{self.attackers} of {self.devices} devices"
+        if self.is_redrawn:
+            count += ", redrawn in every round"
+        if self.share is None:
+            return f"{count}; influence not measured"
+        sampling = " in sampled rounds" if self.is_sampled else ""
+        period = " since the last rollback" if self.is_since_rollback else ""
+        return f"{count}, with {format_share(self.share)} of the influence{sampling}{period}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,3 +148,14 @@ def _has_counted_since(row: DeviceRow, rollbacks: Sequence[RollbackRecord]) -> b
     """Return True if a step has used the device's update after the last rollback, if any."""
     rounds = [rollback.round for rollback in rollbacks if rollback.restored is not None]
     return row.last_counted is not None and row.last_counted > max(rounds, default=-1)
+
+
+def describe_attackers(influence: Influence, notices: Iterable[Notice], metrics: Metrics) -> str:
+    """The attackers' number and effect, given a run's warnings and its latest metrics."""
+    text = str(influence)
+    if any(notice.code == ROLES_CODE for notice in notices):
+        text = "unknown, because the devices' stated roles differ from devices.byzantine"
+    success_rate = metrics.get("attack_success_rate")  # a backdoor leaves the accuracy high
+    if success_rate is not None:
+        text += f"; attack success rate {format_share(success_rate)}"
+    return text

@@ -252,10 +252,6 @@ class ModelSelector:
         self.reported_names: frozenset[str] = frozenset()
         self._unscored_evaluations = 0
 
-    def restart(self, selection: Selection) -> None:
-        """Begin with a different selection. No round may have closed yet."""
-        self.selection = selection
-
     def after_round(self, closed: ClosedRound) -> None:
         """Consider the model that a round has started from, if devices have evaluated it."""
         if self.selection.site_metric is None:

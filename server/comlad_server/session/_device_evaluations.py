@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping
 
+from comlad.config import format_ids
 from comlad.errors import RoundError
 from comlad.rounds import Devices, MetricReport
-from comlad_server.records import DeviceEvaluation, name_devices
+from comlad_server.records import DeviceEvaluation
 from comlad_server.session._round_phases import DeviceIds, OpenRound
 
 _HOW_TO_REPORT = (
@@ -61,28 +62,18 @@ def evaluation_failure(evaluation: DeviceEvaluation, devices: Devices) -> RoundE
 
     [devices] quorum and always_await apply.
     """
-    silent = set(devices.members).difference(evaluation.reports)
-    shortfall = _shortfall(evaluation, devices, silent)
-    if shortfall is None:
+    reporters = evaluation.reports.keys()
+    silent = set(devices.members).difference(reporters)
+    has_quorum = len(reporters) >= (devices.quorum or 1)
+    if has_quorum and silent.isdisjoint(devices.always_await) and evaluation.combined():
         return None
-    reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
+    reason = (
+        f"the evaluation has failed, because {len(reporters)} of {devices.member_count} devices "
+        f"reported metrics (missing: {format_ids(silent) or 'none'}). It needs [devices] quorum "
+        f"and always_await to be met, and {2 * evaluation.f + 1} or more reports of one metric; "
+        f"{_HOW_TO_REPORT}"
+    )
     return RoundError(reason, code="too-few-replies")
-
-
-def _shortfall(evaluation: DeviceEvaluation, devices: Devices, silent: set[int]) -> str | None:
-    """The reason why the reports do not suffice; None if they do."""
-    if not evaluation.reports:
-        return "no device reported metrics"
-
-    coverage = f"only {len(evaluation.reports)} of {devices.member_count} devices reported metrics"
-    if devices.quorum is not None and len(evaluation.reports) < devices.quorum:
-        return f"{coverage}, but the quorum is {devices.quorum}"
-    required = silent.intersection(devices.always_await)
-    if required:
-        return f"{name_devices(required, devices)} of [devices] always_await reported no metrics"
-    if not evaluation.combined():
-        return f"no metric has the {2 * evaluation.f + 1} reports that f = {evaluation.f} requires"
-    return None
 
 
 def _metrics_of(

@@ -41,7 +41,7 @@ class Job(Protocol):
 
     @property
     def uses_scripts(self) -> bool:
-        """True if the devices' own scripts train, on data that the server never sees."""
+        """True if the devices run their own scripts, on data that the server never sees."""
 
     @property
     def shares_initial_model(self) -> bool:

@@ -22,14 +22,6 @@ from comlad_server.session._training_evidence import TrainingEvidence
 _DIVERGENCE_FIX = "lower the learning rate, or choose a stronger defense if devices attack"
 
 
-class DivergenceError(RoundError):
-    """The failure with which the session ends a run whose loss or metrics are not finite."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"diverged: {reason}", code="diverged")
-        self.reason = reason
-
-
 def judge_run(run: RunFacts) -> Verdict:
     """Return the verdict on a run that has ended."""
     if run.failure is not None:
@@ -89,7 +81,7 @@ def diverged_reported_loss(
 
 
 def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Verdict:
-    reason = failure.reason if isinstance(failure, DivergenceError) else str(failure)
+    reason = str(failure).removeprefix("diverged: ")
     if failure.code == "diverged":
         return Verdict.of("diverged", f"{reason}; {_DIVERGENCE_FIX}")
     return Verdict.of("stopped" if is_resumable else "failed", reason)
@@ -140,13 +132,9 @@ def _describe_zero_updates(run: RunFacts) -> str | None:
     active_count = len(evidence.active)
     idle_count = len(evidence.idle)
     if not evidence.has_honest_update(f) and idle_count > active_count:
-        problem = "every device sent only zero updates"
-        if active_count:
-            problem = (
-                f"{idle_count} of {idle_count + active_count} devices sent only zero updates, and "
-                "the others could all be attackers"
-            )
-        if evidence.has_changed_buffers:
-            problem += ", although the buffers changed"
-        return f"{problem}; check that local training steps the model, with a learning rate above 0"
+        return (
+            f"{idle_count} of {idle_count + active_count} devices sent only zero updates, and up "
+            f"to {f} may be attackers; check that local training steps the model, with a learning "
+            "rate above 0"
+        )
     return None

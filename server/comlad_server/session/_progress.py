@@ -27,7 +27,7 @@ from comlad_server.session._device_evaluations import (
     final_evaluation,
 )
 from comlad_server.session._job import Job
-from comlad_server.session._judgment import DivergenceError, diverged_reported_loss
+from comlad_server.session._judgment import diverged_reported_loss
 from comlad_server.session._new_record import new_record
 from comlad_server.session._round_phases import ClosedRound, DeviceIds
 from comlad_server.session._snapshot import Snapshot
@@ -124,14 +124,6 @@ class Progress:
         self._failure = error
         self._is_resumable = False
 
-    def start_with(self, job: Job) -> None:
-        """Use this job from now on, and evaluate the initial model. No round may have closed."""
-        self._job = job
-        self.last = self._capture(self.last.state, self._coordinator.roster.samples)
-        self._latest = self.last
-        evaluate = self.initial_evaluation()
-        self.add_initial(evaluate())
-
     def initial_evaluation(self) -> Callable[[], Metrics]:
         """Return a function that evaluates the initial model. It may run in any thread."""
         state = self.last.state
@@ -145,7 +137,7 @@ class Progress:
             return
 
         selection = Selection(self._job.evaluation)
-        self.selector.restart(selection.after_server_evaluation(self.last.state, metrics))
+        self.selector.selection = selection.after_server_evaluation(self.last.state, metrics)
         self.last = self.last._replace(selection=self.selector.selection)
         self._latest = self.last
 
@@ -271,12 +263,12 @@ class Progress:
             assert evaluated is not None
             self._closed_rounds = evaluated.round
             self.last = self._capture(evaluated, self._latest.samples)
-            error = DivergenceError(f"the loss is not finite after round {record.round}")
-            self._fail_permanently(error)
+            reason = f"diverged: the loss is not finite after round {record.round}"
+            self._fail_permanently(RoundError(reason, code="diverged"))
         elif is_last_closed_round and self._diverged_loss is not None:
             loss = in_words(self._diverged_loss)
-            reason = f"the {loss} is not finite on most devices in round {record.round}"
-            self._fail_permanently(DivergenceError(reason))
+            reason = f"diverged: the {loss} is not finite on most devices in round {record.round}"
+            self._fail_permanently(RoundError(reason, code="diverged"))
         if self.failure is None and self.stops_early and is_last_closed_round:
             record = structs.replace(record, stops_early=True)
         attackers = self._attackers.in_round(record.round)

@@ -70,7 +70,7 @@ def build_summary(
         best=progress.last.selection.summary(),
         sites=review.reported_metrics(),
         site_table=review.rows,
-        claimed=totals.claim_summary(),
+        claimed={each.device: each.claimed for each in totals.by_device if each.claimed},
         joined=list(engine.joined),
         mismatched_builds=totals.mismatched_builds(),
         skipped=totals.skip_summary(),

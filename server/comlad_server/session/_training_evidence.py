@@ -3,7 +3,6 @@
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, Self
 
-import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -42,7 +41,6 @@ class TrainingEvidence(Struct, frozen=True):
     Attributes:
         first_change: The number of rounds in the model when its parameters first changed; None if
             they never have. Rolled-back rounds do not count.
-        has_changed_buffers: Whether any round has changed the buffers.
         active: The devices that have sent an update that is not zero. Updates are examined only
             until there are more than f such devices.
         idle: The devices that have sent only zeros so far.
@@ -50,7 +48,6 @@ class TrainingEvidence(Struct, frozen=True):
     """
 
     first_change: int | None = None
-    has_changed_buffers: bool = False
     active: tuple[int, ...] = ()
     idle: tuple[int, ...] = ()
     metrics: Mapping[int, Mapping[str, MetricEnds]] = {}
@@ -72,11 +69,8 @@ class TrainingEvidence(Struct, frozen=True):
         if not evidence.has_honest_update(f):
             evidence = evidence.after_updates(accepted, opened.replies.nonzero)
         if evidence.first_change is None:
-            evidence = evidence.after_step(
-                kept_rounds,
-                changed_parameters=closed.outcome.update_norm > 0,
-                changed_buffers=not np.array_equal(state.buffers, opened.plan.buffers),
-            )
+            has_changed = closed.outcome.update_norm > 0
+            evidence = evidence.after_step(kept_rounds, changed_parameters=has_changed)
         if reports:
             evidence = evidence.after_reports(reports, trained=accepted)
         return evidence
@@ -87,13 +81,10 @@ class TrainingEvidence(Struct, frozen=True):
         idle = {*self.idle, *accepted} - active
         return replace(self, active=tuple(sorted(active)), idle=tuple(sorted(idle)))
 
-    def after_step(self, rounds: int, *, changed_parameters: bool, changed_buffers: bool) -> Self:
+    def after_step(self, rounds: int, *, changed_parameters: bool) -> Self:
         """Add the step that has produced a model with this many rounds."""
-        return replace(
-            self,
-            first_change=self.first_change or (rounds if changed_parameters else None),
-            has_changed_buffers=self.has_changed_buffers or changed_buffers,
-        )
+        first_change = self.first_change or (rounds if changed_parameters else None)
+        return replace(self, first_change=first_change)
 
     def after_rollback(self, rounds: int) -> Self:
         """Forget the facts about discarded models. The restored model has this many rounds."""

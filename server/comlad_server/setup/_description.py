@@ -1,9 +1,10 @@
 """The lines that describe a run before it starts."""
 
 from comlad.algorithms.coding import task_mode
-from comlad.config import format_ids
+from comlad.config import describe_devices
+from comlad.errors import counted
 from comlad.experiment import DescriptionLine, describe_filled_in
-from comlad_server.setup._features import features_of
+from comlad_server.setup._features.weights import describe_weight_cap
 from comlad_server.setup._loaded import LoadedRun
 
 
@@ -14,34 +15,19 @@ def describe_run(run: LoadedRun) -> list[DescriptionLine]:
     lines = [DescriptionLine(f"{label}: {text}") for label, text in texts.items() if text]
     if method := describe_filled_in(run.experiment):
         lines.append(method)
-    for feature in features_of(run):
-        lines += [DescriptionLine(text) for text in feature.describe()]
+    if cap := describe_weight_cap(run.experiment):
+        lines.append(DescriptionLine(f"weights: {cap}"))
+    if run.data.validation and run.experiment.aggregator.uses_validation:
+        count = len(run.data.validation["labels"])
+        lines.append(DescriptionLine(f"validation: {count:,} samples guide the aggregator"))
     return lines
 
 
 def describe_data(run: LoadedRun) -> str | None:
     """Describe the samples and their assignment in one line; None if there are no samples."""
-    subset_count = run.experiment.subsets_per_device
-    tasks = task_mode(run.experiment.coding)
-    subsets = "one subset" if subset_count == 1 else f"{subset_count} subsets"
-    if run.data.copies and not run.experiment.byzantine.issuperset(run.data.copies):
-        ids = format_ids(run.data.copies)
-        assignment_text = (
-            f"each device keeps one subset, except that [devices] data_copies gives {ids} "
-            "random copies"
-        )
-    elif run.data.copies:
-        assignment_text = (
-            "each honest device keeps one subset, and Byzantine devices get random copies"
-        )
-    elif tasks == "fixed":
-        assignment_text = f"each device keeps {subsets}"
-        if run.experiment.devices.byzantine_count:
-            assignment_text += ", including the attackers"
-    else:
-        assignment_text = f"each device gets {subsets} per round"
-        if tasks == "redrawn":
-            assignment_text += ", at random"
-        elif tasks == "rotating":
-            assignment_text += ", in rotation"
+    experiment = run.experiment
+    subsets = counted(experiment.subsets_per_device, "subset")
+    assignment_text = f"{subsets} per device and round, with {task_mode(experiment.coding)} tasks"
+    if run.data.copies:
+        assignment_text += f", and random copies on {describe_devices(run.data.copies)}"
     return run.data.describe(assignment_text)

@@ -62,10 +62,10 @@ from comlad_server.setup._blockwise_trial import (
     check_blockwise_aggregator,
     check_blockwise_preaggregator,
 )
-from comlad_server.setup._checks import check_features
-from comlad_server.setup._features import features_of
+from comlad_server.setup._features.audits import check_audits
+from comlad_server.setup._features.backdoors import check_trigger
+from comlad_server.setup._features.local_training import with_local_defaults
 from comlad_server.setup._features.validation import check_initial_loss
-from comlad_server.setup._loaded import LoadedRun
 from comlad_server.setup._prepared import PreparedRun
 from comlad_server.setup._start import check_start
 from comlad_server.stages import Method
@@ -94,9 +94,8 @@ def prepare(experiment: Experiment) -> PreparedRun:
     resolved = _resolved_components(experiment, objective, _batch_fraction(experiment, objective))
     evaluation, evaluation_objective = _resolved_evaluation(experiment, problem, data, objective)
     experiment = replace(experiment, evaluation=evaluation, **resolved)
-    loaded = LoadedRun(experiment, data, objective, evaluation_objective)
-    for feature in features_of(loaded):
-        experiment = replace(experiment, **feature.resolved())
+    if experiment.trains_locally:
+        experiment = with_local_defaults(experiment)
 
     if len(objective.initial_buffers()):
         experiment.check_compatibility(has_buffers=True)
@@ -106,7 +105,10 @@ def prepare(experiment: Experiment) -> PreparedRun:
         check_start(experiment.start_from, objective)
 
     prepared = PreparedRun(experiment, data, objective, evaluation_objective)
-    check_features(prepared)
+    if experiment.audit is not None:
+        check_audits(prepared, experiment.audit)
+    if experiment.trigger is not None:
+        check_trigger(prepared, experiment.trigger)
     _ = prepared.data_digests  # reads the files before the run, and fails early
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
     if isinstance(problem, NeuralNetwork) and problem.is_kept_off_gpu():

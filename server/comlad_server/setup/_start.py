@@ -14,7 +14,7 @@ from comlad.config import read_saved_tables, refuse_outdated_run
 from comlad.errors import ConfigError, brief
 from comlad.experiment import absolute_from
 from comlad.problems import Objective, ScriptObjective
-from comlad_server.records.checkpoint_files import list_checkpoints, read_checkpoint
+from comlad_server.records.checkpoint_files import read_checkpoint
 
 
 def model_file(start_from: str) -> Path:
@@ -40,13 +40,7 @@ def _read_vector(start_from: str) -> NDArray[Any]:
     if _is_checkpoint(start_from):
         return _read_checkpoint_arrays(start_from)["model"]
 
-    path = model_file(start_from)
-    checkpoints = list_checkpoints(Path(start_from, "checkpoints"))
-    if checkpoints and not path.exists():
-        problem = f"the run in {start_from} has no final model"
-        fix = f"start from its last checkpoint, {checkpoints[0]}"
-        raise ConfigError(f"{problem}; {fix}", key="start_from", code="unreadable")
-    with path.open("rb") as file:
+    with model_file(start_from).open("rb") as file:
         return np.lib.format.read_array(file)
 
 
@@ -59,7 +53,10 @@ def read_start(
         with np.errstate(over="ignore"):
             model = _read_vector(start_from).astype(dtype, casting="same_kind", copy=False)
     except (OSError, TypeError, ValueError) as error:
-        message = f"start_from = {brief(start_from)} is not a finished run or a .npy file ({error})"
+        message = (
+            f"start_from = {brief(start_from)} is not a finished run or a .npy file ({error}); "
+            "for an unfinished run, name an .npz file in its checkpoints/"
+        )
         raise ConfigError(message, key="start_from", code="unreadable") from error
     if dimension is not None and model.shape != (dimension,):
         message = f"the model in {start_from} has shape {model.shape}, but [problem] requires"

@@ -98,8 +98,6 @@ class RoundAggregator:
     allows_columns: bool  # the server optimizer can apply an aggregate with `columns`
     may_overflow: bool  # the server computes dense vectors from the replies, which can overflow
 
-    # True if the collector has a row of the full width for each reply, however few values it sends.
-    collects_full_rows: ClassVar[bool] = True
     # True if only the columns of the round's shared mask are aggregated.
     uses_shared_mask: ClassVar[bool] = False
     # True if the collector takes payloads from `read_signs`.

@@ -114,7 +114,6 @@ class _MaskAggregator(RoundAggregator):
     """Aggregates only the columns of the mask that all devices share."""
 
     compressor: Compressor
-    collects_full_rows = False
     uses_shared_mask = True
 
     def new_collector(self, devices: Sequence[int], mask_key: bytes) -> MaskedCollector:
@@ -155,8 +154,6 @@ class _SignAggregator(_MaskAggregator):
 class _BlockAggregator(RoundAggregator):
     """Aggregates long vectors one block of columns at a time, as they were received."""
 
-    collects_full_rows = False
-
     @property
     def accepts_encoded_values(self) -> bool:
         return is_large(self.width, self.dtype)  # otherwise, decoding only once is faster
@@ -167,8 +164,6 @@ class _BlockAggregator(RoundAggregator):
 
 class _SparseAggregator(RoundAggregator):
     """Aggregates sparse vectors without expanding them."""
-
-    collects_full_rows = False
 
     def new_collector(self, devices: Sequence[int], mask_key: bytes) -> SparseCollector:
         return SparseCollector(shares_indices=bool(mask_key))

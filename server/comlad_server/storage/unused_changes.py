@@ -47,25 +47,17 @@ def check_changes_are_used(checkpoint: Checkpoint | None, experiment: Experiment
     has_rounds_left = rounds < experiment.rounds + added_rounds(experiment, snapshot.totals())
     selection = Selection(experiment.evaluation).restored(snapshot.hook_states().get("selection"))
 
-    if selection.should_stop and has_rounds_left:
-        if earlier.get("rounds") != experiment.rounds:
-            changed.append("rounds")
-        count = selection.evaluations_since_best
-        problem = f"stops early after {rounds} rounds, as {count} evaluations found no better model"
-        fix = f"set evaluation.patience above {count}"
-        key = "evaluation.patience"
-    elif not has_rounds_left:
-        problem = f"has completed its {rounds} rounds"
-        fix = f"set rounds above {rounds}"
-        key = "rounds"
-    else:
+    if has_rounds_left and not selection.should_stop:
         return
+    if has_rounds_left and earlier.get("rounds") != experiment.rounds:
+        changed.append("rounds")
 
     if changed:
         raise ConfigError(
-            f"the run {problem}, so no round would use the new value of {', '.join(changed)}; to "
-            f"train on, {fix}, or begin a new run with --start-from and a different --out",
-            key=key,
+            f"the run has ended after {rounds} rounds, so no round would use the new value of "
+            f"{', '.join(changed)}; to train on, raise rounds (after an early stop, "
+            "evaluation.patience), or begin a new run with --start-from and a different --out",
+            key="evaluation.patience" if has_rounds_left else "rounds",
             code="conflict",
         )
 

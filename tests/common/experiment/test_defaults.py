@@ -105,8 +105,8 @@ def test_sends_the_mean_gradient_unless_it_is_scaled(weights: str) -> None:
     ("change", "subsets", "holders"),
     [
         ("seed=0", 9, "copies"),
-        ("problem.split_among=all", 12, "attackers"),
-        ("devices.byzantine=0", 12, "keeps one subset"),
+        ("problem.split_among=all", 12, "with fixed tasks"),
+        ("devices.byzantine=0", 12, "1 subset per device"),
         ("coding.load=3", 12, "3 subsets"),
     ],
 )

@@ -21,7 +21,7 @@ from comlad_server.audit import LossAlarm, SampleLoss
 from comlad_server.records import RoundRecord
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.setup._features.audits import Audits, _whole_loss
+from comlad_server.setup._features.audits import _whole_loss
 
 # Only the alarm can cause an audit.
 TABLES = {
@@ -57,7 +57,7 @@ def with_jumps(patch: pytest.MonkeyPatch, factors: dict[int, float]) -> None:
     """Let the alarm see a constant loss, which the steps of some rounds multiply by a factor."""
     losses = accumulate((factors.get(round, 1) for round in count()), mul, initial=1.0)
     sample_loss = SampleLoss(lambda _: next(losses), cost=0)
-    patch.setattr(Audits, "_sample_loss", lambda *_: sample_loss)
+    patch.setattr("comlad_server.setup._features.audits._sample_loss", lambda *_: sample_loss)
 
 
 def restored_rounds(simulation: Simulation) -> list[int | None]:

@@ -98,7 +98,7 @@ def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
 
     assert is_marked(simulation)
     summary = Summary.from_json(session_summary(simulation.session))
-    assert "may contain wrong" in describe_audits(summary)[-1]
+    assert "may contain wrong" in describe_audits(summary)[0]
 
 
 def test_restores_the_server_optimizer_and_its_schedule() -> None:

@@ -17,7 +17,7 @@ MEMBERS = (0, 1, 3, 4)
 def without_device_2(*, weighted: bool = False, **devices: Any) -> Driver:
     """Five ids with f = 1, of which four are connected."""
     keys = {"tolerate": 1, "retired": [2], **devices}
-    return Driver(has_device_data=True, is_weighted=weighted, connected=MEMBERS, **keys)
+    return Driver(uses_scripts=True, is_weighted=weighted, connected=MEMBERS, **keys)
 
 
 def test_a_retired_device_is_neither_awaited_nor_missing() -> None:
@@ -63,9 +63,7 @@ def test_the_byzantine_weight_still_covers_the_remaining_devices(
 
 
 def test_a_resumed_run_does_not_wait_for_a_device_that_was_absent_and_has_retired() -> None:
-    driver = Driver(
-        has_device_data=True, tolerate=1, retired=[2], connected=[0, 1, 3], was_absent={2}
-    )
+    driver = Driver(uses_scripts=True, tolerate=1, retired=[2], connected=[0, 1, 3], was_absent={2})
 
     assert driver.proceeds_at() == 60  # device 4 is newly absent
 

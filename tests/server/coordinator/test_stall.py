@@ -114,7 +114,7 @@ def test_a_device_that_declines_cannot_save_a_round() -> None:
 
 
 def test_never_names_a_banned_or_retired_device() -> None:
-    driver = Driver(6, tolerate=2, retired=[5], has_device_data=True, connected=range(5))
+    driver = Driver(6, tolerate=2, retired=[5], uses_scripts=True, connected=range(5))
     driver.handle(inputs.Banned(0, "wrong", 0))
     driver.leave(0)
     driver.open()

@@ -353,7 +353,7 @@ class TestWeights:
         assert driver.coordinator.weighting() is not first
 
     def test_are_ignored_in_an_unweighted_run(self) -> None:
-        driver = five(has_device_data=True)
+        driver = five(uses_scripts=True)
         driver.handle(inputs.Claimed(dict(enumerate(SAMPLES))))
 
         assert f_and_weights(replied(driver, 5)) == (1, None)

@@ -94,7 +94,7 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
         "Message bytes down",
     )
     assert measured[1] == ["1", "✓ replied", "8.25", "500 ms", "360 B", "3.6 kB"]
-    assert "1 reply rejected; 2 stray replies" in rows[2]
+    assert "rejected replies: 1; stray replies: 2" in rows[2]
     assert cells(browser, "Latest failure")[2] == ["rejected in round 1\ntoo large"]
     assert browser.run("figures[0].tables") == [[[1, 2, 3], [0.75, 0.5, 0.125]]]
 
@@ -549,7 +549,7 @@ def test_shows_the_verdict_first_and_as_text(run: RunFiles, browser: Browser) ->
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    assert "has left the model untrained" in browser.texts("h1")[0]
+    assert "(untrained)" in browser.texts("h1")[0]
     assert browser.texts("#verdict") == ["Untrained: <b>zeros</b>"]
     assert browser.texts("#state") == ["✕ Failed"]
 

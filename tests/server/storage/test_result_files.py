@@ -174,14 +174,15 @@ def test_ignores_and_keeps_unrelated_checkpoints(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("saved", [(), (2,)])
-def test_suggests_resuming_only_from_a_checkpoint(tmp_path: Path, saved: tuple[int, ...]) -> None:
+def test_refuses_to_replace_an_interrupted_run(tmp_path: Path, saved: tuple[int, ...]) -> None:
     interrupted_run(tmp_path, *saved, rounds=3)
     write(tmp_path / "checkpoints/best.npz")
 
     with raises("exists", "--out") as caught:
         ResultFiles(tmp_path, PREPARED)
 
-    assert ("--resume" in str(caught.value)) == bool(saved)
+    assert ("checkpoints)" in str(caught.value)) == bool(saved)
+    assert "pass --resume to continue an unfinished run" in str(caught.value)
 
 
 def test_overwriting_deletes_only_the_exported_files(tmp_path: Path) -> None:

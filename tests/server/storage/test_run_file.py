@@ -112,7 +112,7 @@ def test_the_history_omits_unchanged_settings_and_repeated_rounds() -> None:
 
 def test_the_server_records_a_command_only_if_it_is_run(monkeypatch: Any, caplog: Any) -> None:
     assert _without_unused_command(SCRIPTS).devices.command is None
-    assert "[script]" in only_notice(caplog, "server-ignores-setting").text
+    assert "ignores devices.command" in only_notice(caplog, "server-ignores-setting").text
 
     monkeypatch.setenv("COMLAD_STARTS_SCRIPTS", "1")
     assert _without_unused_command(SCRIPTS) == SCRIPTS

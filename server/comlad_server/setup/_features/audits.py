@@ -1,9 +1,7 @@
 """Set up [audit]: check its settings, and install its round hooks."""
 
+from collections.abc import Iterator
 from functools import partial
-from typing import cast
-
-from msgspec import structs
 
 from comlad.algorithms.estimators import Vector
 from comlad.config import error_context, require
@@ -20,9 +18,8 @@ from comlad_server.audit import (
     SampleLoss,
     why_tolerance_is_unsafe,
 )
-from comlad_server.hooks import HookContext
-from comlad_server.records import JobSummary
-from comlad_server.setup._loaded import Feature, Hooks, SummaryFacts
+from comlad_server.hooks import HookContext, RoundHook
+from comlad_server.setup._loaded import LoadedRun
 from comlad_server.stages import Method
 
 # The loss alarm uses this fraction of the number of samples behind one update, within these limits.
@@ -33,97 +30,89 @@ _MAX_ALARM_SAMPLES = 256
 _LOSSES_PER_GRADIENT = 3
 
 
-class Audits(Feature):
-    """The server recomputes sampled updates, and excludes the devices whose updates differ."""
+def check_audits(run: LoadedRun, settings: Audit) -> None:
+    """Raise ConfigError if audits do not work with this data."""
+    experiment = run.experiment
+    devices = experiment.devices
+    with error_context("[audit]"):
+        settings.check(devices.participants)
+        ids = list(settings.heterogeneous or ())
+        are_valid = all(0 <= device < devices.count for device in ids)
+        requirement = f"must be device ids from 0 to {devices.count - 1}"
+        require(are_valid, "heterogeneous", ids, requirement)
 
-    @property
-    def settings(self) -> Audit:
-        return cast("Audit", self.experiment.audit)
-
-    def check(self) -> None:
-        experiment = self.experiment
-        devices = experiment.devices
-        with error_context("[audit]"):
-            self.settings.check(devices.participants)
-            ids = list(self.settings.heterogeneous or ())
-            are_valid = all(0 <= device < devices.count for device in ids)
-            requirement = f"must be device ids from 0 to {devices.count - 1}"
-            require(are_valid, "heterogeneous", ids, requirement)
-
-        rounding = rounding_bound(self.run.objective, experiment.sampling.batch_size)
-        if rounding > MAX_TOLERANCE:
-            message = (
-                f"[audit] cannot tell attacks from rounding errors of {rounding:.1e} (the limit is "
-                f"{MAX_TOLERANCE}); use a smaller [sampling] batch_size"
-            )
-            raise ConfigError(message, key="audit", code="conflict")
-
-    def adapt(self, method: Method) -> Method:
-        risk = why_tolerance_is_unsafe(method) if self.settings.heterogeneous else None
-        if risk:
-            message = (
-                f"[audit] heterogeneous cannot be used, because {risk}; remove it, and give all "
-                "hosts the server's CPU type and library builds"
-            )
-            raise ConfigError(message, key="audit.heterogeneous", code="conflict")
-        return method
-
-    def hooks(self, method: Method, context: HookContext) -> Hooks:
-        if self.experiment.reassigns_subsets:  # first, so that the auditor sees the final plan
-            yield Reassignment(
-                method.device_count, self.run.data.copies, context.saved.get(Reassignment.name)
-            )
-
-        alarm = LossAlarm(
-            self._sample_loss,
-            seed=method.seed if context.entropy is None else context.entropy(63),
-            participants=self.experiment.devices.participants,
-            saved=context.saved.get(LossAlarm.name),
+    rounding = rounding_bound(run.objective, experiment.sampling.batch_size)
+    if rounding > MAX_TOLERANCE:
+        message = (
+            f"[audit] cannot tell attacks from rounding errors of {rounding:.1e} (the limit is "
+            f"{MAX_TOLERANCE}); use a smaller [sampling] batch_size"
         )
-        yield alarm
+        raise ConfigError(message, key="audit", code="conflict")
 
-        auditor = Auditor(
-            self.settings,
-            method,
-            context.coordinator,
-            rounds=self.experiment.rounds,
-            start=context.start,
-            probe=ArithmeticProbe(method.local),
-            alarm=alarm,
-            entropy=context.entropy,
-            saved=context.saved.get(Auditor.name),
+
+def check_audited_method(method: Method, settings: Audit) -> None:
+    """Raise ConfigError if attackers could abuse the tolerance for different hardware."""
+    risk = why_tolerance_is_unsafe(method) if settings.heterogeneous else None
+    if risk:
+        message = (
+            f"[audit] heterogeneous cannot be used, because {risk}; remove it, and give all "
+            "hosts the server's CPU type and library builds"
         )
-        yield auditor
+        raise ConfigError(message, key="audit.heterogeneous", code="conflict")
 
-        if self.settings.rollback:
-            conditions = repr((__version__, describe_build(), self.experiment))
-            yield Rollback(
-                auditor, context.coordinator, conditions, context.saved.get(Rollback.name)
-            )
 
-    def _sample_loss(self, seed: int) -> SampleLoss:
-        """Draw the training samples of the loss alarm, which cost at most as much as one audit."""
-        run = self.run
-        experiment = self.experiment
-        # A custom problem need not accept a part of its data, unless evaluation.samples says so.
-        if "sizes" not in run.data.train or not PROBLEMS.is_builtin(experiment.problem):
-            return SampleLoss(partial(_whole_loss, run.evaluation_objective), cost=0)
+def audit_hooks(
+    run: LoadedRun, settings: Audit, method: Method, context: HookContext
+) -> Iterator[RoundHook]:
+    """The hooks that recompute sampled updates, and exclude the devices whose updates differ."""
+    if run.experiment.reassigns_subsets:  # first, so that the auditor sees the final plan
+        yield Reassignment(
+            method.device_count, run.data.copies, context.saved.get(Reassignment.name)
+        )
 
-        subset_size = max(run.sizes)
-        per_gradient = min(experiment.sampling.batch_size or subset_size, subset_size)
-        per_update = per_gradient * experiment.subsets_per_device * experiment.local.steps
-        count = round(_ALARM_SAMPLE_SHARE * per_update)
-        count = min(max(count, _MIN_ALARM_SAMPLES), _MAX_ALARM_SAMPLES)
-        count = min(count, _LOSSES_PER_GRADIENT * per_update, sum(run.sizes))
+    alarm = LossAlarm(
+        partial(_sample_loss, run),
+        seed=method.seed if context.entropy is None else context.entropy(63),
+        participants=run.experiment.devices.participants,
+        saved=context.saved.get(LossAlarm.name),
+    )
+    yield alarm
 
-        rng = server_generator(seed, RandomStream.LOSS_ALARM)
-        objective = experiment.problem.objective(run.data.without_copies().sampled(count, rng))
-        return SampleLoss(objective.loss, cost=count / per_gradient / _LOSSES_PER_GRADIENT)
+    auditor = Auditor(
+        settings,
+        method,
+        context.coordinator,
+        rounds=run.experiment.rounds,
+        start=context.start,
+        probe=ArithmeticProbe(method.local),
+        alarm=alarm,
+        entropy=context.entropy,
+        saved=context.saved.get(Auditor.name),
+    )
+    yield auditor
 
-    def summary(self, summary: JobSummary, facts: SummaryFacts) -> JobSummary:
-        experiment = self.experiment
-        audit = facts.totals.audit_summary(experiment.subsets_per_device * experiment.local.steps)
-        return structs.replace(summary, audit=audit)
+    if settings.rollback:
+        conditions = repr((__version__, describe_build(), run.experiment))
+        yield Rollback(auditor, context.coordinator, conditions, context.saved.get(Rollback.name))
+
+
+def _sample_loss(run: LoadedRun, seed: int) -> SampleLoss:
+    """Draw the training samples of the loss alarm, which cost at most as much as one audit."""
+    experiment = run.experiment
+    # A custom problem need not accept a part of its data, unless evaluation.samples says so.
+    if "sizes" not in run.data.train or not PROBLEMS.is_builtin(experiment.problem):
+        return SampleLoss(partial(_whole_loss, run.evaluation_objective), cost=0)
+
+    subset_size = max(run.sizes)
+    per_gradient = min(experiment.sampling.batch_size or subset_size, subset_size)
+    per_update = per_gradient * experiment.subsets_per_device * experiment.local.steps
+    count = round(_ALARM_SAMPLE_SHARE * per_update)
+    count = min(max(count, _MIN_ALARM_SAMPLES), _MAX_ALARM_SAMPLES)
+    count = min(count, _LOSSES_PER_GRADIENT * per_update, sum(run.sizes))
+
+    rng = server_generator(seed, RandomStream.LOSS_ALARM)
+    objective = experiment.problem.objective(run.data.without_copies().sampled(count, rng))
+    return SampleLoss(objective.loss, cost=count / per_gradient / _LOSSES_PER_GRADIENT)
 
 
 def _whole_loss(objective: Objective, model: Vector) -> float:

@@ -1,39 +1,35 @@
 """Set up [problem] kind = "script": the devices' own training scripts compute the updates."""
 
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
 
 from msgspec import structs
 
 from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
-from comlad.algorithms.compression import SAMPLES_BYTES, Attachments, Buffer
+from comlad.algorithms.compression import Attachments, Buffer
 from comlad.errors import ConfigError, MessageError
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import ServerState
-from comlad_server.coordinator import Coordinator, inputs
-from comlad_server.hooks import HookContext, RoundHook
+from comlad_server.coordinator import Coordinator, Membership, inputs
+from comlad_server.hooks import RoundHook
 from comlad_server.records import Participation
-from comlad_server.setup._loaded import Feature, Hooks
-from comlad_server.stages import Method
+from comlad_server.setup._loaded import LoadedRun
 
 
-class TrainingScripts(Feature):
-    def check_local_devices(self) -> None:
-        if self.experiment.devices.command is None:
-            message = (
-                '[problem] kind = "script" needs a script for each device; set devices.command = '
-                '["python", "train.py"], or start comlad-server and the scripts yourself'
-            )
-            raise ConfigError(message, key="devices.command", code="missing")
+def check_local_devices(run: LoadedRun) -> None:
+    """Raise ConfigError if the devices run scripts, but no command starts them."""
+    if run.experiment.uses_scripts and run.experiment.devices.command is None:
+        message = (
+            '[problem] kind = "script" needs a script for each device; set devices.command = '
+            '["python", "train.py"], or start comlad-server and the scripts yourself'
+        )
+        raise ConfigError(message, key="devices.command", code="missing")
 
-    def adapt(self, method: Method) -> Method:
-        is_weighted = weights_by_samples(self.experiment.problem)
-        return replace(method, claim_bytes=SAMPLES_BYTES) if is_weighted else method
 
-    def hooks(self, method: Method, context: HookContext) -> Hooks:
-        if not weights_by_samples(self.experiment.problem):
-            return []
-        return [_SampleCounts(context.coordinator)]
+def script_hooks(run: LoadedRun, coordinator: Coordinator) -> Iterator[RoundHook]:
+    """The hooks that record the scripts' sample counts, and the added and retired devices."""
+    if weights_by_samples(run.experiment.problem):
+        yield _SampleCounts(coordinator)
+    yield _MembershipRecorder(coordinator)
 
 
 class _SampleCounts(RoundHook):
@@ -65,3 +61,13 @@ class _SampleCounts(RoundHook):
 
     def add_to(self, participation: Participation) -> Participation:
         return structs.replace(participation, samples=self._recorded)
+
+
+class _MembershipRecorder(RoundHook):
+    """Adds the coordinator's membership to the record of each round."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+
+    def add_to(self, participation: Participation) -> Participation:
+        return structs.replace(participation, membership=Membership.of(self._coordinator.devices))

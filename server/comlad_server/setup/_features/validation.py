@@ -1,7 +1,6 @@
 """Set up [problem] validation: the samples on which the server compares candidate models."""
 
 import math
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import cast
 
@@ -11,15 +10,8 @@ from comlad.algorithms.estimators import Vector
 from comlad.errors import ConfigError
 from comlad.problems import HELD_OUT_LOSS, NeuralNetwork, Problem, ScriptObjective, runs_scripts
 from comlad.problems.datasets import SampleData, evaluation_data
-from comlad_server.setup._loaded import Feature, LoadedRun
+from comlad_server.setup._loaded import LoadedRun
 from comlad_server.stages import ValidationLoss
-
-
-class Validation(Feature):
-    def describe(self) -> Iterator[str]:
-        samples = self.run.data.validation
-        if samples and self.experiment.aggregator.uses_validation:
-            yield f"validation: {len(samples['labels']):,} samples guide the aggregator"
 
 
 def validation_loss_of(run: LoadedRun) -> ValidationLoss:

@@ -355,7 +355,7 @@ def test_training_needs_an_honest_update_and_a_step(
     nonzero: list[int], moves: bool, f: int, expected: str
 ) -> None:
     evidence = TrainingEvidence().after_updates(range(4), nonzero)
-    evidence = evidence.after_step(1, changed_parameters=moves, changed_buffers=True)
+    evidence = evidence.after_step(1, changed_parameters=moves)
     assert kind(evidence=evidence, f=f) == expected
 
 
