@@ -75,7 +75,7 @@ SETTINGS = {
     "[devices] tolerate as a fraction of the samples": (
         "devices.tolerate=0.2 problem.weights=samples"
     ),
-    "unverified sample counts without a cap": "problem.kind=script problem.initial=initial.safetensors",
+    "unverified sample counts without a cap": "problem.kind=script",
     "[evaluation] gradients": "evaluation.gradients=true",
     "[evaluation] patience": "evaluation.minimize=loss evaluation.patience=2",
     '[problem] kind = "script"': _SCRIPTS,
