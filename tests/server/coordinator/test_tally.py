@@ -302,7 +302,7 @@ class TestWeights:
     def test_of_more_than_2f_known_devices_need_an_honest_majority_in_any_draw(self) -> None:
         driver = replied(weighted((10, 10, 100), per_round=2, connected=[0, 1]), 2)
 
-        assert "device 2 has 83.3 % of the samples" in driver.too_few().reason
+        assert "can hold 83.3 %" in driver.too_few().reason
 
     def test_that_a_draw_still_lacks_keep_it_open(self) -> None:
         samples = (10, 10, 10, 25, 10)
