@@ -22,7 +22,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import asdict
 
 from comlad.experiment import Experiment
-from comlad.problems import NeuralNetwork
+from comlad.problems import Torch
 from comlad.system.programs import OWN_GROUP, kill_group, process_environment
 from comlad.system.watchdog import closed_in_forks
 from comlad_deploy._fork_server_main import ForkRequest, parse_exit_status, parse_pid
@@ -141,7 +141,7 @@ class ForkServer:
 def libraries_of(experiment: Experiment) -> tuple[str, ...]:
     """The large libraries that every process of a run needs, and that are safe to fork."""
     # Importing transformers or peft may initialize CUDA, which a fork could then no longer use.
-    return ("torch",) if isinstance(experiment.problem, NeuralNetwork) else ()
+    return ("torch",) if isinstance(experiment.problem, Torch) else ()
 
 
 class ForkedProcess:

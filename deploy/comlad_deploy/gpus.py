@@ -17,7 +17,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from comlad.experiment import Experiment
-from comlad.problems import NeuralNetwork
+from comlad.problems import Torch
 from comlad.system.gpus import VISIBLE_GPUS, listed_gpus
 from comlad_deploy.script_code import code_of
 
@@ -56,7 +56,7 @@ def gpu_variables(gpus: Sequence[str], position: int, process_count: int) -> dic
 
 def local_gpus(experiment: Experiment) -> list[str]:
     """The GPUs of this machine that an experiment's devices get; empty if its script chooses."""
-    if isinstance(experiment.problem, NeuralNetwork):
+    if isinstance(experiment.problem, Torch):
         return visible_gpus(experiment.problem.gpu_count())
     gpus = visible_gpus()
     return [] if gpus and gpu_choice(experiment) else gpus

@@ -1,4 +1,4 @@
-"""The settings that all neural networks share. This module does not import PyTorch."""
+"""The problem that trains a neural network. It imports PyTorch only when it needs it."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,17 +10,33 @@ import numpy as np
 
 from comlad.config import PositiveInt, install_advice, is_reference
 from comlad.errors import ConfigError, ErrorCode, brief
-from comlad.problems.datasets import Arrays, SampleData
+from comlad.problems._interface import Objective
+from comlad.problems.datasets import Arrays, Data, SampleData
 from comlad.system.gpus import describe_gpu
 
 _is_launcher = ContextVar("is_launcher", default=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NeuralNetwork(SampleData):
-    """The base class of problems that run on PyTorch.
+class Torch(SampleData):
+    """A PyTorch neural network.
+
+    With the default subset weighting `weights = "equal"`, f_k(x) is the mean loss of subset k. The
+    reported loss is the mean over all training samples. The model x contains the trainable
+    parameters in `named_parameters()` order, and starts from the module's own initialization.
+
+    The module receives float32 batches, or bfloat16 if its parameters are bfloat16. Images have the
+    shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. Float samples are not
+    reshaped into images for a custom module that has neither 2-D layers nor GroupNorm. Tabular
+    features are standardized unless the module has an embedding layer.
 
     Args:
+        model: "cnn" or "mlp", which adapt to the data's shape and classes; or FILE.py:FUNCTION,
+            which returns a torch.nn.Module.
+        loss: "cross-entropy"; "mse" (mean squared error) for a regression; or FILE.py:FUNCTION,
+            which takes the outputs and labels of a batch and returns their mean loss as a scalar.
+            The function receives whole batches, with rows in any order. Labels are converted to
+            class indices only if they are names or if `classes` is set.
         device: "cpu", "cuda", or "auto" to use a GPU if there is one. Networked and simulated runs
             are bitwise identical only on the CPU. A custom `loss` or `metric` receives CPU tensors,
             unless it works only with GPU tensors.
@@ -39,11 +55,37 @@ class NeuralNetwork(SampleData):
     EVALUATION_KEYS: ClassVar[tuple[str, ...]] = (*SampleData.EVALUATION_KEYS, "metric")
     MODULES: ClassVar[tuple[str, ...]] = ("torch",)  # the optional packages that devices import
 
-    model: str
+    model: str = "cnn"
     device: Literal["auto", "cpu", "cuda"] = "auto"
     all_cores: bool = False
     micro_batch: PositiveInt | None = None
     metric: Annotated[str, is_reference, "must be FILE.py:FUNCTION"] | None = None
+    loss: str = "cross-entropy"
+
+    def __post_init__(self) -> None:
+        SampleData.__post_init__(self)
+        if self.loss != "cross-entropy":
+            self._forbid(("class_weights",), 'can only be set with loss = "cross-entropy"')
+
+    def is_regression(self) -> bool:
+        return self.loss == "mse"
+
+    def has_raw_labels(self) -> bool:
+        return self.loss not in ("cross-entropy", "mse")
+
+    def standardizes(self, shape: tuple[int, ...]) -> bool:
+        if self.standardize is None and len(shape) == 1 and is_reference(self.model):
+            with importing_extra():
+                from comlad.problems._pytorch.network import has_layer
+
+                return not has_layer(self.model, "Embedding")
+        return SampleData.standardizes(self, shape)
+
+    def objective(self, data: Data) -> Objective:
+        with importing_extra():
+            from comlad.problems._pytorch.objective import TorchObjective
+
+            return TorchObjective(data, self)
 
     def gpu_count(self) -> int:
         """The number of GPUs that the network may use. Counting them allocates nothing there."""
@@ -95,7 +137,7 @@ def setting_error(
 
 
 @contextmanager
-def blaming(key: str, value: object, problem: str, code: ErrorCode = "failed") -> Iterator[None]:
+def blaming(key: str, value: object, problem: str) -> Iterator[None]:
     """Report any exception in the block as a ConfigError about the setting `key`.
 
     The message has the form of `setting_error`, and ends with the first line of the exception.
@@ -105,7 +147,7 @@ def blaming(key: str, value: object, problem: str, code: ErrorCode = "failed") -
     except Exception as error:
         lines = str(error).strip().splitlines()
         reason = lines[0] if lines else type(error).__name__
-        raise setting_error(key, value, f"{problem} ({reason})", code) from error
+        raise setting_error(key, value, f"{problem} ({reason})", "failed") from error
 
 
 @contextmanager

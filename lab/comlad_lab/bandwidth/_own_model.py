@@ -10,8 +10,8 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.problems import (
     PROBLEMS,
-    NeuralNetwork,
     Objective,
+    Torch,
     as_launcher,
     runs_scripts,
 )
@@ -42,7 +42,7 @@ def like_own_model(given: Federation, experiment: Experiment) -> Federation:
         own = read_layout(Path(problem.initial))
         changing_buffers = usually_changing_buffers(own)
     else:
-        is_float32 = runs_scripts(problem) or isinstance(problem, NeuralNetwork)
+        is_float32 = runs_scripts(problem) or isinstance(problem, Torch)
         own = replace(given.layout, dtype="float32" if is_float32 else "float64")
         changing_buffers = 0
 

@@ -11,7 +11,7 @@ from typing import Any
 from comlad.config import Override, error_context, refuse_outdated_run, require
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, describe_surprises, read_experiment_file
-from comlad.problems import NeuralNetwork, as_launcher
+from comlad.problems import Torch, as_launcher
 from comlad_deploy.script_model import with_script_model
 from comlad_lab.commands.dashboard import open_browser
 from comlad_lab.commands.track import Kind, check_installed, tracked
@@ -125,7 +125,7 @@ def _run(
         print(_SHARED_DIRECTORY_NOTE, flush=True)
 
     with tracked(track, out, hidden=as_json) as start_tracker:
-        is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
+        is_slow = isinstance(experiment.problem, Torch) or experiment.uses_scripts
         with (
             _closing_on_failure(out, hidden=as_json) as observe_closing,
             progress(name, rounds, hidden=as_json, is_slow=is_slow) as show,

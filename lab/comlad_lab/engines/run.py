@@ -14,7 +14,7 @@ from threadpoolctl import threadpool_limits
 from comlad.algorithms.attacks import closing_attack
 from comlad.errors import Notice, RoundError, log_notice, log_notices
 from comlad.experiment import Experiment
-from comlad.problems import NeuralNetwork
+from comlad.problems import Torch
 from comlad.system.files import device_directory
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.gpus import gpu_choice, local_gpus, visible_gpus
@@ -139,7 +139,7 @@ def describe_hardware(
 ) -> str | None:
     """The line that says where a run computes; None if it has no GPU to use or to miss."""
     problem = experiment.problem
-    if not isinstance(problem, NeuralNetwork):  # each script also logs its own GPU
+    if not isinstance(problem, Torch):  # each script also logs its own GPU
         choice = gpu_choice(experiment) if visible_gpus() else None
         return choice and f"hardware: GPUs are not dealt out, because the script has {choice!r:.80}"
     if settings.hosts:  # each host gets its own line

@@ -47,12 +47,12 @@ from comlad.experiment import Experiment
 from comlad.problems import (
     Data,
     FiniteSumObjective,
-    NeuralNetwork,
     Objective,
     ObjectiveCapabilities,
     Problem,
     ProblemCapabilities,
     ScriptProblem,
+    Torch,
 )
 from comlad.problems.datasets import SampleData, with_validation_samples
 from comlad.rng import RandomStream, server_generator
@@ -111,7 +111,7 @@ def prepare(experiment: Experiment) -> PreparedRun:
         check_trigger(prepared, experiment.trigger)
     _ = prepared.data_digests  # reads the files before the run, and fails early
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
-    if isinstance(problem, NeuralNetwork) and problem.is_kept_off_gpu():
+    if isinstance(problem, Torch) and problem.is_kept_off_gpu():
         return prepared  # evaluating could take long on the CPU, and the server repeats it anyway
     _check_monitored_metric(prepared, buffers)
     if prepared.validation_loss is not None:

@@ -23,7 +23,7 @@ from comlad.experiment import (
     python_files,
     without_locations,
 )
-from comlad.problems import NeuralNetwork, runs_scripts
+from comlad.problems import Torch, runs_scripts
 from comlad.problems.datasets import SampleData
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
@@ -318,7 +318,7 @@ def _read_matching_checkpoint(
     if "split" in settings["problem"]:
         # A default split is not recorded. The checksum of the data shows whether it was the same.
         earlier["problem"].setdefault("split", settings["problem"]["split"])
-    if isinstance(experiment.problem, NeuralNetwork):  # it may resume on different hardware
+    if isinstance(experiment.problem, Torch):  # it may resume on different hardware
         earlier["problem"]["device"] = experiment.problem.device
 
     snapshot = Snapshot(header["round"], arrays, header["values"])

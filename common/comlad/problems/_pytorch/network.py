@@ -17,7 +17,7 @@ from comlad.arrays.torch_internals import copy_module, scripted_class_name
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, Notice, brief, join_names, log_notice
 from comlad.problems._interface import Vector
-from comlad.problems._neural_network import NeuralNetwork, setting_error
+from comlad.problems._neural_network import Torch, setting_error
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
 from comlad.system.threads import fork_safe_pool, use_torch_threads
 
@@ -110,7 +110,7 @@ class FlatModule:
 
     def __init__(
         self,
-        problem: NeuralNetwork,
+        problem: Torch,
         build: Callable[[], Any],
         run_example: Callable[..., ForwardPass],
         check: Callable[[Any, ForwardPass], None],

@@ -8,7 +8,7 @@ import numpy as np
 
 from comlad.algorithms.estimators import Vector
 from comlad.errors import ConfigError
-from comlad.problems import HELD_OUT_LOSS, NeuralNetwork, Problem, ScriptObjective, runs_scripts
+from comlad.problems import HELD_OUT_LOSS, Problem, ScriptObjective, Torch, runs_scripts
 from comlad.problems.datasets import SampleData, evaluation_data
 from comlad_server.setup._loaded import LoadedRun
 from comlad_server.stages import ValidationLoss
@@ -20,7 +20,7 @@ def validation_loss_of(run: LoadedRun) -> ValidationLoss:
         return cast("ScriptObjective", run.objective).validation_loss
 
     problem = cast("SampleData", run.experiment.problem)
-    if isinstance(problem, NeuralNetwork):  # its metric may be slow, or fail on a bad candidate
+    if isinstance(problem, Torch):  # its metric may be slow, or fail on a bad candidate
         problem = replace(problem, metric=None)
     assert run.data.encoding is not None
     data = evaluation_data(problem, run.data.encoding, run.data.validation)
