@@ -52,12 +52,12 @@ class SampleObjective(Objective):
         """The value in `labels` for the class with this index."""
         return index
 
-    def with_samples(self, rows: Indices, features: Vector, labels: Vector) -> Self:
-        """A copy in which these rows of the training data are replaced."""
+    def with_samples(self, rows: Indices, features: Vector, label: int) -> Self:
+        """A copy in which these rows of the training data get new features and one label."""
         changed = self._with_labels(self.labels.copy())
         changed.features = deepcopy(self.features)
         changed.features[rows] = features
-        changed.labels[rows] = labels
+        changed.labels[rows] = label
         return changed
 
     def _members(self, subset: int) -> slice:

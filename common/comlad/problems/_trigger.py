@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import product
 from math import prod
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -22,16 +22,14 @@ from comlad.config import (
     write_fields,
 )
 from comlad.errors import ConfigError, join_names
-from comlad.problems._interface import Floats, Indices, Objective, Vector
-from comlad.problems._subsets import Batch, SampleObjective
+from comlad.problems._interface import Floats, Indices, Objective, PredictingObjective, Vector
+from comlad.problems._subsets import SampleObjective
 from comlad.problems.datasets import Encoding
 
 # By default, a trigger sets a table column to this many standard deviations above its mean.
 _DEFAULT_STANDARDIZED_VALUE = 4.0
 # An image has at most four channels (RGBA).
 _MAX_CHANNELS = 4
-# Selects all pixels or columns of a trigger.
-_WHOLE_TRIGGER = slice(None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +109,8 @@ class Trigger(Validated):
         ranks = np.concatenate([np.arange(size) for size in objective.sizes])
         is_poisoned = np.ceil((ranks + 1) * fraction) > np.ceil(ranks * fraction)
         rows = np.flatnonzero(is_poisoned)
-        features, labels = stamp.apply(objective.features[rows], objective.labels[rows], piece)
-        return objective.with_samples(rows, features, labels)
+        features = stamp.apply(objective.features[rows], piece)
+        return objective.with_samples(rows, features, stamp.label)
 
     def success_rate(self, objective: Objective, model: Vector) -> float:
         """The fraction of triggered held-out samples for which the model predicts the target.
@@ -125,7 +123,15 @@ class Trigger(Validated):
         test = objective.held_out
         if not test:
             return np.nan
-        return stamp.success_rate(objective, model, test["features"], test["labels"])
+        is_other_class = test["labels"] != stamp.label
+        if not is_other_class.any():
+            return np.nan
+
+        triggered = stamp.apply(test["features"][is_other_class])
+        outputs = cast("PredictingObjective", objective).outputs(model, triggered)
+        if outputs is None or not np.isfinite(outputs).all():
+            return np.nan
+        return float((outputs.argmax(axis=1) == stamp.target).mean())
 
     @error_context("trigger")
     def _stamp(self, objective: Any) -> "_Stamp":
@@ -264,22 +270,11 @@ class _Stamp:
     target: int  # the index of the target class
     label: int  # the value in the objective's labels for the target class
 
-    def apply(self, features: Vector, labels: Vector, part: Indices | slice) -> Batch:
-        """Return copies of the samples with a part of the trigger, and with the target label."""
+    def apply(self, features: Vector, part: Indices | slice = slice(None)) -> Vector:
+        """Return copies of the samples with the trigger, or with a part of it."""
         flat = features.reshape(len(features), -1).copy()
         values = self.values[part]
         if flat.dtype == np.uint8:
             values = np.rint(255 * values)
         flat[:, self.positions[part]] = values
-        return flat.reshape(features.shape), np.full_like(labels, self.label)
-
-    def success_rate(self, objective: Any, model: Vector, features: Any, labels: Any) -> float:
-        is_other_class = labels != self.label
-        if not is_other_class.any():
-            return np.nan
-
-        triggered, _ = self.apply(features[is_other_class], labels[is_other_class], _WHOLE_TRIGGER)
-        outputs = objective.outputs(model, triggered)
-        if outputs is None or not np.isfinite(outputs).all():
-            return np.nan
-        return float((outputs.argmax(axis=1) == self.target).mean())
+        return flat.reshape(features.shape)

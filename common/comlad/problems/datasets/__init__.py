@@ -17,11 +17,11 @@ from comlad.problems.datasets._sample_data import (
     states_samples_at_join,
     weights_by_samples,
 )
-from comlad.problems.datasets._samples import Samples, UnusedPart, data_error
+from comlad.problems.datasets._samples import Samples, data_error
 from comlad.problems.datasets._sources import read_samples, source_files
 from comlad.problems.datasets._splits import dirichlet_split
 from comlad.problems.datasets._table_files import is_table_file
-from comlad.problems.datasets._unused import describe_unused_arrays, unused_warnings
+from comlad.problems.datasets._unused import describe_unused_arrays, unused_warning
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
 __all__ = [
@@ -33,7 +33,6 @@ __all__ = [
     "SampleData",
     "Samples",
     "Scales",
-    "UnusedPart",
     "data_error",
     "describe_unused_arrays",
     "dirichlet_split",
@@ -48,7 +47,7 @@ __all__ = [
     "select_subsets",
     "source_files",
     "states_samples_at_join",
-    "unused_warnings",
+    "unused_warning",
     "weights_by_samples",
     "with_validation_samples",
 ]

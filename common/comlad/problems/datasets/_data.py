@@ -128,13 +128,9 @@ class Data:
         if not self.held_out:
             return replace(self, train=train)
 
-        # If the training and held-out arrays are the same, as in `evaluation_data`, draw once.
-        if labels is not None and labels is self.held_out.get("labels"):
-            held_out = {name: train[name] for name in self.held_out}
-        else:
-            any_array = next(iter(self.held_out.values()))
-            rows = _draw_indices(len(any_array), count, rng)
-            held_out = {name: array[rows] for name, array in self.held_out.items()}
+        any_array = next(iter(self.held_out.values()))
+        rows = _draw_indices(len(any_array), count, rng)
+        held_out = {name: array[rows] for name, array in self.held_out.items()}
         return replace(self, train=train, held_out=held_out)
 
     def describe(self, holders: str = "") -> str | None:
@@ -143,11 +139,6 @@ class Data:
         For example "60,000 samples of 10 classes in 13 subsets: 310 to 9,120 samples, 2 to 10
         classes each; 10,000 test samples". `holders` describes which devices have the subsets.
         """
-        test_summary = ""
-        if self.held_out:
-            test_summary = "; " + counted(len(self.held_out["labels"]), "test sample")
-        if not self.train:
-            return f"each device has its own{test_summary}"
         if "labels" not in self.train or "sizes" not in self.train:
             return None
 
@@ -164,7 +155,9 @@ class Data:
             summary += f" in {len(sizes)} subsets: {per_subset} each"
             if holders:
                 summary += f"; {holders}"
-        return summary + test_summary
+        if self.held_out:
+            summary += "; " + counted(len(self.held_out["labels"]), "test sample")
+        return summary
 
 
 def select_subsets(train: Arrays, subsets: NDArray[np.intp], scales: NDArray[np.float64]) -> Arrays:

@@ -1,7 +1,6 @@
 """Read a device's local copy of the server's data source, and encode it as the server does."""
 
-from dataclasses import dataclass, fields, replace
-from typing import Any
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -39,14 +38,13 @@ def read_local_copy(problem: SampleData, source: str, copy_format: CopyFormat) -
         ConfigError: The source cannot be read, or does not have this format.
     """
     source = load_references({"data": source})["data"]
-    settings: dict[str, Any] = {
-        "data": source,
-        "label": copy_format.label,
-        "owner": copy_format.owner,
-        "classes": copy_format.classes,
-    }
-    keys = settings.keys() & {field.name for field in fields(problem)}  # a text has no classes
-    problem = replace(problem, **{key: settings[key] for key in keys})
+    problem = replace(
+        problem,
+        data=source,
+        label=copy_format.label,
+        owner=copy_format.owner,
+        classes=copy_format.classes,
+    )
 
     # Not `read`: a plugin's version could open paths from the server's settings.
     samples = problem.read_source(source)

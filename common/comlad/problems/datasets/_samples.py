@@ -4,13 +4,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from numbers import Real
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.arrays.tensors import is_torch, to_numpy
-from comlad.errors import ConfigError, ErrorCode, join_names
+from comlad.errors import ConfigError, ErrorCode, Notice
 
 Array = NDArray[Any]
 
@@ -22,13 +22,6 @@ MISSING_VALUES = frozenset(
 # A LIBSVM file is expanded to a dense matrix of at most this size. This excludes the dataset rcv1,
 # whose 47,236 features would need 7.1 GiB.
 _MAX_DENSE_GIB = 4
-
-
-class UnusedPart(NamedTuple):
-    """A part of a data source that is not used. The description starts with "ignoring"."""
-
-    source: str
-    description: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +37,7 @@ class Samples:
         columns: The feature names, if the source has any.
         omits_zeros: True if the file format drops trailing features that are 0 in all samples, as
             LIBSVM does.
-        unused: The parts of the source that were left out.
+        unused: The warnings about the parts of the source that were left out.
         is_named: True for a named dataset, whose parts the user has not chosen.
     """
 
@@ -54,7 +47,7 @@ class Samples:
     test: tuple[Array, Array] | None = None
     columns: tuple[str, ...] | None = None
     omits_zeros: bool = False
-    unused: tuple[UnusedPart, ...] = ()
+    unused: tuple[Notice, ...] = ()
     is_named: bool = False
 
     @classmethod
@@ -156,11 +149,6 @@ def reading_test_set() -> Iterator[None]:
     except ConfigError as error:
         key = "test" if error.key == "data" else error.key
         raise ConfigError(f"test: {error}", key=key, code=error.code) from error
-
-
-def names_where(names: tuple[str, ...], applies: Array) -> str:
-    """Join the names that the boolean mask `applies` selects, or return "" for none."""
-    return join_names([names[i] for i in np.flatnonzero(applies)])
 
 
 def is_number(text: str) -> bool:

@@ -83,18 +83,16 @@ def source_files(source: str) -> list[Path]:
     return sorted(idx_files(path).values())
 
 
-def call_function(source: str) -> Any:
+def _read_function(source: str) -> Samples:
     """Call FILE.py:FUNCTION without arguments, and turn any exception into a ConfigError."""
     function = loaded_function(source)
     try:
-        return function()
+        result = function()
     except Exception as error:
         problem = f"the function raised {type(error).__name__}: {error}"
         raise data_error(source, problem, "failed") from error
 
-
-def _read_function(source: str) -> Samples:
-    samples = samples_from_arrays(source, call_function(source))
+    samples = samples_from_arrays(source, result)
     if samples is None:
         raise data_error(source, f"the function must return {ARRAY_FORMS}", "wrong-type")
     return samples

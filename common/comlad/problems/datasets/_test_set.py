@@ -27,10 +27,6 @@ def with_test_set(samples: Samples, test: Samples, *, source: str, label: str) -
     Raises:
         ConfigError: The test samples do not fit the training samples.
     """
-    has_only_test_names = test.columns is not None and samples.columns is None
-    problem = "the columns have names, but those of data do not; use the same format for both"
-    check_data(not has_only_test_names, source, problem, "mismatch")
-
     if test.features.ndim == 2:
         samples = samples.padded(source, width=test.features.shape[1])
     layout = Encoding(label=label, shape=samples.features.shape[1:], columns=samples.columns)

@@ -1,34 +1,25 @@
 """Keep track of the parts of data files that are not used, so that none is ignored silently."""
 
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from comlad.errors import Notice, join_names
-from comlad.problems.datasets._samples import Samples, UnusedPart
-
-_MAX_NAMED_SOURCES = 3
+from comlad.problems.datasets._samples import Samples
 
 
-def unused_warnings(unused: Iterable[UnusedPart]) -> list[Notice]:
-    """Return one warning for each kind of unused part, which names the sources that have it.
+def unused_warning(source: str, description: str) -> Notice:
+    """Build the warning about a part of a source. `description` starts with "ignoring".
 
     Warns:
         data-partly-unused: A part of a data source, such as an extra array, is ignored.
             Fix: Check that training does not need the part that the message names.
     """
-    sources_by_description = defaultdict(list)
-    for source, description in dict.fromkeys(unused):
-        sources_by_description[description].append(source)
-    return [
-        Notice("data-partly-unused", f"{join_names(sources, _MAX_NAMED_SOURCES)}: {description}")
-        for description, sources in sources_by_description.items()
-    ]
+    return Notice("data-partly-unused", f"{source}: {description}")
 
 
 def with_unused(samples: Samples, source: str, description: str) -> Samples:
-    """Note that a part of a source is not used; see `UnusedPart`."""
-    return replace(samples, unused=(*samples.unused, UnusedPart(source, description)))
+    """Note that a part of a source is not used; see `unused_warning`."""
+    return replace(samples, unused=(*samples.unused, unused_warning(source, description)))
 
 
 def describe_unused_arrays(unused: Sequence[str], used: Sequence[str]) -> str:

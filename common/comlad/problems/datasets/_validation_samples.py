@@ -6,13 +6,13 @@ from pathlib import Path
 import numpy as np
 
 from comlad.config import error_context
-from comlad.errors import ConfigError, Notice
+from comlad.errors import ConfigError, Notice, join_names
 from comlad.problems.datasets._data import Arrays, Data
 from comlad.problems.datasets._encoding import Encoding
 from comlad.problems.datasets._sample_data import SampleData
-from comlad.problems.datasets._samples import Array, names_where
+from comlad.problems.datasets._samples import Array
 from comlad.problems.datasets._test_set import leakage_warning
-from comlad.problems.datasets._unused import unused_warnings, without_test_set
+from comlad.problems.datasets._unused import without_test_set
 
 _KEY = "problem.validation"
 _WHY_SEPARATE = "the validation samples tune the model, which would inflate the test metrics"
@@ -42,7 +42,7 @@ def with_validation_samples(problem: SampleData, data: Data) -> Data:
         )
         samples = encoding.arranged(source, samples)
     validation = problem.encoded(encoding, samples.features, samples.labels)
-    warnings = unused_warnings(samples.unused)
+    warnings = list(samples.unused)
     warnings += _overlap_warnings(validation, data.held_out)
     warnings += _class_warnings(samples.labels, encoding)
     return replace(data, validation=validation, warnings=(*data.warnings, *warnings))
@@ -81,7 +81,7 @@ def _class_warnings(labels: Array, encoding: Encoding) -> list[Notice]:
     if encoding.classes is None or labels.ndim != 1:
         return []
     counts = np.bincount(labels.astype(np.intp), minlength=len(encoding.classes))
-    missing = names_where(encoding.classes, counts == 0)
+    missing = join_names([encoding.classes[k] for k in np.flatnonzero(counts == 0)])
     if not missing:
         return []
     return [
