@@ -244,5 +244,5 @@ def test_a_validation_table_for_images_gets_advice_that_works() -> None:
     advised_file = saved("validation.npz", features=X[:6], labels=Y[:6])
     advised = SoftmaxRegression(data="data.npz", validation=advised_file)
 
-    assert ".npz file whose samples have shape (6, 6, 3)" in str(error.value)
+    assert "those of data do not; use the same format for both" in str(error.value)
     assert len(with_validation_samples(advised, data).validation["labels"]) == 6
