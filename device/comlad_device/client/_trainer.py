@@ -89,11 +89,9 @@ class Trainer:
         if not isinstance(local, ScriptUpdate):
             return Computed(payloads, diagnostics=diagnostics)
 
-        metrics_by_device = {
-            device: local.scripts[device].result().metrics for device in group.devices
-        }
-        metrics = [metrics_by_device.get(device, {}) for device in self._process.devices]
-        report = encode_report(assignment.round, metrics) if any(metrics) else b""
+        (device,) = group.devices  # a process with a script has only one
+        metrics = local.scripts[device].result().metrics
+        report = encode_report(assignment.round, [metrics]) if metrics else b""
         declined = _declined(local, group.devices)
         return Computed(payloads, report, declined=declined, diagnostics=diagnostics)
 
