@@ -183,7 +183,6 @@ def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
         again.finish()
 
     assert summary["final_model"]["received"] == [0, 1]
-    assert summary["final_model"]["cost_in_rounds"] >= 1
     assert purpose_bytes(summary, "setup")["down"]["tcp"] > summary["final_model"]["bytes"]
     for name in ("a", "b", "c"):
         for file in ("model.npy", "model.json"):

@@ -9,7 +9,6 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from statistics import median_low
 from typing import Literal
 
 from comlad.errors import MessageError, RoundError, Status
@@ -90,7 +89,6 @@ class Dispatcher:
         self._opened_at = 0.0
         self._measured_at = clock()
         self._uploads = Uploads()  # of the last round that was opened
-        self._down_bytes: dict[Process, int] = {}  # the size of the last Round of each process
         self._owed: dict[Process, ExchangeTraffic] = {}  # has the keys of `Coordinator.owed`
 
     def handle(self, fact: inputs.Input) -> list[Action]:
@@ -146,11 +144,6 @@ class Dispatcher:
     def elapsed(self) -> float:
         """The seconds since the last round was sent."""
         return self.clock() - self._opened_at
-
-    @property
-    def round_bytes(self) -> int | None:
-        """The median size of the processes' last Round messages; None before the first round."""
-        return median_low(self._down_bytes.values()) if self._down_bytes else None
 
     # Waiting for the coordinator.
 
@@ -287,7 +280,6 @@ class Dispatcher:
             began_at=time.monotonic(),
             purpose=self._purposes.begin(process, broadcast, base),
         )
-        self._down_bytes[process] = self._owed[process].down_bytes
         self._send_round(stream, self._owed[process])
 
     def _send_round(self, stream: Stream, traffic: ExchangeTraffic, offset: int = 0) -> None:

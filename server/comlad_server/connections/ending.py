@@ -58,7 +58,6 @@ class FinalModelSender:
         self._unnotified = unnotified
         self._last_accepted: Mapping[int, LastAccepted] | None = None
         self._rounds: int | None = None  # the number of rounds that produced the model
-        self._round_bytes: int | None = None  # the typical download of a device in the last round
         self._fetching: set[int] = set()  # the devices that have begun a download
         # Returns the downloads, with the final model first, or none if they are turned off. It is
         # None until `publish`.
@@ -71,16 +70,13 @@ class FinalModelSender:
         final: TrainedModel,
         best: TrainedModel | None,
         last_accepted: Mapping[int, LastAccepted] | None,
-        round_bytes: int | None = None,
     ) -> None:
         """Make the models available. They are encoded only if a process asks for them.
 
         `last_accepted` tells scripts which of their states belongs to `final`; None if unknown.
-        `round_bytes` is the download of one round, with which the model's size is compared.
         """
         self._last_accepted = last_accepted if prepared.experiment.uses_scripts else None
         self._rounds = final.rounds
-        self._round_bytes = round_bytes
         models = [final]
         if best is not None and best.rounds != final.rounds:
             models.append(best)
@@ -167,14 +163,10 @@ class FinalModelSender:
             return None
         downloads = self._encode()
         size = downloads[0].digest.size if downloads else 0
-        cost_in_rounds = None
-        if size and self._round_bytes:
-            cost_in_rounds = round(size / self._round_bytes, 1)
         return FinalModelDelivery(
             bytes=size,
             received=sorted(received),
             missing=sorted(missing),
-            cost_in_rounds=cost_in_rounds,
             cut_off=sorted(self._fetching & missing),
         )
 

@@ -300,7 +300,6 @@ class TrainingRun:
             final,
             session.progress.best,
             recorded.last_accepted,
-            round_bytes=self._connections.dispatcher.round_bytes,
         )
         return bool(session.coordinator.final_missing)
 

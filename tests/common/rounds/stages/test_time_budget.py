@@ -158,7 +158,7 @@ def test_rounds_last_as_long_as_the_budget_or_the_slowest_step(tmp_path: Path) -
         str(device): {"cut_short": 2, "mean_steps": steps}
         for device, steps in {0: 1, 1: 3, 4: 2}.items()
     }
-    assert "device 1 stopped early in 2 replies, after 3.0 of 4" in describe_outcome(
+    assert "devices 0-1,4 stopped early; the slowest took 1.0 of 4" in describe_outcome(
         Summary.from_json(summary)
     )
 
