@@ -1,4 +1,4 @@
-"""The bytes and the processing time of a round, and the link rates at which compression pays.
+"""The bytes and the processing time of a round, and the link rate below which compression pays.
 
 A rate is in bit/s, and applies to both directions of each device's own link.
 """
@@ -14,7 +14,6 @@ from comlad_lab.bandwidth.traffic import Federation
 from comlad_lab.engines.processing import (
     device_seconds,
     has_measured_cost,
-    seconds_saved_by_same_coordinates,
     server_seconds,
 )
 from comlad_server.setup import method_for_layout
@@ -34,7 +33,6 @@ class RoundCost(NamedTuple):
         sends_changes: Whether rounds send only the changes of the model or of its buffers. The
             first download then counts as setup, as in the ledger.
         is_guess: Whether the times include a custom compressor, whose speed is unknown.
-        saved_if_same_coordinates_s: The processing time that the shortest download saves.
     """
 
     federation: Federation
@@ -43,7 +41,6 @@ class RoundCost(NamedTuple):
     server_s: float
     sends_changes: bool = False
     is_guess: bool = False
-    saved_if_same_coordinates_s: float = 0.0
 
     @classmethod
     def of(cls, experiment: Experiment, federation: Federation) -> "RoundCost":
@@ -65,7 +62,6 @@ class RoundCost(NamedTuple):
             server_s=server_seconds(method),
             sends_changes=compresses_downlink or has_buffers,
             is_guess=not has_measured_cost(method.compressor),
-            saved_if_same_coordinates_s=seconds_saved_by_same_coordinates(method),
         )
 
     @property
@@ -91,11 +87,6 @@ class RoundCost(NamedTuple):
     def bits(self) -> int:
         """The size of a device's IP packets in both directions."""
         return 8 * (packet_bytes(self.sizes.down) + packet_bytes(self.sizes.up))
-
-    @property
-    def processing_bound_rate(self) -> float:
-        """The rate above which processing takes longer than the transfer."""
-        return self.bits / self.processing_s
 
     def break_even_rate(self, baseline: "RoundCost") -> float:
         """The rate below which a round is shorter than that of the baseline.

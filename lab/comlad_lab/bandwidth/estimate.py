@@ -55,7 +55,7 @@ _ASSUMPTIONS = (
     "sends it. It includes the uncompressed first upload of an estimator with a warm start.",
     f"Processing is compressing, saving state, decoding and averaging on {REFERENCE_MACHINE}; "
     "robust aggregators take longer. A custom compressor is assumed to be as fast as top-k or "
-    "chunk-quantization. The two rates in bit/s assume symmetric links and an unlimited server. "
+    "chunk-quantization. The break-even rate assumes symmetric links and an unlimited server. "
     "Training is assumed to change every parameter, and no packet is lost.",
     "With a compressed downlink, a script that has the initial weights skips the first download, "
     "except for buffers. The server's link is unlimited unless --link sets server.egress or "
@@ -76,7 +76,6 @@ class Seconds(NamedTuple):
 
     transfer: float
     round: float
-    round_if_same_coordinates: float
     first: float
     final: float
     setup: float
@@ -85,8 +84,6 @@ class Seconds(NamedTuple):
     def of(cls, cost: RoundCost, times: TransferTimes) -> "Seconds":
         sizes = cost.sizes
         transfer_s = times.round(sizes.down, sizes.up)
-        shortest_transfer_s = times.round(sizes.down_if_same_coordinates, sizes.up)
-        shortest_processing_s = cost.processing_s - cost.saved_if_same_coordinates_s
         offer_and_request_s = times.round(down_bytes=0, up_bytes=0)
         first_s = times.download(sizes.first, is_new_connection=True)
         final_s = offer_and_request_s + times.download(sizes.final) if sizes.final else 0.0
@@ -96,7 +93,6 @@ class Seconds(NamedTuple):
         return cls(
             transfer=transfer_s,
             round=transfer_s + cost.processing_s,
-            round_if_same_coordinates=shortest_transfer_s + shortest_processing_s,
             first=first_s,
             final=final_s,
             setup=setup_s,
@@ -248,7 +244,6 @@ class _Report:
                 },
                 "processing_seconds": {"device": cost.device_s, "server": cost.server_s},
                 "processing_is_guess": cost.is_guess,
-                "processing_bound_bits_per_s": cost.processing_bound_rate,
                 "break_even_bits_per_s": None if break_even == math.inf else break_even,
             }
         return {
@@ -265,8 +260,6 @@ class _Report:
 
     def to_text(self) -> str:
         notes = [_ESTIMATE_NOTE]
-        if self.federation.layout.dtype == "float64":
-            notes.append("Uploads are float32 by default, even for a float64 model.")
         if any(cost.sizes.is_range for cost in self.costs.values()):
             notes.append("≤ marks an upper bound.")
         notes.append("--json has all details.")

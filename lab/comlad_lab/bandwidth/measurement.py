@@ -36,8 +36,6 @@ from comlad_server.setup import check_local_devices, check_weights, prepare
 # The metrics that the tables of bandwidth.toml name.
 _USUAL_METRICS = ("loss", "accuracy")
 _MAX_LABEL_LENGTH = 30
-# Ends the introduction of time-to-accuracy.toml, unless the links are real.
-_ABOUT_EMULATION = "Every device has its own emulated link."
 _NO_TARGET = (
     "There is no target, which needs a metric that every run has and some run improves: the "
     "accuracy, the loss, or one in evaluation.minimize or evaluation.maximize."
@@ -138,7 +136,7 @@ def bandwidth_study(
         from comlad_deploy.hosts import parse_hosts  # most measurements need not load cryptography
 
         changes = replace(changes, hosts=parse_hosts(hosts))
-    study = _built_in_study(changes, loopback=loopback)
+    study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
 
     axes = dict(study.axes)
     if files:
@@ -165,16 +163,6 @@ def bandwidth_study(
         table_target: Any = goal if has_goal else "common"
         tables = tuple(replace(table, value=metric, target=table_target) for table in tables)
     return replace(study, axes=axes, tables=tables)
-
-
-def _built_in_study(changes: Changes, *, loopback: bool) -> Study:
-    if loopback:
-        return changes.read(study_file("bandwidth"))
-
-    study = changes.read(study_file("time-to-accuracy"))
-    if study.hosts:
-        return study
-    return replace(study, text=f"{study.text.rstrip()} {_ABOUT_EMULATION}\n")
 
 
 def _label_of(hosts: Sequence[str]) -> str:

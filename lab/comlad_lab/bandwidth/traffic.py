@@ -6,7 +6,7 @@ from typing import Any
 
 from comlad.arrays.tensors import Layout
 from comlad.config import Override
-from comlad.experiment import PRESETS, Experiment, changed_tables, read_experiment
+from comlad.experiment import Experiment, changed_tables, read_experiment
 from comlad.problems import Objective
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
@@ -37,10 +37,6 @@ class Federation:
     devices: int
     changing_buffers: int = 0
     own_objective: Objective | None = None
-
-    def traffic_of_presets(self) -> dict[str, MessageSizes]:
-        """Estimate the message bytes of one device with the defaults of each built-in preset."""
-        return {name: self.traffic({"preset": name}) for name in PRESETS.builtin}
 
     def traffic(self, tables: Mapping[str, Any]) -> MessageSizes:
         """Estimate the message bytes of one device.

@@ -13,7 +13,7 @@ from comlad_lab.check._rehearsal import Rehearsal
 from comlad_lab.check._report import CheckReport
 from comlad_lab.check._setup import Setup, read_setup
 from comlad_lab.check._traffic import estimate_traffic
-from comlad_lab.check._verdicts import CheckVerdict, judge
+from comlad_lab.check._verdicts import judge
 from comlad_lab.engines.interrupts import interrupt_on_signals
 
 
@@ -53,11 +53,9 @@ def check_script(
 
     with interrupt_on_signals(), TemporaryDirectory(prefix="comlad-check-") as directory:
         initial = setup.initial or Path(directory, "initial.safetensors")
-        rehearsal = Rehearsal(
-            setup, initial, scratch=Path(directory), verbose=verbose, announce=_announce
-        )
+        rehearsal = Rehearsal(setup, initial, scratch=Path(directory), verbose=verbose)
         observations = rehearsal.run()
-        traffic = []
+        traffic = {}
         if observations.update is not None:
             traffic = estimate_traffic(setup, initial, observations.changing_buffers)
 
@@ -69,34 +67,15 @@ def check_script(
     )
     print(json.dumps(report.to_json(), indent=2) if as_json else f"\n{report.to_text()}\n")
 
-    has_passed, conclusion = _conclude(report.verdicts, strict=strict)
-    if not has_passed:
+    failing = ("failed", "warning") if strict else ("failed",)
+    if failures := sum(verdict.status in failing for verdict in report.verdicts):
         sys.stdout.flush()
-        raise ComladError(conclusion)
+        raise ComladError(f"{counted(failures, 'check')} failed")
     if not as_json:
-        print(conclusion)
+        print("No check failed.")
 
 
 def _describe_setup(setup: Setup) -> str:
     role = f"device {setup.device} of {setup.experiment.devices.count}"
     weights = "its own weights" if setup.initial is None else setup.initial.name
     return f"Checking `{shlex.join(setup.command)}` as {role}, starting from {weights}"
-
-
-def _announce(step: str) -> None:
-    if sys.stderr.isatty():
-        print(f"  {step}", file=sys.stderr)
-
-
-def _conclude(verdicts: Sequence[CheckVerdict], *, strict: bool) -> tuple[bool, str]:
-    """Return whether the script has passed, and a sentence that says so."""
-    statuses = [verdict.status for verdict in verdicts]
-    failures = statuses.count("failed")
-    warnings = statuses.count("warning")
-    if failures:
-        return False, f"{counted(failures, 'check')} failed"
-    if warnings and strict:
-        return False, f"{counted(warnings, 'warning')}, which --strict counts as a failure"
-    if warnings:
-        return True, f"No check failed, but read the {counted(warnings, 'warning')} above."
-    return True, "No problems found."

@@ -4,8 +4,9 @@ The script is the run's only device, so each round starts from the result of the
 """
 
 import secrets
+import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import sqrt
 from pathlib import Path
@@ -104,23 +105,13 @@ class Rehearsal:
         initial: The initial file. The script writes it, unless it is the experiment's file.
         scratch: A temporary directory, which contains the script's `run.directory`.
         verbose: Whether the script's output is shown.
-        announce: Called with a description of each step.
     """
 
-    def __init__(
-        self,
-        setup: Setup,
-        initial: Path,
-        *,
-        scratch: Path,
-        verbose: bool,
-        announce: Callable[[str], None],
-    ) -> None:
+    def __init__(self, setup: Setup, initial: Path, *, scratch: Path, verbose: bool) -> None:
         self._setup = setup
         self._initial = initial
         self._scratch = scratch
         self._verbose = verbose
-        self._announce = announce
         experiment = setup.experiment
         self._facts = ScriptFacts(
             id=secrets.token_hex(RUN_ID_BYTES),
@@ -145,7 +136,7 @@ class Rehearsal:
     def run(self) -> Observations:
         """Run the script up to four times; raises ScriptError if it fails."""
         observations = self._observations
-        self._announce("starting the script")
+        _announce("starting the script")
         with started_script(self._setup, verbose=self._verbose) as script:
             script.describe_model(self._initial if self._setup.initial is None else None)
             prepared = self._prepare()
@@ -184,7 +175,7 @@ class Rehearsal:
             if number == _BASIC_ROUNDS and observations.seconds_per_round >= _SHORT_ROUND_S:
                 break
 
-            self._announce(f"round {number + 1}")
+            _announce(f"round {number + 1}")
             task = RoundInput(
                 number=number,
                 weights=tracer.added_to(weights) if tracer else weights,
@@ -224,19 +215,19 @@ class Rehearsal:
         only before its loop, and therefore draws the same numbers again after each restart. Such a
         script is found by varying the seeds of these generators.
         """
-        self._announce("restarting the script")
+        _announce("restarting the script")
         restarted = self._restart(prepared, measures_seed_effect=True)
         effect = _relative_distance(expected.changes, restarted.changes)
         if effect == 0:
             return RestartResult(effect=0, noise=0, seed_effect=restarted.seed_effect)
 
-        self._announce("restarting the script again, to see whether it is deterministic")
+        _announce("restarting the script again, to see whether it is deterministic")
         noise = _relative_distance(restarted.changes, self._restart(prepared).changes)
 
         # This script may remember its earlier rounds, so varying the seeds requires a new process.
         varied = restarted
         if restarted.seeded:
-            self._announce("restarting the script with different seeds")
+            _announce("restarting the script with different seeds")
             varied = self._restart(prepared, varied=restarted.seeded)
 
         changed = _differing(restarted.generators, expected.generators)
@@ -288,6 +279,11 @@ class Rehearsal:
                 seed_effect = _relative_distance(changes[:1], [result.change])
         self._observations.warnings += script.warnings
         return _Repetition(changes, generators, seeded, seed_effect)
+
+
+def _announce(step: str) -> None:
+    if sys.stderr.isatty():
+        print(f"  {step}", file=sys.stderr)
 
 
 def _differing(first: list[list[Checksums]], second: list[list[Checksums]]) -> set[str]:

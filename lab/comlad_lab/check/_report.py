@@ -3,7 +3,7 @@
 import re
 import shutil
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from textwrap import fill
 from typing import Any, get_args
@@ -11,8 +11,8 @@ from typing import Any, get_args
 from comlad.errors import counted
 from comlad.wire import readable_bytes
 from comlad_device.script import TensorEntry, TensorKind
+from comlad_lab.bandwidth.expected_sizes import MessageSizes
 from comlad_lab.bandwidth.traffic import RANGE_NOTE, readable_download
-from comlad_lab.check._traffic import PresetTraffic
 from comlad_lab.check._verdicts import CheckVerdict
 from comlad_lab.output.tables import Table
 
@@ -26,7 +26,7 @@ class CheckReport:
     """The results of a check. `seconds` is the time per round."""
 
     tensors: Sequence[TensorEntry]
-    traffic: Sequence[PresetTraffic]
+    traffic: Mapping[str, MessageSizes]  # by preset
     seconds: float
     verdicts: Sequence[CheckVerdict]
 
@@ -34,7 +34,8 @@ class CheckReport:
         return {
             "tensors": [tensor._asdict() for tensor in self.tensors],
             "bytes_per_round": [
-                {"settings": settings, **sizes._asdict()} for settings, sizes in self.traffic
+                {"settings": settings, **sizes._asdict()}
+                for settings, sizes in self.traffic.items()
             ],
             "seconds_per_round": self.seconds,
             "checks": [verdict._asdict() for verdict in self.verdicts],
@@ -70,10 +71,10 @@ class CheckReport:
 
         rows = [
             [f"  {settings}", readable_bytes(sizes.up), readable_download(sizes)]
-            for settings, sizes in self.traffic
+            for settings, sizes in self.traffic.items()
         ]
         yield Table(["Message bytes per round and device (estimate)", "up", "down"], rows).to_text()
-        if any(sizes.is_range for _, sizes in self.traffic):
+        if any(sizes.is_range for sizes in self.traffic.values()):
             yield _wrapped("  ", RANGE_NOTE)
 
     def _verdict_lines(self) -> Iterator[str]:

@@ -98,7 +98,7 @@ class _MessageCost(NamedTuple):
 def device_seconds(method: Method, state: StateLayout) -> DeviceSeconds:
     """Predict the time of a device that keeps this state and has a machine to itself."""
     upload = _upload_cost(method)
-    download = _download_cost(method, senders=method.device_count)
+    download = _download_cost(method)
     transport_ns = download.transport + upload.transport
     messages_ns = _LOAD_MODEL_NS * method.width + download.decode + transport_ns
 
@@ -114,16 +114,9 @@ def device_seconds(method: Method, state: StateLayout) -> DeviceSeconds:
 def server_seconds(method: Method) -> float:
     """Predict the server's time to average the replies of all devices, and to encode the model."""
     upload = _upload_cost(method)
-    download = _download_cost(method, senders=method.device_count)
+    download = _download_cost(method)
     once_ns = _STEP_NS * method.width + download.encode
     return (method.device_count * upload.decode + once_ns) / 1e9
-
-
-def seconds_saved_by_same_coordinates(method: Method) -> float:
-    """The time by which both sides are faster together if all devices send the same coordinates."""
-    independent = _download_cost(method, senders=method.device_count)
-    same = _download_cost(method, senders=1)
-    return max(sum(independent) - sum(same), 0) / 1e9
 
 
 def has_measured_cost(compressor: Compressor) -> bool:
@@ -155,11 +148,11 @@ def _upload_cost(method: Method) -> _MessageCost:
     return _MessageCost(encode_ns, decode_ns, _TRANSPORT_NS * (size.values + size.indices))
 
 
-def _download_cost(method: Method, senders: int) -> _MessageCost:
+def _download_cost(method: Method) -> _MessageCost:
     """The cost of a round's model. The server encodes it once for all devices."""
     downlink = method.downlink
     dimension = method.local.objective.dimension
-    changed = method.expected_changes(senders)
+    changed = method.expected_changes(method.device_count)
     if downlink.settings.bits is None:
         count = changed if downlink.settings.delta else dimension
         transport_ns = _TRANSPORT_NS * count * method.dtype.itemsize

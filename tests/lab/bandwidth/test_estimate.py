@@ -110,25 +110,15 @@ def test_a_round_is_its_transfer_and_the_processing_at_both_ends() -> None:
     assert seconds["round"] == pytest.approx(seconds["transfer"] + processing_s)
 
 
-def seconds_at_threshold(preset: str, threshold: str) -> dict[str, Any]:
-    """The times of all presets on a link without latency, at one of a preset's threshold rates."""
-    bits_per_s = estimate_json("--parameters 1e8")["presets"][preset][threshold]
-    rate = f"{bits_per_s / 1000:.3f}kbit"
-    link = f"uplink={rate},downlink={rate}"
-    presets = estimate_json(f"--parameters 1e8 --link {link}")["presets"]
-    return {name: entry["seconds"][link] for name, entry in presets.items()}
-
-
 def test_compression_gains_nothing_at_the_break_even_rate() -> None:
-    seconds = seconds_at_threshold("com-lad", "break_even_bits_per_s")
+    bits_per_s = estimate_json("--parameters 1e8")["presets"]["com-lad"]["break_even_bits_per_s"]
+    rate = f"{bits_per_s / 1000:.3f}kbit"
+    link = f"uplink={rate},downlink={rate}"  # without latency
 
-    assert seconds["com-lad"]["round"] == pytest.approx(seconds["fedavg"]["round"])
+    presets = estimate_json(f"--parameters 1e8 --link {link}")["presets"]
 
-
-def test_the_transfer_is_half_of_a_round_at_the_processing_bound_rate() -> None:
-    seconds = seconds_at_threshold("sparseloco", "processing_bound_bits_per_s")["sparseloco"]
-
-    assert seconds["transfer"] == pytest.approx(seconds["round"] / 2)
+    seconds = {name: entry["seconds"][link]["round"] for name, entry in presets.items()}
+    assert seconds["com-lad"] == pytest.approx(seconds["fedavg"])
 
 
 def test_reports_methods_without_a_break_even_rate() -> None:

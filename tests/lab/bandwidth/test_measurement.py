@@ -253,8 +253,6 @@ def test_hosts_replace_the_emulated_links() -> None:
 
     assert study.axes["link"] == {"a,b": {}}
     assert study.hosts == ("a", "b")
-    assert "emulated" in bandwidth_study().text
-    assert "emulated" not in study.text
 
 
 @pytest.mark.parametrize(

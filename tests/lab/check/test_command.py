@@ -98,7 +98,7 @@ def test_passes_a_correct_script_and_leaves_no_file(check: Check, tmp_path: Path
     assert (outcome.status, outcome.errors) == (0, "")
     lines = [" ".join(line.split()) for line in outcome.output.splitlines()]
     assert "sent 1 tensor, 2,000 values (float32)" in lines
-    assert {"norm/var", "head", "frozen none", "No problems found."} <= set(lines)
+    assert {"norm/var", "head", "frozen none", "No check failed."} <= set(lines)
     assert (
         "weights ok in 12 rounds, training continued from the weights that comlad loaded" in lines
     )
