@@ -1,7 +1,6 @@
 """Show the progress of a run or study in a notebook, on a terminal, or as plain lines."""
 
 import logging
-import math
 import sys
 import threading
 import time
@@ -20,13 +19,7 @@ Show = Callable[[int, str], object]
 
 _NOTEBOOK_REFRESH_S = 0.2
 _LINE_INTERVAL_S = 30.0
-_METRIC_FORMATS = {
-    "loss": ".4g",
-    "held_out_loss": ".4g",
-    "accuracy": ".3f",
-    "perplexity": ".4g",
-    "attack_success_rate": ".3f",
-}
+_SHOWN_METRICS = ("loss", "held_out_loss", "accuracy", "perplexity", "attack_success_rate")
 _MAX_SITE_METRICS = 3
 _WAITING = "waiting for"
 
@@ -89,15 +82,10 @@ def progress(
 
 
 def metric_texts(event: RoundProgress) -> dict[str, str]:
-    """Format the metrics of a round's event, by name."""
+    """Format the metrics of a round's event, by their source: "server" or "sites"."""
     texts = {}
-    for metric, number_format in _METRIC_FORMATS.items():
-        if metric in event.metrics:
-            value = event.metrics[metric]
-            if value is None:
-                value = math.nan
-            texts[metric] = f"{metric} {value:{number_format}}"
-
+    if shown := {name: event.metrics[name] for name in _SHOWN_METRICS if name in event.metrics}:
+        texts["server"] = ", ".join(describe_metrics(shown))
     if event.sites:
         descriptions = describe_metrics(site_metrics(event.sites))
         texts["sites"] = ", ".join(descriptions[:_MAX_SITE_METRICS])

@@ -21,10 +21,8 @@ _MEANINGS = {
 }
 
 
-def lost_attack_warning(run: RunResult) -> str | None:
-    """The warning of a run whose attack did not arrive; None if it has no such warning."""
-    texts = (notice.text for notice in run.notices if notice.code == "attack-did-not-arrive")
-    return next(texts, None)
+def _has_warning(run: RunResult, code: str) -> bool:
+    return any(notice.code == code for notice in run.notices)
 
 
 def marks_of(runs: Iterable[RunResult], at: str = "rounds", limit: float = math.inf) -> list[str]:
@@ -34,7 +32,7 @@ def marks_of(runs: Iterable[RunResult], at: str = "rounds", limit: float = math.
     """
     finished = [run for run in runs if run.failure is None]
     marks = []
-    if any(map(lost_attack_warning, finished)):
+    if any(_has_warning(run, "attack-did-not-arrive") for run in finished):
         marks.append(LOST_ATTACK)
     if any(_is_attack_idle(run, at, limit) for run in finished):
         marks.append(IDLE_ATTACK)
@@ -47,7 +45,7 @@ def marks_of(runs: Iterable[RunResult], at: str = "rounds", limit: float = math.
 
 def _is_attack_idle(run: RunResult, at: str, limit: float) -> bool:
     """Return True if a run's attack has no effect, or if its schedule begins after `limit`."""
-    if any(notice.code == "attack-changed-nothing" for notice in run.notices):
+    if _has_warning(run, "attack-changed-nothing"):
         return True
     if not run.attack_start:
         return False

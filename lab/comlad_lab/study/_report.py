@@ -23,7 +23,7 @@ from comlad_lab.study._claims import Claim, judge
 from comlad_lab.study._curves import MAX_CURVES, draw_curves
 from comlad_lab.study._file import Study, require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._marks import MISSING_REPLIES, explain_marks, lost_attack_warning, marks_of
+from comlad_lab.study._marks import MISSING_REPLIES, explain_marks, marks_of
 from comlad_lab.study._options import TableOptions
 from comlad_lab.study._run_result import RunResult, to_json
 from comlad_lab.study._tuning import Choices, varies_attack
@@ -222,9 +222,6 @@ class StudyReport:
 
         for heading, lines in self._caveats():
             blocks += [heading, "\n".join(lines)]
-        # In a terminal, the warnings precede the tables.
-        if lost_attacks := list(self._lines_by_message(lost_attack_warning)):
-            blocks += ["Runs whose attack did not arrive:", "\n".join(lost_attacks)]
         if warnings := self._warnings():
             blocks += ["Warnings:", "\n".join(f"- {warning}" for warning in warnings)]
         blocks.append(self._footer())

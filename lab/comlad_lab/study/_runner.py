@@ -138,7 +138,6 @@ class Runner:
         self._experiment_warnings: list[Occurrence] = []
         self._uploaded_bytes = 0  # to the hosts, before the runs
         self._cached_digest = cache(sha256_of)  # many runs share their data
-        self._has_server_data = False  # whether the server has the training samples of any run
 
         self._jobs_by_variant: dict[tuple[str, ...], list[RunJob]] = {}
         self._errors_by_variant: dict[tuple[str, ...], ConfigError] = {}
@@ -236,8 +235,6 @@ class Runner:
             initial = str(self._script_models.file_for(experiment))
             tables = {**tables, "problem": {**tables["problem"], "initial": initial}}
             experiment = read_experiment(tables)
-        if not experiment.uses_scripts:
-            self._has_server_data = True
 
         key = result_key(
             experiment,
@@ -266,7 +263,8 @@ class Runner:
         Raises:
             ConfigError: The study names a metric that its runs do not provide.
         """
-        named_metrics = _metrics_to_check(self._study, has_loss=self._has_server_data)
+        has_loss = not all(experiment.uses_scripts for experiment in self._experiments.values())
+        named_metrics = _metrics_to_check(self._study, has_loss=has_loss)
         cached = self._load_results(job.key for job in self.jobs)
         metrics = dict.fromkeys(name for run in cached.values() for name in run.metrics)
 
