@@ -124,7 +124,8 @@ def test_an_audited_run_names_the_ban_and_the_period_of_its_influence(
     printed = capsys.readouterr().out
     assert "with 0% of the influence in sampled rounds since the last rollback" in printed
     assert "device 0 banned" in printed
-    assert "rejected (device 0)" in printed  # the replies of a banned device count as rejected
+    # The replies of a banned device count as rejected.
+    assert re.search(r"rejected replies: \d+ \(device 0\)", printed)
 
 
 def test_a_failed_run_gives_its_reason_once(tmp_path: Path, capsys: Capture) -> None:

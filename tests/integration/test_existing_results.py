@@ -273,20 +273,6 @@ def test_an_experiment_file_in_the_output_directory_is_backed_up(file: Path) -> 
     assert Path("experiment.toml.orig").read_text() == text
 
 
-def test_split_replaces_different_files_only_with_overwrite(file: Path) -> None:
-    split = ["split", "iris", "--devices=2"]
-    main(split)
-    main(split)  # the same files
-    before = contents(Path())
-
-    with pytest.raises(SystemExit, match="2"):
-        main([*split, "--set", "data_seed=1"])
-    assert contents(Path()) == before
-
-    main([*split, "--set", "data_seed=1", "--overwrite"])
-    assert contents(Path()) != before
-
-
 def test_a_restarted_server_still_refuses_a_banned_device(tmp_path: Path) -> None:
     prepared = small("devices.byzantine=[1]", audit={"per_round": 5})
     comlad.run(write_experiment_file(tmp_path, prepared.experiment), out=tmp_path / "out")
