@@ -193,7 +193,7 @@ def test_a_resume_refuses_different_validation_samples() -> None:
     comlad.run(experiment("rounds=1"), out="out", progress=False)
     write_samples("validation", seed=7)
 
-    with pytest.raises(ConfigError, match="or validation samples"):
+    with pytest.raises(ConfigError, match="different training or validation data"):
         comlad.run(experiment(), out="out", resume=True, progress=False)
 
 

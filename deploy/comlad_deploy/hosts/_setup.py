@@ -152,9 +152,12 @@ class HostSetup:
 
     async def _send(self, connection: Connection, bundles: Sequence[Bundle], contents: str) -> None:
         archives = {bundle.name: await self.packer.archive(bundle) for bundle in bundles}
-        if not archives:
-            return
+        if archives:
+            await self._send_archives(connection, archives, contents)
 
+    async def _send_archives(
+        self, connection: Connection, archives: Mapping[str, Path], contents: str
+    ) -> None:
         total = sum(archive.stat().st_size for archive in archives.values())
         self._show(f"sending {contents} ({readable_bytes(total)} compressed)")
 
