@@ -9,6 +9,7 @@ from comlad_server.dashboard._baselines import (
     Baseline,
     Baselines,
     compare_with_baselines,
+    main_metric,
 )
 from comlad_server.dashboard._contents import RunContents, write_contents, write_dashboard
 from comlad_server.dashboard._process import Dashboard
@@ -20,6 +21,7 @@ __all__ = [
     "Dashboard",
     "RunContents",
     "compare_with_baselines",
+    "main_metric",
     "write_contents",
     "write_dashboard",
 ]

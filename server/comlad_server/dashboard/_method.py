@@ -1,4 +1,4 @@
-"""The name of a run's method: its preset, or otherwise its aggregator.
+"""The name of a run's method: its preset, or otherwise its main components.
 
 It is read from the saved tables, because parsing the components may import PyTorch or a plugin.
 """
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import RESOLVED_FILE, read_toml
+from comlad.errors import join_with_and
 
 _Tables = Mapping[str, Any]
 
@@ -29,9 +30,16 @@ def method_name(directory: Path, resolved: _Tables) -> str:
     preset = _unchanged_preset(chosen)
     if preset is None:
         name = _aggregation(resolved)
+        additions = _additions(resolved)
     else:
         name = _PUBLISHED_PRESETS.get(preset, f"the {preset} preset")
-    return f"{name} with audits" if "audit" in resolved else name
+        additions = []
+
+    if "audit" in resolved:
+        additions.append("audits")
+    if not additions:
+        return name
+    return f"{name} with {join_with_and(additions)}"
 
 
 def _unchanged_preset(chosen: _Tables) -> str | None:
@@ -53,6 +61,19 @@ def _aggregation(resolved: _Tables) -> str:
         return "DRACO"
     aggregator = resolved["aggregator"]
     return " + ".join([*_names(aggregator.get("before", [])), *_names(aggregator)])
+
+
+def _additions(resolved: _Tables) -> list[str]:
+    additions = []
+    coding = resolved["coding"]
+    if coding["kind"] == "cyclic" and coding.get("load", 1) > 1:
+        additions.append("gradient coding")
+    (estimator,) = _names(resolved["estimator"])
+    if estimator != "plain":
+        additions.append(f"the {estimator} estimator")
+    if _names(resolved["compressor"]) != ["identity"]:
+        additions.append("compression")
+    return additions
 
 
 def _names(stages: _Tables | list[_Tables]) -> list[str]:

@@ -92,9 +92,13 @@ def in_words(name: str) -> str:
 def format_score(name: str, value: float | None) -> str:
     if value is None or not math.isfinite(value):
         return "–"
+    return f"{value:.1%}" if is_share(name, value) else f"{value:.4g}"
+
+
+def is_share(name: str, value: float) -> bool:
+    """Return True if the value is a fraction of the samples, and is shown as a percentage."""
     # A script may already report its accuracy in percent.
-    is_share = name.endswith(("accuracy", "success_rate")) and 0 <= value <= 1
-    return f"{value:.1%}" if is_share else f"{value:.4g}"
+    return name.endswith(("accuracy", "success_rate")) and 0 <= value <= 1
 
 
 def importance(name: str, evaluation: Evaluation) -> tuple[bool, bool, bool, int]:

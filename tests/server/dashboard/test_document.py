@@ -549,7 +549,7 @@ def test_shows_the_verdict_first_and_as_text(run: RunFiles, browser: Browser) ->
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    assert "(untrained)" in browser.texts("h1")[0]
+    assert "has left the model untrained" in browser.texts("h1")[0]
     assert browser.texts("#verdict") == ["Untrained: <b>zeros</b>"]
     assert browser.texts("#state") == ["✕ Failed"]
 

@@ -1,4 +1,4 @@
-"""The dashboard's opening line and its comparison are true in every state of a run."""
+"""The dashboard's opening sentence and its comparison are true in every state of a run."""
 
 from pathlib import Path
 from typing import Any
@@ -35,26 +35,35 @@ def view_of(run: RunFiles, **live_status: Any) -> dict[str, Any]:
     return contents.view(view["status"] | live_status) if live_status else view
 
 
-@pytest.mark.parametrize("kind", ["trained", "worse", "diverged", "failed", "stopped"])
-def test_follows_the_verdict(run: RunFiles, kind: Any) -> None:
+@pytest.mark.parametrize(
+    ("kind", "result"),
+    [
+        ("trained", "reaches 87.5% accuracy"),
+        ("worse", "has made the model worse, ending at 87.5% accuracy"),
+        ("not-improved", "has not improved the model, ending at 87.5% accuracy"),
+        ("diverged", "has diverged"),
+        ("failed", "has failed"),
+        ("stopped", "was stopped after 1 of 2 rounds"),
+    ],
+)
+def test_follows_the_verdict(run: RunFiles, kind: Any, result: str) -> None:
     run.finish(verdict=to_json_values(Verdict.of(kind, "")))
 
     # No round has measured the influence.
-    assert view_of(run)["headline"] == (
-        f"Median ({kind}): accuracy 87.5%. Attackers: 1 of 3 devices; influence not measured."
-    )
+    assert view_of(run)["headline"] == f"Median {result}, with 1 attacker among 3 devices."
 
 
 @pytest.mark.parametrize(
     ("state", "metrics", "text"),
     [
-        ("waiting", {}, "(waiting): no measured result"),
-        ("training", {"loss": None}, "(training): no measured result"),
-        ("training", {"loss": 0.25}, "(training): loss 0.25."),
-        ("finished", {}, "(finished): no measured result"),
-        ("finished", {"site_dice": 0.5}, "dice 0.5 according to the devices"),
-        ("finished", {"site_accuracy": 93.0}, "accuracy 93 according"),
-        ("finished", {"accuracy": 0.9, "attack_success_rate": 1.0}, "attack success rate 100%"),
+        ("waiting", {}, "is waiting for devices"),
+        ("training", {}, "has no measured result yet"),
+        ("training", {"loss": None}, "has no measured result yet"),
+        ("training", {"loss": 0.25}, "is at loss 0.25,"),
+        ("finished", {}, "has finished without a measured result"),
+        ("finished", {"site_dice": 0.5}, "reaches dice 0.5 according to the devices"),
+        ("finished", {"site_accuracy": 93.0}, "reaches accuracy 93 according"),
+        ("finished", {"accuracy": 0.9, "attack_success_rate": 1.0}, "success rate is 100.0%"),
     ],
 )
 def test_states_only_measured_results(
@@ -66,9 +75,9 @@ def test_states_only_measured_results(
 @pytest.mark.parametrize(
     ("devices", "ending"),
     [
-        (ATTACKED, "1 of 3 devices, with 20% of the influence in sampled rounds."),
-        ({"count": 3}, "Attackers: none configured."),
-        ({"count": 3, "byzantine": 1, "redraw": True}, "every round; influence not measured."),
+        (ATTACKED, "while 1 attacker among 3 devices gets 20% of the influence in sampled rounds."),
+        ({"count": 3}, "with 3 devices and no configured attacker."),
+        ({"count": 3, "byzantine": 1, "redraw": True}, "3 devices, redrawn in every round."),
     ],
 )
 def test_describes_the_attackers(run: RunFiles, devices: dict[str, Any], ending: str) -> None:
@@ -82,14 +91,14 @@ def test_mentions_no_sample_if_every_round_is_measured(run: RunFiles) -> None:
     run.configure(devices=ATTACKED, evaluation={"distances": 1})
     run.add(MEASURED)
 
-    assert view_of(run)["headline"].endswith("with 20% of the influence.")
+    assert view_of(run)["headline"].endswith("gets 20% of the influence.")
 
 
 def test_states_no_influence_if_different_devices_attack(run: RunFiles) -> None:
     run.add(MEASURED)
     run.finish(warnings=["roles"], notices=[{"code": ROLES_CODE, "text": "roles"}])
 
-    assert view_of(run)["headline"].endswith("stated roles differ from devices.byzantine.")
+    assert view_of(run)["headline"].endswith("differ from the configured attackers.")
 
 
 @pytest.mark.parametrize(
@@ -98,9 +107,9 @@ def test_states_no_influence_if_different_devices_attack(run: RunFiles) -> None:
         ({}, "Com-LAD"),
         ({"coding": {"load": 5}, "step": {"learning_rate": 0.1}}, "Com-LAD"),
         ({"preset": "low-bandwidth"}, "the low-bandwidth preset"),
-        ({"coding": {"load": 1}}, "NNM + trimmed mean"),
-        ({"aggregator": {"kind": "mean"}}, "averaging"),
-        ({"compressor": {"kind": "identity"}}, "NNM + trimmed mean"),
+        ({"coding": {"load": 1}}, "NNM + trimmed mean with compression"),
+        ({"aggregator": {"kind": "mean"}}, "averaging with gradient coding and compression"),
+        ({"compressor": {"kind": "identity"}}, "NNM + trimmed mean with gradient coding"),
     ],
 )
 def test_names_only_a_preset_that_has_run(
@@ -131,7 +140,7 @@ class TestBaselines:
         after = view_of(run, state="training")
 
         assert before["comparison"] is None
-        assert "accuracy 87.5% (final result without a defense: 25.0%)" in after["headline"]
+        assert "87.5% accuracy (a run without a defense ends at 25.0%)" in after["headline"]
         rows = [(row["label"], row["score"]) for row in after["comparison"]["rows"]]
         assert rows == [("this run: median, so far", 0.875), ("mean", 0.25)]
 
