@@ -22,6 +22,14 @@ from comlad_server.session._training_evidence import TrainingEvidence
 _DIVERGENCE_FIX = "lower the learning rate, or choose a stronger defense if devices attack"
 
 
+class DivergenceError(RoundError):
+    """The failure with which the session ends a run whose loss or metrics are not finite."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"diverged: {reason}", code="diverged")
+        self.reason = reason
+
+
 def judge_run(run: RunFacts) -> Verdict:
     """Return the verdict on a run that has ended."""
     if run.failure is not None:
@@ -81,7 +89,7 @@ def diverged_reported_loss(
 
 
 def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Verdict:
-    reason = str(failure).removeprefix("diverged: ")
+    reason = failure.reason if isinstance(failure, DivergenceError) else str(failure)
     if failure.code == "diverged":
         return Verdict.of("diverged", f"{reason}; {_DIVERGENCE_FIX}")
     return Verdict.of("stopped" if is_resumable else "failed", reason)

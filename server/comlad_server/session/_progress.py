@@ -27,7 +27,7 @@ from comlad_server.session._device_evaluations import (
     final_evaluation,
 )
 from comlad_server.session._job import Job
-from comlad_server.session._judgment import diverged_reported_loss
+from comlad_server.session._judgment import DivergenceError, diverged_reported_loss
 from comlad_server.session._new_record import new_record
 from comlad_server.session._round_phases import ClosedRound, DeviceIds
 from comlad_server.session._snapshot import Snapshot
@@ -263,12 +263,12 @@ class Progress:
             assert evaluated is not None
             self._closed_rounds = evaluated.round
             self.last = self._capture(evaluated, self._latest.samples)
-            reason = f"diverged: the loss is not finite after round {record.round}"
-            self._fail_permanently(RoundError(reason, code="diverged"))
+            reason = f"the loss is not finite after round {record.round}"
+            self._fail_permanently(DivergenceError(reason))
         elif is_last_closed_round and self._diverged_loss is not None:
             loss = in_words(self._diverged_loss)
-            reason = f"diverged: the {loss} is not finite on most devices in round {record.round}"
-            self._fail_permanently(RoundError(reason, code="diverged"))
+            reason = f"the {loss} is not finite on most devices in round {record.round}"
+            self._fail_permanently(DivergenceError(reason))
         if self.failure is None and self.stops_early and is_last_closed_round:
             record = structs.replace(record, stops_early=True)
         attackers = self._attackers.in_round(record.round)
