@@ -9,8 +9,9 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 
 from comlad.config import PositiveInt, install_advice, is_reference
-from comlad.errors import ConfigError, ErrorCode, brief
+from comlad.errors import ConfigError
 from comlad.problems._interface import Objective
+from comlad.problems._pytorch.settings import NetworkSettings
 from comlad.problems.datasets import Arrays, Data, SampleData
 from comlad.system.gpus import describe_gpu
 
@@ -85,7 +86,15 @@ class Torch(SampleData):
         with importing_extra():
             from comlad.problems._pytorch.objective import TorchObjective
 
-            return TorchObjective(data, self)
+            settings = NetworkSettings(
+                model=self.model,
+                loss=self.loss,
+                metric=self.metric,
+                device="cpu" if self.is_kept_off_gpu() else self.device,
+                all_cores=self.all_cores,
+                micro_batch=self.micro_batch,
+            )
+            return TorchObjective(data, settings)
 
     def gpu_count(self) -> int:
         """The number of GPUs that the network may use. Counting them allocates nothing there."""
@@ -127,27 +136,6 @@ def as_launcher(is_launcher: bool = True) -> Iterator[None]:
         yield
     finally:
         _is_launcher.reset(token)
-
-
-def setting_error(
-    key: str, value: object, problem: str, code: ErrorCode = "invalid-value"
-) -> ConfigError:
-    """An error about one setting, such as: model 'net.py:build' has no trainable parameters."""
-    return ConfigError(f"{key} {brief(value)} {problem}", key=key, code=code)
-
-
-@contextmanager
-def blaming(key: str, value: object, problem: str) -> Iterator[None]:
-    """Report any exception in the block as a ConfigError about the setting `key`.
-
-    The message has the form of `setting_error`, and ends with the first line of the exception.
-    """
-    try:
-        yield
-    except Exception as error:
-        lines = str(error).strip().splitlines()
-        reason = lines[0] if lines else type(error).__name__
-        raise setting_error(key, value, f"{problem} ({reason})", "failed") from error
 
 
 @contextmanager

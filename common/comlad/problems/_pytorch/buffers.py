@@ -11,7 +11,7 @@ import torch
 
 from comlad.arrays.torch_internals import in_place_changes, is_batch_norm
 from comlad.problems._interface import NO_BUFFERS, Vector
-from comlad.problems._neural_network import setting_error
+from comlad.problems._pytorch.settings import setting_error
 
 
 class _BufferState(NamedTuple):

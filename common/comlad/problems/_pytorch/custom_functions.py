@@ -12,7 +12,7 @@ import torch
 
 from comlad.arrays.tensors import named_numbers
 from comlad.config import loaded_function
-from comlad.problems._neural_network import blaming, setting_error
+from comlad.problems._pytorch.settings import blaming, setting_error
 from comlad.problems._scores import HELD_OUT_LOSS
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import torch.nn.functional as F
 from torch import nn
 
-from comlad.problems._neural_network import setting_error
+from comlad.problems._pytorch.settings import setting_error
 
 
 def mlp(shape: Sequence[int], outputs: int) -> Any:

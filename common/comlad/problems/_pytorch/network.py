@@ -17,8 +17,8 @@ from comlad.arrays.torch_internals import copy_module, scripted_class_name
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, Notice, brief, join_names, log_notice
 from comlad.problems._interface import Vector
-from comlad.problems._neural_network import Torch, setting_error
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
+from comlad.problems._pytorch.settings import NetworkSettings, setting_error
 from comlad.system.threads import fork_safe_pool, use_torch_threads
 
 logger = logging.getLogger(__name__)
@@ -86,7 +86,7 @@ class FlatModule:
     The constructor builds and tests one module, and raises ConfigError if it cannot be trained.
 
     Args:
-        problem: The settings of the network.
+        settings: The settings of the network.
         build: Returns a new module.
         run_example: Runs an example batch through a module on the CPU, or on the `torch.device`
             in its second argument. The first call initializes the module's lazy layers.
@@ -110,15 +110,15 @@ class FlatModule:
 
     def __init__(
         self,
-        problem: Torch,
+        settings: NetworkSettings,
         build: Callable[[], Any],
         run_example: Callable[..., ForwardPass],
         check: Callable[[Any, ForwardPass], None],
     ) -> None:
-        self._name = problem.model
+        self._name = settings.model
         self._build_module = build
         self._run_example = run_example
-        self.device = _device("cpu" if problem.is_kept_off_gpu() else problem.device)
+        self.device = _device(settings.device)
 
         # `_inspect` updates these three attributes while it runs the example batch.
         self.is_random_in_mode: dict[bool, bool] = {}
