@@ -25,7 +25,7 @@ pytestmark = [
 _, _, AFTER_HEADING = read_page("docs/guides/own-model.md").partition("## Fine-tune a language")
 JOB, _, _ = AFTER_HEADING.partition("### Adapt the job")
 PREPARE, TRAIN, EXPORT = code_blocks(JOB, "sh")
-*_, LOAD = code_blocks(JOB, "python")
+LOAD = code_blocks(JOB, "python")[-1]
 
 # Continues LOAD, and prints the held-out loss without and with the adapter.
 SCORE = """
