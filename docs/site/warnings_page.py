@@ -57,7 +57,6 @@ TOPICS = {
     "Security and audits": [
         "comlad_server/security/",
         "comlad_server/events/defense",
-        "comlad_device/storage/invitations",
         "comlad_deploy/keys/",
     ],
     "Memory, files and saved state": [

@@ -100,7 +100,7 @@ def test_a_data_frame_with_categories_is_shown_the_function() -> None:
     with pytest.raises(ConfigError, match="'a' in column 'city'") as caught:
         comlad.run(EXPERIMENT, {"problem": problem}, progress=False)
 
-    assert "get_dummies" in str(caught.value)
+    assert "def load()" in str(caught.value)
 
 
 @needs_posix("Windows reports a path that is too long as missing")

@@ -227,8 +227,9 @@ def find_checkpoint(
         message = f"checkpoint {path} {error}"
         raise ConfigError(message, key=error.key, code=error.code) from error
     if header["data_crc32"] != _training_data_crc32(prepared):
-        message = f"checkpoint {path} was written with different training or validation data"
-        raise ConfigError(message, key="problem.data", code="mismatch")
+        problem = f"checkpoint {path} was written with different training or validation data"
+        fix = "restore that data, or begin a new run with --start-from and a different --out"
+        raise ConfigError(f"{problem}; {fix}", key="problem.data", code="mismatch")
     _check_moved_inputs(path, header, prepared)
     return checkpoint
 

@@ -53,7 +53,7 @@ def test_reports_the_same_problems_of_values_together_as_one_by_one() -> None:
 
 
 def test_names_the_first_required_key_of_an_empty_file() -> None:
-    assert problems_in("") == ["rounds is missing; set it to an integer"]
+    assert problems_in("") == ["rounds is missing; set it to an integer, before the first table"]
 
 
 def test_reports_the_conflicts_of_different_settings_together() -> None:

@@ -359,7 +359,7 @@ class TestUnsuitableCheckpoint:
 
         message = error_of(tmp_path, prepared=replace(PREPARED, data=data))
 
-        assert message.endswith("different training or validation data")
+        assert "different training or validation data; restore that data" in message
 
     def test_of_other_validation_samples_or_data_files_is_rejected(self, tmp_path: Path) -> None:
         def with_data(validation: float, digest: int) -> Any:

@@ -44,6 +44,7 @@ from comlad_server.records.metric_names import (
     uses_training_samples,
 )
 
+_REMEDY = 'see "The model is bad" in docs/guides/troubleshooting.md'
 # Overconfidence excuses a higher loss only above this share of a perfect score.
 _MIN_SCORE_FOR_HIGHER_LOSS = 1 / 2
 _MIN_SCORE_FOR_DOUBLED_LOSS = 2 / 3
@@ -193,7 +194,9 @@ def _warnings(
     else:
         problems = [None if imbalance else guessing, missed, instability]
 
-    yield from (problem for problem in (*problems, imbalance) if problem is not None)
+    for problem in (*problems, imbalance):
+        if problem is not None:
+            yield replace(problem, text=f"{problem}; {_REMEDY}")
     if guessing is None and (backdoor := warn_of_backdoor(run)):
         yield backdoor
 

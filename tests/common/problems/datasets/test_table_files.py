@@ -87,17 +87,30 @@ def test_a_different_format_needs_the_function(name: str) -> None:
     assert REMEDY in str(caught.value)
 
 
-def test_the_function_in_the_error_works() -> None:
-    Path("table.csv").write_text("age,plan,label\n20,pro,a\n,pro,a\n30,basic,b\n")
+def follow_the_error(table: str) -> Samples:
+    """Load a table with the function that its error shows."""
+    Path("table.csv").write_text(table)
     with pytest.raises(ConfigError) as caught:
         read_samples("table.csv")
 
     code = [line for line in str(caught.value).splitlines() if line.startswith(" ")]
     Path("data.py").write_text(dedent("\n".join(code)))
-    samples = read_samples(load_references({"data": "./data.py:load"})["data"])
+    return read_samples(load_references({"data": "./data.py:load"})["data"])
 
-    assert samples.features.tolist() == [[20, 0, 1], [30, 1, 0]]
+
+@pytest.mark.parametrize("missing", ["", "?"])
+def test_the_function_in_the_error_works(missing: str) -> None:
+    rows = ["age,income,plan,label", "20,5,pro,a", f"{missing},6,pro,a", "30,7,basic,b"]
+
+    samples = follow_the_error("\n".join(rows))
+
+    assert samples.features.tolist() == [[20, 5, 0, 1], [30, 7, 1, 0]]
     assert samples.labels.tolist() == ["a", "b"]
+
+
+def test_the_function_in_the_error_never_takes_numbers_for_categories() -> None:
+    with pytest.raises(ConfigError, match="unknown"):
+        follow_the_error("age,income,plan,label\n20,5,pro,a\nunknown,7,basic,b")
 
 
 @pytest.mark.parametrize(
