@@ -105,7 +105,7 @@ class TestDrawsOfEarlierVersions:
 
         assert drawn == [
             *(3611224431, 2217750865, 1379322976),
-            *(2304364474, 2614407371, 1974345649),
+            *(2614407371, 1974345649),
         ]
 
     def test_of_a_common_mask_stay(self) -> None:

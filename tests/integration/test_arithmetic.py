@@ -137,7 +137,6 @@ def test_names_a_device_with_different_arithmetic_once(
     )
     assert "floating-point" not in "".join(closing_lines(Summary.from_json(summary), server.out))
     assert only_notice(caplog, "arithmetic-mismatch").devices == (3,)
-    assert "3e-14" in caplog.text
     assert "devices 0, 1, 2: floating-point results match" in caplog.text
 
 

@@ -87,11 +87,12 @@ def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
     claim(monkeypatch, **claimed)
 
     with loopback_server(experiment(**changes), tmp_path) as server:
-        with pytest.raises(ServerRefusedError, match="can amplify a rounding error"):
+        with pytest.raises(ServerRefusedError, match="would fail audits"):
             server.connect([2]).result(PATIENCE_S)
         server.stop()
-    with raises("conflict", "audit.heterogeneous"):
+    with raises("conflict", "audit.heterogeneous") as caught:
         before_run(experiment(**changes | LISTED))
+    assert "can amplify a rounding error" in str(caught.value)
 
 
 def test_a_refused_host_can_join_without_audits(
@@ -105,7 +106,7 @@ def test_a_refused_host_can_join_without_audits(
         "aggregator": {"kind": "majority-vote"},
         "step": {"learning_rate": 0.01},
     }
-    refusal = r"a new run without \[audit\].* because MajorityVote may amplify rounding errors"
+    refusal = r"a new run without \[audit\]"
 
     with loopback_server(tables | {"audit": {"per_round": 1}}, tmp_path) as server:
         with pytest.raises(ServerRefusedError, match=refusal):

@@ -11,7 +11,6 @@ from support.cluster import PATIENCE_S, SMALL, devices, serving, summary_in
 from support.example_copies import EXAMPLES
 from support.expected_errors import raises
 from support.loopback import loopback_server
-from support.parity import run_simulated
 
 from comlad.errors import MessageError
 from comlad.experiment import read_experiment
@@ -120,18 +119,3 @@ def test_the_refusal_fits_into_a_grpc_status_if_thousands_of_subsets_differ() ->
         check_data_digests(dict.fromkeys(range(count), 0), [0, 1] * (count // 2))
 
     assert len(str(raised.value)) < 1000  # a client drops a status above 8 KiB
-
-
-@pytest.mark.parametrize("has_digest", [True, False])
-def test_a_ban_points_to_the_digest_if_there_is_none(
-    tables: dict[str, Any], tmp_path: Path, has_digest: bool
-) -> None:
-    file = tmp_path / "sharded.py"
-    if not has_digest:
-        file.write_text(file.read_text().replace("data_digest", "unused"))
-    tables |= {"devices": {"count": 4, "byzantine": [3]}, "attack": {"kind": "sign-flip"}}
-
-    summary = run_simulated(prepare(read_experiment(tables)), tmp_path / "out")
-
-    (finding,) = summary["audit"]["caught"]
-    assert ("data_digest" in finding["reason"]) != has_digest

@@ -113,7 +113,7 @@ def test_a_resumed_run_has_the_same_burst(stop: int, tmp_path: Path) -> None:
 def test_extending_a_run_cannot_move_the_burst(tmp_path: Path) -> None:
     comlad.run(BURST, out=tmp_path, progress=False)
 
-    with pytest.raises(ConfigError, match="moves with rounds"):
+    with pytest.raises(ConfigError, match=r"written with \[attack\] schedule = {'first': 3"):
         comlad.run(BURST, {"rounds": 9}, out=tmp_path, resume=True, progress=False)
 
 

@@ -310,8 +310,8 @@ class TestCheckpointWithoutItsLog:
             comlad.run("iris.toml", start_from=OUT)
         continued = comlad.run("iris.toml", start_from=self.CHECKPOINT)
 
-        assert f"--start-from {self.CHECKPOINT}" in str(resumed.value)
-        assert str(self.CHECKPOINT) in str(started.value)
+        assert f"{self.CHECKPOINT}; begin a new run" in str(resumed.value)
+        assert "name an .npz file in its checkpoints/" in str(started.value)
         # Full gradients and plain SGD have no state besides the model.
         assert continued.model == pytest.approx(comlad.run("iris.toml", {"rounds": 12}).model)
 

@@ -126,7 +126,7 @@ def test_a_study_refuses_device_data(key: str, value: object, capsys: Capture) -
 
 
 def test_a_misplaced_dataset_is_not_mistaken_for_device_data(capsys: Capture) -> None:
-    assert "[problem]" in refusal("comlad run iris.toml --set data=wine", capsys)
+    assert "did you mean problem.data?" in refusal("comlad run iris.toml --set data=wine", capsys)
 
 
 def test_a_study_refuses_listen(capsys: Capture) -> None:

@@ -168,7 +168,7 @@ def test_a_command_names_the_reason_why_join_has_refused(command: list[str]) -> 
 
     done = run_comlad(*command)
 
-    assert "comlad: the script raised ConfigError: state['x'] is a object" in done.stderr
+    assert "comlad: the script raised ConfigError: state['x'] has the type object" in done.stderr
 
 
 def test_a_script_can_join_after_it_has_caught_a_refusal() -> None:

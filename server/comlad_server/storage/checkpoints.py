@@ -358,7 +358,12 @@ def _check_settings(
     earlier: Mapping[str, Any], current: Mapping[str, Any], experiment: Experiment
 ) -> None:
     """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
-    for name in dict.fromkeys([*current, *earlier]):
+    names = [*current, *earlier]
+    if earlier.get("step", {}).get("cosine"):
+        # A preset may derive further settings from `rounds`, but the schedule is the obstacle.
+        names.insert(0, "step")
+
+    for name in dict.fromkeys(names):
         old = without_locations(earlier, experiment).get(name)
         new = without_locations(current, experiment).get(name)
         if old == new:

@@ -148,7 +148,7 @@ def test_gives_our_name(wrong: str, suggestion: str, right: str) -> None:
         ("local.batch_size=2", "sampling.batch_size"),
         ("nesterov=false", "step.nesterov"),
         ("aggregator.redraw=true", "devices.redraw"),
-        ("devices.start_from=x", "a top-level key"),
+        ("devices.start_from=x", "the top-level key"),
         ("keep=3", "compressor.keep"),
     ],
 )
@@ -156,7 +156,7 @@ def test_names_the_place_of_a_misplaced_key(wrong: str, place: str) -> None:
     with raises("unknown-name") as caught:
         read(wrong)
 
-    _, _, places = str(caught.value).partition("the name is valid as ")
+    _, _, places = str(caught.value).partition("did you mean ")
     assert place in places
 
 
@@ -165,6 +165,7 @@ def test_names_the_kind_that_lacks_a_key() -> None:
         read("problem.model=cnn")
 
     assert "(kind 'softmax-regression') unknown key 'model'" in str(caught.value)
+    assert str(caught.value).endswith("did you mean problem.kind = 'torch'?")
 
 
 def test_suggests_only_a_similar_name() -> None:

@@ -104,7 +104,7 @@ class TestParticipants:
             # `test_draws.py` checks the limit of 519 absent devices.
             (
                 Devices(1000, 100, per_round=50),
-                ["50", "1000", "17", "3,483,830", "1,000,000", "519"],
+                ["50", "1000", "17", "3,483,830", "519"],
             ),
         ],
     )

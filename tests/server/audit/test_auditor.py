@@ -70,8 +70,8 @@ class TestEveryEstimator:
     ("attack", "reason"),
     [
         ("sign-flip", "-2 times"),
-        ("zero", "zeros"),
-        ("ipm", "%"),
+        ("zero", "the difference has the norm 297, and the honest reply 297"),
+        ("ipm", "does not have the honest bytes"),
         ("non-finite", "invalid"),
     ],
 )

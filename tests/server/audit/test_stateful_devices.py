@@ -106,16 +106,15 @@ def test_the_advice_trains_a_problem_that_needs_its_own_learning_rate() -> None:
 
 
 @pytest.mark.parametrize("compressor", ['{kind="top-k",keep=0.1}', '{kind="scaled-sign"}'])
-def test_the_error_about_a_biased_compressor_names_no_device_state(compressor: str) -> None:
+def test_the_error_about_a_biased_compressor_has_remedies_for_audits(compressor: str) -> None:
     tables = with_assignments(ATTACKED, [f"compressor={compressor}", "step.learning_rate=0.5"])
 
     with raises("conflict") as caught:
         comlad.run(tables, progress=False)
 
-    assert "ef21" not in str(caught.value)
-    # Both remedies give a valid experiment.
-    (unbiased,) = re.findall(r"compressor = {.*}", str(caught.value))
-    prepare(read_experiment(with_assignments(tables, [unbiased])))
+    assert '"ef21" (not with [audit]), use an unbiased compressor such as qsgd' in str(caught.value)
+    # Both remaining remedies give a valid experiment.
+    prepare(read_experiment(with_assignments(tables, ['compressor={kind="qsgd", levels=7}'])))
     small(f"compressor={compressor}", "estimator.biased=true", audit={})
 
 

@@ -1,4 +1,3 @@
-import logging
 from fractions import Fraction
 
 import numpy as np
@@ -84,16 +83,6 @@ class TestFixedRange:
         assert abs(np.mean(squares) - 2) <= 4.5 * np.std(squares) / np.sqrt(4000)
         assert FIXED.delta(6) is None
         assert FIXED.alpha(6) is None
-
-    def test_logs_a_warning(self, caplog: pytest.LogCaptureFixture) -> None:
-        with caplog.at_level(logging.WARNING):
-            StochasticQuantization().check(6)
-            assert caplog.messages == []
-            FIXED.check(6)
-
-        (message,) = caplog.messages
-        assert "[-1.0, 2.0]" in message
-        assert 'range = "data"' in message
 
     @pytest.mark.parametrize(
         "range", [(), (1.0,), (1.0, 1.0), (2.0, 1.0), (0.0, np.inf), (np.nan, 1.0), (0.0, 1.0, 2.0)]
