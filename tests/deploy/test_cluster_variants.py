@@ -160,12 +160,11 @@ def test_a_static_executable_runs_as_the_guide_and_the_error_say(tmp_path: Path)
     blocks = code_blocks(read_page("docs/guides/docker-compose.md"), "sh")
     [script] = (block for block in blocks if "-static" in block)
     clone = clone_working_tree(tmp_path / "clone", umask=0o022, autocrlf=False)
-    variables = script.partition("make cluster-demo ")[2].strip()
 
     refusal = run_demo(tmp_path, 2, ATTACK="./flip")
     run("sh", "-ec", f"cd {clone}\n{script}", OUT=str(tmp_path), ROUNDS="5")
 
-    assert refusal.endswith(f"deploy/compose/experiment.toml, and set {variables}\n")
+    assert refusal.endswith('the kind "filter" with the parameter command = ["./PROGRAM"]\n')
     report = report_in(tmp_path)
     assert report["experiment"]["attack"]["kind"] == "filter"
     assert report["replay"]["equal"]

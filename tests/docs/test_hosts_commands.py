@@ -21,7 +21,7 @@ def test_run_on_four_hosts(guide: str, four_hosts: Bed, tmp_path: Path) -> None:
     done = four_hosts.laptop.comlad(*command[1:], cwd=directory)
 
     assert done.returncode == 0, done.stderr
-    assert "more devices than the f" not in done.stderr
+    assert "one malicious host" not in done.stderr
     (results,) = directory.glob("out/*/results.json")
     for run in json.loads(results.read_text())["runs"]:
         assert run["failure"] is None

@@ -102,9 +102,8 @@ def test_a_study_says_each_once(caplog: pytest.LogCaptureFixture) -> None:
 
     run_study(Path("study.toml"), Path("out"), dry_run=True)
 
-    unequal, default, warning = caplog.messages
+    unequal, warning = caplog.messages
     assert "has f = 0" in unequal
-    assert DEFAULT in default
     assert WARNING in warning
 
 

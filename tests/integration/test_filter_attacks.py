@@ -170,7 +170,7 @@ def test_a_device_refuses_a_missing_program_before_it_connects(tmp_path: Path) -
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
     assert done.returncode == 2
-    assert f"{tmp_path / 'flip'} does not exist" in done.stderr
+    assert f"'./flip' is not an executable program on the PATH or in {tmp_path}" in done.stderr
 
 
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
@@ -233,7 +233,7 @@ def test_a_filter_without_its_kind_gets_a_hint(tmp_path: Path) -> None:
     done = run_comlad("run", file, "--per-process=5", cwd=tmp_path)
 
     assert done.returncode == 1
-    assert 'set attack.kind = "filter"' in done.stderr
+    assert 'needs attack.kind = "filter"' in done.stderr
 
 
 def test_a_restarted_server_and_attacker_continue_the_run(tmp_path: Path) -> None:

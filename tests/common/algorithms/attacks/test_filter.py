@@ -144,7 +144,7 @@ class TestFailures:
     @pytest.mark.parametrize(
         ("mode", "problem"),
         [
-            ("float32", "after writing 36 of the reply's 56 bytes; write one 8-byte number"),
+            ("float32", "after writing 36 of the reply's 56 bytes; .*write one 8-byte number"),
             ("closes its output", "closed its standard output"),
         ],
     )
