@@ -137,7 +137,7 @@ def test_only_the_operator_grants_the_tolerance_in_float32(
     claim(monkeypatch, fingerprint=bytes(32))
 
     with loopback_server(experiment(**MLP), tmp_path) as server:
-        with pytest.raises(ServerRefusedError, match="audit.heterogeneous"):
+        with pytest.raises(ServerRefusedError, match=r"audit\.heterogeneous"):
             server.connect([2]).result(PATIENCE_S)
         server.stop()
     summary = run_on_loopback(experiment(**MLP | LISTED), tmp_path / "listed")
