@@ -51,7 +51,7 @@ def test_runs_on_emulated_links(tmp_path: Path) -> None:
 
     output = run_page("measure-bandwidth", tmp_path, slice(-1))  # the last block only simulates
 
-    assert " ".join(output.split()).count("including the setup") == 4  # one for each conclusion
+    assert " ".join(output.split()).count("including the setup") == 3  # one for each saving
     assert "latency" in (tmp_path / "examples/digits/out/links/time-to-accuracy.md").read_text()
     assert summary_in(tmp_path / "examples/digits/out/lte")["network"]["links"]
 

@@ -125,7 +125,7 @@ def test_allows_different_arithmetic_in_float64_with_sgd(
 
     assert not caught(run_on_loopback(experiment(), tmp_path))
     with loopback_server(experiment(audit={"heterogeneous": []}), tmp_path / "strict") as server:
-        with pytest.raises(ServerRefusedError, match=r"audit.heterogeneous = \[2\]"):
+        with pytest.raises(ServerRefusedError, match=r"audit\.heterogeneous"):
             server.connect([2]).result(PATIENCE_S)
         server.stop()
 

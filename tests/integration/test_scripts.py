@@ -373,7 +373,7 @@ def test_ends_a_run_that_has_continued_without_a_blocked_script() -> None:
     done = run(experiment("wait:1:0", count=3, devices=devices), "processes")
 
     assert done.returncode == 0, done.stderr
-    assert "stopping device 1" in done.stderr
+    assert "stopping the unfinished script of device 1" in done.stderr
     wait_for_exit(wait_for_script(1))
 
 

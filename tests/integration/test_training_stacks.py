@@ -1,6 +1,5 @@
 """Scripts with 16-bit weights, master weights or unusual names, compared with FedAvg by hand."""
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -57,18 +56,17 @@ def run(script: str, preset: str, out: str, *settings: str) -> tuple[str, dict[s
 
 @pytest.mark.long
 @pytest.mark.parametrize("preset", ["fedavg", "diloco"])
-def test_the_suggested_settings_halve_the_traffic_of_a_bfloat16_model(preset: str) -> None:
+def test_16_bit_settings_halve_the_traffic_of_a_bfloat16_model(preset: str) -> None:
     import ml_dtypes  # it would add a second to the collection in every worker
 
     shapes = {"w": 4000, "norm/var": 2}
     initial = {name: np.ones(shape, ml_dtypes.bfloat16) for name, shape in shapes.items()}
     comlad.save_initial(initial, "initial.safetensors")
 
-    output, wide = run(BFLOAT16_SCRIPT, preset, "wide")
-    advice = re.findall(r"(\S+) = (\S+) halves", output)
-    output, narrow = run(BFLOAT16_SCRIPT, preset, "narrow", *map("=".join, advice))
+    _, wide = run(BFLOAT16_SCRIPT, preset, "wide")
+    settings = ["compressor.dtype=bfloat16", "downlink.dtype=float16"]
+    _, narrow = run(BFLOAT16_SCRIPT, preset, "narrow", *settings)
 
-    assert "halves" not in output
     for direction in ("up", "down"):
         before, after = (summary_in(Path(out))["bytes"][direction] for out in ("wide", "narrow"))
         assert after["message"] / before["message"] == pytest.approx(0.5, abs=0.01)

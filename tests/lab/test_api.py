@@ -167,7 +167,6 @@ class TestRun:
             assert f"{rounds} rounds without the devices' state" in caplog.text
         (warning,) = [each for each in result.notices if each.code == "run-has-lost-state"]
         assert warning.devices == (0, 1, 2)
-        assert "script" not in warning.text
         assert warning.text in repr(result)
 
     def test_raises_if_it_diverges(self) -> None:

@@ -140,7 +140,8 @@ def replay_run(run: RunReader) -> ReplayResult:
     if experiment.uses_scripts and experiment.devices.command is None:
         message = (
             "the run has not recorded the command of its scripts; set devices.command in its "
-            "experiment file, and use comlad run --engine inprocess --replay"
+            "experiment file, and use comlad run EXPERIMENT.toml --engine inprocess "
+            f"--replay {file}"
         )
         raise ConfigError(message, key="devices.command", code="missing")
 

@@ -66,7 +66,8 @@ def print_report_only_count(warnings: Iterable[Notice], report: Path) -> None:
     """Say how many of these warnings `log_doubts` leaves out, and where to read them."""
     count = sum(warning.code in REPORT_ONLY_CODES for warning in warnings)
     if count:
-        print(f"warnings about weak methods or models in {report}: {count}", file=sys.stderr)
+        text = f"warnings about weak methods or models in {report}: {count}"
+        print(f"comlad: {text}", file=sys.stderr)
 
 
 def once_per_code(occurrences: Iterable[Occurrence], run_count: int = 0) -> list[Notice]:

@@ -198,7 +198,7 @@ def test_shows_the_traceback_of_a_script_that_fails(check: Check) -> None:
 @pytest.mark.long
 def test_gives_the_script_the_settings_of_the_guides_command(check: Check) -> None:
     blocks = code_blocks(read_page("docs/guides/own-loop.md"), "sh")
-    [command] = [block for block in blocks if "--experiment" in block]
+    [command] = [block for block in blocks if block.startswith("comlad check --experiment")]
     options = shlex.split(command)[2:-2]
     devices = {"count": 5, "byzantine": 1}
     write_experiment(devices=devices, attack={"kind": "absent.py:Attack"}, script={"lr": 0.5})

@@ -125,9 +125,7 @@ def test_compares_seven_methods(
     view, *_ = json.loads(page.partition('id="views">')[2].partition("<")[0])
     accuracies = [run["metrics"]["accuracy"][-1] for run in results["runs"]]
     own = accuracies.pop(METHODS.index(COM_LAD))
-    scores = f"accuracy {own:.1%} (final result without a defense: {accuracies[0]:.1%})"
-    assert view["headline"].startswith("Com-LAD (")
-    assert scores in view["headline"]
+    assert view["headline"].startswith(f"Com-LAD reaches {own:.1%} accuracy ({accuracies[0]:.1%} ")
     assert [row["score"] for row in view["comparison"]["rows"]] == [own, *accuracies]
 
 

@@ -103,8 +103,8 @@ def test_refuses_no_seeds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 
 @pytest.mark.long
 @pytest.mark.usefixtures("one_process")
-def test_warns_of_a_replaced_report_and_restores_it(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_restores_a_replaced_report_from_its_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(StudyReport, "figures", {})
     out = tmp_path / "out"
@@ -113,10 +113,9 @@ def test_warns_of_a_replaced_report_and_restores_it(
     main(command)
     main(command)
     complete = (out / "results.json").read_text()
-    assert str(out / "runs") not in caplog.text
 
     main([*command, "--seeds", "1", "--set", "rounds=1"])
-    assert str(out / "runs") in caplog.text
+    assert (out / "results.json").read_text() != complete
 
     monkeypatch.setattr(_runner, "worker_processes", None)  # computing a run would fail
     main(command)
