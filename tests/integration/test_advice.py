@@ -162,7 +162,9 @@ def test_class_weights_recover_a_lost_class_that_is_rare(tmp_path: Path) -> None
     np.savez(tmp_path / "rare.npz", features=features, labels=labels)
     rare = {"problem": {"data": str(tmp_path / "rare.npz"), "held_out": 0.5}}
 
-    assert only_notice(run(rare), "classes-missed").text == "recall is at most 0% for class 9"
+    assert only_notice(run(rare), "classes-missed").text.startswith(
+        "recall is at most 0% for class 9;"
+    )
     assert is_good(run(rare, {"problem": {"class_weights": "balanced"}}))
 
 

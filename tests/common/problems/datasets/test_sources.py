@@ -264,7 +264,7 @@ def test_error_for_an_unknown_column_names_some(tmp_path: Path, count: int, name
     with raises("unknown-name", "label") as caught:
         read_samples(str(path), label="kind")
 
-    assert str(caught.value).endswith(names)
+    assert f"the first line has {names}; name the columns" in str(caught.value)
 
 
 def test_unknown_name_suggests_a_similar_one() -> None:
