@@ -127,7 +127,7 @@ def test_refuses_to_tolerate_the_client_with_most_samples() -> None:
     with raises("invalid-value", "f") as caught:
         RobustAggregator("median", 1, SAMPLES)
 
-    assert "f = 0.3" in str(caught.value)
+    assert "set f to a fraction of the samples" in str(caught.value)
 
 
 def test_the_page_s_job_learns_the_model(tmp_path: Path) -> None:
