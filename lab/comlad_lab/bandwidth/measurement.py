@@ -37,8 +37,8 @@ from comlad_server.setup import check_local_devices, check_weights, prepare
 _USUAL_METRICS = ("loss", "accuracy")
 _MAX_LABEL_LENGTH = 30
 _NO_TARGET = (
-    "There is no target, which needs a metric that every run has and some run improves: the "
-    "accuracy, the loss, or one in evaluation.minimize or evaluation.maximize."
+    "No target was set. A target needs a metric that all runs report and at least one run "
+    "improves: the accuracy, the loss, or the metric in evaluation.minimize or evaluation.maximize."
 )
 # The table for timed runs that have no target to reach.
 _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")

@@ -134,7 +134,7 @@ def test_bandwidth_says_why_it_has_no_target(
 
     output = " ".join(capsys.readouterr().out.split())
     assert "cover the whole run" in output
-    assert "There is no target, which needs a metric that every run has" in output
+    assert "No target was set. A target needs a metric that all runs report" in output
 
 
 @pytest.mark.parametrize("option", ["--loopback", LINK])
