@@ -137,15 +137,19 @@ def test_a_watcher_does_not_wait_behind_the_calls_of_devices() -> None:
     accepted = 0
     watched = asyncio.Event()
 
-    async def train(*_: object) -> None:
-        nonlocal accepted
-        accepted += not watched.is_set()
-
     class Service(WatchService):
         async def watch(self, _: bytes, context: Any) -> None:
             watched.set()
 
     async def run() -> None:
+        async def train(*_: object) -> None:
+            nonlocal accepted
+            if not watched.is_set() and accepted < 20:
+                accepted += 1
+                # One of gRPC's threads handles the watcher's connection. If that thread has lost
+                # its core, the loop waits for it, so that the count does not depend on the load.
+                watcher.wait_until_read()
+
         server = grpc.aio.server()
         methods: dict[str, Any] = {"Train": grpc.stream_stream_rpc_method_handler(train)}
         handler = grpc.method_handlers_generic_handler("comlad.v1.TrainingService", methods)
