@@ -59,6 +59,34 @@ def test_hospitals_train_on_their_tables_as_the_guide_says(tmp_path: Path) -> No
     assert remaining_objects() == []
 
 
+def test_each_container_can_get_only_its_own_table(tmp_path: Path) -> None:
+    guide = read_page("docs/guides/docker-compose.md")
+    [mount] = re.findall(r'`volumes: \["/srv/lyon(:.*?)"\]`', guide)
+    [table] = re.findall(r"let the script read `(.*?)`", guide)
+    example = shutil.copytree(ROOT / "examples/hospitals", tmp_path / "example")
+    experiment = example / "experiment.toml"
+    experiment.write_text(experiment.read_text().replace("patients-{device}.csv", table))
+    run_script("python write_tables.py", example)
+    services = {}
+    for device in range(5):
+        site = tmp_path / f"site-{device}"
+        site.mkdir()
+        (example / f"patients-{device}.csv").rename(site / Path(table).name)
+        services[f"device-{device}"] = {"volumes": [f"{site}{mount}"]}
+    write_compose(5, example / "compose.yaml")
+    (example / "compose.override.yaml").write_text(json.dumps({"services": services}))
+    files = [f"--file={example / name}" for name in ("compose.yaml", "compose.override.yaml")]
+
+    try:
+        compose(*files, "up", "--no-build", COMLAD_SOURCE=str(ROOT))
+    finally:
+        compose(*files, "down", "--volumes", COMLAD_SOURCE=str(ROOT))
+
+    summary = summary_in(example / "out/run")
+    assert (summary["rounds"], summary["faults"]["missing"]) == (20, 0)
+    assert summary["sites"]["metrics"]["accuracy"] > 0.95
+
+
 @pytest.mark.parametrize("program", [{}, CURRENT], ids=["default", "current"])
 def test_up_prints_no_warning_even_if_the_server_starts_last(
     tmp_path: Path, program: dict[str, str]
