@@ -354,17 +354,11 @@ class RoundWait:
             return [self.pause]
 
         self._next_notice = now + _NOTICE_S
-        reason = f"round {cohort.round}: {too_few.reason}"
-        if declined := sorted(cohort.with_status(ReplyStatus.DECLINED)):
-            reason += (
-                f"; some scripts ({join_names(declined)}) have skipped the round; to skip such "
-                'rounds sooner, set [devices] too_few = "skip"'
-            )
         repeats_left = math.ceil((give_up_at - now) / period_s) - 1
         extended = Extended(
             round=cohort.round,
             devices=sorted(cohort.unanswered),
-            reason=reason,
+            reason=f"round {cohort.round}: {too_few.reason}",
             repeats_left=repeats_left,
             may_be_skipped=self._may_be_skipped,
         )

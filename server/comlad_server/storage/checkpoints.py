@@ -340,7 +340,7 @@ def _read_matching_checkpoint(
     if snapshot.round > max_rounds:
         problem = (
             f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}; "
-            f"set rounds to at least {experiment.rounds + snapshot.round - max_rounds}"
+            "raise rounds"
         )
         raise ConfigError(problem, key="rounds", code="mismatch")
 

@@ -823,14 +823,14 @@ class TestNeededSlowDevice:
         assert driver.proceeds_at() == 780 + 600
         driver.too_few()
 
-    def test_is_named_with_a_setting_that_ends_the_wait(self) -> None:
+    def test_is_named_while_it_is_awaited(self) -> None:
         driver = self.opened()
         driver.decline(3)
         driver.wait(100)
         notice = driver.actions(outputs.Extended)[-1]
         assert notice.devices == [2]
-        assert 'too_few = "skip"' in notice.reason
 
+    def test_is_not_awaited_if_rounds_may_be_skipped(self) -> None:
         driver = self.opened(too_few="skip")
         driver.decline(3)
 

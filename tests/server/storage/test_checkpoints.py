@@ -448,7 +448,7 @@ class TestUnsuitableCheckpoint:
         message = error_of(tmp_path, prepared=with_settings("rounds=4"))
 
         assert "contains 7 rounds" in message
-        assert message.endswith("set rounds to at least 5")
+        assert message.endswith("has only 4; raise rounds")
         assert find(tmp_path, prepared=with_settings("rounds=5")).snapshot.round == 7
 
     def test_in_another_format_is_rejected(
