@@ -210,13 +210,6 @@ class ScriptObjective(Objective):
         """The argument for a function of the user, which may modify it."""
         return {name: array.copy() for name, array in self.named_arrays(model).items()}
 
-    @property
-    def extra_bytes(self) -> int:
-        """The size of the frozen parameters, and of the repetitions of tied tensors in a file."""
-        shapes = {**self.layout.parameters, **self.layout.buffers}
-        repeated = total_size({alias: shapes[name] for alias, name in self.layout.tied.items()})
-        return repeated * self.dtype.itemsize + sum(array.nbytes for array in self.frozen.values())
-
 
 def runs_scripts(problem: object) -> TypeGuard[ScriptProblem]:
     """Return True if training scripts compute the updates of a problem."""

@@ -33,7 +33,6 @@ from comlad_server.advice import (
     RunAdvisor,
     after_run,
     before_run,
-    disk_space_warnings,
     sample_weight_warnings,
     simulation_warnings,
 )
@@ -336,12 +335,8 @@ def _run_simulated(
     log_notices(logger, engine_warnings)
     if resumed is not None and not resumed.snapshot.device_states():
         warn_of_lost_states(prepared, resumed.snapshot.round)
-    saves_checkpoints = settings.checkpoint_every != 0
-    disk_warnings = disk_space_warnings(
-        prepared, out, saves_checkpoints=saves_checkpoints, runs_devices=True
-    )
-    log_notices(logger, disk_warnings)
 
+    saves_checkpoints = settings.checkpoint_every != 0
     resume = settings.resume
     overwrite = settings.overwrite
     run = identify_run(out, experiment, resumed, resume=resume, overwrite=overwrite)

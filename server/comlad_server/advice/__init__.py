@@ -14,14 +14,12 @@ Some programs need only a part of that advice, or have facts that the others lac
     experiment_warnings      a study checks its experiments before it loads any data
     sample_weight_warnings   a local run knows the sample counts before its devices join
     simulation_warnings      the in-process engine ignores some settings
-    disk_space_warnings      a server knows its output directory
     with_device_advice       a live status flags devices before the run has ended
     skipped_round_warnings   the dashboard shows them before the run has ended
 """
 
 from comlad_server.advice._after import after_run, skipped_round_warnings
 from comlad_server.advice._before import before_run, experiment_warnings
-from comlad_server.advice._before._resources import disk_space_warnings
 from comlad_server.advice._before._simulation import simulation_warnings
 from comlad_server.advice._before._weights import sample_weight_warnings
 from comlad_server.advice._devices import with_device_advice
@@ -31,7 +29,6 @@ __all__ = [
     "RunAdvisor",
     "after_run",
     "before_run",
-    "disk_space_warnings",
     "experiment_warnings",
     "sample_weight_warnings",
     "simulation_warnings",
