@@ -118,7 +118,10 @@ def test_the_function_in_the_error_never_takes_numbers_for_categories() -> None:
     [
         *((name, SHUFFLED**2) for name in ("", "Unnamed: 0", "Unnamed: 0.1", "index")),
         *((name, SHUFFLED**2) for name in ("id", "customer_id", "PassengerId")),
+        *((name, SHUFFLED**2) for name in ("Index", "idx", "level_0", "__index_level_0__", "...1")),
+        *((name, SHUFFLED**2) for name in ("#", "rownames", "Row.names", "row_number", "rowid")),
         ("number", SHUFFLED + 1),
+        ("X", np.random.default_rng(0).permutation(40)[:30]),  # a training split of 40 rows
         ("number", ROWS**2),
         ("number", -(ROWS**2)),
     ],
@@ -148,6 +151,14 @@ def test_ordinary_columns_are_not_ids() -> None:
     pd.DataFrame({**columns, "label": ROWS}).to_csv("my.csv", index=False)
 
     assert read_samples("my.csv").columns == tuple(columns)
+
+
+def test_integers_that_are_distinct_by_chance_are_not_ids() -> None:
+    # 200 of 80,000 values are distinct in about 78% of all tables.
+    salaries = np.random.default_rng(0).choice(np.arange(20_000, 100_000), 200, replace=False)
+    pd.DataFrame({"salary": salaries, "label": salaries % 2}).to_csv("my.csv", index=False)
+
+    assert read_samples("my.csv").columns == ("salary",)
 
 
 def test_reads_truth_values_and_the_class_none(tmp_path: Path) -> None:
