@@ -239,7 +239,7 @@ class ReportsNoEffect(Protocol):
     def no_effect(self, devices: int, rounds: int) -> str | None:
         """Return a warning if the parameters make the attack ineffective, otherwise None.
 
-        The warning names the parameter at fault, and should suggest a better value.
+        The warning names the parameter at fault.
 
         Args:
             devices: N, the number of devices in the run.

@@ -61,8 +61,8 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
     Warns:
         start-has-different-encoding: The model in `start_from` was trained with different columns,
             classes or feature scales, so it does not match this data.
-            Fix: Set `columns`, `classes`, `means` and `deviations` in `[problem]` to the values in
-            that run's `model.json`. Otherwise, expect training to take as long as from scratch.
+            Fix: Use data with the columns, classes and scales in that run's `model.json`.
+            Otherwise, expect training to take as long as from scratch.
     """
     if start_from is None or encoding is None:
         return []
@@ -84,7 +84,7 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
         Notice(
             "start-has-different-encoding",
             f"start_from = {start_from!r}: that run used {difference}, so its model does not match "
-            "this data; use the same settings, or expect to train as long as from scratch",
+            "this data; encode the data the same way, or expect to train as long as from scratch",
         )
     ]
 
