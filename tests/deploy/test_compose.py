@@ -261,6 +261,7 @@ def test_only_setup_gets_the_experiments_variables_and_none_has_a_default() -> N
     variables = services.pop("setup")["environment"]
 
     assert set(variables.values()) == {None}
+    del variables["DATA"]  # it must reach setup, which refuses it
     for name in variables:
         assert f"\n#{name}=" in (COMPOSE / ".env").read_text("utf-8")
         assert not any(name in service.get("environment", {}) for service in services.values())

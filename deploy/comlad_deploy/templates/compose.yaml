@@ -61,6 +61,7 @@ services:
       ROUNDS:
       ATTACK:
       ATTACK_PARAMETERS:
+      DATA:  # removed; setup refuses it
       ATTACKER_IMAGE:
       {% if is_checked %}
       ATTACKER_CONFIG:
