@@ -11,6 +11,7 @@ from comlad_server.advice._before._audits import audit_warnings
 from comlad_server.advice._before._evaluation import evaluation_warnings
 from comlad_server.advice._before._reruns import derived_settings_warnings, rerun_warnings
 from comlad_server.advice._before._robustness import robustness_warnings, sparse_update_warnings
+from comlad_server.advice._before._short_runs import short_run_warnings
 from comlad_server.advice._before._start import encoding_warnings, leakage_warnings
 from comlad_server.advice._before._trusted_device import missing_class_warnings
 from comlad_server.advice._before._unused_settings import (
@@ -35,6 +36,7 @@ def before_run(prepared: PreparedRun) -> list[Notice]:
         *missing_class_warnings(experiment, data),
         *encoding_warnings(experiment.start_from, data.encoding),
         *unused_downlink_warnings(prepared),
+        *short_run_warnings(prepared),
         *sparse_update_warnings(experiment, prepared.method.width),
         *audit_warnings(prepared),
         *trigger_warnings(prepared),
