@@ -222,7 +222,7 @@ def test_a_filter_in_an_image_gives_the_model_of_sign_flip_on_twenty_devices(
     assert report["experiment"]["attack"]["kind"] == "filter"
     assert [device["accepted"] for device in report["by_device"]] == [5] * 20
     assert report["model_sha256"] == in_process(tmp_path, "--set=attack={kind='sign-flip'}")
-    assert "not replayed: only the attackers' containers run ATTACKER_IMAGE" in output
+    assert "not replayed: only the devices run scripts, external attackers and" in output
     assert (ROOT / "deploy/compose/compose.yaml").read_bytes() == compose_file
 
 
@@ -248,14 +248,14 @@ def test_runs_the_attack_command_of_an_experiment_after_an_interrupted_demo(tmp_
 
     built_in = "--set=attack={kind='sign-flip', factor=-0.3}"
     assert report_in(tmp_path)["model_sha256"] == in_process(tmp_path, built_in)
-    assert "not replayed: one process cannot simulate an external attacker" in output
+    assert "not replayed: only the devices run scripts, external attackers and" in output
 
 
 @pytest.mark.parametrize(
     ("lines", "status", "message"),
     [
         ('CMD ["cat"]', 1, "LABEL comlad.attack=filter"),
-        ('LABEL comlad.attack=filter\nCMD ["absent"]', 2, "absent is not on its PATH"),
+        ('LABEL comlad.attack=filter\nCMD ["absent"]', 2, "absent is not an executable"),
     ],
     ids=["no label", "no program"],
 )

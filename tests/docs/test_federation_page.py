@@ -57,7 +57,7 @@ def test_the_commands_run_the_example(tmp_path: Path) -> None:
     assert block_with("text", "retired device 2") in log
     # The influence is estimated from secretly drawn rounds.
     assert DEVICE_TABLE in re.sub(r"(?<=443baed1) +\d+%", "          ?", output)
-    assert "accuracy 0.9" in output.partition("federation: evaluation only")[2].splitlines()[2]
+    assert "accuracy 0.9" in output.partition("federation: 0 rounds")[2].splitlines()[1]
     history = summary_in(example / "out/first")["script_history"]
     assert [period["config"]["learning_rate"] for period in history] == [0.01, 0.001, 0.001]
 

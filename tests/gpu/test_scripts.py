@@ -194,7 +194,7 @@ NOISY = "torch.use_deterministic_algorithms(False)"  # as if a kernel had no det
 @pytest.mark.parametrize(
     ("state", "setting", "verdicts"),
     [
-        (SAVED, "", ["ok a restarted script sends the same updates\n"]),
+        (SAVED, "", ["ok a restarted script sends the same updates, within 0%\n"]),
         (SAVED, NOISY, ["ok", "skipped"]),
         ("None", NOISY, ["FAILED"]),
     ],

@@ -109,7 +109,6 @@ def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(
     first = summary_in(Path("out"))["device_directories"]
     printed = capsys.readouterr().out
     assert f"files     {first['0']} and 1 more" in printed
-    assert printed.count("share one working directory") == 1
 
     pretrain(100)
     Path("starts.txt").unlink()

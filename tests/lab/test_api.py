@@ -277,11 +277,11 @@ class TestStudy:
         assert "audit" in json.loads(Path("out/study/results.json").read_text())["experiment"]
 
     @pytest.mark.parametrize("keys", [{"table": {"value": "los"}}, {"curves": ["los"]}])
-    def test_reports_a_misspelled_value_before_any_run(self, keys: dict[str, Any]) -> None:
+    def test_reports_a_misspelled_value_and_keeps_the_runs(self, keys: dict[str, Any]) -> None:
         with raises("unknown-name"):
-            comlad.study({"experiment": tables(), **keys})
+            comlad.study({"experiment": tables(), **keys}, seeds=1, jobs=1)
 
-        assert not Path("out").exists()
+        assert list(Path("out/study/runs").glob("*.json"))
 
     @pytest.mark.usefixtures("no_figures")
     def test_runs_again_after_an_edit_of_the_data(self) -> None:

@@ -106,7 +106,7 @@ def test_class_weights_find_a_rare_class(
 
     # Always predicting "No" is correct for 97% of all samples.
     assert plain["accuracy"] > 0.95
-    assert "balanced 0.5000\n  recall    No: 1.00, Yes: 0.00\n" in capsys.readouterr().out
+    assert "  recall    lowest first: Yes: 0.00, No: 1.00\n" in capsys.readouterr().out
     assert all(fact in plain["warnings"][0] for fact in ("0%", "class Yes"))
     assert min(weighted["recall"].values()) > 0.5
 
@@ -207,7 +207,7 @@ def test_a_study_warns_once_until_the_data_is_mended(
     np.savez(tmp_path / "my.npz", features=features, labels=labels)
     comlad.study(file, out=out, jobs=1)
 
-    assert caplog.text.count("4 of 4 runs (sparse; unscaled): ") == 1
+    assert caplog.text.count('(affected variants: "sparse", "unscaled")') == 1
     assert caplog.text.count("ignoring ids") == 1
     report = Path(out, "s.md").read_text("utf-8")
     assert report.count("worse than the") == 1

@@ -211,7 +211,7 @@ def test_bandwidth_counts_the_messages_on_loopback() -> None:
     output = python(*COMLAD, "bandwidth", "run.toml", "--loopback")
 
     assert "bytes per device on loopback" in output
-    assert ("no TCP counters" in output) == (sys.platform != "linux")
+    assert ("Message bytes per device" in output) == (sys.platform != "linux")
 
 
 def test_a_run_serves_its_dashboard_and_logs_to_a_tracker() -> None:

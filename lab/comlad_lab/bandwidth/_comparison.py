@@ -36,8 +36,11 @@ from comlad_lab.study import (
 from comlad_server.records import finite
 
 _LOOPBACK = "loopback"
-_NO_COUNTERS = "This system has no TCP counters; measure on Linux to count joins and datasets."
 
+_TOTAL_NOTE = (
+    "The total covers the rounds in which a device takes part, on the link with the most bytes. "
+    "Of the setup, only the first model is timed, and only TCP counters measure the rest."
+)
 _LAYER_NAMES = {
     "message": "Message bytes",
     "tcp": "TCP bytes",
@@ -53,13 +56,11 @@ class Goal:
         metric: The metric that shows the quality; None if the runs have none.
         best: Which value of the metric is best; None if that is unknown.
         target: The value that a run must reach and keep; None to compare whole runs.
-        remark: A sentence that says why there is no target, although one was wanted.
     """
 
     metric: str | None
     best: Best | None = None
     target: float | None = None
-    remark: str = ""
 
     @property
     def name(self) -> str:
@@ -143,8 +144,6 @@ def print_comparison(results: StudyResults, goal: Goal) -> None:
         layer += " (with TLS)"
     place = f" on {links[0]}" if len(links) == 1 else ""
     print(paragraph([f"{layer} per device{place}, seed {results.study.seeds[0]}"]), end="\n\n")
-    if _lacks_tcp(results.finished[0]):
-        print(_NO_COUNTERS, end="\n\n")
 
     headings = ["method", "up per\nround", "down per\nround", "setup\nonce", "total"]
     if len(links) == 1:  # several columns of times leave no room
@@ -216,25 +215,17 @@ def _row(method: _Method, goal: Goal) -> list[str]:
 
 def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Iterator[str]:
     if goal.target is None:
-        yield "The total and the time cover the whole run."
+        yield (
+            "There is no target, so the total and the time cover the whole run. A target needs a "
+            "metric that all runs report and at least one run improves."
+        )
     else:
         target = f"the {goal.name} reaches and keeps {goal.target:.4g}"
         yield f"Rounds, total and time count until {target}."
-    if goal.remark:
-        yield goal.remark
-    if goal.target is not None and any(goal.cost(each.run, "rounds") == 0 for each in methods):
-        yield "The initial model already meets the target."
-
-    if not _lacks_tcp(results.finished[0]):
-        yield "The total includes the setup, of which only the first model is timed."
-    experiments = [results.study.resolve(variant.tables) for variant in results.study.variants()]
-    if any(experiment and experiment.devices.per_round for experiment in experiments):
-        yield "With per_round, the total counts only a device's share of the rounds."
+    yield _TOTAL_NOTE
     if results.uploaded_bytes:
         size = readable_bytes(results.uploaded_bytes)
         yield f"Installing on the hosts took another {size} in all, for any number of runs."
-    if len(methods[0].runs_by_link) > 1:
-        yield "Each row shows the link with the most bytes."
 
     yield from explain_marks([mark for method in methods for mark in method.marks])
     if results.tunneled_hosts:

@@ -13,7 +13,6 @@ from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_s
 from comlad_lab.bandwidth.traffic import Federation
 from comlad_lab.engines.processing import (
     device_seconds,
-    has_measured_cost,
     server_seconds,
 )
 from comlad_server.setup import method_for_layout
@@ -32,7 +31,6 @@ class RoundCost(NamedTuple):
         server_s: The processing time of the server.
         sends_changes: Whether rounds send only the changes of the model or of its buffers. The
             first download then counts as setup, as in the ledger.
-        is_guess: Whether the times include a custom compressor, whose speed is unknown.
     """
 
     federation: Federation
@@ -40,7 +38,6 @@ class RoundCost(NamedTuple):
     device_s: float
     server_s: float
     sends_changes: bool = False
-    is_guess: bool = False
 
     @classmethod
     def of(cls, experiment: Experiment, federation: Federation) -> "RoundCost":
@@ -61,7 +58,6 @@ class RoundCost(NamedTuple):
             device_s=device.total,
             server_s=server_seconds(method),
             sends_changes=compresses_downlink or has_buffers,
-            is_guess=not has_measured_cost(method.compressor),
         )
 
     @property

@@ -243,7 +243,6 @@ class _Report:
                     link: Seconds.of(cost, times)._asdict() for link, times in self.times.items()
                 },
                 "processing_seconds": {"device": cost.device_s, "server": cost.server_s},
-                "processing_is_guess": cost.is_guess,
                 "break_even_bits_per_s": None if break_even == math.inf else break_even,
             }
         return {
@@ -259,10 +258,7 @@ class _Report:
         }
 
     def to_text(self) -> str:
-        notes = [_ESTIMATE_NOTE]
-        if any(cost.sizes.is_range for cost in self.costs.values()):
-            notes.append("≤ marks an upper bound.")
-        notes.append("--json has all details.")
+        notes = [_ESTIMATE_NOTE, "≤ marks an upper bound. --json has all details."]
 
         title = paragraph([self._title()])
         conclusion = map(paragraph, self._savings()) if self.has_experiments else ()

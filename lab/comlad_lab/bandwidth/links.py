@@ -6,7 +6,7 @@ from typing import Any
 
 from comlad.config import Override, error_context, read_toml, require, with_overrides, written_in
 from comlad.experiment import with_absolute_paths
-from comlad.experiment.network import PROFILES, Network
+from comlad.experiment.network import Network
 
 
 def require_distinct_links(links: Sequence[str]) -> None:
@@ -34,7 +34,4 @@ def _parse_part(part: str) -> Override:
     if "=" in part:
         return Override.parse(part)
 
-    requirement = f"must be one of {', '.join(PROFILES)}"
-    hint = "describe any other link by its settings, as in uplink=20mbit,downlink=100mbit,rtt_ms=30"
-    require(part.strip() in PROFILES, "profile", part, requirement, hint)
     return Override("profile", part.strip())

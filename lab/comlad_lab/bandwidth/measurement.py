@@ -35,11 +35,6 @@ from comlad_server.setup import check_local_devices, check_weights, prepare
 
 # The metrics that the tables of bandwidth.toml name.
 _USUAL_METRICS = ("loss", "accuracy")
-_MAX_LABEL_LENGTH = 30
-_NO_TARGET = (
-    "No target was set. A target needs a metric that all runs report and at least one run "
-    "improves: the accuracy, the loss, or the metric in evaluation.minimize or evaluation.maximize."
-)
 # The table for timed runs that have no target to reach.
 _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
 
@@ -146,7 +141,7 @@ def bandwidth_study(
             study, experiment={}, text="", title="Bandwidth", seeds=(common_seed,), curves=()
         )
     if study.hosts:  # a method keeps any [network], so that the study refuses it
-        axes["link"] = {_label_of(study.hosts): {}}
+        axes["link"] = {"the hosts": {}}
     elif files:
         networks = [method.pop("network", None) for method in methods.values()]
         has_network = any(network is not None for network in networks)
@@ -163,12 +158,6 @@ def bandwidth_study(
         table_target: Any = goal if has_goal else "common"
         tables = tuple(replace(table, value=metric, target=table_target) for table in tables)
     return replace(study, axes=axes, tables=tables)
-
-
-def _label_of(hosts: Sequence[str]) -> str:
-    """The heading of the hosts' column in the tables."""
-    listing = ",".join(hosts)
-    return listing if len(listing) <= _MAX_LABEL_LENGTH else "the hosts"
 
 
 def _check_methods(study: Study, script_models: ScriptModels, *, needs_accuracy: bool) -> None:
@@ -217,7 +206,7 @@ def _choose_goal(results: StudyResults, table: TableOptions) -> Goal:
         target = Cells(results, replace(table, value=metric, best=ranked[metric])).target
         if target is not None and not math.isnan(target):
             return Goal(metric, ranked[metric], target)
-    return replace(whole_runs, remark=_NO_TARGET)
+    return whole_runs
 
 
 def _byte_tables(

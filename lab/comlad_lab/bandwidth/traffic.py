@@ -60,10 +60,7 @@ class Federation:
 
 
 def readable_download(sizes: MessageSizes) -> str:
-    """Format the download of a round, as a range such as "1.5–9.0 MB" if the updates matter."""
+    """Format the download of a round, as a range if it depends on the updates."""
     low = readable_bytes(sizes.down_if_same_coordinates)
     high = readable_bytes(sizes.down)
-    if low == high:
-        return high
-    number, _, unit = low.partition(" ")
-    return f"{number}–{high}" if high.endswith(f" {unit}") else f"{low}–{high}"
+    return high if low == high else f"{low}–{high}"

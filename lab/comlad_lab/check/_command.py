@@ -78,4 +78,7 @@ def check_script(
 def _describe_setup(setup: Setup) -> str:
     role = f"device {setup.device} of {setup.experiment.devices.count}"
     weights = "its own weights" if setup.initial is None else setup.initial.name
-    return f"Checking `{shlex.join(setup.command)}` as {role}, starting from {weights}"
+    return (
+        f"Checking `{shlex.join(setup.command)}` as {role}, starting from {weights}\n"
+        "Later rounds perturb the weights slightly."
+    )

@@ -17,13 +17,12 @@ import numpy as np
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.exact import bits_differ
-from comlad.arrays.tensors import Array, read_layout
+from comlad.arrays.tensors import Array
 from comlad.experiment import read_experiment
 from comlad.rounds import draw_tasks
 from comlad.rounds.stages import ScriptResult
 from comlad.wire import RUN_ID_BYTES
 from comlad_deploy.gpus import visible_gpus
-from comlad_device.launcher.process import ScriptError
 from comlad_device.script import LoggedWarning, ScriptFacts, ScriptNotes, TensorEntry
 from comlad_lab.check._session import Checksums, InspectedScript, RoundInput, started_script
 from comlad_lab.check._setup import Setup
@@ -73,7 +72,6 @@ class Observations:
         survivals: One measurement for each round that had a tracer and an update.
         restart: None if the script was not restarted.
         warnings: The warnings that comlad has logged in the script.
-        has_unsent_summary: Whether the initial file summarizes the tensors that are never sent.
     """
 
     tensors: list[TensorEntry] = field(default_factory=list)
@@ -84,7 +82,6 @@ class Observations:
     survivals: list[Survival] = field(default_factory=list)
     restart: RestartResult | None = None
     warnings: list[LoggedWarning] = field(default_factory=list)
-    has_unsent_summary: bool = True
 
     @property
     def seconds_per_round(self) -> float:
@@ -143,7 +140,6 @@ class Rehearsal:
             script.admit(prepared, self._facts, ScriptNotes(), self._scratch)
             self._train_without_interruption(script, prepared)
         observations.tensors = script.tensors
-        observations.has_unsent_summary = read_layout(self._initial).unsent is not None
         observations.ranks = script.ranks
         observations.warnings += script.warnings
         self._first_generators = script.first_generators
@@ -183,7 +179,7 @@ class Rehearsal:
                 subsets=_assigned_subsets(prepared, self._setup.device, number),
             )
             started = time.perf_counter()
-            result = _train(script, task, state, is_traced=tracer is not None)
+            result = script.train(task, state)
             observations.seconds.append(time.perf_counter() - started)
 
             state = result.state
@@ -301,18 +297,6 @@ def _assigned_subsets(prepared: PreparedRun, device: int, round: int) -> list[in
     tasks, permutation = draw_tasks(method, method.seed, round)
     subsets: list[int] = method.coding.subsets(tasks[[device]], permutation)[0].tolist()
     return subsets
-
-
-def _train(
-    script: InspectedScript, task: RoundInput, state: StateVectors, *, is_traced: bool
-) -> ScriptResult:
-    try:
-        return script.train(task, state)
-    except ScriptError as error:
-        if not is_traced:
-            raise
-        note = "the check had slightly perturbed the weights of this round"
-        raise ScriptError(f"{error} ({note})") from error
 
 
 def _relative_distance(first: Changes, second: Changes) -> float:

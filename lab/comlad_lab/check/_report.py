@@ -1,14 +1,12 @@
 """The report of `comlad check`, as plain text or as JSON."""
 
-import re
 import shutil
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from textwrap import fill
 from typing import Any, get_args
 
-from comlad.errors import counted
+from comlad.errors import counted, join_names
 from comlad.wire import readable_bytes
 from comlad_device.script import TensorEntry, TensorKind
 from comlad_lab.bandwidth.expected_sizes import MessageSizes
@@ -62,7 +60,8 @@ class CheckReport:
             size = sum(tensor.size for tensor in tensors)
             dtypes = ", ".join(dict.fromkeys(tensor.dtype for tensor in tensors))
             yield f"{label}{counted(len(tensors), 'tensor')}, {counted(size, 'value')} ({dtypes})"
-            yield _wrapped(" " * len(label), describe_names([tensor.name for tensor in tensors]))
+            names = [tensor.name for tensor in tensors]
+            yield _wrapped(" " * len(label), join_names(names, _MAX_NAMES))
 
     def _traffic_lines(self) -> Iterator[str]:
         if not self.traffic:
@@ -82,20 +81,6 @@ class CheckReport:
         for check, status, text in self.verdicts:
             shown_status = status.upper() if status in ("warning", "failed") else status
             yield _wrapped(f"  {check:<9}{shown_status:<9}", text)
-
-
-def describe_names(names: Sequence[str]) -> str:
-    """List tensor names briefly. In a long list, "*" replaces the numbers of repeated layers."""
-    if len(names) <= _MAX_NAMES:
-        return ", ".join(names)
-
-    patterns = {name: re.sub(r"\d+", "*", name) for name in names}
-    counts = Counter(patterns.values())
-    groups = Counter(pattern if counts[pattern] > 1 else name for name, pattern in patterns.items())
-    shown = list(groups.items())[:_MAX_NAMES]
-    text = ", ".join(name if count == 1 else f"{name} ({count})" for name, count in shown)
-    remaining = len(names) - sum(count for _, count in shown)
-    return f"{text}, and {remaining:,} more" if remaining else text
 
 
 def _wrapped(label: str, text: str) -> str:

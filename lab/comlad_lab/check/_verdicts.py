@@ -18,10 +18,6 @@ _MAX_NOISE = 0.01
 # Training can amplify the noise of a GPU's unordered sums to this difference. The noise grows in
 # rare jumps, so two restarts may agree far more closely than a third one.
 _AMPLIFIED_NOISE = 0.2
-_SEEDING_FIX = (
-    "at the start of every round, as in torch.manual_seed(round.seed), np.random.seed(round.seed) "
-    "or random.seed(round.seed)"
-)
 # The codes of the warnings that fail a check.
 _FROZEN_CODES = {"frozen-tensors-changed"}
 _RANK_CODES = {"rank-weights-differ", "rank-metrics-differ"}
@@ -49,14 +45,12 @@ def judge(observations: Observations) -> list[CheckVerdict]:
 
 
 def _judge_weights(observations: Observations) -> tuple[Status, str]:
-    if not observations.survivals:
-        return (
-            "skipped",
-            f"this check needs two rounds that change at least {MIN_COORDINATES} values",
-        )
     measured = [survival for survival in observations.survivals if survival.is_conclusive]
     if not measured:
-        return "skipped", "the updates vary too much to find a test perturbation in them"
+        return "skipped", (
+            f"this check needs two rounds that change at least {MIN_COORDINATES} values, and "
+            "updates that are steady enough to reveal a test perturbation"
+        )
 
     lost = [survival for survival in measured if survival.is_lost]
     if not lost:
@@ -76,15 +70,9 @@ def _judge_frozen(observations: Observations) -> tuple[Status, str]:
     problems = _warning_texts(_FROZEN_CODES, observations)
     if problems:
         return "failed", ". ".join(problems)
-    if not any(tensor.kind == "frozen" for tensor in observations.tensors):
-        return "skipped", "the model has no frozen tensors"
-    if observations.update is None:
-        return "skipped", "the script sent no update"
-    if not observations.has_unsent_summary:
-        return "ok", (
-            "the frozen tensors stay unchanged, but the initial file has no summary to compare "
-            "them with; write it again with comlad.save_initial"
-        )
+    has_frozen = any(tensor.kind == "frozen" for tensor in observations.tensors)
+    if not has_frozen or observations.update is None:
+        return "skipped", "this check needs frozen tensors and an update"
     return "ok", "the frozen tensors stay unchanged"
 
 
@@ -92,10 +80,8 @@ def _judge_ranks(observations: Observations) -> tuple[Status, str]:
     problems = _warning_texts(_RANK_CODES, observations)
     if problems:
         return "failed", ". ".join(problems)
-    if observations.ranks == 1:
-        return "skipped", "the script is a single process"
-    if observations.update is None:
-        return "skipped", "the script sent no update"
+    if observations.ranks == 1 or observations.update is None:
+        return "skipped", "this check needs several ranks and an update"
     return "ok", f"all {observations.ranks} ranks agree on the weights and the metrics"
 
 
@@ -104,47 +90,30 @@ def _judge_restart(observations: Observations) -> tuple[Status, str]:
         return "skipped", "this check needs a later round in which the script changes the weights"
 
     effect = observations.restart.effect
-    fix = (
-        "Pass everything that carries over between rounds, such as optimizers, schedulers, "
-        'counters and random generators, as in comlad.join(model, state={"optimizer": optimizer})'
-        ". Renew any iterator over these objects when round.restored is true"
-    )
-    batch_fix = (
-        f"If the script draws batches, it can instead seed its generator {_SEEDING_FIX}. It must "
-        "then create its iterator in each round, and call any sampler.set_epoch with round.number"
-    )
-
     if _is_systematic(observations.restart) and not observations.restart.draws_differently:
-        problem = f"after a restart, the updates differ by {_percent(effect)}"
-        return "failed", f"{problem}. {fix}. {batch_fix}"
+        return "failed", (
+            f"after a restart, the updates differ by {_percent(effect)}. Pass everything that "
+            "carries over between rounds to comlad.join as state=, and seed random generators with "
+            "round.seed; see docs/guides/federation.md#keep-state-across-restarts"
+        )
     if _depends_on_one_seed(observations.restart):
         return "failed", (
             "the script seeds a global random generator only once, so a restart repeats its "
-            f"earliest batches. Seed the generator {_SEEDING_FIX}"
+            "earliest batches. Seed it at the start of every round, as in "
+            "torch.manual_seed(round.seed)"
         )
     return _judge_randomness(observations.restart)
 
 
 def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
     """The verdict for a restart that shows no forgotten state."""
-    effect = restart.effect
-    noise = restart.noise
-    if _is_systematic(restart):
+    largest = max(restart.noise, restart.effect, restart.seed_effect)
+    if _is_systematic(restart) or largest > _MAX_NOISE:
         return "skipped", (
-            f"after a restart, the updates differ by {_percent(effect)}, but the script also draws "
-            "different random numbers, which can hide forgotten state. If a loader has "
-            "persistent_workers=True, check again without it"
+            f"the script is not deterministic: its restarts differ by up to {_percent(largest)}. "
+            "That is not a fault, but it can hide forgotten state"
         )
-    largest = max(noise, effect, restart.seed_effect)
-    if largest > _MAX_NOISE:
-        cause = f"is not deterministic: its restarts differ by up to {_percent(largest)}"
-        return (
-            "skipped",
-            f"the script {cause}. That is not a fault, but it can hide forgotten state",
-        )
-    if effect > 0:
-        return "ok", f"a restarted script sends the same updates, within {_percent(effect)}"
-    return "ok", "a restarted script sends the same updates"
+    return "ok", f"a restarted script sends the same updates, within {_percent(restart.effect)}"
 
 
 def _is_systematic(restart: RestartResult) -> bool:
@@ -163,10 +132,9 @@ def _noise_limit(restart: RestartResult) -> float:
 
 def _judge_updates(observations: Observations) -> Iterator[CheckVerdict]:
     change = None if observations.update is None else observations.update.change
-    if change is None:
-        yield CheckVerdict("updates", "failed", "the script sent no update; call round.send()")
-    elif not change.any():
-        yield CheckVerdict("updates", "failed", "no round has changed the weights")
+    if change is None or not change.any():
+        text = "no round has sent changed weights; train the model, and then call round.send()"
+        yield CheckVerdict("updates", "failed", text)
 
     codes = {warning.code for warning in observations.warnings}
     for text in _warning_texts(codes - _FROZEN_CODES - _RANK_CODES, observations):

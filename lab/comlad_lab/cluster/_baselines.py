@@ -24,6 +24,10 @@ _TIME_LIMIT_S = 180  # for all baselines together
 _METHOD_TABLES = ("preset", "coding", "estimator", "compressor", "aggregator", "step", "downlink")
 _UNDEFENDED = "no-defense"
 _NOTE = "The baselines were simulated with the same data, attack, rounds and seed, without tuning."
+_SKIPPED_NOTE = (
+    f"The baselines were skipped: they require 1 to {_MAX_ROUNDS:,} rounds, and no training "
+    "script, external attacker or ATTACKER_IMAGE."
+)
 
 
 class _Candidate(NamedTuple):
@@ -39,8 +43,8 @@ def plan_baselines(volumes: Volumes, experiment: Experiment, *, has_attacker_ima
     for directory in volumes.comparison.iterdir():
         shutil.rmtree(directory)
 
-    if obstacle := _obstacle(experiment, has_attacker_image):
-        Baselines(note=f"The baselines were skipped: {obstacle}.").write(volumes.results)
+    if not _can_simulate_baselines(experiment, has_attacker_image):
+        Baselines(note=_SKIPPED_NOTE).write(volumes.results)
         return
 
     runs = []
@@ -83,23 +87,17 @@ def simulate_baselines(volumes: Volumes) -> list[str]:
     return omissions
 
 
-def obstacle_to_simulation(experiment: Experiment, has_attacker_image: bool) -> str | None:
-    """The reason why the report's container cannot simulate the attack; None if it can."""
-    if isinstance(experiment.attack, ExternalAttack):
-        return "one process cannot simulate an external attacker"
-    if has_attacker_image:  # it is not trusted, and that container can read all data
-        return "only the attackers' containers run ATTACKER_IMAGE"
-    return None
+def can_simulate_attack(experiment: Experiment, has_attacker_image: bool) -> bool:
+    """Return True if the report's container can run the attack.
+
+    ATTACKER_IMAGE is not trusted, and that container can read all data.
+    """
+    return not has_attacker_image and not isinstance(experiment.attack, ExternalAttack)
 
 
-def _obstacle(experiment: Experiment, has_attacker_image: bool) -> str | None:
-    if experiment.uses_scripts:
-        return "only the devices run the training script"
-    if obstacle := obstacle_to_simulation(experiment, has_attacker_image):
-        return obstacle
-    if not 0 < experiment.rounds <= _MAX_ROUNDS:
-        return f"they require a run with 1 to {_MAX_ROUNDS:,} rounds"
-    return None
+def _can_simulate_baselines(experiment: Experiment, has_attacker_image: bool) -> bool:
+    can_attack = can_simulate_attack(experiment, has_attacker_image)
+    return can_attack and not experiment.uses_scripts and 0 < experiment.rounds <= _MAX_ROUNDS
 
 
 def _candidates(experiment: Experiment) -> Iterator[_Candidate]:

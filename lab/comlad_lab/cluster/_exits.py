@@ -38,36 +38,28 @@ def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status
     if status == "0" and (summary is not None or not devices.is_member(device)):
         return
 
-    rounds_file = volumes.results / "rounds.jsonl"
-    has_started = rounds_file.exists() and rounds_file.stat().st_size > 0
     if status in _SIGNAL_STATUSES:
         print(f"device {device} was stopped")  # the server reports whether the run needs it
         return
 
-    if summary is not None and summary.stopped is not None:
-        print(f"device {device} has exited, because the run ended early")
-        return
-
+    rounds_file = volumes.results / "rounds.jsonl"
+    has_started = rounds_file.exists() and rounds_file.stat().st_size > 0
+    has_ended_early = summary is not None and summary.stopped is not None
     findings = read_findings(volumes.results)
-    if any(finding.is_ban and finding.device == device for finding in findings):
-        print(f"device {device} has exited, because an audit excluded it")
-        return
+    was_excluded = any(finding.is_ban and finding.device == device for finding in findings)
 
-    ending = f"exited with status {status}"
-    if status == "out-of-memory":
-        ending = "ran out of memory (see DEVICE_MEMORY)"
     _, attackers = process_groups(devices, tables["seed"], 1)
     is_attacker = (device,) in attackers
     is_external = is_attacker and "kind" not in tables["attack"]
-    if is_external and summary is not None and summary.were_connected_at_end([device]):
-        print(f"Byzantine device {device} {ending} after the run; the results are not affected")
-        return
+    has_completed = is_external and summary is not None and summary.were_connected_at_end([device])
+    is_harmless = has_ended_early or was_excluded or has_completed
+    has_left = status == "0" and has_started  # as under comlad run, an attacker may do so
 
-    # As under comlad run, an attacker may leave on purpose.
-    has_left = status == "0" and has_started
-    if is_attacker and not has_left:
-        problem = f"the attack has failed: Byzantine device {device} {ending}"
-        raise ComladError(f"{problem}; {_ATTACK_FIX}")
-    if not has_started:
-        raise ComladError(f"device {device} {ending} before the run started")
-    print(f"device {device} {ending}")
+    ending = f"device {device} exited with status {status}"
+    if status == "out-of-memory":
+        ending = f"device {device} ran out of memory (see DEVICE_MEMORY)"
+    if is_attacker and not has_left and not is_harmless:
+        raise ComladError(f"the attack has failed: Byzantine {ending}; {_ATTACK_FIX}")
+    if not has_started and not is_harmless:
+        raise ComladError(f"{ending} before the run started")
+    print(ending)

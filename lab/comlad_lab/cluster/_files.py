@@ -60,10 +60,8 @@ def share_experiment(
 
     for path in needed | public:
         _copy_file(source / path, target / path)
-    notes = [f"sharing private files with all containers: {_listing(needed - public)}"]
-    if hidden := files - needed - public:
-        notes.append(f"keeping other private files hidden: {_listing(hidden)}")
-    return target, notes
+    names = join_names(sorted(map(str, needed - public)))
+    return target, [f"sharing private files with all containers: {names}"]
 
 
 def share_metrics_settings(volumes: Volumes) -> None:
@@ -152,7 +150,3 @@ def _copy_file(source: Path, target: Path) -> None:
     shutil.copyfile(source, target)
     is_program = source.stat().st_mode & stat.S_IXUSR
     target.chmod(0o755 if is_program else 0o644)
-
-
-def _listing(files: set[Path]) -> str:
-    return join_names(sorted(map(str, files)))

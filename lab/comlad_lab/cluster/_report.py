@@ -16,7 +16,7 @@ from comlad.config import RESOLVED_FILE
 from comlad.errors import ComladError
 from comlad.experiment import Experiment, read_experiment_file
 from comlad.system.files import device_directory
-from comlad_lab.cluster._baselines import obstacle_to_simulation, simulate_baselines
+from comlad_lab.cluster._baselines import can_simulate_attack, simulate_baselines
 from comlad_lab.cluster._server import ABSENCE_LIMIT_S
 from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
 from comlad_lab.commands.report import ReplayOutcome, write_report
@@ -67,11 +67,11 @@ def report_run(volumes: Volumes, variables: Variables) -> None:
     _copy_results(volumes)
     if experiment.uses_scripts:
         _name_device_directories(volumes.out / "run", experiment, host_out=variables.get("OUT"))
-    obstacle = obstacle_to_simulation(experiment, settings["has_attacker_image"])
+    can_attack = can_simulate_attack(experiment, settings["has_attacker_image"])
     if failure:
         replay: ReplayOutcome = "not replayed: the run has failed"
-    elif obstacle:
-        replay = f"not replayed: {obstacle}"
+    elif experiment.uses_scripts or not can_attack:
+        replay = "not replayed: only the devices run scripts, external attackers and ATTACKER_IMAGE"
     else:
         replay = replay_if_possible(experiment, volumes.results)
 
@@ -106,9 +106,6 @@ def wait_for_outcome(volumes: Volumes, absence_limit_s: float) -> str:
 
 def replay_if_possible(experiment: Experiment, results: Path) -> ReplayOutcome:
     """Replay a run, or explain why a different model would not indicate an error."""
-    if experiment.uses_scripts:
-        return "not replayed: only the devices run the training script"
-
     run = RunReader.of_all_rounds(results)
     replayed = replay_run(run)
     if replayed.equal:

@@ -37,8 +37,6 @@ from comlad_server.storage.output_directory import (
 
 logger = logging.getLogger(__name__)
 
-_SHARED_DIRECTORY_NOTE = "scripts: all share one working directory, so save files in run.directory"
-
 
 def run_file(
     path: Path,
@@ -121,8 +119,6 @@ def _run(
         prepared = prepare(experiment)
     start_notices = check_ready(prepared, settings)
     _print_description(prepared, settings, as_json=as_json)
-    if experiment.uses_scripts and experiment.devices.count > 1 and not (settings.hosts or as_json):
-        print(_SHARED_DIRECTORY_NOTE, flush=True)
 
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, Torch) or experiment.uses_scripts

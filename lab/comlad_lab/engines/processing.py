@@ -119,11 +119,6 @@ def server_seconds(method: Method) -> float:
     return (method.device_count * upload.decode + once_ns) / 1e9
 
 
-def has_measured_cost(compressor: Compressor) -> bool:
-    """Return False if a stage is custom, and is charged like top-k or chunk quantization."""
-    return all(type(stage) in _STAGE_COSTS for stage in chain_stages(compressor))
-
-
 def _upload_cost(method: Method) -> _MessageCost:
     """The cost of a reply. Its decoding includes adding it to the server's sum."""
     count = method.width

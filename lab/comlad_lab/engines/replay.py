@@ -58,7 +58,6 @@ class ReplayResult:
         equal: Whether the replay produced exactly the recorded model.
         model_sha256: The digest of the model that the replay produced.
         absences: The number of missing and rejected replies, which the replay also omitted.
-        changed_data: The IDs of the devices whose sample count has changed since the run.
         decoding: A sentence about the rounds that only one of the two runs could decode, or "".
         divergence: A sentence about the first update norms that differ from the record, or "".
         limitation: A sentence about why this run may not be exactly replayable, or "".
@@ -67,7 +66,6 @@ class ReplayResult:
     equal: bool
     model_sha256: str
     absences: int
-    changed_data: Sequence[int]
     decoding: str
     divergence: str
     limitation: str
@@ -84,20 +82,12 @@ class ReplayResult:
         if self.is_exact:
             return f"{text}: the same model, bit for bit"
 
-        if self.equal:  # for example, the defense has removed two different attacks completely
-            parts = [f"{text}: the same model, but from DIFFERENT UPDATES"]
-        else:
-            parts = [f"{text}: A DIFFERENT MODEL, sha256 {self.model_sha256}"]
-        if self.decoding:
-            parts.append(self.decoding)
-        if self.divergence:
-            parts.append(self.divergence)
-        if self.changed_data:
-            ids = format_ids(self.changed_data)
-            parts.append(f"the sample counts of devices {ids} have changed since the run")
-        if self.limitation:
-            parts.append(self.limitation)
-        return "; ".join([*parts, _CONDITIONS])
+        # A defense may remove two different attacks completely, and so give the same model.
+        outcome = "the same model, but from DIFFERENT UPDATES"
+        if not self.equal:
+            outcome = f"A DIFFERENT MODEL, sha256 {self.model_sha256}"
+        parts = [f"{text}: {outcome}", self.decoding, self.divergence, self.limitation, _CONDITIONS]
+        return "; ".join(part for part in parts if part)
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +154,6 @@ def replay_run(run: RunReader) -> ReplayResult:
         equal=equal,
         model_sha256=digest,
         absences=totals.faults["missing"] + totals.faults["rejected"],
-        changed_data=_devices_with_changed_data(prepared, participation),
         decoding=describe_decoding(recorded_undecoded, replayed.undecoded),
         divergence=divergence,
         limitation=limitation,
@@ -223,20 +212,6 @@ def _devices_with_different_norms(
         if not math.isclose(norm, replayed[device], rel_tol=_NORM_TOLERANCE):
             devices.append(device)
     return devices
-
-
-def _devices_with_changed_data(
-    prepared: PreparedRun, participation: Sequence[Participation]
-) -> list[int]:
-    """The devices whose sample count in the replay differs from a recorded count."""
-    counts = dict(enumerate(prepared.data.train.get("sizes", ())))
-    changed = {
-        device
-        for recorded in participation
-        for device, samples in recorded.samples.items()
-        if device in counts and counts[device] != samples
-    }
-    return sorted(changed)
 
 
 def _has_unrecorded_state(experiment: Experiment, file: Path, rounds: int) -> bool:

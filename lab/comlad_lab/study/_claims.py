@@ -29,13 +29,11 @@ class Comparison:
         what: A description of the quantity, such as "loss of LAD / loss of CWTM".
         values: The quantity for each seed, of shape (seeds,).
         limit: The exclusive upper bound on the mean. The default suits ratios.
-        reason: An explanation that the report shows if the comparison fails.
     """
 
     what: str
     values: NDArray[np.float64]
     limit: float = 1.0
-    reason: str = ""
 
     @property
     def mean(self) -> float:
@@ -125,12 +123,6 @@ class Claim:
         closest = min(self.comparisons, key=lambda comparison: comparison.limit - comparison.mean)
         return f"{closest} (the closest of {count} comparisons)"
 
-    @property
-    def reasons(self) -> list[str]:
-        """The distinct explanations of the comparisons that fail."""
-        reasons = [comparison.reason for comparison in self.comparisons if not comparison.holds]
-        return [reason for reason in dict.fromkeys(reasons) if reason]
-
     def to_json(self) -> dict[str, Any]:
         comparisons = [
             {
@@ -146,7 +138,6 @@ class Claim:
             "measured": self.measured,
             "is_clear": self.is_clear,
             "uses_flawed_runs": self.uses_flawed_runs,
-            "reasons": self.reasons,
             "earlier": {str(rounds): holds for rounds, holds in self.earlier.items()},
             "comparisons": comparisons,
         }

@@ -262,11 +262,8 @@ def _draw_group(
 
 def _describe_shortfall(runs: Sequence[RunResult], measured_count: int) -> str:
     """Say why a variant has no mean curve; empty if it has one."""
-    if failures := describe_failures(runs):
-        return failures
-    if measured_count == 0:
-        return "not measured"
-    return "" if measured_count == len(runs) else f"{measured_count} of {len(runs)} measured"
+    partly_measured = f"{measured_count} of {len(runs)} measured"
+    return describe_failures(runs) or (partly_measured if measured_count < len(runs) else "")
 
 
 def _scale_progress(axes: Axes, unit: str) -> None:

@@ -5,7 +5,7 @@ set of overrides of the experiment. A *variant* is a combination of one label fr
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,6 @@ from comlad.config import (
     Override,
     absolute_path,
     error_context,
-    invalid_value_error,
     is_saved_by_run,
     load_references,
     origin_of,
@@ -266,8 +265,6 @@ class _StudyKeys(_Settings):
 
 # The keys of a study file that `read_study` handles itself, rather than through `_StudyKeys`.
 _NESTED_KEYS = ("from", "experiment", "network", "axis", "table", "tune")
-_EXPERIMENT_HINT = 'write the experiment in [experiment], or set experiment.from = "FILE.toml"'
-_EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name", "seed"}
 
 
 def study_file(name: str) -> Path:
@@ -315,7 +312,6 @@ def read_study(
             raise ConfigError(message, key="--set", code="conflict")
 
     with error_context(f"{path}:"):
-        _refuse_misplaced_experiment(tables)
         top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
         for key in top_level:
             refuse_removed("study key", key, key=key)
@@ -354,20 +350,6 @@ def read_study(
         return Study(experiment=experiment, axes=axes, **settings)
 
 
-def _refuse_misplaced_experiment(tables: Tables) -> None:
-    """Raise ConfigError if the experiment is anywhere but in the `[experiment]` table."""
-    for key in tables:
-        if key in _EXPERIMENT_KEYS and key not in _NESTED_KEYS:
-            message = f"{key!r} is a key of an experiment, not of a study; {_EXPERIMENT_HINT}"
-            raise ConfigError(message, key=key, code="unknown-name")
-
-    experiment = tables.get("experiment", {})
-    if not isinstance(experiment, dict):
-        raise invalid_value_error(
-            "experiment", experiment, "must be a table", _EXPERIMENT_HINT, code="wrong-type"
-        )
-
-
 def _merge_into_base_files(
     tables: Tables, key: str, visited: Sequence[Path] = ()
 ) -> dict[str, Any]:
@@ -393,8 +375,6 @@ def _merge_into_base_files(
     if is_saved_by_run(path):
         refuse_outdated_run(path.parent)
     base = written_in(read_toml(path), path.parent)
-    if key != "from" and "axis" in base:  # reading it as an experiment reports the mistake
-        return merge_tables(base, changes)
     return merge_tables(_merge_into_base_files(base, key, [*visited, path.resolve()]), changes)
 
 
@@ -434,10 +414,9 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
         if not isinstance(change, dict):
             message = f"{place} must be a table of overrides, such as {{ coding.load = 3 }}"
             raise ConfigError(message, key=f"axis.{axis}", code="wrong-type")
-        for reserved in ("seed", "name"):
-            if reserved in change:
-                message = f"{place} cannot set {reserved}: the study sets it for each run"
-                raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+        if "seed" in change or "name" in change:
+            message = f"{place} cannot set seed or name: the study sets them for each run"
+            raise ConfigError(message, key=f"axis.{axis}", code="conflict")
     return {**expanded, **labels}
 
 

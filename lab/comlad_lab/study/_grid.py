@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, unknown_name_error
-from comlad.errors import ConfigError, Notice
-from comlad.rounds import is_local_metric
+from comlad.errors import Notice
+from comlad.rounds import SITE_PREFIX, is_local_metric
 from comlad_lab.study._file import Study, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
 from comlad_lab.study._warnings import (
@@ -125,20 +125,19 @@ class StudyResults:
         occurrences = []
         for labels, seed, run in self.all_runs():
             variant = ", ".join(labels.values()) or self.study.name
-            occurrences += [Occurrence(notice, variant, seed) for notice in run.notices]
+            notices = list(run.notices)
             if with_failures and run.failure is not None:
-                occurrences.append(Occurrence(failure_warning(run.failure), variant, seed))
-        return once_per_code(occurrences, run_count=len(self.runs) * len(self.study.seeds))
+                notices.append(failure_warning(run.failure))
+            occurrences += [
+                Occurrence(notice.with_prefix(f"seed {seed}: "), variant) for notice in notices
+            ]
+        return once_per_code(occurrences)
 
     def check_value(self, key: str, name: str) -> None:
         """Raise ConfigError for the setting `key` unless `name` is a metric, total or function."""
-        totals = RunResult().totals
-        if not self.finished or is_reference(name) or name in totals:
-            return
-        if not self.metrics:
-            fix = "pass evaluate= to comlad.join in the script, or evaluate the model on the server"
-            raise ConfigError(f"the runs have no metric to compare; {fix}", key=key, code="missing")
-        require_known(key, name, [*self.metrics, *totals])
+        if self.finished and not is_reference(name):
+            hint = f'a metric that scripts report through comlad.join begins with "{SITE_PREFIX}"'
+            require_known(key, name, [*self.metrics, *RunResult().totals], hint)
 
     def each(self, value: Measure) -> Values:
         """Compute one number for every run, and return an array over the seeds for each variant.

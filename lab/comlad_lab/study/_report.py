@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 
 from comlad.config import unknown_name_error
-from comlad.errors import Notice
+from comlad.errors import Notice, counted
 from comlad.system.files import to_csv, write_file
 from comlad_lab.output.figures import StyledFigure
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
@@ -152,24 +152,20 @@ class StudyReport:
             notes = explain_marks(cells.marks) if kind == "time" else tables.cell_notes(cells)
             figures[name] = _PlannedFigure(f"{description} {legend}", partial(draw, cells), notes)
 
-        seed_count = len(results.study.seeds)
-        over_seeds = f": mean over {seed_count} seeds" if seed_count > 1 else ", for a single seed"
+        over_seeds = f"mean over {counted(len(results.study.seeds), 'seed')}"
         has_failures = any(run.failure is not None for _, _, run in results.all_runs())
         curve_notes = explain_marks(marks_of(results.finished))
         if has_failures:
             curve_notes.insert(0, _FAILED_CURVES_NOTE)
         for index, metric in enumerate(self._curve_metrics()):
             name = "curves" if index == 0 else f"curves-{metric}"
-            caption = f"{tables.value_name(metric).capitalize()} during training{over_seeds}."
-            if seed_count > 1:
-                caption += " Bands: minimum to maximum."
+            subject = tables.value_name(metric).capitalize()
+            caption = f"{subject} during training: {over_seeds}. Bands: minimum to maximum."
             draw_metric = partial(draw_curves, results, metric, self._panel_axes)
             figures[name] = _PlannedFigure(caption, draw_metric, curve_notes)
 
         if results.study.engine == "processes" and results.rounds > 0:
-            caption = f"Bytes per device, in both directions{over_seeds}."
-            if results.tunneled_hosts:
-                caption += " They omit the overhead of SSH tunnels."
+            caption = f"Bytes per device, in both directions: {over_seeds}, without SSH overhead."
             notes = ["Failed runs are not included."] if has_failures else []
             if any(run.absences for run in results.finished):
                 notes += explain_marks([MISSING_REPLIES])
@@ -313,11 +309,6 @@ class StudyReport:
             yield self._claims_summary()
             yield tables.claims_table(self.claims).to_markdown()
 
-        explained = [claim for claim in self.claims if claim.reasons]
-        if explained:
-            yield "Why some claims do not hold:"
-            yield "\n".join(f"- *{claim.text}*: {' '.join(claim.reasons)}" for claim in explained)
-
     def _table_blocks(self, cells: Cells, *, with_image: bool) -> Iterator[str]:
         if cells.options.title:
             yield _bold(cells.options.title)
@@ -349,9 +340,8 @@ class StudyReport:
 
     def _image(self, name: str) -> str:
         """Return the Markdown that shows a figure, with the start of its caption as alt text."""
-        before_colon, _, _ = self.figures[name].caption.partition(":")
-        first_sentence, _, _ = before_colon.partition(". ")
-        return f"![{first_sentence.rstrip('.')}]({name}.png)"
+        subject, _, _ = self.figures[name].caption.partition(":")
+        return f"![{subject.rstrip('.')}]({name}.png)"
 
     def _curve_metrics(self) -> Iterable[str]:
         """The metric of each curve plot; empty if there are no curves, or too many."""
@@ -359,14 +349,14 @@ class StudyReport:
         available_metrics = self.results.metrics
         if self.results.rounds == 0 or not available_metrics:
             return ()
+        for metric in study.curves:
+            require_known("curves", metric, available_metrics)
+
         if all(cells.options.form == "points" for cells in self._tables):
             return ()
         panel_count = prod(len(study.axes[axis]) for axis in self._panel_axes)
         if len(self.results.runs) > MAX_CURVES * panel_count:
             return ()
-
-        for metric in study.curves:
-            require_known("curves", metric, available_metrics)
 
         table_values = [value for cells in self._tables for value in cells.values]
         wanted = dict.fromkeys(study.curves or table_values)
@@ -487,12 +477,10 @@ def _print_claims(console: Console, claims: Sequence[Claim]) -> None:
     remark = f" ({tables.FLAWED_CLAIM})" if is_flawed else ""
     console.print(f"{'FAILS' if failing else 'holds'}  {summary}{remark}")
 
-    details = []
     for claim in failing:
         conditions = claim.text.removeprefix(summary)
-        details += [f"{conditions} {claim.measured}".strip(), *claim.reasons]
-    for text in dict.fromkeys(details):
-        console.print(f"       {text}")
+        details = f"{conditions} {claim.measured}".strip()
+        console.print(f"       {details}")
 
 
 def _bold(text: str) -> str:

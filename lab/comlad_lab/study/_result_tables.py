@@ -2,14 +2,13 @@
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import fields
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from comlad.config import is_reference, loaded_function
-from comlad.errors import join_with_and
-from comlad.problems import PROBLEMS
+from comlad.errors import counted, join_with_and
+from comlad.experiment import Experiment, write_experiment
 from comlad.wire import readable_bytes
 from comlad_lab.output.figures import ROUND_PARTS
 from comlad_lab.output.labels import latex_text
@@ -17,7 +16,7 @@ from comlad_lab.output.tables import Table
 from comlad_lab.output.traffic import explain_figure_marks, figure_marks, format_range
 from comlad_lab.study._cells import ROUND_BYTES, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
-from comlad_lab.study._file import Study, Tables, leaves
+from comlad_lab.study._file import Study, leaves
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._marks import (
     MISSING_REPLIES,
@@ -34,6 +33,8 @@ from comlad_server.ledger import LAYERS, Figure, Figures
 
 _SETUP_MEANING = "one-time TCP traffic per device, such as the dataset and the first model"
 
+_SETUP_IN_TRAFFIC = "It includes the first model, and the rest of the setup if TCP was measured."
+
 # A caption defines each of these byte counts and savings if its table shows it.
 _DEFINITIONS = {
     ("payload_bits_bound",): (
@@ -44,6 +45,8 @@ _DEFINITIONS = {
     ROUND_BYTES: "Bytes up and down: payload per round and device.",
     ("tcp_bytes",): "TCP bytes: per round and device, in both directions together.",
     ("two_way_saving",): "Two-way saving: compared with uncompressed float32 in both directions.",
+    ("setup_bytes",): f"Setup bytes: {_SETUP_MEANING}.",
+    SAVINGS: "Savings exclude the setup, such as the dataset and the first model.",
 }
 
 _PARTS_CAPTION = (
@@ -55,16 +58,8 @@ _PARTS_CAPTION = (
     "transfers, which the other columns do not show."
 )
 
-# Maps each setting that a figure's heading mentions to the phrase that mentions it.
-_CONDITION_TEMPLATES = {
-    "problem.kind": "Problem {}",
-    "problem.model": "model {}",
-    "problem.data": "data {}",
-    "problem.split": "{} split",
-    "devices.count": "{} devices",
-    "devices.byzantine": "{} Byzantine",
-    "attack.kind": "attack {}",
-}
+# The settings that a figure's heading shows, in addition to the numbers of devices.
+_CONDITION_KEYS = ("problem.kind", "problem.model", "problem.data", "problem.split", "attack.kind")
 
 FLAWED_CLAIM = "uses failed or marked runs"
 
@@ -126,10 +121,8 @@ def measured(cells: Cells, with_error: bool = True) -> str:
     text = _describe_quantity(cells, cells.values) + _describe_reductions(mean_axes, worst_axes)
 
     seeds = len(cells.results.study.seeds)
-    if seeds == 1:
-        return f"{text}, for a single seed."
-    statistic = f"mean ± {options.error}" if with_error else "mean"
-    return f"{text}: {statistic} over {seeds} seeds."
+    statistic = f"mean ± {options.error}" if with_error and seeds > 1 else "mean"
+    return f"{text}: {statistic} over {counted(seeds, 'seed')}."
 
 
 def conditions(study: Study) -> str:
@@ -137,46 +130,27 @@ def conditions(study: Study) -> str:
 
     A setting is left out if it takes more than two different values in the study.
     """
-    distinct: dict[str, list[str]] = {key: [] for key in _CONDITION_TEMPLATES}
-    for variant in study.variants():
-        settings = _described_settings(variant.tables)
-        for key, values in distinct.items():
-            setting = settings.get(key)
-            if isinstance(setting, str | int | float):
-                # Shorten a path to its file name, and "FILE.py:NAME" to NAME.
-                _, _, name = Path(str(setting)).name.rpartition(":")
-                if name not in values:
-                    values.append(name)
+    distinct: dict[str, dict[str, None]] = {}  # the values of each setting, in their order
+    experiments = [study.resolve(variant.tables) for variant in study.variants()]
+    for experiment in filter(None, experiments):  # an invalid variant has no experiment
+        for key, setting in _shown_settings(experiment).items():
+            # Shorten a path to its file name, and "FILE.py:NAME" to NAME.
+            _, _, name = Path(str(setting)).name.rpartition(":")
+            distinct.setdefault(key, {})[name] = None
 
-    phrases = [
-        _CONDITION_TEMPLATES[key].format(" or ".join(values))
-        for key, values in distinct.items()
-        if 1 <= len(values) <= 2
-    ]
-    return ", ".join(phrases)
+    return ", ".join(
+        f"{key} = {' or '.join(values)}" for key, values in distinct.items() if len(values) <= 2
+    )
 
 
-def _described_settings(tables: Tables) -> dict[str, Any]:
-    """Flatten an experiment to dotted keys, with the values that a heading shows for them.
-
-    Default values are filled in. A setting that does not apply to the experiment is None.
-    """
-    settings = dict(leaves(tables))
-    problem: Any = PROBLEMS.builtin.get(settings.get("problem.kind", ""))
-    if problem is None:  # a custom problem may split its data differently
-        settings["problem.split"] = None
-    else:
-        for field in fields(problem):
-            settings.setdefault(f"problem.{field.name}", field.default)
-
-    # If `devices.byzantine` is a list of IDs, `leaves` has turned it into one key per ID.
-    listed_attackers = [key for key in settings if key.startswith("devices.byzantine.")]
-    if listed_attackers:
-        settings["devices.byzantine"] = len(listed_attackers)
-    settings.setdefault("devices.byzantine", 0)
-    if not settings["devices.byzantine"]:
-        settings["attack.kind"] = None
-    return settings
+def _shown_settings(experiment: Experiment) -> dict[str, Any]:
+    """The settings of an experiment that a heading shows, by dotted key."""
+    settings = dict(leaves(write_experiment(experiment)))
+    shown = {key: settings[key] for key in _CONDITION_KEYS if key in settings}
+    devices = experiment.devices
+    if not devices.byzantine_count:
+        shown.pop("attack.kind", None)
+    return shown | {"devices.count": devices.count, "devices.byzantine": devices.byzantine_count}
 
 
 def caption(cells: Cells, *, has_bold: bool = True) -> str:
@@ -196,8 +170,9 @@ def caption(cells: Cells, *, has_bold: bool = True) -> str:
     for values, definition in _DEFINITIONS.items():
         if set(values).intersection(cells.values):
             text += f" {definition}"
-    if setup := _traffic_caption(cells) + _setup_caption(cells):
-        text += setup + _upload_caption(cells.results)
+    if cells.at == "traffic" and cells.results.finished:
+        layer = cells.results.finished[0].layer
+        text += f" The traffic is that of the {layer} layer. {_SETUP_IN_TRAFFIC}"
     text += _payload_caveats(cells)
     if "seconds" in cells.values and cells.results.seconds_name != "seconds":
         text += " Seconds are simulated."
@@ -219,39 +194,6 @@ def cell_notes(cells: Cells) -> list[str]:
     if any(math.isnan(cell.mean) and not cell.shortfall for cell in all_cells):
         notes.append("–: no value." if cells.target is None else "–: not reached.")
     return notes
-
-
-def _traffic_caption(cells: Cells) -> str:
-    """Say which bytes a table counts if it compares runs by their traffic."""
-    runs = cells.results.finished
-    if cells.at != "traffic" or not runs:
-        return ""
-    text = f" The traffic is that of the {runs[0].layer} layer, and"
-    if all(run.setup("tcp") > 0 for run in runs):
-        return f"{text} includes the setup, such as the dataset and the first model."
-    return f"{text} omits the setup of joins and datasets, which was not measured."
-
-
-def _setup_caption(cells: Cells) -> str:
-    """Explain the setup bytes; a table of savings that has no column for them states them here."""
-    if "setup_bytes" in cells.values:
-        return f" Setup bytes: {_SETUP_MEANING}; savings exclude them."
-    if not set(SAVINGS) & set(cells.values):
-        return ""
-
-    runs = cells.results.finished
-    if counts := [run.setup("tcp") for run in runs if run.setup("tcp") > 0]:
-        sizes = dict.fromkeys(map(readable_bytes, (min(counts), max(counts))))
-        return f" Savings exclude {' to '.join(sizes)} of setup: {_SETUP_MEANING}."
-    return " Savings exclude the setup bytes, which were not measured in these runs."
-
-
-def _upload_caption(results: StudyResults) -> str:
-    """State the upload that all runs share. Charging it to the first method would be unfair."""
-    if not results.uploaded_bytes:
-        return ""
-    size = readable_bytes(results.uploaded_bytes)
-    return f" Before the runs, the hosts also received {size} of software and files in total."
 
 
 def _payload_caveats(cells: Cells) -> str:
@@ -285,8 +227,6 @@ def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Tab
             texts[label] = with_marks(text, marks_of(runs))
         texts[choice.label] = emphasize(texts[choice.label])
         chosen = f"{choice.label} (end of the grid)" if choice.is_at_end else choice.label
-        if not math.isfinite(choice.scores[choice.label]):
-            chosen += " (no label has a score)"
         rows.append([*method, chosen, *texts.values()])
 
     columns = [*choices.axes, "chosen", *choices.grid.study.axes[choices.axis]]
@@ -332,7 +272,7 @@ def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
         text = text[:1].upper() + text[1:]
 
     if cells.options.last:
-        return f"{text}, mean over the last {cells.options.last:.0%} of {_lengths(cells)}"
+        return f"{text}, mean over the last {cells.options.last:.0%} of each run's rounds"
     if all(is_reference(value) for value in values):  # a function is not tied to one point in a run
         return text
 
@@ -345,14 +285,6 @@ def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
     return f"{text} after {amounts[cells.at]}"
 
 
-def _lengths(cells: Cells) -> str:
-    """The phrase "the rounds", or the range of the runs' lengths if they differ."""
-    lengths = {run.rounds[-1] - run.added_rounds for run in cells.results.finished}
-    if len(lengths) <= 1:
-        return "the rounds"
-    return f"each run's own {min(lengths)} to {max(lengths)} rounds"
-
-
 def _cost_of_target(cells: Cells, target: float) -> str:
     """A phrase such as "Rounds until the accuracy reaches and keeps 0.9"."""
     units = {
@@ -362,11 +294,7 @@ def _cost_of_target(cells: Cells, target: float) -> str:
         "seconds": cells.results.seconds_name.capitalize(),
     }
     baseline = cells.options.relative_to
-    if baseline is None:
-        goal = f"{target:.6g}"
-    else:
-        sign = "−" if target < 0 else "+"
-        goal = f'the final value of "{baseline}" {sign} {abs(target):.6g}'
+    goal = f"{target:.6g}" if baseline is None else f'the final value of "{baseline}" {target:+.6g}'
     return f"{units[cells.at]} until the {value_name(cells.values[0])} reaches and keeps {goal}"
 
 
@@ -438,12 +366,15 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
             rows.append([*no_labels, ", ".join(remarks), *[""] * len(headings)])
 
     axes = list(results.study.axes)
-    text = "Bytes per round and device: the median of the devices, without configured attackers."
-    if len(results.finished) < len(results.runs) * len(results.study.seeds):
-        text += " Failed runs are not included."
+    text = (
+        "Bytes per round and device: the median of the devices, without configured attackers and "
+        "failed runs."
+    )
     if has_tcp:
         text += f" Range: their lowest and highest tcp bytes. Setup: {_SETUP_MEANING}."
-    text += _upload_caption(results)
+    if results.uploaded_bytes:  # charging this to the first method would be unfair
+        size = readable_bytes(results.uploaded_bytes)
+        text += f" Before the runs, the hosts also received {size} of software and files in total."
     for note in explain_figure_marks(cell for row in rows for cell in row[len(axes) :]):
         text += f" {note}."
     if results.tunneled_hosts:
@@ -482,7 +413,6 @@ def _format_round_bytes(count: float) -> str:
 def parts_table(results: StudyResults) -> tuple[Table, str]:
     """The table of the milliseconds that each part of a round takes, and its caption."""
     rows = []
-    distorted = []
     for labels, runs in results.runs.items():
         parts = mean_parts(runs)
         if parts:
@@ -491,17 +421,10 @@ def parts_table(results: StudyResults) -> tuple[Table, str]:
             rows.append([*labels, *milliseconds, _utilization_cell(runs)])
         elif failures := describe_failures(runs):
             rows.append([*labels, failures, *["–"] * (len(ROUND_PARTS) + 1)])
-        if any(run.is_distorted for run in runs):
-            distorted.append(", ".join(labels))
-
-    text = _PARTS_CAPTION
-    if distorted:
-        text += (
-            f" The emulator fell behind, so these times may be too long: {'; '.join(distorted)}."
-        )
 
     axes = list(results.study.axes)
-    return Table([*axes, "round", *ROUND_PARTS, "busy"], rows, text_columns=len(axes)), text
+    headings = [*axes, "round", *ROUND_PARTS, "busy"]
+    return Table(headings, rows, text_columns=len(axes)), _PARTS_CAPTION
 
 
 def _utilization_cell(runs: Sequence[RunResult]) -> str:

@@ -626,10 +626,7 @@ class Evaluations:
         longest_gap = max(np.diff(rounds), default=1)
         if self._latest.rounds - rounds[-1] <= longest_gap:
             return None
-        return (
-            f"the site metrics end after {rounds[-1]} of {self._latest.rounds} rounds; the model "
-            "may have diverged, or too few devices have reported"
-        )
+        return f"the site metrics end after {rounds[-1]} of {self._latest.rounds} rounds"
 
     def _add_site_metrics(self, combined: Mapping[str, float]) -> None:
         """Record the combined site metrics of the model after the latest completed round."""

@@ -9,13 +9,11 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
 
 from comlad.algorithms.coding import cyclic_load, task_mode
 from comlad.config import (
     error_context,
     invalid_value_error,
-    is_reference,
     load_references,
     require,
     without_directories,
@@ -29,7 +27,6 @@ from comlad.experiment import (
     read_experiment,
     write_experiment,
 )
-from comlad.rounds import SITE_PREFIX
 from comlad.system.files import writing
 from comlad.system.threads import available_cores
 from comlad_deploy.gpus import local_gpus
@@ -44,7 +41,6 @@ from comlad_lab.study._file import (
     leaves,
     merge_tables,
     require_free_axis_names,
-    require_known,
 )
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warning
@@ -60,8 +56,11 @@ from comlad_lab.study._workers import (
     run_jobs,
     worker_processes,
 )
+from comlad_server.records import describe_metrics
 
 logger = logging.getLogger(__name__)
+
+_MAX_SHOWN_METRICS = 3  # in the progress line of a run
 
 _UNUSED_ATTACK_WARNING = Notice(
     "attack-without-attackers",
@@ -257,40 +256,10 @@ class Runner:
             hosts=study.hosts,
         )
 
-    def load_cached(self) -> dict[str, RunResult]:
-        """Load the cached results by key, and check the names of the metrics that the study uses.
-
-        Raises:
-            ConfigError: The study names a metric that its runs do not provide.
-        """
-        has_loss = not all(experiment.uses_scripts for experiment in self._experiments.values())
-        named_metrics = _metrics_to_check(self._study, has_loss=has_loss)
-        cached = self._load_results(job.key for job in self.jobs)
-        metrics = dict.fromkeys(name for run in cached.values() for name in run.metrics)
-
-        # If a name is not among the cached metrics, prepare a job to learn which metrics it has.
-        # One job per dataset suffices; otherwise a misspelled name would load the data of every
-        # run.
-        job_by_dataset = {}
-        for labels, experiment in self._experiments.items():
-            dataset = (experiment.problem, experiment.evaluation, experiment.local)
-            job_by_dataset[str(dataset)] = self._jobs_by_variant[labels][-1]
-        can_start = bool(metrics)
-        for job in job_by_dataset.values():
-            if any(name not in metrics for _, name in named_metrics):
-                attempt = _try_to_start(job)
-                metrics.update(dict.fromkeys(attempt.metric_names))
-                can_start = can_start or attempt.failure is None
-
-        if can_start:  # otherwise each run reports its own error
-            hint = f'the name of a metric that the devices report begins with "{SITE_PREFIX}"'
-            for key, name in named_metrics:
-                require_known(key, name, [*metrics, *RunResult().totals], hint)
-        return cached
-
     def describe(self) -> None:
         """Print whether each run is finished, missing or invalid, without training."""
-        finished_keys = {key for key, run in self.load_cached().items() if run.is_reusable}
+        cached = self._load_results(job.key for job in self.jobs)
+        finished_keys = {key for key, run in cached.items() if run.is_reusable}
         # A setup is an experiment without its name and its attack. Each setup is tried only once.
         # This maps it to the reason why it cannot start, or to None if it can.
         failures: dict[str, str | None] = {}
@@ -305,7 +274,7 @@ class Runner:
             tables = {key: job.tables[key] for key in job.tables if key not in ("name", "attack")}
             setup = json.dumps(tables, sort_keys=True, default=str)
             if setup not in failures:
-                failures[setup] = _try_to_start(job).failure
+                failures[setup] = _start_failure(job)
             if failures[setup]:
                 invalid_count += 1
                 print(f"invalid   {job.name}: {failures[setup]}")
@@ -335,9 +304,7 @@ class Runner:
             log_doubts([*invalid_variants, *self._setting_warnings()])
 
         jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
-        results = self.load_cached()
-        if not self._options.use_cache:
-            results.clear()
+        results = self._load_results(jobs) if self._options.use_cache else {}
         finished_keys = {key for key, result in results.items() if result.is_reusable}
         missing = [
             job for key, job in jobs.items() if key not in finished_keys and self._is_in_shard(key)
@@ -396,7 +363,7 @@ class Runner:
                     require_free_axis_names(self._study.axes, result.metrics)
                     results[job.key] = result
 
-                    metrics = _describe_metrics(result, self._study)
+                    metrics = ", ".join(describe_metrics(result.final)[:_MAX_SHOWN_METRICS])
                     text = f"{job.name}: {result.failure or metrics or 'finished'}"
                     needs_line = bar is None or result.failure is not None
                     if needs_line and not self._options.hidden:
@@ -428,14 +395,6 @@ class Runner:
             if line and not self._options.hidden:
                 print(line, file=sys.stderr, flush=True)
         return worker_processes(count, gpus)
-
-
-def _describe_metrics(result: RunResult, study: Study) -> str:
-    """The final metrics that the study's tables name, or the first two if they name none."""
-    final = result.final
-    in_tables = {value for table in study.tables for value in table.values}
-    names = [name for name in final if name in in_tables] or list(final)[:2]
-    return ", ".join(f"{name} {final[name]:.4g}" for name in names)
 
 
 def _load_plugins(variant: Variant) -> None:
@@ -565,51 +524,16 @@ def _overridden_keys(
             yield axis, undone_keys[0]
 
 
-class _StartAttempt(NamedTuple):
-    """The names of a run's metrics, or the reason why the run cannot start."""
-
-    metric_names: list[str]
-    failure: str | None = None
-
-
-def _try_to_start(job: RunJob) -> _StartAttempt:
-    """Load a run's data, and evaluate its initial model."""
+def _start_failure(job: RunJob) -> str | None:
+    """Load a run's data and evaluate its initial model; return the reason if that fails."""
     try:
         prepared = job.prepare()
-        metrics = list(prepared.evaluate(prepared.initial_model()))
+        prepared.evaluate(prepared.initial_model())
     except ConfigError as error:
-        return _StartAttempt(metric_names=[], failure=str(error))
+        return str(error)
     except Exception as error:  # a custom problem may raise anything
-        return _StartAttempt(metric_names=[], failure=describe_exception(error))
-
-    experiment = prepared.experiment
-    if experiment.evaluation.gradients and not experiment.local.trains:
-        metrics.append("estimate_error")  # only measured after the first round
-    return _StartAttempt(metrics)
-
-
-def _metrics_to_check(study: Study, *, has_loss: bool) -> list[tuple[str, str]]:
-    """Return the metrics that the study names and that can be checked before any run.
-
-    Each entry is a pair: the setting that names the metric, and the metric's name. The loss is
-    omitted if `has_loss` says that the server is known to measure it.
-    """
-    named = [("curves", name) for name in study.curves]
-    if study.tune is not None and study.tune.by is not None:
-        named.append(("[tune] by", study.tune.by))
-    for table in study.tables:
-        if isinstance(table.value, str):
-            named.append(("[table] value", table.value))
-        elif table.value is not None:  # in a list, accuracy is optional
-            named += [("[table] value", name) for name in table.value if name != "accuracy"]
-
-    def can_be_checked(name: str) -> bool:
-        is_always_available = (name == "loss" and has_loss) or name in RunResult().totals
-        # Only a finished run shows which metrics its devices report.
-        is_site_metric = name.startswith(SITE_PREFIX)
-        return not (is_always_available or is_site_metric or is_reference(name))
-
-    return [(key, name) for key, name in named if can_be_checked(name)]
+        return describe_exception(error)
+    return None
 
 
 def _variant_error(variant: Variant, error: ConfigError) -> ConfigError:

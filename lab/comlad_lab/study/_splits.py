@@ -7,7 +7,7 @@ of the split varies it on purpose. Any other axis can change it in two ways:
 - It sets `problem.kind`, which replaces the whole [problem] table.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from itertools import combinations
 from typing import NamedTuple
 
@@ -29,16 +29,14 @@ class _Entry(NamedTuple):
     Attributes:
         labels: The variant's labels on all axes.
         label: Its label on this axis.
-        settings: The values of the keys that determine its split, by dotted name.
+        settings: The values that determine its split. A key of the experiment has its dotted name.
         named_keys: The dotted names of the keys that the label sets.
-        subset_counts: The number of devices among which the samples are split, for each seed.
     """
 
     labels: _Labels
     label: str
     settings: Mapping[str, object]
     named_keys: frozenset[str]
-    subset_counts: Sequence[int]
 
 
 def split_warnings(
@@ -49,18 +47,13 @@ def split_warnings(
     Args:
         study: The study.
         experiments: The experiment of each valid variant, for any one seed.
-
-    Warns:
-        axis-changes-split: An axis also changes the data split, so its variants train on different
-            data.
-            Fix: Add the setting that the message names.
     """
     for axis in study.axes:
         warnings = (
-            (Notice("axis-changes-split", f"[axis.{axis}] {problem}"), second.labels)
+            (_warning(axis, first, second, key), second.labels)
             for entries in _alternatives(study, axis, experiments)
             for first, second in combinations(entries, 2)
-            if (problem := _describe_side_effect(first, second))
+            if (key := _side_effect(first, second))
         )
         if warning := next(warnings, None):
             yield warning
@@ -80,6 +73,10 @@ def _alternatives(
         label = labels[position]
         settings = {f"problem.{key}": getattr(problem, key) for key in _PROBLEM_KEYS}
         settings["devices.count"] = experiment.devices.count
+        settings["the number of data subsets by seed"] = [
+            _subset_count(experiment, seed) for seed in study.seeds
+        ]
+
         # `leaves` gives each item of a list its own key, such as "problem.sizes.0".
         named_keys = {".".join(key.split(".")[:2]) for key, _ in leaves(study.axes[axis][label])}
         entry = _Entry(
@@ -87,7 +84,6 @@ def _alternatives(
             label=label,
             settings=settings,
             named_keys=frozenset(named_keys),
-            subset_counts=[_subset_count(experiment, seed) for seed in study.seeds],
         )
         other_labels = labels[:position] + labels[position + 1 :]
         groups.setdefault(other_labels, []).append(entry)
@@ -100,27 +96,28 @@ def _subset_count(experiment: Experiment, seed: int) -> int:
     return devices.count - len(copies)
 
 
-def _describe_side_effect(first: _Entry, second: _Entry) -> str | None:
-    """Describe how two entries differ in their split; None if that is intended."""
+def _side_effect(first: _Entry, second: _Entry) -> str | None:
+    """The first setting in which two entries' splits differ; None if that is intended."""
     named_keys = first.named_keys | second.named_keys
     changed_keys = [key for key in first.settings if first.settings[key] != second.settings[key]]
     if named_keys.intersection([*changed_keys, "devices.data_copies"]):
         return None
-    if changed_keys:
-        return (
-            f'may also change the data split: "{first.label}" and "{second.label}" differ in '
-            f"{changed_keys[0]}, because problem.kind replaces the whole table; repeat that key "
-            "wherever a label sets problem.kind"
-        )
+    return next(iter(changed_keys), None)
 
-    counts_by_seed = zip(first.subset_counts, second.subset_counts, strict=True)
-    unequal_counts = [counts for counts in counts_by_seed if counts[0] != counts[1]]
-    if not unequal_counts:
-        return None
-    first_count, second_count = unequal_counts[0]
-    return (
-        f"also changes the data split: the samples are split among {first_count} devices "
-        f'for "{first.label}", but among {second_count} for "{second.label}", because '
-        "attackers with a fixed subset get only copies; to compare them on the same data, set "
-        'problem.split_among = "all" in [experiment]'
+
+def _warning(axis: str, first: _Entry, second: _Entry, key: str) -> Notice:
+    """The warning for two entries whose splits differ in `key`.
+
+    Warns:
+        axis-changes-split: An axis also changes the data split, so its variants train on different
+            data.
+            Fix: Set `problem.split_among = "all"`, and repeat the keys of the split wherever a
+            label sets `problem.kind`.
+    """
+    return Notice(
+        "axis-changes-split",
+        f"[axis.{axis}] also changes the data split: {key} is {first.settings[key]} for "
+        f'"{first.label}", but {second.settings[key]} for "{second.label}"; set '
+        'problem.split_among = "all", and repeat the keys of the split wherever a label sets '
+        "problem.kind",
     )

@@ -128,7 +128,9 @@ def test_a_failed_baseline_gives_no_saving(compare: Compare) -> None:
 
 
 @pytest.mark.parametrize("names", [["small"], ["small", "other"]])
-def test_says_in_one_line_that_tcp_counters_are_missing(compare: Compare, names: list[str]) -> None:
+def test_says_that_the_setup_is_unknown_without_tcp_counters(
+    compare: Compare, names: list[str]
+) -> None:
     messages = figures(payload=10, message=15)
     run = replace(
         run_of(15),
@@ -138,8 +140,8 @@ def test_says_in_one_line_that_tcp_counters_are_missing(compare: Compare, names:
 
     output = compare("--loopback", **dict.fromkeys(names, run))
 
-    (line,) = [line for line in output.splitlines() if "TCP" in line]
-    assert line.startswith("This system has no TCP counters; measure on Linux")
+    assert output.startswith("Message bytes per device")
+    assert "only TCP counters measure the rest" in prose(output)
     # The first model alone must not pass for the setup, which is mostly the dataset.
     assert row(output, "small").startswith("4 15 B 15 B – 120 B")
     assert "bytes without joins and datasets." in prose(output)
@@ -199,25 +201,14 @@ def test_a_passing_peak_does_not_reach_a_given_target(compare: Compare) -> None:
     assert "In total" not in output
 
 
-def test_says_that_the_initial_model_meets_the_target(compare: Compare) -> None:
+def test_counts_only_the_setup_if_the_initial_model_meets_the_target(compare: Compare) -> None:
     output = compare("--link=lte --target=5", dense=run_of(410), small=run_of(20))
 
     assert row(output, "small").startswith("0 20 B 20 B 1.00 kB 1.00 kB")
-    assert "The initial model already meets the target" in prose(output)
 
 
 def test_a_run_without_rounds_has_no_target_to_meet(compare: Compare) -> None:
-    assert "target" not in compare("--loopback", only=run_of(20, [0.1]))
-
-
-def test_explains_the_total_if_rounds_sample_devices(
-    compare: Compare, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert "per_round" not in compare("--loopback", only=run_of(20))
-
-    monkeypatch.setitem(SMALL, "devices", {"count": 4, "per_round": 2})
-
-    assert "With per_round" in prose(compare("--loopback", only=run_of(20)))
+    assert "There is no target" in prose(compare("--loopback", only=run_of(20, [0.1])))
 
 
 def test_json_has_the_answer_of_the_table(compare: Compare) -> None:

@@ -142,8 +142,7 @@ def test_says_that_it_guesses_the_speed_of_a_custom_compressor() -> None:
     custom = estimate_json(f"{EXAMPLES}/plugins/experiment.toml --parameters 1e6")
 
     assert "A custom compressor is assumed" in custom["note"]
-    assert custom["experiments"]["experiment"]["processing_is_guess"]
-    assert not estimate_json("--parameters 1e6")["presets"]["com-lad"]["processing_is_guess"]
+    assert custom["experiments"]["experiment"]["processing_seconds"]["device"] > 0
 
 
 def test_says_what_it_ignores_and_which_bytes_it_counts() -> None:

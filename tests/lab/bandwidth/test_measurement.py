@@ -163,13 +163,9 @@ class TestStudy:
         assert links_of(files=files, links=["dsl"]) == {"dsl": {"profile": "dsl"}}
 
     @pytest.mark.parametrize("link", ["5g", "100mbit", "wifi,loss=0.01"])
-    def test_shows_how_to_describe_a_link_that_has_no_profile(self, link: str) -> None:
-        with pytest.raises(ConfigError, match="lte") as caught:
+    def test_lists_the_profiles_for_an_unknown_link(self, link: str) -> None:
+        with pytest.raises(ConfigError, match=r"--link: profile must be one of .*lte"):
             bandwidth_study(links=[link])
-
-        *_, suggested = str(caught.value).split()
-        (changes,) = bandwidth_study(links=[suggested]).axes["link"].values()
-        assert changes["network"]["rtt_ms"] == 30  # from the example in the error message
 
     def test_compares_at_a_common_target_unless_one_is_given(self, tmp_path: Path) -> None:
         def targets(**options: Any) -> set[Any]:
@@ -251,7 +247,7 @@ def test_refuses_invalid_options_before_the_first_run(
 def test_hosts_replace_the_emulated_links() -> None:
     study = bandwidth_study(hosts="a,b")
 
-    assert study.axes["link"] == {"a,b": {}}
+    assert study.axes["link"] == {"the hosts": {}}
     assert study.hosts == ("a", "b")
 
 

@@ -102,7 +102,7 @@ def test_passes_a_correct_script_and_leaves_no_file(check: Check, tmp_path: Path
     assert (
         "weights ok in 12 rounds, training continued from the weights that comlad loaded" in lines
     )
-    assert "restart ok a restarted script sends the same updates" in lines
+    assert "restart ok a restarted script sends the same updates, within 0%" in lines
     assert list(tmp_path.iterdir()) == []
 
 

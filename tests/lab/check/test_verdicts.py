@@ -41,8 +41,7 @@ def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
         # A correct script with noisy convolutions has given this result.
         (on_gpu(4e-5, 1e-4, seed_effect=5e-3), "ok", "within 0.004%"),
         (RestartResult(0.4, 0.3), "skipped", "not deterministic"),
-        (RestartResult(0.4, 0, draws_differently=True), "skipped", "persistent_workers"),
-        (RestartResult(0.4, 0, draws_differently=True), "skipped", "differ by 40%"),
+        (RestartResult(0.4, 0, draws_differently=True), "skipped", "differ by up to 40%"),
         (None, "skipped", "a later round"),
     ],
 )
@@ -76,14 +75,12 @@ def test_fails_a_script_that_never_trains(update: ScriptResult | None) -> None:
     assert [verdict.status for verdict in verdicts("updates", update=update)] == ["failed"]
 
 
-@pytest.mark.parametrize("has_summary", [True, False])
-def test_says_if_the_frozen_tensors_could_not_be_compared(has_summary: bool) -> None:
+def test_accepts_unchanged_frozen_tensors() -> None:
     tensors = [TensorEntry("base", "frozen", size=4, dtype="float32")]
 
-    [verdict] = verdicts("frozen", tensors=tensors, has_unsent_summary=has_summary)
+    [verdict] = verdicts("frozen", tensors=tensors)
 
     assert verdict.status == "ok"
-    assert ("comlad.save_initial" in verdict.text) != has_summary
 
 
 def test_shows_each_logged_warning_once() -> None:

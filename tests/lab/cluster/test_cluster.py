@@ -287,23 +287,23 @@ class TestAttackerImage:
 
 class TestExperiments:
     @pytest.mark.parametrize(
-        ("program", "mode", "message"),
+        ("program", "mode"),
         [
-            (None, 0, "attacker does not exist"),
-            ("#!/bin/sh\n", 0o644, "attacker is not executable"),
-            ("#!/usr/bin/env no-such-node\n", 0o755, "attacker needs no-such-node"),
-            ("MZ", 0o755, "attacker is not a Linux program"),
+            (None, 0),
+            ("#!/bin/sh\n", 0o644),
+            ("#!/usr/bin/env no-such-node\n", 0o755),
+            ("MZ", 0o755),
         ],
     )
     @pytest.mark.parametrize("kind", ["", 'kind = "filter", '])
     def test_refuses_an_attack_that_the_image_cannot_run(
-        self, volumes: Volumes, kind: str, program: str | None, mode: int, message: str
+        self, volumes: Volumes, kind: str, program: str | None, mode: int
     ) -> None:
         write(volumes, COMMAND.replace("command", f"{kind}command"))
         if program is not None:
             write(volumes, program, "attacker", mode)
 
-        with pytest.raises(ConfigError, match=f"{message}.*ATTACKER_IMAGE"):
+        with pytest.raises(ConfigError, match=r"attacker is not an executable.*ATTACKER_IMAGE"):
             print_compose_file(volumes, {})
 
     @pytest.mark.parametrize("kind", ["./evil", "/home/me/evil"])
@@ -327,8 +327,13 @@ class TestExperiments:
         monkeypatch.setenv("USERPROFILE", str(tmp_path / "own-home"))
         write(volumes, SMALL + 'attack = { kind = "filter", command = ["~/flip"] }')
 
-        with pytest.raises(ConfigError, match=r"own-home.flip does not exist"):
+        with pytest.raises(ConfigError, match=r"flip is not an executable"):
             print_compose_file(volumes, {})
+
+        (tmp_path / "own-home").mkdir()
+        (tmp_path / "own-home/flip").write_bytes(b"\x7fELF")
+        (tmp_path / "own-home/flip").chmod(0o755)
+        check_attack(read_plan(volumes, {}))
 
     @pytest.mark.parametrize("command", ['["~/flip"]', '["python", "~/flip.py"]'])
     def test_refuses_an_external_attacker_in_the_home_directory(
@@ -362,12 +367,11 @@ class TestExperiments:
         with pytest.raises(ConfigError, match="do not emulate"):
             read_plan(volumes, {})
 
-    def test_names_the_modules_that_a_script_lacks(self, volumes: Volumes) -> None:
+    def test_names_the_module_that_a_script_lacks(self, volumes: Volumes) -> None:
         shutil.copy(ROOT / "examples/scikit-learn/experiment.toml", volumes.experiment)
-        write(volumes, "import os, local\nfrom no_such_module.nets import net", "train.py")
-        write(volumes, "", "local.py")
+        write(volumes, "from no_such_module.nets import net", "train.py")
 
-        with pytest.raises(ConfigError, match="imports no_such_module, which"):
+        with pytest.raises(ComladError, match=r"(?s)no_such_module.*EXTRAS and PACKAGES"):
             print_compose_file(volumes, {})
 
     @pytest.mark.parametrize("name", EXAMPLES)

@@ -169,7 +169,6 @@ class TestReplay:
             "equal": True,
             "model_sha256": model,
             "absences": 0,
-            "changed_data": [],
             "decoding": "",
             "divergence": "",
             "limitation": "",
@@ -295,4 +294,4 @@ def test_marks_the_bytes_of_tunneled_hosts(run: Path, report: Report) -> None:
     text = (run / "report.txt").read_text("utf-8")
     assert "a: devices 0-6\n" in text
     assert re.findall(r"^\w*‡", text, re.MULTILINE) == ["tcp‡", "‡"]
-    assert "tcp bytes omit the overhead of an SSH tunnel for: 7-9" in text
+    assert "‡ omits the overhead of the SSH tunnel to b\n" in text

@@ -38,12 +38,6 @@ def test_describes_a_run_in_one_line() -> None:
     )
 
 
-def test_does_not_count_the_rounds_of_an_evaluation() -> None:
-    status = structs.replace(status_after(3), rounds=0)
-
-    assert "evaluation only" in status_line(status)
-
-
 def test_says_why_a_run_is_waiting() -> None:
     seconds = iter(range(100))
     tracker = tracker_after(RunStarted(round=0), round_event(0, 3), clock=lambda: next(seconds))

@@ -51,13 +51,6 @@ def test_describes_only_those_of_many_comparisons_that_fail() -> None:
     assert found.measured == "a / b: 2 (0 of 1 seeds) (1 failing of 4 comparisons)"
 
 
-def test_explains_only_comparisons_that_fail() -> None:
-    one = Comparison("a", np.array([0.5]), reason="not this")
-    other = Comparison("b", np.array([2.0]), reason="but this")
-
-    assert Claim("text", one, other, other).reasons == ["but this"]
-
-
 # A verdict is clear if the mean is more than two standard errors from the limit of 1.
 @pytest.mark.parametrize(
     ("values", "holds", "is_clear"),

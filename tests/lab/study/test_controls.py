@@ -120,7 +120,7 @@ def test_following_the_warning_gives_all_variants_the_same_data(
     (warning,) = split_warnings(study_with(labels), tmp_path, caplog)
     fixed = study_with(labels, fix)
 
-    assert f"set {fix} in [experiment]" in warning
+    assert f"set {fix}" in warning
     assert split_warnings(fixed, tmp_path, caplog) == []
     first, *others = (subsets_of(experiment) for experiment in experiments_of(fixed, seed=1))
     assert all(subsets == first for subsets in others)
@@ -156,7 +156,7 @@ def test_warns_if_the_labels_add_the_attackers(
 
     (warning,) = split_warnings(study, tmp_path, caplog)
 
-    assert 'among 10 devices for "none", but among 7 for "alie"' in warning
+    assert '[10, 10, 10] for "none", but [7, 7, 7] for "alie"' in warning
 
 
 def test_warns_if_a_different_model_drops_the_split(
@@ -167,8 +167,8 @@ def test_warns_if_a_different_model_drops_the_split(
     (warning,) = split_warnings(study_with({"a": {}, "b": {"problem": problem}}), tmp_path, caplog)
     fixed = study_with({"a": {}, "b": {"problem": problem | {"split": "dirichlet"}}})
 
-    assert '"a" and "b" differ in problem.split' in warning
-    assert "repeat that key" in warning
+    assert 'problem.split is dirichlet for "a", but None for "b"' in warning
+    assert "repeat the keys of the split" in warning
     assert split_warnings(fixed, tmp_path, caplog) == []
 
 

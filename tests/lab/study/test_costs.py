@@ -62,32 +62,29 @@ def test_compares_both_directions_with_float32(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", ['"saving"', '"two_way_saving"'])
-@pytest.mark.parametrize(
-    ("has_setup", "text"), [(True, "70.0 kB to 70.5 kB of setup"), (False, "not measured")]
-)
-def test_a_table_of_savings_states_the_setup_bytes(
-    tmp_path: Path, value: str, has_setup: bool, text: str
-) -> None:
-    assert text in caption(cells_of(results_with(tmp_path, value, has_setup=has_setup)))
+def test_a_table_of_savings_says_that_it_excludes_the_setup(tmp_path: Path, value: str) -> None:
+    cells = cells_of(results_with(tmp_path, value, has_setup=True))
+
+    assert "Savings exclude the setup" in caption(cells)
 
 
 @pytest.mark.parametrize(
-    ("has_setup", "totals", "text"),
+    ("has_setup", "totals"),
     [
         # Two rounds of all devices take 16,400 B and 1,200 B. Ten setups take about 700,000 B.
-        (True, [721_400, 701_200], "includes the setup"),
-        (False, [16_400, 1200], "omits the setup"),
+        (True, [721_400, 701_200]),
+        (False, [16_400, 1200]),
     ],
 )
 def test_the_traffic_until_a_target_includes_the_setup(
-    tmp_path: Path, has_setup: bool, totals: list[int], text: str
+    tmp_path: Path, has_setup: bool, totals: list[int]
 ) -> None:
     table = '"loss"\ntarget = 1.0\nat = "traffic"'
 
     cells = cells_of(results_with(tmp_path, table, has_setup=has_setup))
 
     assert [row["loss"].mean for row in cells.table.values()] == totals
-    assert f"tcp layer, and {text}" in caption(cells)
+    assert "tcp layer. It includes the first model, and the rest of the setup if" in caption(cells)
 
 
 def test_the_setup_has_packet_headers_if_the_traffic_has_them() -> None:

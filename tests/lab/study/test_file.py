@@ -232,11 +232,13 @@ def test_needs_no_axis(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("key", "code"), [("experiment", "wrong-type"), ("from", "unknown-name")])
-def test_explains_how_to_use_an_experiment_file(tmp_path: Path, key: str, code: ErrorCode) -> None:
+def test_refuses_a_misplaced_experiment_file(tmp_path: Path, key: str, code: ErrorCode) -> None:
     (tmp_path / "e.toml").write_text(EXPERIMENT.replace("[experiment]", ""))
     (study := tmp_path / "s.toml").write_text(f'{key} = "e.toml"')
 
-    with pytest.raises(ConfigError, match=r'set experiment\.from = "FILE\.toml"') as caught:
+    with pytest.raises(
+        ConfigError, match=r"experiment must be a table|choose from .*experiment"
+    ) as caught:
         read_study(study)
 
     assert caught.value.code == code

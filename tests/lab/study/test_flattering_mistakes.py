@@ -84,8 +84,8 @@ def test_an_attack_that_sends_honest_updates_marks_its_cell(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("labels", "expected"),
     [
-        ({"flip": {}, "IPM": IPM}, "flip; IPM: "),
-        ({"flip": ATTACKERS, "IPM": IPM}, "IPM: "),
+        ({"flip": {}, "IPM": IPM}, '"flip", "IPM"'),
+        ({"flip": ATTACKERS, "IPM": IPM}, '"IPM"'),
         ({"control": {}, "flip": ATTACKERS}, None),
         ({"control": {"devices": {"byzantine": 0}}, "IPM": IPM | ATTACKERS}, None),
     ],
@@ -101,7 +101,8 @@ def test_an_attack_without_attackers_must_be_a_control(
     if expected is None:
         assert "attack-without-attackers" not in codes(caplog)
     else:
-        assert only_notice(caplog, "attack-without-attackers").text.startswith(expected)
+        text = only_notice(caplog, "attack-without-attackers").text
+        assert text.endswith(f"(affected variants: {expected})")
 
 
 @pytest.mark.parametrize(
@@ -125,13 +126,13 @@ def test_a_cell_from_before_the_attack_is_marked(
     assert [row["loss"].marks for row in cells.table.values()] == [[], marks]
 
 
-def test_a_mean_over_the_last_rounds_names_unequal_lengths(tmp_path: Path) -> None:
+def test_a_mean_over_the_last_rounds_refers_to_each_runs_own_length(tmp_path: Path) -> None:
     study = study_of(tmp_path, "[axis.x]\nshort = {}\nlong = {}\n[table]\nlast = 0.5")
     runs = {"short": result(loss=[3, 2, 1]), "long": result(loss=[5, 4, 3, 2, 1])}
 
     cells = Cells(made_up(study, lambda label, seed: runs[label]), study.tables[0])
 
-    assert "each run's own 2 to 4 rounds" in caption(cells)
+    assert "the last 50% of each run's rounds" in caption(cells)
 
 
 @pytest.mark.parametrize(("seeds", "is_biased"), [([0, 5], True), (1, False)])

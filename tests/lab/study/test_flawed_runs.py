@@ -231,4 +231,7 @@ def test_the_python_api_warns_of_failed_runs(
 ) -> None:
     results_with(tmp_path, DIVERGED).log_warnings(tmp_path, with_failures=True)
 
-    assert caplog.messages == ["mean, IPM, seed 1: failed: diverged: the loss is not finite"]
+    assert caplog.messages == [
+        "mean, IPM: seed 1: failed: diverged: the loss is not finite "
+        '(affected variants: "mean, IPM")'
+    ]

@@ -25,7 +25,7 @@ from comlad_lab.study import Claim, Comparison
 
 def claims(results):
     yield Claim("Yes", Comparison("a", np.array([0.5, 0.5])))
-    yield Claim("No", Comparison("b", np.array([2.0, 2.0]), reason="Because."))
+    yield Claim("No", Comparison("b", np.array([2.0, 2.0])))
 """
 
 
@@ -117,7 +117,6 @@ def test_writes_a_page(complete: tuple[Path, StudyResults]) -> None:
     page = (out / "rules.md").read_text("utf-8")
     assert page.startswith("# The title\n\nThe text.\n\n1 of 2 claims hold.\n")
     assert "| No | **no** | b: 2.000 ± 0.000 (0 of 2 seeds) |" in page
-    assert "- *No*: Because." in page
     assert (out / "table.md").read_text("utf-8") in page
     assert "Accuracy after 1 rounds: mean ± standard error over 2 seeds." in page
     assert "Failed runs:\n\n- mean, d = 2 (seed 0, 1): It diverged.\n" in page
@@ -198,8 +197,9 @@ def test_prints_tables_and_claims(
 
     lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
     assert any("best 0.755 ± 0.005" in line for line in lines)
-    assert lines[lines.index("FAILS  No") + 1 :][:3] == [
-        *("b: 2.000 ± 0.000 (0 of 2 seeds)", "Because.", "1 of 2 claims hold.")
+    assert lines[lines.index("FAILS  No") + 1 :][:2] == [
+        "b: 2.000 ± 0.000 (0 of 2 seeds)",
+        "1 of 2 claims hold.",
     ]
     assert lines[-1].startswith(f"results in {out}: ")
     assert "curves.png" in lines[-1]

@@ -19,8 +19,7 @@ from comlad.experiment import read_experiment
 from comlad_lab import cli
 from comlad_lab.bandwidth.measurement import bandwidth_study
 from comlad_lab.engines import run
-from comlad_lab.study import RunResult, complete_study, read_study
-from comlad_lab.study._runner import RunOptions
+from comlad_lab.study import RunResult, StudyReport, read_study
 from comlad_server.records import Summary
 
 SCRIPT: dict[str, Any] = {
@@ -134,7 +133,7 @@ def test_bandwidth_says_why_it_has_no_target(
 
     output = " ".join(capsys.readouterr().out.split())
     assert "cover the whole run" in output
-    assert "No target was set. A target needs a metric that all runs report" in output
+    assert "A target needs a metric that all runs report" in output
 
 
 @pytest.mark.parametrize("option", ["--loopback", LINK])
@@ -167,14 +166,14 @@ def test_bandwidth_starts_from_the_model_of_the_chosen_seed() -> None:
 
 
 @pytest.mark.parametrize("name", ["loss", "accuracy"])
-def test_a_study_refuses_a_server_metric_that_scripts_lack_before_it_trains(name: str) -> None:
+def test_a_study_refuses_a_server_metric_that_scripts_lack(name: str) -> None:
     study = read_study({"experiment": SCRIPT, "table": {"value": name}})
+    results = made_up(study, lambda *_: result(site_loss=FALLING))
 
     with raises("unknown-name", "table.value") as caught:
-        complete_study(study, Path("out"), RunOptions())
+        StudyReport(results)
 
-    assert 'devices report begins with "site_"' in str(caught.value)
-    assert not Path("out").exists()
+    assert 'begins with "site_"' in str(caught.value)
 
 
 @pytest.mark.long
@@ -198,7 +197,7 @@ def test_a_replay_without_a_recorded_command_works_as_its_error_says(
 @pytest.mark.parametrize(
     ("arguments", "fix"),
     [
-        ("check script.toml", "--experiment script.toml"),
+        ("check script.toml", "cannot start the script 'script.toml'"),
         ("run script.toml --engine=inprocess --per-process=2", "each script is one device"),
     ],
 )

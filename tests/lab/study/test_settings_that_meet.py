@@ -79,14 +79,12 @@ def test_refuses_an_axis_that_a_metric_would_overwrite(tmp_path: Path) -> None:
         comlad.study({"experiment": EXPERIMENT, "axis": axis}, seeds=1, out=tmp_path, jobs=1)
 
 
-def test_refuses_the_estimate_error_of_local_training_before_any_run(tmp_path: Path) -> None:
+def test_refuses_the_estimate_error_of_local_training(tmp_path: Path) -> None:
     changes = {"evaluation": {"gradients": True}, "local": {"steps": 2}}
     study = {"experiment": EXPERIMENT | changes, "table": {"value": "estimate_error"}}
 
     with pytest.raises(ConfigError, match="estimate_error"):
         comlad.study(study, seeds=1, out=tmp_path, jobs=1)
-
-    assert not [*tmp_path.rglob("*.json")]
 
 
 def test_an_assigned_command_replaces_the_attack() -> None:

@@ -98,9 +98,10 @@ def test_prints_each_kind_of_warning_once(tmp_path: Path, caplog: pytest.LogCapt
     made_up(study_of(tmp_path, AXES), outcome).log_warnings(tmp_path)
 
     assert caplog.messages == [
-        "8 of 8 runs (mean, d = 1; mean, d = 2; median, d = 1; 1 more): it is shared",
-        "4 of 8 runs (median, d = 1; median, d = 2), such as median, d = 1, seed 0: it rose by 0",
-        "median, d = 2, seed 1: it is rare",
+        'mean, d = 1: seed 0: it is shared (affected variants: "mean, d = 1", "mean, d = 2", '
+        '"median, d = 1" and 1 more)',
+        'median, d = 1: seed 0: it rose by 0 (affected variants: "median, d = 1", "median, d = 2")',
+        'median, d = 2: seed 1: it is rare (affected variants: "median, d = 2")',
     ]
 
 
