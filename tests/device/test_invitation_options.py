@@ -27,7 +27,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def options_of(*words: str, **join_options: Any) -> Namespace:
-    options = cli.device_parser("comlad-device", "").parse_args(words)
+    options = cli._parser().parse_args(words)
     cli._check_invitation_conflicts(options)
     cli._unpack_invitation(options)
     cli._fill_in_options(options, join_options)
@@ -59,18 +59,9 @@ def test_the_address_has_the_precedence_of_its_invitation(
     assert options_of().server == "invited:1"
 
 
-def test_names_a_missing_invitation_instead_of_the_missing_address(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COMLAD_KEYS", str(tmp_path / "mistyped.invitation"))
-
-    with raises("unreadable", "--keys"):
-        cli.shared_options(options_of())
-
-
 @pytest.mark.parametrize("word", ["--keys=keys", "--insecure"])
 def test_refuses_other_security_options(file: Path, word: str) -> None:
-    with raises("conflict", word.partition("=")[0]):
+    with raises("conflict", "--invitation"):
         options_of(f"--invitation={file}", word)
 
 

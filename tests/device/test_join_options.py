@@ -9,7 +9,7 @@ import pytest
 
 import comlad
 from comlad_device import cli
-from comlad_device.cli import _fill_in_options, device_parser
+from comlad_device.cli import _fill_in_options, _parser
 from comlad_device.client import ClientOptions
 
 
@@ -27,7 +27,7 @@ def test_passes_on_any_connect_timeout_to_be_validated(seconds: int | None) -> N
 
 
 def test_error_texts_and_plaintext_require_an_opt_in() -> None:
-    options = device_parser("comlad-device", "").parse_args([])
+    options = _parser().parse_args([])
     parameters = signature(comlad.join).parameters
 
     for name in ("share_errors", "insecure"):
@@ -50,7 +50,7 @@ def test_a_device_loads_code_only_on_request(
 @pytest.mark.parametrize("value", ["1", "0", "false", ""])
 def test_only_the_value_1_disables_tls(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
     monkeypatch.setenv("COMLAD_INSECURE", value)
-    options = device_parser("comlad-device", "").parse_args([])
+    options = _parser().parse_args([])
 
     _fill_in_options(options, join_options={})
 
@@ -73,7 +73,7 @@ def test_options_override_the_script_which_overrides_the_environment(
 ) -> None:
     monkeypatch.setenv("COMLAD_KEYS", "variable")
     monkeypatch.setenv("COMLAD_INSECURE", "1")
-    options = device_parser("comlad-device", "").parse_args(words)
+    options = _parser().parse_args(words)
 
     _fill_in_options(options, join_options)
 

@@ -292,7 +292,7 @@ def test_all_ranks_score_and_load_the_best_model_despite_error_feedback() -> Non
 def test_says_that_every_rank_must_load_the_best_model() -> None:
     leader, _ = run_with_best(loading_ranks=[0])
 
-    assert "call run.load_best() on every rank" in leader.error
+    assert "the ranks differ in whether they call run.load_best()" in leader.error
 
 
 def _shift_weights(network: Any) -> None:
@@ -575,8 +575,8 @@ def test_an_exception_reaches_the_ranks_that_wait_in_a_training_collective(
     ("fault", "message"),
     [
         ("tensor", "the server's model lacks the tensor 'extra'"),
-        ("evaluate", "ranks 0 and 1 pass different arguments to comlad.join"),
-        ("samples", "samples is 24 on rank 0, but 12 on rank 1"),
+        ("evaluate", "the ranks differ in whether they pass evaluate= to comlad.join"),
+        ("samples", "the device's whole training set (by rank: 24, 12)"),
     ],
 )
 def test_a_mistake_on_one_rank_ends_all_ranks_with_its_message(fault: str, message: str) -> None:
@@ -588,7 +588,7 @@ def test_a_mistake_on_one_rank_ends_all_ranks_with_its_message(fault: str, messa
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
-        ("break", "rank 1 has failed: it left the loop before the run was over"),
+        ("break", "rank 1 has failed: the script left the loop before the run was over"),
         ("kill", "another rank of this device has exited"),
     ],
 )
@@ -636,7 +636,7 @@ def test_names_the_rank_that_does_not_join(absent: int) -> None:
 def test_refuses_a_gpu_index_as_the_device() -> None:
     errors = errors_of(run_ranks(_join, [{"device": 0}, {"device": 1}]))
 
-    assert all("`device` is its ID, not a GPU" in error for error in errors), errors
+    assert all("the same ID (not a GPU)" in error for error in errors), errors
 
 
 def _initialize_late(rank: int, devices: list[int], wrapper: str) -> Any:

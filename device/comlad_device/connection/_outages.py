@@ -12,7 +12,6 @@ import logging
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Protocol
 
 from comlad.system.tcp import TcpCounter, normalize_address
 
@@ -29,57 +28,8 @@ _CHECKS_AFTER_OUTAGE = 3
 _CHECKS_BETWEEN_TESTS = 3
 
 
-class LinkProbe(Protocol):
-    """What a device can observe about its connection. Each call takes about a second at most."""
-
-    async def stalls(self) -> bool:
-        """Watch the connection, and return True if an unfinished transfer makes no progress."""
-
-    async def is_reachable(self) -> bool:
-        """Return True if the peer accepts a new connection."""
-
-
-async def wait_until_stuck(link: LinkProbe) -> None:
-    """Return once a transfer remains stalled although an outage has ended."""
-    while True:
-        if not await _stalls_throughout(link, _CHECKS_BETWEEN_TESTS):
-            continue
-        if await _failed_tests(link) < _FAILED_TESTS_PER_OUTAGE:
-            continue
-        for _ in range(_CHECKS_AFTER_OUTAGE):
-            if await link.stalls():
-                return
-
-
-async def _stalls_throughout(link: LinkProbe, checks: int) -> bool:
-    for _ in range(checks):
-        if not await link.stalls():
-            return False
-    return True
-
-
-async def _failed_tests(link: LinkProbe) -> int:
-    """Test the link until it works, and return the number of failures.
-
-    The tests also end if the transfer continues, because a firewall may refuse new connections.
-    """
-    failures = 0
-    while await _is_down(link):
-        failures += 1
-    return failures
-
-
-async def _is_down(link: LinkProbe) -> bool:
-    """Return True if a test connection fails, and the transfer stalls in the meantime."""
-    watching = asyncio.create_task(link.stalls())
-    try:
-        return not await link.is_reachable() and await watching
-    finally:
-        watching.cancel()
-
-
 class TcpLink:
-    """The `LinkProbe` of a TCP connection to the server, or to a proxy.
+    """Observes a TCP connection to the server or a proxy. Each call takes about a second at most.
 
     Args:
         tcp: The connection.
@@ -93,12 +43,14 @@ class TcpLink:
         self._patience_s = max(_MIN_PATIENCE_S, _PATIENCE_ROUND_TRIPS * round_trip_s)
 
     async def stalls(self) -> bool:
+        """Watch the connection, and return True if an unfinished transfer makes no progress."""
         transferred = self._tcp.transferred()
         had_transfer = self._has_transfer()
         await asyncio.sleep(self._patience_s)
         return had_transfer and self._tcp.transferred() == transferred
 
     async def is_reachable(self) -> bool:
+        """Return True if the peer accepts a new connection."""
         with suppress(OSError):  # which includes TimeoutError
             host, port, *_ = self._tcp.socket.getpeername()
             async with asyncio.timeout(self._patience_s):
@@ -111,6 +63,45 @@ class TcpLink:
         info = self._tcp.read()
         is_in_flight = info.sent_once > info.acknowledged
         return is_in_flight or info.unsent > 0 or self._is_downloading()
+
+
+async def wait_until_stuck(link: TcpLink) -> None:
+    """Return once a transfer remains stalled although an outage has ended."""
+    while True:
+        if not await _stalls_throughout(link, _CHECKS_BETWEEN_TESTS):
+            continue
+        if await _failed_tests(link) < _FAILED_TESTS_PER_OUTAGE:
+            continue
+        for _ in range(_CHECKS_AFTER_OUTAGE):
+            if await link.stalls():
+                return
+
+
+async def _stalls_throughout(link: TcpLink, checks: int) -> bool:
+    for _ in range(checks):
+        if not await link.stalls():
+            return False
+    return True
+
+
+async def _failed_tests(link: TcpLink) -> int:
+    """Test the link until it works, and return the number of failures.
+
+    The tests also end if the transfer continues, because a firewall may refuse new connections.
+    """
+    failures = 0
+    while await _is_down(link):
+        failures += 1
+    return failures
+
+
+async def _is_down(link: TcpLink) -> bool:
+    """Return True if a test connection fails, and the transfer stalls in the meantime."""
+    watching = asyncio.create_task(link.stalls())
+    try:
+        return not await link.is_reachable() and await watching
+    finally:
+        watching.cancel()
 
 
 async def recover_from_outages(tcp: TcpCounter, is_downloading: Callable[[], bool]) -> None:

@@ -63,8 +63,7 @@ class PendingReply:
         self._reply: _StartedReply | None = None
         self._stream: TrainStream | None = None  # on which the latest reply was sent
         self._sending = asyncio.Lock()
-        self._has_sent_utilization = False  # for the latest reply
-        self._has_sent_diagnostics = False  # likewise
+        self._has_sent_status = False  # the utilization and the diagnostics of the latest reply
         self._limited_threads: set[threading.Thread] = set()  # that have set their thread limits
 
     @property
@@ -89,8 +88,7 @@ class PendingReply:
 
         without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
         self._reply = _StartedReply(without_model, computation)
-        self._has_sent_utilization = False
-        self._has_sent_diagnostics = False
+        self._has_sent_status = False
         return computation
 
     def begin_run(self) -> None:
@@ -126,12 +124,9 @@ class PendingReply:
             self._reply = None  # so that `discard` does not raise it again
         computed = computation.result()
 
-        if computed.utilization and not self._has_sent_utilization:
-            self._has_sent_utilization = True
-            await stream.write([computed.utilization])
-        if computed.diagnostics and not self._has_sent_diagnostics:
-            self._has_sent_diagnostics = True
-            await stream.write([computed.diagnostics])
+        if not self._has_sent_status:
+            self._has_sent_status = True
+            await stream.write(filter(None, [computed.utilization, computed.diagnostics]))
         if computed.report and offset == 0:  # otherwise the server already has it
             await stream.write([computed.report])
         if computed.declined:

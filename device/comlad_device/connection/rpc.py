@@ -105,10 +105,7 @@ class TrainStream:
         """Half-close the stream, and wait until the server has read it and ended it."""
         with suppress(grpc.aio.BaseError):  # the stream may end in the meantime
             await self._call.done_writing()  # sends nothing if it has already ended
-        await self._wait_for_end()
-
-    async def _wait_for_end(self) -> None:
-        await self._call.code()  # the status code is available only once the call has ended
+        await self._call.code()  # available only once the call has ended
 
     def _save_status(self, _: Any) -> None:
         """Save the server's status before a failed write makes gRPC replace it with INTERNAL."""
@@ -125,7 +122,7 @@ class TrainStream:
 
     async def _status_error(self) -> grpc.aio.AioRpcError:
         """The error with which the stream ended; UNAVAILABLE if the server sent no error."""
-        await self._wait_for_end()
+        await self._call.code()  # available only once the call has ended
         for _ in range(_STATUS_POLLS):
             if self._status is not None:
                 break

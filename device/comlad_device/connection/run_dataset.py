@@ -61,15 +61,11 @@ class RunDataset:
 
     def _build(self, index: DatasetIndex) -> Arrays | None:
         """Build the dataset without a download; None if this host lacks its samples."""
-        origin = "--local-copy"
-        samples = self._copied_samples(index)
-        if samples is None:
-            origin = "the cache"
-            samples = self._cached_samples(index)
+        samples = self._copied_samples(index) or self._cached_samples(index)
         if samples is None:
             return None
 
-        logger.info("using the samples from %s", origin)
+        logger.info("using the samples on this host instead of downloading them")
         return index.build(samples, max_bytes=self._downloads.unpacking_limit())
 
     def _cached_samples(self, index: DatasetIndex) -> Arrays | None:

@@ -96,10 +96,7 @@ class SignalForwarder:
         targets = warning_targets(marked_processes(self._marker), number)
         for process in targets:
             send(process, number)
-        if targets:
-            logger.info("forwarded %s to the script", number.name)
-        else:
-            logger.info("ignoring %s, because no script has a handler for it", number.name)
+        logger.info("received %s; script processes that handle it: %d", number.name, len(targets))
 
     def _terminate(self, number: signal.Signals, canary: "_Canary") -> None:
         """Forward a termination signal, and exit after the scripts."""

@@ -40,10 +40,12 @@ from comlad_device.script._serialization import (
     set_generator_state,
     to_bytes,
 )
+from comlad_device.script.model import local_shard
 
 # This setting of an optimizer is never restored, because it is invalid on a CPU.
 HARDWARE_SETTING = "capturable"
 
+_MISMATCH_FIX = "undo the change to the script, or begin a new run"
 _CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
 _CONSTANTS = (Number, str, bytes, np.generic, type(None))
 _CONSTANT_TYPES = frozenset({int, float, str})
@@ -61,7 +63,6 @@ class Anchors:
     Args:
         name: The name of the argument, with which every path begins.
         root: Its value, or None.
-        mismatch_fix: The advice for saved values that do not fit the script's objects.
 
     Attributes:
         by_path: The anchors, by paths such as "state['optimizer']".
@@ -69,10 +70,9 @@ class Anchors:
         placement: The placement of the model when the loop started.
     """
 
-    def __init__(self, name: str, root: Any, *, mismatch_fix: str) -> None:
+    def __init__(self, name: str, root: Any) -> None:
         self._name = name
         self._root = root
-        self._mismatch_fix = mismatch_fix
         if root is not None and not (_is_anchor(root) or isinstance(root, tuple)):
             problem = f"{name} must be a dict, but is a {type(root).__name__}"
             raise self.error(f"{problem}; pass {name}={{'name': value}}")
@@ -111,7 +111,7 @@ class Anchors:
                 set_contents(self.by_path[path], contents[path])
             except Exception as error:
                 problem = f"the saved state does not fit {path} ({describe_exception(error)})"
-                raise self.error(f"{problem}; {self._mismatch_fix}") from error
+                raise self.error(f"{problem}; {_MISMATCH_FIX}") from error
 
     def serialized(self, value: Any) -> LazyVector:
         """Pickle a value, which may refer to the anchors. Read the result before they change."""
@@ -132,7 +132,7 @@ class Anchors:
             return _Unpickler(data, self).load()
         except Exception as error:
             problem = f"cannot read the saved {self._name} ({describe_exception(error)})"
-            raise self.error(f"{problem}; {self._mismatch_fix}") from error
+            raise self.error(f"{problem}; {_MISMATCH_FIX}") from error
 
     def error(self, message: str) -> ConfigError:
         """An error about this argument."""
@@ -296,10 +296,7 @@ def values_of(array: Any) -> Any:
 
 def shard_of(array: Any) -> Any:
     """The part of a tensor that this rank holds, without gradients; it shares its memory."""
-    if not is_torch(array):
-        return array
-    tensor = array.detach()
-    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+    return local_shard(array.detach()) if is_torch(array) else array
 
 
 def format_of(value: Any) -> str:

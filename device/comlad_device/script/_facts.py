@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 from difflib import get_close_matches
-from typing import Any, NoReturn
+from typing import Any
 
 # Maps the name of a fact, as a script writes it, to its value as text. Text distinguishes 1 from
 # 1.0 and from true, and is immutable.
@@ -125,7 +125,7 @@ class RunConfig(Mapping[str, Any]):
     def __getitem__(self, key: str) -> Any:
         config = self._reader.read(_setting_name(key)).config
         if key not in config:
-            raise _MissingSettingError(_describe_missing(key, config))
+            raise KeyError(_describe_missing(key, config))
         return deepcopy(config[key])
 
     def __iter__(self) -> Iterator[str]:
@@ -134,18 +134,8 @@ class RunConfig(Mapping[str, Any]):
     def __len__(self) -> int:
         return len(self._reader.read(_CONFIG_KEYS).config)
 
-    def __setitem__(self, key: str, value: object) -> NoReturn:
-        raise TypeError("run.config is read-only; change a copy, such as dict(run.config)")
-
     def __repr__(self) -> str:
         return repr(self._reader.facts.config)  # printing the settings is not a read
-
-
-class _MissingSettingError(KeyError):
-    """A KeyError whose message is shown without quotes."""
-
-    def __str__(self) -> str:
-        return str(self.args[0])
 
 
 def _setting_name(key: str) -> str:

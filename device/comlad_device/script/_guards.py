@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from comlad.arrays.blocks import blocks
-from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
+from comlad.arrays.tensors import Array, Layout, is_half_precision, views
 from comlad.errors import ConfigError, Notice, join_names
 from comlad_device.script._communicator import Communicator
 from comlad_device.script.model import (
@@ -44,26 +44,6 @@ class Guards:
         self._has_warned_of_no_change = False
         self._magnitudes: dict[str, Array] = {}  # a sample of each 16-bit tensor's start values
         self._changed_frozen: list[str] = []
-
-    def unused_warning(self, tensors: ModelTensors) -> Notice | None:
-        """Warn if the server's model has tensors that this script never updates.
-
-        Warns:
-            tensors-never-updated: The server's model has tensors that are local or frozen in this
-                script, which wastes bytes.
-                Fix: Create the initial file with `comlad.save_initial`.
-        """
-        shapes = {**self._layout.parameters, **self._layout.buffers}
-        never_updated = tensors.local | tensors.frozen
-        unused = {name: shape for name, shape in shapes.items() if name in never_updated}
-        if not unused:
-            return None
-        return Notice(
-            "tensors-never-updated",
-            f"{total_size(unused):,} values of the server's model, such as {min(unused)!r}, are "
-            "local or frozen here, so this device never updates them; to save their bytes, create "
-            "the initial file with comlad.save_initial",
-        )
 
     def require_initial_model(self, tensors: ModelTensors, hooks: ExitStack) -> set[str]:
         """Raise ConfigError if a tensor that is never sent differs from the initial model's.

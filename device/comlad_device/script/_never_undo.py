@@ -18,8 +18,6 @@ from comlad_device.script._anchors import (
 )
 from comlad_device.script.model import modules_by_prefix
 
-_MISMATCH_FIX = "undo the change to the script, or begin a new run"
-
 
 class NeverUndone:
     """The values that one process of a script saves, but never rolls back.
@@ -38,7 +36,7 @@ class NeverUndone:
             message = f"{problem}; pass never_undo={{'name': value}}"
             raise ConfigError(message, key="never_undo", code="wrong-type")
         self._values = {} if values is None else values
-        self.anchors = Anchors("never_undo", self._values, mismatch_fix=_MISMATCH_FIX)
+        self.anchors = Anchors("never_undo", self._values)
         self.anchors.serialized(self.anchors.contents())  # fail now, and not after a round
         self.saves = 0
 

@@ -283,8 +283,6 @@ class Run:
     def _send_ready(self, tensors: ModelTensors, state_signature: str) -> None:
         """Send the model's weights to the device."""
         layout = self._layout
-        if warning := self._guards.unused_warning(tensors):
-            self._warn(warning)
 
         weights = self._communicator.initial_vector(layout.parameters, layout.dtype)
         self._communicator.read(ModelTensors.read_into, tensors, layout.parameters, weights)
@@ -298,8 +296,9 @@ class Run:
 
     def _warn(self, notice: Notice) -> None:
         if self._communicator.is_leader:
+            where = f", round {self._round.number}" if self._round and self._round.is_open else ""
             notice = replace(notice, devices=(self.device,))
-            log_notice(logger, notice.with_prefix(f"comlad: device {self.device}: "))
+            log_notice(logger, notice.with_prefix(f"comlad: device {self.device}{where}: "))
 
     def __iter__(self) -> Self:
         return self
@@ -414,12 +413,11 @@ class Run:
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Like `Round.report`, but after the loop and before the `with` block ends."""
-        if not self._has_final_model:
-            message = "run.report() needs the final model, which arrives when the loop ends"
-            raise ComladError(f"{message} without a break; in the loop, use round.report()")
-        if self._is_over:
-            problem = "run.report() was called after the final metrics had been sent"
-            raise ComladError(f"{problem}; call it in the `with` block, before run.load_best()")
+        if not self._has_final_model or self._is_over:
+            raise ComladError(
+                "run.report() works only after the loop has finished, in the `with` block, and "
+                "before run.load_best(); in the loop, use round.report()"
+            )
         self._scores.report(metrics)
 
     def load_best(self) -> int | None:
@@ -587,14 +585,14 @@ class Round:
             return
         run._communicator.check_replicas(tensors)
         if warning := run._guards.update_warning(tensors, change):
-            self._warn(warning)
+            run._warn(warning)
         frozen_warning = run._guards.frozen_warning(tensors)
         if run._inspection is None:  # `comlad check` reports it with its other findings
             run._guards.require_initial_frozen_values(tensors)
         if frozen_warning:
-            self._warn(frozen_warning)
+            run._warn(frozen_warning)
         for warning in run._sign_guard.end_round(tensors, change):
-            self._warn(warning)
+            run._warn(warning)
         accelerators = accelerators_of(tensors.by_name.values())
         self._reply(change, buffers, samples=count, accelerators=accelerators)
         run._state.is_snapshot_due = True
@@ -633,7 +631,7 @@ class Round:
         if failure.text and reason not in self._run._logged_skips:
             self._run._logged_skips.add(reason)
             text = f"{failure.text}; the run continues without this update (repeats are not logged)"
-            self._warn(Notice("update-skipped", text))
+            self._run._warn(Notice("update-skipped", text))
         self._run._state.round_failed()
         self._reply(failure=failure)
 
@@ -663,12 +661,6 @@ class Round:
         if not self.is_open:
             message = f"round.{method}() was called after round {self.number} had been sent"
             raise ComladError(f"{message}; call round.send() once, at the end of the loop body")
-
-    def _warn(self, notice: Notice) -> None:
-        if self._run._communicator.is_leader:
-            device = self._run.device
-            prefix = f"comlad: device {device}, round {self.number}: "
-            log_notice(logger, replace(notice, devices=(device,)).with_prefix(prefix))
 
 
 def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | None:

@@ -23,8 +23,6 @@ from comlad_device.script._serialization import Placement, to_bytes
 from comlad_device.script._settings import Origin, find_settings
 from comlad_device.script.model import ModelTensors, is_sharded
 
-_START_OVER = "undo the change to the script, or rename the entry to start from a fresh state"
-
 
 class _Snapshot(NamedTuple):
     contents: dict[str, Any]  # of each anchor, by its path
@@ -59,7 +57,7 @@ class ScriptState:
     def __init__(self, model: Any, keep_local: list[str], state: Any) -> None:
         self._model = model
         self._keep_local = keep_local
-        self.anchors = Anchors("state", state, mismatch_fix=_START_OVER)
+        self.anchors = Anchors("state", state)
         self.own_origin = Origin(facts={}, settings={})
         self.origin = self.own_origin
         self.round: int | None = None

@@ -82,16 +82,12 @@ def open_state_files(
     if option is None or not needs_files(option, run, signature):
         return None
     owner = _owner(run.run_id, run.devices, signature)
-    if option != "auto":
-        try:
-            return StateFiles(option, owner)
-        except (OSError, RuntimeError) as error:
+    try:
+        return StateFiles(state_home() if option == "auto" else option, owner)
+    except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
+        if option != "auto":
             message = f"cannot write to the --state directory {option}: {error}"
             raise ConfigError(message, key="--state", code="unwritable") from error
-
-    try:
-        return StateFiles(state_home(), owner)
-    except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
         warn_of_unsaved_state(f"the devices' state ({error})")
         return None
 

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from comlad_device.connection._outages import wait_until_stuck
+from comlad_device.connection._outages import TcpLink, wait_until_stuck
 
 
 class EndOfScenarioError(Exception):
     pass
 
 
-class ScriptedLink:
+class ScriptedLink(TcpLink):
     """A link with one character for each check.
 
     "." is progress or an idle connection, "s" is a stall with a reachable peer, "x" is an outage,

@@ -74,12 +74,12 @@ def test_the_settings_cannot_be_modified() -> None:
     config = RunConfig(FactReader(FIRST))
 
     config["sizes"].append(3)
-    with pytest.raises(TypeError, match="read-only"):
-        config["lr"] = 2
+    with pytest.raises(TypeError, match="does not support item assignment"):
+        config["lr"] = 2  # type: ignore[index]
 
     assert config == {"lr": 1, "sizes": [1, 2]}
 
 
 def test_a_missing_key_names_a_similar_one() -> None:
-    with pytest.raises(KeyError, match=r"^run.config has no key 'size' \(did you mean 'sizes'"):
+    with pytest.raises(KeyError, match=r"run.config has no key 'size' \(did you mean 'sizes'"):
         RunConfig(FactReader(FIRST))["size"]

@@ -322,9 +322,9 @@ def test_refuses_a_value_that_it_cannot_restore_when_the_script_joins(
 def test_explains_a_snapshot_that_does_not_fit() -> None:
     snapshot = to_bytes(begun({"c": np.zeros(3)}).capture())
 
-    with pytest.raises(ConfigError, match=r"does not fit state\['c'\].*rename the entry"):
+    with pytest.raises(ConfigError, match=r"does not fit state\['c'\].*begin a new run"):
         begun({"c": np.zeros(2)}).restore(snapshot)
-    with pytest.raises(ConfigError, match=r"cannot read the saved state.*rename the entry"):
+    with pytest.raises(ConfigError, match=r"cannot read the saved state.*begin a new run"):
         begun({"c": np.zeros(3)}).restore(snapshot[:10])
 
 

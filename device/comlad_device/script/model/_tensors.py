@@ -18,10 +18,6 @@ from comlad.errors import ConfigError, join_names
 from comlad_device.script.model._classification import classify, matching_names, modules_by_prefix
 from comlad_device.script.model._sharded import assign, full_value
 
-_RECREATE_HINT = (
-    "use the model with which the run began; if the experiment names problem.initial, create that "
-    "file with comlad.save_initial(model, path, keep_local=...)"
-)
 # A tensor is read in blocks of this many values. Smaller transfers from an accelerator are slow.
 _BLOCK_VALUES = 2**20
 # Bit patterns come in pieces of this many values, which limits the temporary memory of their sums.
@@ -96,23 +92,15 @@ class ModelTensors:
         for names in self.sent_names:
             on_server = [name for name in names if name in shapes]
             if not on_server:
-                fix = (
-                    "to unfreeze a tensor later, pass it to comlad.join as trainable, and freeze "
-                    f"it afterward. Otherwise, add it to keep_local, or {_RECREATE_HINT}"
-                )
-                raise _mismatch_error(f"the server's model lacks the tensor {names[0]!r}", fix)
+                raise _mismatch_error(f"the server's model lacks the tensor {names[0]!r}")
             name = on_server[0]
             if len(on_server) > 1:
                 raise _mismatch_error(
                     f"{name!r} and {on_server[1]!r} are tied, but not on the server"
                 )
 
-            kind = "a buffer" if names[0] in self.buffers else "a parameter"
-            server_kind = "a buffer" if name in layout.buffers else "a parameter"
-            if kind != server_kind:
-                problem = f"{name!r} is {kind} here, but {server_kind} on the server"
-                fix = f"{_RECREATE_HINT}; for a dict, pass the same buffers= to both functions"
-                raise _mismatch_error(problem, fix)
+            if (names[0] in self.buffers) != (name in layout.buffers):
+                raise _mismatch_error(f"{name!r} is a buffer only here or only on the server")
 
     def _check_server_tensors(self, shapes: Shapes) -> None:
         for name, server_shape in shapes.items():
@@ -129,8 +117,7 @@ class ModelTensors:
             if shape != server_shape:
                 raise _mismatch_error(
                     f"tensor {name!r} has shape {shape} in this model, "
-                    f"but {server_shape} on the server",
-                    "use the same architecture, or add the tensor to keep_local",
+                    f"but {server_shape} on the server"
                 )
 
     def load(self, shapes: Shapes, vector: Array) -> None:
@@ -268,5 +255,9 @@ def bit_patterns(tensor: Any) -> Iterator[Any]:
         yield from part.reshape(-1).view(integer_type).split(_PIECE_VALUES)
 
 
-def _mismatch_error(problem: str, fix: str = _RECREATE_HINT) -> ConfigError:
+def _mismatch_error(problem: str) -> ConfigError:
+    fix = (
+        "use the model with which the run began, with the same trainable tensors, keep_local= and "
+        "buffers=, or create problem.initial again with comlad.save_initial"
+    )
     return ConfigError(f"{problem}; {fix}", key="model", code="mismatch")

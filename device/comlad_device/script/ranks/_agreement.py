@@ -9,13 +9,20 @@ from typing import Any
 import numpy as np
 
 from comlad.arrays.tensors import to_numpy
-from comlad.errors import ConfigError, Notice, log_notice
+from comlad.errors import ConfigError, Notice, join_names, log_notice
 from comlad.rounds import LOCAL_PREFIX
 from comlad_device.script.model import ModelTensors, local_shard, shard_position
 from comlad_device.script.ranks._group import RankGroup
 
 logger = logging.getLogger("comlad")
 
+# Maps each field of a message on which all ranks must agree to its origin in the script.
+_COMMON_FIELDS = {
+    "evaluates": "whether they pass evaluate= to comlad.join",
+    "has_local_tensors": "whether they pass keep_local= to comlad.join",
+    "wants_best": "whether they call run.load_best()",
+    "samples": "samples, which must cover the device's whole training set",
+}
 _CHECKED_VALUES = 1024  # about this many values of each parameter are compared
 _METRIC_TOLERANCE = 1e-4  # relative; different GPUs may round differently
 
@@ -36,11 +43,14 @@ class Agreement:
                 only some of them call `load_best`.
         """
         messages = self._group.exchange(f"send {event!r}", dict(fields))
-        if event == "ready":
-            _check_options(messages)
-        elif event == "reply":
-            _check_load_best([message.get("wants_best", False) for message in messages])
-            _check_samples([message.get("samples") for message in messages])
+        for name, argument in _COMMON_FIELDS.items():
+            values = [message.get(name) for message in messages]
+            if len(set(values)) > 1:
+                problem = f"the ranks differ in {argument} (by rank: {join_names(values)})"
+                fix = "make the same calls with the same arguments on every rank"
+                raise ConfigError(f"{problem}; {fix}", code="mismatch")
+
+        if event == "reply":
             self._check_metrics([message["metrics"] for message in messages])
 
     def check_replicas(self, tensors: ModelTensors) -> None:
@@ -105,28 +115,6 @@ class Agreement:
     def _warn(self, notice: Notice) -> None:
         if self._group.rank == 0:
             log_notice(logger, notice.with_prefix("comlad: "))
-
-
-def _check_options(messages: Sequence[Mapping[str, Any]]) -> None:
-    for rank, message in enumerate(messages):
-        if message != messages[0]:
-            problem = f"ranks 0 and {rank} pass different arguments to comlad.join"
-            fix = "pass evaluate= and keep_local= on every rank or on none"
-            raise ConfigError(f"{problem}; {fix}", code="mismatch")
-
-
-def _check_load_best(calls: Sequence[bool]) -> None:
-    if any(calls) and not all(calls):
-        problem = f"rank {calls.index(False)} does not load the best model"
-        raise ConfigError(f"{problem}; call run.load_best() on every rank", code="mismatch")
-
-
-def _check_samples(counts: Sequence[int | None]) -> None:
-    for rank, count in enumerate(counts):
-        if count != counts[0]:
-            problem = f"samples is {counts[0]} on rank 0, but {count} on rank {rank}"
-            fix = "pass the size of the device's whole training set on every rank"
-            raise ConfigError(f"{problem}; {fix}", key="samples", code="mismatch")
 
 
 def _is_same_metric(value: float, sent: float | None) -> bool:

@@ -15,7 +15,7 @@ from comlad.arrays.tensors import Array, Shapes, views
 from comlad.errors import ComladError, ConfigError
 from comlad_device.script._channel import INVITATION, Message
 from comlad_device.script._communicator import Communicator
-from comlad_device.script._failures import is_clean_exit
+from comlad_device.script._failures import failure_of_error, is_clean_exit
 from comlad_device.script.model import ModelTensors, Reader, full_value
 from comlad_device.script.ranks._agreement import Agreement
 from comlad_device.script.ranks._failures import FailureWatch, RankFailure
@@ -141,7 +141,8 @@ class RankCommunicator(Communicator):
         """Leave the run. If `error` only results from another rank's failure, raise that one."""
         if event != "error":
             self._send_last(event, fields)
-        own = RankFailure(self.rank, _describe(error), fields if event == "error" else None)
+        reason = failure_of_error(error).text
+        own = RankFailure(self.rank, reason, fields if event == "error" else None)
         first = self._failures.fail(own)
         if isinstance(error, Exception) and first.reason != own.reason:
             raise ComladError(first.message, code="stopped") from error
@@ -156,11 +157,3 @@ class RankCommunicator(Communicator):
     def _send_last(self, event: str, fields: Mapping[str, Any]) -> None:
         with self._channel_lock:
             super().leave(None, event, **fields)
-
-
-def _describe(error: BaseException | None) -> str:
-    if error is None:
-        return "it left the loop before the run was over"
-    if isinstance(error, ComladError):
-        return str(error)
-    return f"{type(error).__name__}: {error}".removesuffix(": ")

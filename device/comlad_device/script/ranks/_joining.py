@@ -69,6 +69,5 @@ def _check_one_device(identities: Sequence[_Identity]) -> None:
             raise ConfigError(f"{problem}; {fix}", code="conflict")
         if identity.device not in (None, leader.device):
             problem = f"rank {rank} joins as device {identity.device}, but rank 0 does not"
-            reason = "all ranks of a job form one device, and `device` is its ID, not a GPU"
-            fix = "pass the same ID on every rank, and start a separate job for each device"
-            raise ConfigError(f"{problem}; {reason}; {fix}", key="device", code="mismatch")
+            fix = "all ranks of a job form one device, so pass the same ID (not a GPU) on each"
+            raise ConfigError(f"{problem}; {fix}", key="device", code="mismatch")

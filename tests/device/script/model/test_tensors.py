@@ -54,7 +54,7 @@ def test_explicit_buffers_replace_the_default_names(tmp_path: Path) -> None:
     ModelTensors(model, [], ["norm/*"]).check(layout)
     with raises("mismatch") as caught:
         ModelTensors(model, []).check(layout)
-    assert "the same buffers=" in str(caught.value)
+    assert "keep_local= and buffers=" in str(caught.value)
     with raises("unknown-name", "buffers"):
         ModelTensors(model, [], ["norms/*"])
 
@@ -122,7 +122,7 @@ def test_neither_loads_nor_reads_a_local_tensor_that_the_server_has(tmp_path: Pa
         (arrays() | {"body": np.ones((3, 2))}, "'body' has shape (3, 2) in this model, but (2, 3)"),
         (arrays() | {"extra": np.ones(1)}, "server's model lacks the tensor 'extra'"),
         ({"body": np.ones((2, 3)), "top": np.ones(2)}, "'head.bias' (only in this model: top)"),
-        (arrays() | {"head.bias": np.ones(2, int)}, "'head.bias' is a buffer here"),
+        (arrays() | {"head.bias": np.ones(2, int)}, "'head.bias' is a buffer only here"),
     ],
 )
 def test_names_a_mismatch(model: Any, named: str, tmp_path: Path) -> None:
