@@ -17,7 +17,7 @@ from pathlib import Path
 
 from comlad.errors import ConfigError
 
-_PACKAGE_BY_PROGRAM = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
+_PROGRAMS = ("ip", "nsenter", "unshare")
 _CAPABILITIES = 1 << 12 | 1 << 13 | 1 << 21  # CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN
 
 _STATUS = Path("/proc/self/status")
@@ -45,24 +45,17 @@ done
 
 
 def check_requirements() -> None:
-    """Raise a ConfigError that names the fix if this machine cannot emulate links."""
-    if sys.platform != "linux":
-        fix = (
-            "compare only bytes with comlad bandwidth --loopback, or model the links with "
-            "comlad run --engine inprocess or comlad study --engine inprocess"
-        )
-        raise _unavailable(f"it requires Linux, but this is {sys.platform}; {fix}")
-    for program, package in _PACKAGE_BY_PROGRAM.items():
+    """Raise ConfigError if this machine cannot emulate links."""
+    if sys.platform != "linux" or not _STATUS.exists():
+        raise _unavailable(f"it requires Linux with /proc (this system: {sys.platform})")
+    for program in _PROGRAMS:
         if not _find_program(program):
-            raise _unavailable(f"the program {program} is missing; install the package {package}")
-    if not _STATUS.exists():
-        raise _unavailable("it requires /proc; mount that file system, or remove [network]")
+            raise _unavailable(f"the program {program} is missing")
 
     probe = [*_unshare_command(), _find_program("ip"), "link", "add", "type", "veth"]
     result = subprocess.run(probe, capture_output=True, check=False)
     if result.returncode != 0:
-        fix = "allow network namespaces as described in docs/guides/troubleshooting.md"
-        raise _unavailable(f"{_one_line(result.stderr)}; {fix}")
+        raise _unavailable(_one_line(result.stderr))
 
 
 @contextmanager
@@ -153,4 +146,7 @@ def _one_line(output: bytes) -> str:
 
 
 def _unavailable(reason: str) -> ConfigError:
-    return ConfigError(f"cannot emulate [network]: {reason}", key="network", code="unavailable")
+    fix = "see docs/guides/troubleshooting.md#network-emulation-is-unavailable"
+    return ConfigError(
+        f"cannot emulate [network]: {reason}; {fix}", key="network", code="unavailable"
+    )

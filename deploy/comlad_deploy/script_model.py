@@ -4,11 +4,8 @@ The script starts once on the user's own machine, and is stopped in `comlad.join
 involved, so none can influence the model.
 """
 
-import logging
 import os
 import shlex
-import subprocess
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -17,15 +14,12 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Any
 
 from comlad.config import INITIAL_FILE
-from comlad.errors import log_notice
 from comlad.experiment import Experiment
 from comlad.system.watchdog import watchdog
 from comlad_deploy.launch import attacker_ids
 from comlad_deploy.local import script_environment
-from comlad_deploy.scripts import JOIN_WARNING_S, not_joined_notice
-from comlad_device.launcher.process import ScriptError, ScriptProcess
-
-logger = logging.getLogger(__name__)
+from comlad_deploy.scripts import LocalScript
+from comlad_device.launcher.process import ScriptError
 
 # A failure shows at most this much of the end of the script's output.
 _SHOWN_LINES = 20
@@ -92,7 +86,7 @@ def inspect_script(
             script.stop("comlad has inspected the model")
 
 
-class StandaloneScript(ScriptProcess):
+class StandaloneScript(LocalScript):
     """A script that is started without a server.
 
     Args:
@@ -110,15 +104,12 @@ class StandaloneScript(ScriptProcess):
         directory: str | None,
         output: IO[bytes] | int,
     ) -> None:
-        self._warn_at = time.monotonic() + JOIN_WARNING_S
         super().__init__(
             command,
             {**variables, "COMLAD_SERVER": ""},
-            stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             cwd=directory,
-            in_own_group=True,  # so that `stop` also ends the script's children
         )
 
     def inspect(self, initial: Path | None) -> Mapping[str, Any]:
@@ -129,15 +120,6 @@ class StandaloneScript(ScriptProcess):
         self.join_options()  # the server that they name is ignored
         self._send("inspect", initial=None if initial is None else str(initial))
         return self._expect().fields
-
-    def _still_waiting(self) -> None:
-        if self._channel is None and time.monotonic() > self._warn_at:
-            self._warn_at = time.monotonic() + JOIN_WARNING_S
-            notice = not_joined_notice(
-                "still waiting for the script to call comlad.join; comlad check --verbose shows "
-                "its output",
-            )
-            log_notice(logger, notice)
 
 
 @contextmanager

@@ -3,12 +3,12 @@
 import logging
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import cast
+from typing import Any, cast
 
 from comlad.algorithms.estimators import Vector
 from comlad.config import describe_devices
@@ -178,7 +178,39 @@ def _naming_device(device: int) -> Iterator[None]:
         raise ScriptError(f"device {device} failed: {error}") from error
 
 
-class _Script(ScriptProcess):
+class LocalScript(ScriptProcess):
+    """A script that this process runs without a device process. `options` are passed to `Popen`.
+
+    The script has its own process group. Ctrl-C then reaches only this process, which saves its
+    results first, and `stop` also ends the script's children.
+    """
+
+    def __init__(
+        self, command: Sequence[str], variables: Mapping[str, str], **options: Any
+    ) -> None:
+        self._warn_at = time.monotonic() + JOIN_WARNING_S
+        self._name = f"device {variables.get('COMLAD_DEVICE', 0)}"
+        super().__init__(command, variables, stdin=subprocess.DEVNULL, in_own_group=True, **options)
+
+    def _still_waiting(self) -> None:
+        """Warn if the script is slow to start.
+
+        Warns:
+            script-not-joined: A script has been running for a minute or more without calling
+                `comlad.join`.
+                Fix: Wait if it is still loading. Otherwise, read its output with
+                `comlad check --verbose`.
+        """
+        if self._channel is None and time.monotonic() > self._warn_at:
+            self._warn_at = time.monotonic() + JOIN_WARNING_S
+            text = (
+                f"still waiting for {self._name} to call comlad.join; comlad check --verbose shows "
+                "the script's output"
+            )
+            log_notice(logger, Notice("script-not-joined", text))
+
+
+class _Script(LocalScript):
     """A script whose failure is reported when a round needs its result."""
 
     def __init__(
@@ -190,26 +222,19 @@ class _Script(ScriptProcess):
         variables: dict[str, str],
     ) -> None:
         self._check_signals = check_signals
-        self._warn_at = time.monotonic() + JOIN_WARNING_S
         self._device = device
         self._failures = failures
         devices = prepared.experiment.devices
         super().__init__(
             devices.command or (),
             script_environment(prepared.experiment, device) | variables,
-            stdin=subprocess.DEVNULL,
             stdout=STDERR,
             cwd=devices.directory,
-            # Ctrl-C then reaches only the engine, which saves its results first.
-            in_own_group=True,
         )
 
     def _still_waiting(self) -> None:
         self._check_signals()
-        if self._channel is None and time.monotonic() > self._warn_at:
-            self._warn_at = time.monotonic() + JOIN_WARNING_S
-            text = f"still waiting for device {self._device} to call comlad.join"
-            log_notice(logger, not_joined_notice(text, devices=(self._device,)))
+        super()._still_waiting()
 
     def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
         try:
@@ -226,18 +251,6 @@ class _Script(ScriptProcess):
             if not self._failures.tolerates(self._device, reason):
                 raise RoundError(reason, code="too-few-replies")
         return result
-
-
-def not_joined_notice(text: str, devices: tuple[int, ...] = ()) -> Notice:
-    """The warning about a script that is slow to start, in a run or in `comlad check`.
-
-    Warns:
-        script-not-joined: A script has been running for a minute or more without calling
-            `comlad.join`.
-            Fix: Wait if it is still loading. Otherwise, read its output with
-            `comlad check --verbose`.
-    """
-    return Notice("script-not-joined", text, devices)
 
 
 def unfinished_script_notice(devices: tuple[int, ...]) -> Notice:

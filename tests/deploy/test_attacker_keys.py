@@ -75,8 +75,8 @@ def test_must_not_be_shared_with_an_honest_device(tmp_path: Path) -> None:
     make_keys(tmp_path, 4, ["2-3"])
 
     assert refusal(tmp_path, 3) == (
-        f"{tmp_path / 'devices-2-3/cert.pem'} is for devices 2-3, so attacker 3 could impersonate "
-        "other devices; create one key per device with comlad keys NEW_DIR --devices N"
+        f"{tmp_path / 'devices-2-3/cert.pem'} is for devices 2-3, but must be for attacker 3 "
+        "and no honest device; create one key per device with comlad keys NEW_DIR --devices N"
     )
 
 
@@ -88,7 +88,7 @@ def test_is_judged_by_its_certificate_rather_than_its_name(tmp_path: Path) -> No
 
 
 def test_is_never_the_directory_of_the_server(keys: Path) -> None:
-    assert "is for the server, not for device 3" in refusal(keys / "server", 3)
+    assert "is for the server, but must be for attacker 3" in refusal(keys / "server", 3)
 
 
 def run_spy(directory: Path, keys: Path | None, **tables: Any) -> dict[str, Any]:

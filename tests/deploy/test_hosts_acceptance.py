@@ -141,9 +141,7 @@ def test_a_study_varies_the_attack(installed: Bed, tmp_path: Path) -> None:
     assert len(list(out.glob("runs/*/logs/host-a.log"))) == 3
 
 
-def test_a_missing_package_index_is_one_short_error_that_blames_no_host(
-    bed: Bed, tmp_path: Path
-) -> None:
+def test_a_missing_package_index_is_an_error_about_this_machine(bed: Bed, tmp_path: Path) -> None:
     bed.laptop.environment |= {
         "XDG_CACHE_HOME": str(tmp_path / "empty-cache"),
         "UV_CONFIG_FILE": os.devnull,
@@ -152,11 +150,9 @@ def test_a_missing_package_index_is_one_short_error_that_blames_no_host(
 
     done = bed.laptop.comlad("run", write_experiment_file(tmp_path, SMALL), "--hosts", bed.names)
 
-    error = done.stderr.splitlines()[-1]
     assert done.returncode == 2
-    assert error.startswith("comlad: this machine cannot download")
-    assert len(error) < 240  # three lines of a terminal
-    assert "host-a" not in done.stderr
+    assert "this machine cannot download" in done.stderr
+    assert "connect to PyPI, or set UV_DEFAULT_INDEX" in done.stderr
 
 
 def test_unusable_hosts_end_a_study_with_one_error(installed: Bed, tmp_path: Path) -> None:

@@ -82,13 +82,14 @@ def test_an_invitation_reports_only_its_own_revocations(tmp_path: Path) -> None:
     assert len(keys(tmp_path, list=True)["revoked"]) == 2
 
 
-@pytest.mark.parametrize(("age_days", "status"), [(6, "valid until"), (8, "expired on")])
-def test_lists_an_unused_invitation_as_expired_after_seven_days(
-    tmp_path: Path, age_days: int, status: str
-) -> None:
-    invite(tmp_path, "3", SERVER, now=datetime.now(UTC) - timedelta(days=age_days))
+def test_lists_an_invitation_with_its_deadline_of_seven_days(tmp_path: Path) -> None:
+    issued = datetime.now(UTC) - timedelta(days=8)
+    invite(tmp_path, "3", SERVER, now=issued)
 
-    assert f"device 3: invitation, {status}" in manage_keys(tmp_path, as_json=False, list=True)
+    listing = manage_keys(tmp_path, as_json=False, list=True)
+
+    deadline = f"{issued + timedelta(days=7):%Y-%m-%d %H:%M} UTC"
+    assert f"if accepted before {deadline} (accepted by: no record here)" in listing
 
 
 def test_renews_only_the_keys_of_the_server_and_the_watcher(

@@ -4,20 +4,15 @@ import shutil
 import sys
 
 import pytest
+from support.emulation import emulate
 from support.expected_errors import raises
 
 from comlad_deploy import namespaces
-from comlad_deploy.emulation import emulate
 
 
 @pytest.mark.parametrize("devices", [0, 16_385])  # the limit is 2¹⁴ = 16,384 links
 def test_refuses_an_invalid_number_of_links(devices: int) -> None:
     with raises("invalid-value"), emulate({}, devices):
-        pass
-
-
-def test_refuses_a_process_with_two_links() -> None:
-    with raises("invalid-value", "processes"), emulate({"groups": {"a": {"devices": 0}}}, [[0, 1]]):
         pass
 
 
@@ -33,13 +28,13 @@ def test_needs_linux(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="NOT TESTED HERE: requires Linux")
 class TestOnLinux:
-    def test_names_the_missing_package(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_names_the_missing_program(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(shutil, "which", lambda name, path: None if name == "ip" else name)
 
         with raises("unavailable", "network") as caught:
             namespaces.check_requirements()
 
-        assert "iproute2" in str(caught.value)
+        assert "the program ip is missing; see docs/guides/troubleshooting.md" in str(caught.value)
 
     def test_names_the_guide_if_namespaces_are_forbidden(
         self, monkeypatch: pytest.MonkeyPatch

@@ -135,7 +135,7 @@ def test_prints_what_is_revoked(tmp_path: Path, capsys: pytest.CaptureFixture[st
     shown = capsys.readouterr().out
     assert "the key of devices 0-2\n" in shown
     assert "the key of device 3\n" in shown
-    assert f"Copy {tmp_path / 'server/crl.pem'} to the server" in shown
+    assert f"Copy {tmp_path / 'crl.pem'} to the server" in shown
 
 
 def test_replaces_revoked_keys_in_the_same_call(

@@ -23,12 +23,12 @@ from support.cluster import (
     wait_until,
     write_experiment_file,
 )
+from support.emulation import emulate
 from support.loopback import LoopbackServer, loopback_server
 from support.retransmissions import pin_retransmissions
 from support.summaries import purpose_bytes, total_bytes
 
 from comlad.errors import ConfigError
-from comlad_deploy.emulation import emulate
 from comlad_deploy.namespaces import check_requirements
 from comlad_server.ledger import ByteCount
 from comlad_server.records import RunReader

@@ -14,12 +14,12 @@ import pytest
 from scripts import wasteful_device
 from scripts.wasteful_device import PADDING_BYTES, TACTICS, WastefulDevice
 from support.cluster import PATIENCE_S, running, summary_in, write_experiment_file
+from support.emulation import emulate
 from support.loopback import loopback_server
 from support.retransmissions import pin_retransmissions
 
 from comlad.v1 import training_pb2 as pb
 from comlad.v1.training_pb2_grpc import TrainingServiceStub
-from comlad_deploy.emulation import emulate
 
 pytestmark = [
     pytest.mark.integration,

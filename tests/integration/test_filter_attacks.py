@@ -227,13 +227,13 @@ def test_a_device_that_keeps_running_starts_a_new_program_for_each_run(tmp_path:
     assert models == [model_of(given)] * 2
 
 
-def test_a_filter_without_its_kind_gets_a_hint(tmp_path: Path) -> None:
+def test_a_filter_without_its_kind_ends_the_run(tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, tables(attack={"command": filter_command("flip")}))
 
     done = run_comlad("run", file, "--per-process=5", cwd=tmp_path)
 
     assert done.returncode == 1
-    assert 'needs attack.kind = "filter"' in done.stderr
+    assert "exited before the run started" in done.stderr
 
 
 def test_a_restarted_server_and_attacker_continue_the_run(tmp_path: Path) -> None:

@@ -20,13 +20,13 @@ from typing import Any
 import numpy as np
 import pytest
 from support.cluster import PATIENCE_S, read_rounds, write_experiment_file
+from support.emulation import Emulator, emulate
 from support.parity import run_simulated
 from support.system_hosts import Host, installed
 from tools.audit_trials import WITHOUT_AVX
 
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
-from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.local import module_command, server_command
 from comlad_deploy.namespaces import check_requirements, run_ip
 from comlad_server.setup import prepare

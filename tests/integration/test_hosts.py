@@ -17,9 +17,9 @@ from support.cluster import (
     wait_until,
     write_experiment_file,
 )
+from support.emulation import Emulator, emulate
 
 from comlad.errors import ConfigError
-from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.local import module_command, server_command
 from comlad_deploy.namespaces import check_requirements
 

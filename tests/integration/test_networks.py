@@ -14,12 +14,13 @@ from typing import Any, NamedTuple
 import psutil
 import pytest
 from support.cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
+from support.emulation import Emulator, emulate
 from support.overrides import with_assignments
 from support.summaries import total_bytes
 
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import read_experiment
-from comlad_deploy.emulation import Emulator, emulate
+from comlad_deploy import emulation
 from comlad_deploy.launch import device_processes
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace
 from comlad_deploy.processes import run_processes
@@ -226,7 +227,8 @@ def test_refuses_an_unknown_congestion_control() -> None:
     with pytest.raises(ConfigError) as caught, emulate({"congestion": "nonesuch"}, 1):
         pass
 
-    assert (caught.value.key, caught.value.code) == ("network.congestion", "unavailable")
+    assert (caught.value.key, caught.value.code) == ("network", "unavailable")
+    assert "congestion" in str(caught.value)
 
 
 @pytest.mark.long
@@ -276,14 +278,14 @@ def test_replays_a_trace_from_the_positions_of_the_simulated_clock(
     prepared = experiment("seed=7", f'network.uplink.trace="{tmp_path / "trace"}"')
     assert prepared.fleet is not None
     requests = []
-    call = Emulator._call
+    call = emulation.Emulator._call
 
     def record(emulator: Emulator, *request: Any) -> Any:
         requests.append(request)
         return call(emulator, *request)
 
-    monkeypatch.setattr(Emulator, "_call", record)
-    with emulate(prepared.fleet.network, 3, seed=7):
+    monkeypatch.setattr(emulation.Emulator, "_call", record)
+    with emulation.emulate(prepared.fleet.network, [[0], [1], [2]], seed=7):
         relayed_links, _, _ = requests[0]
 
     assert relayed_links == Timeline(prepared.fleet).links
@@ -301,7 +303,8 @@ def test_devices_in_one_process_share_the_bytes_of_its_link(tmp_path: Path) -> N
 
 HOLD = """
 import subprocess, sys
-from comlad_deploy.emulation import emulate
+sys.path.insert(0, sys.argv[1])
+from support.emulation import emulate
 with emulate({"uplink": "10mbit"}, 2) as network:
     device = network.on_device(0, ["sh", "-c", "echo; exec sleep 1000"])
     subprocess.Popen(device, stdout=subprocess.PIPE, start_new_session=True).stdout.readline()
@@ -349,7 +352,7 @@ def test_leaves_no_namespace_behind(end: str, name: str | None, host: int) -> No
     before = interfaces(host)
     script = HOLD.replace("{end}", f"sys.stdin.readline(); {end}")
     with ExitStack() as stack, subprocess.Popen(
-        command_in(host, [sys.executable, "-c", script]),
+        command_in(host, [sys.executable, "-c", script, str(Path(__file__).parents[1])]),
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
     ) as launcher:  # fmt: skip
         assert launcher.stdin is not None

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from comlad_deploy.emulation import Emulator, emulate
+from support.emulation import Emulator, emulate
 
 _PROGRAMS = Path(sys.executable).parent
 _TIMEOUT_S = 300

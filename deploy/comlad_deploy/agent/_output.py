@@ -2,7 +2,6 @@
 
 import json
 import re
-from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -10,13 +9,10 @@ from pathlib import Path
 from comlad_deploy.agent.messages import Warned, kind_of
 
 _MAX_KINDS = 100  # of the warnings of one process; the launcher drops a host that floods it
-_LAST_LINES = 2
 _MAX_LINE_LENGTH = 240
 
 # PyTorch prefixes each line of a rank's traceback.
-_RANK_PREFIX = re.compile(r"\[\w+\]: ?")
-_TRACEBACK = "Traceback (most recent call last):"
-# Some exceptions have no such heading, as after a syntax error or in the report of a framework.
+_RANK_PREFIX = re.compile(r"^\[\w+\]: ?")
 _EXCEPTION = re.compile(r"[\w.]*(Error|Exception)([:(]|$)")
 # Launchers raise these after the script's own exception.
 _LAUNCHER_ERRORS = ("ChildFailedError", "CalledProcessError")
@@ -57,34 +53,21 @@ class LastError:
 
     def __init__(self) -> None:
         self._exception = ""
-        # For a script that exits with a message, as argparse and Hydra do.
-        self._last_lines: deque[str] = deque(maxlen=_LAST_LINES)
-        self._is_in_traceback = False
+        self._last_line = ""  # for a script that exits with a message, as argparse does
 
     def observe(self, line: str) -> None:
         line = line.rpartition("\r")[2]  # a progress bar may precede it
-        if prefix := _RANK_PREFIX.match(line):
-            line = line[prefix.end() :]
-
-        if line.endswith(_TRACEBACK):
-            self._is_in_traceback = True
-            return
+        line = _RANK_PREFIX.sub("", line)
         if not line or line[0].isspace() or _LOG_LINE.match(line) or _DEVICE_ERROR.match(line):
             return
 
-        is_exception = self._is_in_traceback or _EXCEPTION.match(line)
+        self._last_line = line[:_MAX_LINE_LENGTH]
         is_from_launcher = line.partition(":")[0].endswith(_LAUNCHER_ERRORS)
-        if is_exception and not (is_from_launcher and self._exception):
+        if _EXCEPTION.match(line) and not (is_from_launcher and self._exception):
             self._exception = line
-        self._is_in_traceback = False
-        self._last_lines.append(line[:_MAX_LINE_LENGTH])
 
     def explain(self, failure: str) -> str:
         """Add the script's last error to the reason for a failure, unless that has a cause."""
         if _UNEXPLAINED not in failure:
             return failure
-        if self._exception:
-            return f"{failure}; its last exception was {self._exception}"
-        if self._last_lines:
-            return f"{failure}; its last output was {' | '.join(self._last_lines)}"
-        return failure
+        return f"{failure}; it printed: {self._exception or self._last_line or 'nothing'}"

@@ -35,23 +35,17 @@ REPLY_PREFIX = "@comlad "
 _UNUSED_S = 30 * 86400
 # This runs in a new interpreter, because the bootstrap's own ignores PYTHONPATH and user packages.
 _INSPECT_ENVIRONMENT = """
-import importlib.metadata, importlib.util, json, sys
+import importlib.metadata, json
 packages = {}
 for package in importlib.metadata.distributions():
     facts = package.metadata or {}
     packages.setdefault(facts.get("Name") or "", facts.get("Version") or "")
-missing = [name for name in sys.argv[1:] if importlib.util.find_spec(name) is None]
-print("\\n" + json.dumps({"packages": packages, "missing_modules": missing}))
+print("\\n" + json.dumps(packages))
 """
 
 
-def main(silence_s: int, modules: list[str]) -> None:
-    """Run the conversation.
-
-    Args:
-        silence_s: The host gives up after this many seconds without input.
-        modules: The modules that the host's own environment must have.
-    """
+def main(silence_s: int) -> None:
+    """Run the conversation. The host gives up after `silence_s` seconds without input."""
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("the launcher has fallen silent"))
     libc, libc_version = platform.libc_ver()
     _reply(
@@ -60,7 +54,7 @@ def main(silence_s: int, modules: list[str]) -> None:
         machine=platform.machine(),
         glibc=libc_version if libc == "glibc" else "",
         abi=sysconfig.get_config_var("SOABI"),
-        **_inspect_environment(modules),
+        packages=_own_packages(),
     )
 
     request = json.loads(_read_line(sys.stdin.buffer, silence_s))
@@ -115,9 +109,9 @@ def delete_unused(cache: Path) -> None:
                     entry.rename(Path(trash, entry.name))
 
 
-def _inspect_environment(modules: list[str]) -> dict[str, Any]:
-    """The fields of `Platform` that describe the host's own packages; empty if that fails."""
-    command = [sys.executable, "-P", "-c", _INSPECT_ENVIRONMENT, *modules]
+def _own_packages() -> dict[str, str]:
+    """The versions of the host's own packages by name; empty if that fails."""
+    command = [sys.executable, "-P", "-c", _INSPECT_ENVIRONMENT]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     try:
         return dict(json.loads(done.stdout.splitlines()[-1]))
@@ -167,4 +161,4 @@ def _reply(kind: str, **fields: Any) -> None:
 
 
 if __name__ == "__main__":
-    main(silence_s=int(sys.argv[1]), modules=sys.argv[2:])
+    main(silence_s=int(sys.argv[1]))

@@ -38,7 +38,6 @@ class Platform(Message, frozen=True):
     glibc: str  # its version, or "" for a different C library
     abi: str  # such as "cpython-311-x86_64-linux-gnu"
     packages: dict[str, str] = {}  # the version of each package in the host's own environment
-    missing_modules: list[str] = []  # among those that the launcher has asked about
 
 
 class Missing(Message, frozen=True):

@@ -1,8 +1,8 @@
 """Emulate the links of a `[network]` table with real packets (Linux; root is not required).
 
-    with emulate({"profile": "dsl", "loss": 0.01}, 2) as network:
-        server = Popen(network.on_server([...]))  # listens on 0.0.0.0
-        device = Popen(network.on_device(0, [...]))  # connects to network.server_host(0)
+    with emulate(experiment.network, processes=[[0], [1]]) as network:
+        server = Popen(command_in(network.server_pid, [...]))  # listens on 0.0.0.0
+        device = Popen(command_in(network.device_pids[0], [...]))  # connects to server_host(0)
         network.start_clock()  # outages and traces count from here
 
 Every process has its own network namespace. Each link consists of two pairs of virtual Ethernet

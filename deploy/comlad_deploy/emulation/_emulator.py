@@ -6,15 +6,15 @@ drops or forwards them as the [network] table prescribes.
 
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
-from comlad.config import error_context, invalid_value_error, require
-from comlad.errors import ComladError, ConfigError
+from comlad.config import require
+from comlad.errors import ComladError
 from comlad.experiment.network import Network
 from comlad_deploy.emulation._measurements import Measurements
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace, run_ip
@@ -40,15 +40,6 @@ class Emulator:
     server_pid: int
     device_pids: tuple[int, ...]
     _relay: Connection
-
-    def on_server(self, command: list[str]) -> list[str]:
-        """Wrap a command so that it runs in the server's namespace."""
-        # Unless COMLAD_EMULATED is set, the server warns that it ignores [network].
-        return command_in(self.server_pid, ["env", "COMLAD_EMULATED=1", *command])
-
-    def on_device(self, index: int, command: list[str]) -> list[str]:
-        """Wrap a command so that it runs in the namespace of a device process."""
-        return command_in(self.device_pids[index], command)
 
     def server_host(self, index: int) -> str:
         """The server's IP address on the link of a device process."""
@@ -95,8 +86,8 @@ class Emulator:
 
 @contextmanager
 def emulate(
-    network: Network | Mapping[str, Any],
-    processes: int | Sequence[Sequence[int]],
+    network: Network,
+    processes: Sequence[Sequence[int]],
     seed: int = 0,
     *,
     lock_congestion: bool = False,
@@ -104,8 +95,8 @@ def emulate(
     """Create a link for each device process. Leaving the block stops all processes on the links.
 
     Args:
-        network: The properties of the links, as a `Network` or as a [network] table.
-        processes: The device IDs of each process, or the number of single-device processes.
+        network: The experiment's checked [network] table.
+        processes: The device IDs of each process, as `Network.split` has divided them.
         seed: The seed of the packet loss and of the devices' positions in their traces.
         lock_congestion: Whether to prevent sockets from switching to a TCP congestion control
             algorithm other than `network.congestion`.
@@ -114,11 +105,9 @@ def emulate(
         The running network.
 
     Raises:
-        ConfigError: A setting is invalid, a process has devices from different [network] groups, a
-            trace cannot be read, or this machine cannot emulate links.
+        ConfigError: There are too many processes, a trace cannot be read, or this machine cannot
+            emulate links.
     """
-    if isinstance(processes, int):
-        processes = [[device] for device in range(processes)]
     requirement = f"must be from 1 to {_MAX_LINKS}"
     link_count = len(processes)
     require(
@@ -126,21 +115,6 @@ def emulate(
     )
 
     device_count = max(max(process) for process in processes) + 1
-    with error_context("[network]"):
-        if not isinstance(network, Network):
-            network = Network.from_table(network)
-        network.check(device_count)
-
-    # A group is a set of devices with the same link settings. `split` divides each process that has
-    # devices from several groups.
-    parts = network.split(processes)
-    has_one_group_per_process = len(parts) == len(processes)
-    require(
-        has_one_group_per_process,
-        "processes",
-        processes,
-        "must not mix devices of different groups",
-    )
     links = network.links(device_count, seed)
     check_requirements()
 
@@ -229,14 +203,6 @@ def _connect(
     for holder, lines in interface_commands.items():
         run_ip(holder, lines)
 
-    if not congestion:
-        return
-    try:
+    if congestion:
         for holder, lines in route_commands.items():
             run_ip(holder, lines)
-    except ConfigError as error:
-        key = "[network] congestion"
-        fix = f"try sudo modprobe tcp_{congestion}"
-        raise invalid_value_error(
-            key, congestion, "must be available", fix, code="unavailable"
-        ) from error

@@ -4,7 +4,7 @@ import asyncio
 import re
 import sys
 import zlib
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -80,16 +80,13 @@ class Connection:
         self._heartbeat = asyncio.create_task(self._send_heartbeats())
 
     @classmethod
-    async def open(
-        cls, destination: Destination, openssh: OpenSsh, log: LogFile, modules: Collection[str]
-    ) -> Self:
+    async def open(cls, destination: Destination, openssh: OpenSsh, log: LogFile) -> Self:
         """Start ssh, and send the bootstrap. A failed login shows in the first `receive`.
 
-        `log` receives everything that the host prints. The host's `Platform` says which of the
-        `modules` it lacks.
+        `log` receives everything that the host prints.
         """
         source = zlib.compress(Path(bootstrap.__file__).read_bytes())
-        command = _remote_command(destination.python, len(source), modules)
+        command = _remote_command(destination.python, len(source))
         options = {
             "ServerAliveInterval": max(SILENCE_S // _HEARTBEATS_PER_SILENCE, 1),
             "ServerAliveCountMax": _HEARTBEATS_PER_SILENCE,
@@ -228,7 +225,7 @@ async def _within(timeout_s: float | None) -> AsyncIterator[None]:
         raise HostError(f"no answer for {timeout_s:.0f} s") from None
 
 
-def _remote_command(python: str | None, source_size: int, modules: Collection[str]) -> str:
+def _remote_command(python: str | None, source_size: int) -> str:
     """The command that finds a Python on the host, and runs the compressed code on its input."""
     if python is None:
         # This machine's own version is the most likely to give the same results.
@@ -243,11 +240,10 @@ def _remote_command(python: str | None, source_size: int, modules: Collection[st
         f"import signal, sys, zlib; signal.alarm({SILENCE_S}); "
         f"exec(zlib.decompress(sys.stdin.buffer.read({source_size})))"
     )
-    arguments = " ".join([str(SILENCE_S), *sorted(modules)])
     script = (
         f"for python in {' '.join(candidates)}; do "
         f'"$python" -I -c "{is_too_old}" </dev/null >/dev/null 2>&1 && '
-        f'exec "$python" -I -c "{run_source}" {arguments}; done; '
+        f'exec "$python" -I -c "{run_source}" {SILENCE_S}; done; '
         f'"$python" -V </dev/null >&2; exit {_NO_PYTHON}'
     )
     # The login shell may be csh or fish. Single quotes mean the same in all shells, as long as they

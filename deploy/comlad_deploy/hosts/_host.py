@@ -119,9 +119,7 @@ class Host:
         shared = self._shared
         await self._setup.pack_sources()
         async with shared.logins.turn():
-            connection = await Connection.open(
-                self.plan.destination, shared.openssh, self._log, self.plan.modules
-            )
+            connection = await Connection.open(self.plan.destination, shared.openssh, self._log)
             self._connection = connection
             platform = await connection.receive(messages.Platform, _connection.SILENCE_S)
         try:
@@ -223,7 +221,7 @@ class Host:
             if delay_s is not None:
                 self._log.write(f"{_now()} restarting {describe_devices(ids)}")
                 self._start([ids], delay_s)
-            self._shared.reports.add_failure(self._origin(ids), failure, time.monotonic())
+            self._shared.reports.add_failure(Origin(self.name, ids), failure, time.monotonic())
 
     async def _run_and_reconnect(self) -> None:
         retry_s = _FIRST_RETRY_S
@@ -251,8 +249,7 @@ class Host:
 
         is_late = self._directory is not None
         if is_late and self._may_show():
-            news = "is back" if self._setup_state is SetupState.DONE else "is ready"
-            print(f"{self.name} {news}; starting its devices", file=sys.stderr, flush=True)
+            print(f"{self.name} is ready; starting its devices", file=sys.stderr, flush=True)
         self._setup_state = SetupState.DONE
         return self._route
 
@@ -289,7 +286,7 @@ class Host:
                 case messages.Copied() as copied:
                     self._note_directories(copied)
                 case messages.Warned(process=index, code=code, text=text):
-                    origin = self._origin(self._running_process(index))
+                    origin = Origin(self.name, self._running_process(index))
                     self._shared.reports.add_warning(origin, code, text, time.monotonic())
                 case messages.Exited(process=index, failure=failure):
                     self._note_exit(self._running_process(index), failure)
@@ -322,9 +319,6 @@ class Host:
         line = f"{self.name}: the script's own output files stay in {quoted(path)}"
         self._log.write(f"{_now()} {line}")
         print(line, file=sys.stderr, flush=True)
-
-    def _origin(self, ids: Process) -> Origin:
-        return Origin(self.name, ids, is_attacker=ids[0] in self.plan.attackers)
 
     def _note_exit(self, ids: Process, failure: str | None) -> None:
         if failure is None:
@@ -367,9 +361,7 @@ class Host:
         """
         ids = tuple(sorted(chain(*self._processes.unfinished)))
         problem = f"lost {self.name} with {describe_devices(ids)} ({reason})"
-        text = f"{problem}; check the host and its network"
-        if not set(ids).isdisjoint(self.plan.attackers):
-            text += f"; {ABSENT_ATTACKERS}"
+        text = f"{problem}; check the host and its network; {ABSENT_ATTACKERS}"
         self.absence = Notice("host-lost", text, devices=ids)
         if self._may_show():
             log_notice(logger, self.absence)

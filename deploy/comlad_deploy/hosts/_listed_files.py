@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from comlad.config import unreadable_file_error
+from comlad.config import error_context, unreadable_file_error
 from comlad.errors import ConfigError
 from comlad_deploy.device_files import refuse_private_key, refuse_seed
 
@@ -33,14 +33,12 @@ def listed_paths(entries: Sequence[str]) -> list[Path]:
     listed = [Path(entry) for entry in entries]
     paths: set[Path] = set()
     for entry in listed:
-        if not os.path.lexists(entry):
-            problem = f"{_KEY} lists {entry}, which does not exist"
-            fix = "give the path relative to the experiment file"
-            raise ConfigError(f"{problem}; {fix}", key=_KEY, code="unreadable")
         try:
+            entry.lstat()  # `_walk` would skip a missing entry
             paths.update(_walk(entry, listed, parents=()))
         except OSError as error:
-            raise unreadable_file_error(Path(error.filename or entry), error) from error
+            with error_context(_KEY):
+                raise unreadable_file_error(Path(error.filename or entry), error) from error
     return sorted(paths)
 
 
@@ -66,17 +64,14 @@ def _walk(path: Path, listed: Sequence[Path], parents: tuple[Path, ...]) -> Iter
 
 
 def _check_link(path: Path, target: Path, listed: Sequence[Path], parents: Sequence[Path]) -> None:
-    if not target.exists():
-        problem = f"{path} is a link to {target}, which does not exist"
-        raise ConfigError(f"{problem}; remove the link", key=_KEY, code="unreadable")
-    if target in parents:
-        problem = f"{path} is a link to a folder that contains it"
-        raise ConfigError(f"{problem}; remove the link", key=_KEY)
-
-    if not any(_is_covered_by(entry, target) for entry in listed):
-        problem = f"{path} is a link to {target}, which {_KEY} does not list"
-        fix = "if the hosts may read that target, list it too, and otherwise remove the link"
-        raise ConfigError(f"{problem}; {fix}", key=_KEY)
+    is_listed = any(_is_covered_by(entry, target) for entry in listed)
+    if not target.exists() or not is_listed or target in parents:
+        message = (
+            f"{path} is a link to {target}, but a link's target must exist, must not contain the "
+            f"link, and must be in {_KEY}; list a target that the hosts may read, or remove the "
+            "link"
+        )
+        raise ConfigError(message, key=_KEY)
 
 
 def _is_covered_by(entry: Path, path: Path) -> bool:

@@ -21,7 +21,6 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
-from comlad.system.printable import printable
 from comlad.system.programs import OWN_GROUP, kill_group
 from comlad_deploy.agent.messages import Platform
 from comlad_deploy.hosts._connection import HostError
@@ -31,9 +30,6 @@ _UNUSED_ON_HOSTS = {"aiohttp", "jinja2"}
 _PACKAGE_NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 _MAX_VERSION_LENGTH = 50
 
-NO_INDEX = "this machine cannot download the hosts' packages"
-_INDEX_FAILURE = re.compile("Failed to fetch|network was disabled|was not found in the")
-_MAX_CAUSE_LENGTH = 80
 
 _MACHINES = {"x86_64": "x86_64", "aarch64": "aarch64", "arm64": "aarch64"}
 # Most wheels need one of these versions of glibc. Fewer targets mean fewer downloads.
@@ -51,12 +47,12 @@ class Target:
     def of(cls, host: Platform) -> "Target":
         """Translate a host's untrusted facts; raises HostError if comlad has no wheels for it."""
         python = re.fullmatch(r"cpython-3(1[1-9])(-.*)?", host.abi)
-        if python is None:
-            raise HostError("its Python is not a standard CPython; name one as in HOST=PYTHON")
-
         machine = _MACHINES.get(host.machine)
-        if machine is None or host.system not in ("linux", "darwin"):
-            raise HostError("it runs neither Linux nor macOS on x86-64 or ARM64; invite it instead")
+        if python is None or machine is None or host.system not in ("linux", "darwin"):
+            raise HostError(
+                "it must run a standard CPython on Linux or macOS, on x86-64 or ARM64; name a "
+                "different Python as in HOST=PYTHON, or invite the host instead"
+            )
 
         glibc = re.match(r"2\.([0-9]{1,3})", host.glibc)
         if host.system == "darwin":
@@ -250,18 +246,9 @@ async def _run_uv_pip(arguments: list[str], target: Target, scratch: Path) -> No
             await uv.wait()
 
     if uv.returncode != 0:
-        raise HostError(_describe_failure(errors.decode(errors="replace"), target))
-
-
-def _describe_failure(output: str, target: Target) -> str:
-    """Explain why uv has failed. Only a missing index is the same problem for all hosts."""
-    if _INDEX_FAILURE.search(output):
-        last_cause = output.strip().splitlines()[-1].strip().removeprefix("cause: ")
-        cause = printable(last_cause, _MAX_CAUSE_LENGTH)
-        return f"{NO_INDEX} ({cause}); connect to PyPI, or set UV_DEFAULT_INDEX to a mirror"
-
-    reason = " ".join(output.split())
-    return (
-        f"this machine cannot fetch packages for Python {target.python} on {target.platform} "
-        f"({reason}); if it needs a different package index, set UV_DEFAULT_INDEX"
-    )
+        reason = " ".join(errors.decode(errors="replace").split())
+        raise HostError(
+            f"this machine cannot download the packages for Python {target.python} on "
+            f"{target.platform} ({reason}); connect to PyPI, or set UV_DEFAULT_INDEX to an index "
+            "that has them"
+        )

@@ -14,7 +14,7 @@ from comlad.errors import Notice, join_names
 from comlad.system.printable import printable
 from comlad_deploy.agent.messages import kind_of
 
-ABSENT_ATTACKERS = "absent attackers do not attack, so the results may understate the attack"
+ABSENT_ATTACKERS = "if attackers are absent, the results may understate the attack"
 # A host could ask for a secret file, so this remedy names none.
 FAILURE_FIX = "correct the error, and list any file that the hosts need in devices.files"
 
@@ -32,7 +32,6 @@ class Origin:
 
     host: str
     devices: tuple[int, ...]
-    is_attacker: bool = False
 
 
 @dataclass(slots=True)
@@ -118,17 +117,12 @@ class HostReports:
                 Fix: Correct the error in the message. The host's log has the details.
         """
         devices = tuple(sorted(set(chain(*(origin.devices for origin in kind.origins)))))
-        first, *others = kind.hosts
-        report = f"{first} reports {quoted(kind.text)}"
-        if others:
-            report += f" (also reported by {join_names(others)})"
-
+        first_host = kind.hosts[0]
+        report = f"{first_host} reports {quoted(kind.text)} (seen on {join_names(kind.hosts)})"
         if kind.code is not None:
             return Notice("host-device-warning", f"{kind.code}: {report}", devices)
 
-        text = f"{report}; {FAILURE_FIX} (see {self._logs})"
-        if any(origin.is_attacker for origin in kind.origins):
-            text += f"; {ABSENT_ATTACKERS}"
+        text = f"{report}; {FAILURE_FIX} (see {self._logs}); {ABSENT_ATTACKERS}"
         return Notice("host-process-failed", text, devices)
 
 

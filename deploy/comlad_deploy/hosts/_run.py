@@ -24,7 +24,6 @@ from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._host import Host, Logins, SharedResources
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._openssh import OpenSsh
-from comlad_deploy.hosts._packages import NO_INDEX
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
 from comlad_deploy.hosts._reports import FAILURE_FIX, HostReports
 from comlad_deploy.hosts._route import ServerPort
@@ -213,11 +212,8 @@ async def _set_up_enough_hosts(cluster: _Cluster, supervision: Supervision) -> N
     cluster.start_setups()
     while not supervision.may_start_server(cluster.statuses, time.monotonic()):
         if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
-            for reason in problems.values():
-                if reason.startswith(NO_INDEX):  # no host is at fault
-                    raise ConfigError(reason, key="--hosts", code="unavailable")
             heading = f"cannot use {len(problems)} of {len(cluster.hosts)} hosts"
-            fix = "fix these hosts, or remove them from --hosts"
+            fix = "fix the problems of these hosts, or remove them from --hosts"
             message = _with_reasons(heading, problems, fix)
             raise ConfigError(message, key="--hosts", code="unavailable")
         await asyncio.sleep(_POLL_S)

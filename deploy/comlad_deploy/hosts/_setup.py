@@ -7,7 +7,7 @@ import asyncio
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -84,10 +84,6 @@ class HostSetup:
 
     async def complete(self, connection: Connection, platform: messages.Platform) -> None:
         """Prepare a host after `pack_sources`; raises HostError if it is unusable."""
-        if missing := _join_reported(sorted(self.plan.modules), platform.missing_modules):
-            problem = f"it cannot import {missing}, which comlad does not send"
-            raise HostError(f"{problem}; {_ENVIRONMENT_FIX}")
-
         with _packing():
             await self._install_software(connection, platform)
             await connection.receive(messages.Ready, _slow_step_s())
@@ -103,7 +99,9 @@ class HostSetup:
         if self._target is None:
             self._wheels = await self.packer.dependencies(target, self.plan.packages, own)
             self._target = target
-            self._show_replaced_packages(own)
+            for wheel in self._wheels:
+                if replaced := own.get(wheel.package) or wheel.local_version:
+                    self._show(f"gets {wheel.package} {wheel.version} instead of {replaced}")
         elif target != self._target:  # each new platform would cost this machine large downloads
             raise HostError("its platform or its Python has changed during the run")
 
@@ -112,20 +110,9 @@ class HostSetup:
         connection.send({"bundles": [bundle.name for bundle in bundles]})
         missing = await self._receive_missing(connection, bundles)
 
-        wheels = [bundle for bundle in missing if isinstance(bundle, Wheel)]
-        for wheel in wheels:
-            if wheel.local_version and wheel.package not in own:
-                versions = f"{wheel.package} {wheel.version} instead of {wheel.local_version}"
-                self._show(f"gets {versions}, which does not fit its platform or its packages")
-        if wheels:
+        if any(isinstance(bundle, Wheel) for bundle in missing):
             self._show(f"packing the software for Python {target.python} on {target.platform}")
         await self._send(connection, missing, contents="software")
-
-    def _show_replaced_packages(self, own: Mapping[str, str]) -> None:
-        for wheel in self._wheels:
-            if wheel.package in own:
-                problem = f"has {wheel.package} {own[wheel.package]}, which does not fit comlad"
-                self._show(f"{problem}, so the devices and scripts get {wheel.version}")
 
     async def _install_files(self, connection: Connection) -> None:
         bundles: dict[str, FileBundle] = {}
@@ -138,7 +125,8 @@ class HostSetup:
         folders.difference_update(folder for folder, _ in self._files)
         connection.send(messages.Install(bundles=directories, folders=sorted(folders)))
         missing = await self._receive_missing(connection, list(bundles.values()))
-        await self._send(connection, missing, contents=_describe_files(self.plan, missing))
+        names = sorted(name for bundle in missing for name in bundle.files)
+        await self._send(connection, missing, contents=join_names(names))
 
     async def _receive_missing(self, connection: Connection, bundles: Sequence[B]) -> list[B]:
         reply = await connection.receive(messages.Missing, _connection.SILENCE_S)
@@ -151,13 +139,10 @@ class HostSetup:
         return missing
 
     async def _send(self, connection: Connection, bundles: Sequence[Bundle], contents: str) -> None:
-        archives = {bundle.name: await self.packer.archive(bundle) for bundle in bundles}
-        if archives:
-            await self._send_archives(connection, archives, contents)
+        if not bundles:
+            return
 
-    async def _send_archives(
-        self, connection: Connection, archives: Mapping[str, Path], contents: str
-    ) -> None:
+        archives = {bundle.name: await self.packer.archive(bundle) for bundle in bundles}
         total = sum(archive.stat().st_size for archive in archives.values())
         self._show(f"sending {contents} ({readable_bytes(total)} compressed)")
 
@@ -204,8 +189,7 @@ class HostSetup:
         connection.send(request)
         timeout_s = _slow_step_s() if plan.modules else _connection.SILENCE_S
         reply = await connection.receive(messages.Prepared, timeout_s)
-        if problems := _describe_problems(plan, reply):
-            raise HostError("; ".join(problems))
+        _check_environment(plan, reply)
         self.gpu_count = reply.gpu_count
 
         try:
@@ -250,36 +234,11 @@ def _packing() -> Iterator[None]:
         raise HostError(f"this machine cannot pack its files ({error})") from error
 
 
-def _describe_files(plan: HostPlan, bundles: Sequence[FileBundle]) -> str:
-    """Name everything in these bundles. A listed folder with several files is named as a whole."""
-    entries = [Path(entry) for entry in plan.experiment.devices.files or ()]
-    files = [file for bundle in bundles for file in bundle.files.values()]
-    paths = {file for file in files if isinstance(file, Path)}
-    has_training_data = any(isinstance(file, bytes) for file in files)
-
-    names = []
-    for entry in sorted(entries):
-        inside = {path for path in paths if path.is_relative_to(entry)}
-        if len(inside) > 1:
-            names.append(f"{len(inside):,} files in {entry.name}/")
-            paths -= inside
-    names += sorted(map(_short_path, paths))
-    if has_training_data:
-        names.append("the training data")
-    return ", ".join(names)
-
-
-def _short_path(file: Path) -> str:
-    directory = Path.cwd()
-    return str(file.relative_to(directory)) if file.is_relative_to(directory) else file.name
-
-
-def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
-    """Explain everything that the host lacks, each with its fix."""
-    problems = []
+def _check_environment(plan: HostPlan, reply: messages.Prepared) -> None:
+    """Raise HostError if the host lacks a module or a program."""
     if reply.import_error and plan.modules:
         problem = f"it cannot import {join_names(sorted(plan.modules))}, which comlad does not send"
-        problems.append(f"{problem} ({printable(reply.import_error)}); {_ENVIRONMENT_FIX}")
+        raise HostError(f"{problem} ({printable(reply.import_error)}); {_ENVIRONMENT_FIX}")
 
     for module in sorted(plan.modules & reply.versions.keys()):
         requirement = required_version(module)
@@ -287,16 +246,11 @@ def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
             version = Version(reply.versions[module][:50])
             if requirement and not requirement.specifier.contains(version, prereleases=True):
                 problem = f"it has {module} {version}, but needs {module}{requirement.specifier}"
-                problems.append(f"{problem}; {_ENVIRONMENT_FIX}")
+                raise HostError(f"{problem}; {_ENVIRONMENT_FIX}")
 
-    if programs := _join_reported(plan.programs, reply.missing_programs):
-        problems.append(f"it has no program {programs}; install it there")
-    return problems
-
-
-def _join_reported(requested: Sequence[str], reported: Sequence[str]) -> str:
-    """List the requested names that a host has reported. Any other text from a host is ignored."""
-    return join_names([name for name in requested if name in reported])
+    # Show only requested names, because the host's text is untrusted.
+    if missing := [name for name in plan.programs if name in reply.missing_programs]:
+        raise HostError(f"it has no program {join_names(missing)}; install it there")
 
 
 def _chunks_of(archive: Path) -> Iterator[bytes]:

@@ -13,8 +13,6 @@ from comlad.system.files import write_key_file
 from comlad.system.tls import PeerIdentity, read_keys
 from comlad_deploy.keys._x509 import load_certificate
 
-_NEW_KEYS = "create one key per device with comlad keys NEW_DIR --devices N"
-
 
 @contextmanager
 def attacker_keys(directory: Path, device: int, *, byzantine: Collection[int]) -> Iterator[Path]:
@@ -32,12 +30,10 @@ def attacker_keys(directory: Path, device: int, *, byzantine: Collection[int]) -
     keys = read_keys(directory, PeerIdentity.of_devices([device]))
     file = keys.directory / "cert.pem"
     holder = _holder_of(file)
-    if device not in holder:
-        problem = f"{file} is for {holder}, not for device {device}"
-        raise ConfigError(f"{problem}; {_NEW_KEYS}", key="--keys", code="mismatch")
-    if not PeerIdentity.of_devices(byzantine).covers(holder):
-        problem = f"{file} is for {holder}, so attacker {device} could impersonate other devices"
-        raise ConfigError(f"{problem}; {_NEW_KEYS}", key="--keys", code="conflict")
+    if device not in holder or not PeerIdentity.of_devices(byzantine).covers(holder):
+        problem = f"{file} is for {holder}, but must be for attacker {device} and no honest device"
+        fix = "create one key per device with comlad keys NEW_DIR --devices N"
+        raise ConfigError(f"{problem}; {fix}", key="--keys", code="conflict")
 
     with TemporaryDirectory(prefix=f"comlad-device-{device}-") as name:
         copy = Path(name)

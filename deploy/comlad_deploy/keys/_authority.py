@@ -75,64 +75,41 @@ def make_keys(
     """
     identities = _identities(devices, groups)
     now = now or datetime.now(UTC)
-    open_authority(directory, now, days)
-    signed = _signed_identities(directory, now)
-
-    wanted = []
-    for identity in identities:
-        if identity != WATCHER_IDENTITY and any(identity.overlaps(other) for other in signed):
-            _warn_about_signed_key(identity)
-        else:
-            wanted.append(identity)
-    return _make_member_keys(directory, wanted, days=days, renew=renew, now=now)
+    return _make_member_keys(directory, identities, days=days, renew=renew, now=now)
 
 
-def make_operator_keys(directory: Path, days: int) -> list[IssuedKey]:
-    """Create any missing keys of the server and the watcher, for a year or `days` if that is more.
-
-    A server that has created its own key is left out.
-    """
-    now = datetime.now(UTC)
-    identities = [SERVER_IDENTITY, WATCHER_IDENTITY]
-    if SERVER_IDENTITY in _signed_identities(directory, now):
-        identities.remove(SERVER_IDENTITY)
-    return _make_member_keys(directory, identities, days=max(days, 365), renew=False, now=now)
-
-
-def renew_operator_keys(directory: Path, days: int = 365) -> list[IssuedKey]:
-    """Replace the keys of the server and the watcher, except that of a server that has its own.
+def make_operator_keys(directory: Path, days: int = 365, *, renew: bool = False) -> list[IssuedKey]:
+    """Create the keys of the server and the watcher; see `make_keys` for the arguments.
 
     Raises:
         ConfigError: The directory has no CA, or `days` is out of range.
     """
-    now = datetime.now(UTC)
+    load_authority(directory)
     identities = [SERVER_IDENTITY, WATCHER_IDENTITY]
-    if SERVER_IDENTITY in _signed_identities(directory, now):
-        identities.remove(SERVER_IDENTITY)
-        _warn_about_signed_key(SERVER_IDENTITY)
-    return _make_member_keys(directory, identities, days=days, renew=True, now=now)
+    return _make_member_keys(directory, identities, days=days, renew=renew, now=datetime.now(UTC))
 
 
-def _warn_about_signed_key(identity: PeerIdentity) -> None:
-    """Warn that no key is created for this identity.
+def _make_member_keys(
+    directory: Path, identities: Iterable[PeerIdentity], *, days: int, renew: bool, now: datetime
+) -> list[IssuedKey]:
+    """Create the members' keys, except for those that have a signed key of their own.
 
     Warns:
         key-already-signed: `comlad keys` skipped a participant that already has an invitation or a
             signed key of its own.
             Fix: No action is needed. To renew such a key, use --invite or --sign.
     """
-    text = f"skipping {identity}, which has an invitation or a signed key of its own"
-    log_notice(logger, Notice("key-already-signed", text))
-
-
-def _make_member_keys(
-    directory: Path, identities: Iterable[PeerIdentity], *, days: int, renew: bool, now: datetime
-) -> list[IssuedKey]:
     authority = open_authority(directory, now, days)
     revoked = revocations(directory, now)
+    signed = [identity_of(each) for each in valid(_signed_certificates(directory), revoked)]
 
     keys = []
     for identity in identities:
+        if identity != WATCHER_IDENTITY and any(identity.overlaps(other) for other in signed):
+            text = f"skipping {identity}, which has an invitation or a signed key of its own"
+            log_notice(logger, Notice("key-already-signed", text))
+            continue
+
         member_directory = directory / identity.directory
         member_directory.mkdir(mode=0o700, exist_ok=True)
         write_key_file(member_directory / "ca.pem", to_pem(authority.certificate))
@@ -227,8 +204,7 @@ def _needs_key(directory: Path, revoked: Container[int]) -> bool:
     if file.exists() and load_certificate(file).serial_number in revoked:
         return True
     if file.exists() != key_file.exists():
-        missing, present = (key_file, file) if file.exists() else (file, key_file)
-        message = f"{missing} is missing, but {present.name} exists; use --renew to replace both"
+        message = f"only one of {file} and {key_file} exists; use --renew to replace both"
         raise ConfigError(message, code="unreadable")
     return not file.exists()
 
@@ -350,12 +326,6 @@ def record_certificate(directory: Path, certificate: x509.Certificate) -> None:
     signed = directory / "signed"
     signed.mkdir(mode=0o700, exist_ok=True)
     write_key_file(signed / f"{certificate.serial_number:x}.pem", to_pem(certificate))
-
-
-def _signed_identities(directory: Path, now: datetime) -> list[PeerIdentity]:
-    """The holders of the valid certificates among `_signed_certificates`."""
-    certificates = valid(_signed_certificates(directory), revocations(directory, now))
-    return [identity_of(certificate) for certificate in certificates]
 
 
 def _signed_certificates(directory: Path) -> list[x509.Certificate]:

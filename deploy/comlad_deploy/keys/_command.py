@@ -1,7 +1,7 @@
 """Run the action of `comlad keys` that the options select, and describe the result."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,7 +13,6 @@ from comlad.errors import ConfigError
 from comlad.system.certificates import identity_of
 from comlad.system.files import writing
 from comlad.system.invitations import acceptance_deadline
-from comlad.system.tls import SERVER_IDENTITY
 from comlad_deploy.keys import _authority
 from comlad_deploy.keys._authority import IssuedKey, RevokedKey, issued, revocations, valid
 from comlad_deploy.keys._invitations import find_acceptance, invite
@@ -43,6 +42,7 @@ class _KeyListing:
     certificates: list[x509.Certificate] = field(default_factory=list)
     revoked: list[RevokedKey] = field(default_factory=list)
     invitation: Path | None = None
+    signed: Path | None = None  # the certificate file that --sign has written
 
 
 def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
@@ -67,17 +67,7 @@ def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
     if as_json:
         return _to_json(directory, listing, ca_fingerprint)
 
-    if action == "invite":
-        return "\n".join(_describe_invitation(directory, listing))
-
-    lines = []
-    if action not in ("devices", "renew", "revoke"):
-        lines.append(f"CA fingerprint: {ca_fingerprint}")
-    lines += [_describe_certificate(directory, each) for each in listing.certificates]
-    if action == "sign":
-        lines.append(f"Send {options['sign'].with_suffix('.crt')} to the host for --install.")
-    lines += _describe_keys(directory, listing.keys, listing.revoked)
-    return "\n".join(lines).strip()
+    return "\n".join(_describe(directory, listing, ca_fingerprint))
 
 
 def _is_passed(value: Any) -> bool:
@@ -132,18 +122,21 @@ def _run_action(directory: Path, action: str, passed: Mapping[str, Any]) -> _Key
 
     keys = []
     certificates = []
+    signed = None
     if action == "devices":
         keys = _authority.make_keys(directory, **options)
     elif action == "renew":
-        del options["renew"]
-        keys = _authority.renew_operator_keys(directory, **options)
+        keys = _authority.make_operator_keys(directory, **options)
     elif action == "sign":
         request_file = options.pop("sign")
         holder = options.pop("for", "")
         certificates = [sign_request(directory, request_file, holder, **options)]
+        signed = request_file.with_suffix(".crt")
     elif action in ("init", "list"):
         certificates = valid(issued(directory), revocations(directory, now))
-    return _KeyListing(keys, certificates, revoked=_authority.list_revoked_keys(directory))
+    return _KeyListing(
+        keys, certificates, revoked=_authority.list_revoked_keys(directory), signed=signed
+    )
 
 
 def _to_json(directory: Path, listing: _KeyListing, ca_fingerprint: str) -> str:
@@ -180,84 +173,48 @@ def _to_json(directory: Path, listing: _KeyListing, ca_fingerprint: str) -> str:
     return json.dumps(document, indent=2, default=datetime.isoformat)
 
 
+def _describe(directory: Path, listing: _KeyListing, ca_fingerprint: str) -> Iterator[str]:
+    """List the certificates, the keys and the revocations, and then the files to hand out."""
+    yield f"CA fingerprint: {ca_fingerprint}"
+    for certificate in listing.certificates:
+        yield _describe_certificate(directory, certificate)
+
+    width = max((len(str(key.directory)) for key in listing.keys), default=0)
+    for key in listing.keys:
+        origin = "new" if key.new else "kept"
+        validity = "valid until" if key.expires >= datetime.now(UTC) else "expired on"
+        yield f"{key.directory!s:<{width}}  {origin}, {validity} {key.expires:%Y-%m-%d}"
+    for revoked in listing.revoked:
+        yield f"revoked on {revoked.since:%Y-%m-%d}: the key of {revoked.identity}"
+
+    if listing.revoked:
+        yield (
+            f"Copy {directory / 'crl.pem'} to the server's key directory. It takes effect within "
+            "seconds, but devices accept a revoked server key until it expires."
+        )
+    if listing.signed is not None:
+        yield f"Send {listing.signed} to the host for --install."
+    if listing.keys:
+        yield "\nCopy each directory only to its own host, and pass it as --keys there."
+        yield f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."
+    if file := listing.invitation:
+        yield f"\nWrote {file}. It is a SECRET: the first machine that uses it gets its devices."
+        yield f"Send it privately. The guest runs: comlad-device --invitation {file.name}"
+
+
 def _describe_certificate(directory: Path, certificate: x509.Certificate) -> str:
-    identity = identity_of(certificate)
-    expires = certificate.not_valid_after_utc
-    key_fingerprint = fingerprint(certificate.public_key())
-    validity = f"valid until {expires:%Y-%m-%d}"
+    validity = f"valid until {certificate.not_valid_after_utc:%Y-%m-%d}"
     if accept_by := _accept_by(certificate):
+        acceptance = find_acceptance(directory, certificate)
+        # The server may keep its records elsewhere.
+        record = f"{acceptance.host} on {acceptance.date}" if acceptance else "no record here"
         deadline = f"{accept_by:%Y-%m-%d %H:%M} UTC"
-        if acceptance := find_acceptance(directory, certificate):
-            validity += f" (accepted by {acceptance.host} on {acceptance.date})"
-        elif accept_by >= datetime.now(UTC):
-            validity += f" (if accepted before {deadline})"
-        else:  # the server may keep its records elsewhere
-            validity = (
-                f"expired on {deadline} unless it was accepted (no record is visible here; "
-                f"if accepted, it is {validity})"
-            )
-        validity = f"invitation, {validity}"
-    return f"{identity}: {validity}, key fingerprint {key_fingerprint}"
+        validity = f"invitation, {validity} if accepted before {deadline} (accepted by: {record})"
+
+    key_fingerprint = fingerprint(certificate.public_key())
+    return f"{identity_of(certificate)}: {validity}, key fingerprint {key_fingerprint}"
 
 
 def _accept_by(certificate: x509.Certificate) -> datetime | None:
     deadline = acceptance_deadline(certificate)
     return None if deadline is None else datetime.fromtimestamp(deadline, UTC)
-
-
-def _describe_invitation(directory: Path, listing: _KeyListing) -> Iterator[str]:
-    (certificate,) = listing.certificates
-    file = listing.invitation
-    assert file is not None
-    yield from _describe_members(listing.keys, listing.revoked)
-    yield from _describe_revocations(directory, listing.revoked)
-    yield (
-        f"\nWrote {file}. It is a SECRET: the first machine that uses it can act as "
-        f"{identity_of(certificate)}."
-    )
-    yield (
-        f"It expires on {_accept_by(certificate):%Y-%m-%d %H:%M} UTC unless it is used. "
-        f"Once used, it works until {certificate.not_valid_after_utc:%Y-%m-%d}."
-    )
-    yield f"Send it privately. The guest runs: comlad-device --invitation {file.name}"
-    yield _ca_key_reminder(directory)
-
-
-def _describe_keys(
-    directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]
-) -> Iterator[str]:
-    yield from _describe_members(keys, revoked)
-    yield from _describe_revocations(directory, revoked)
-    if keys:
-        yield "\nCopy each directory only to its own host, and pass it as --keys there."
-        yield _ca_key_reminder(directory)
-
-
-def _ca_key_reminder(directory: Path) -> str:
-    return f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."
-
-
-def _describe_members(keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> Iterator[str]:
-    width = max((len(str(key.directory)) for key in keys), default=0)
-    for key in keys:
-        status = f"valid until {key.expires:%Y-%m-%d}"
-        if key.expires < datetime.now(UTC):
-            status = f"expired on {key.expires:%Y-%m-%d}; use --renew to replace it"
-        origin = "new" if key.new else "kept"
-        yield f"{key.directory!s:<{width}}  {origin}, {status}"
-
-    if keys and revoked:
-        yield ""
-
-
-def _describe_revocations(directory: Path, revoked: Sequence[RevokedKey]) -> Iterator[str]:
-    for revoked_key in revoked:
-        note = ""
-        if revoked_key.identity == SERVER_IDENTITY:
-            note = ", which devices still accept until it expires"
-        yield f"revoked on {revoked_key.since:%Y-%m-%d}: the key of {revoked_key.identity}{note}"
-
-    if revoked:
-        has_server = (directory / "server/key.pem").exists()
-        file = directory / ("server/crl.pem" if has_server else "crl.pem")
-        yield f"Copy {file} to the server's key directory. It takes effect within seconds."

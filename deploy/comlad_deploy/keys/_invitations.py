@@ -64,7 +64,7 @@ def invite(
         problem = f"there is already a key or an invitation for {identity_of(conflicting[0])}"
         fix = "choose different IDs, or add --replace to revoke it"
         raise ConfigError(f"{problem}; {fix}", key="--invite", code="exists")
-    operator_keys = _authority.make_operator_keys(directory, days)
+    operator_keys = _authority.make_operator_keys(directory, max(days, 365))
 
     key = _x509.new_key()
     validity = timedelta(days=days)

@@ -5,6 +5,7 @@ A request is untrusted, so only its public key is used. Each key is signed for o
 which ensures that revoking an identity revokes every certificate of its key.
 """
 
+import re
 from collections.abc import Container, Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -114,16 +115,15 @@ def sign_request(
 
 
 def _parse_holder(holder: str) -> PeerIdentity:
-    requirement = "must be device IDs such as 0-6, or the word server or watcher"
-    require(bool(holder), "--for", holder, requirement, code="missing")
     if holder == "server":
         return SERVER_IDENTITY
     if holder == "watcher":
         return WATCHER_IDENTITY
 
-    hint = "a certificate names no host, and is valid at any address"
-    is_name = any(character.isalpha() or character == "." for character in holder)
-    require(not is_name, "--for", holder, requirement, hint)
+    is_ids = re.fullmatch(r"[\d\s,-]+", holder) is not None
+    require(
+        is_ids, "--for", holder, "must be device IDs such as 0-6, or the word server or watcher"
+    )
     return PeerIdentity.of_devices(parse_ids("--for", holder))
 
 
@@ -136,13 +136,11 @@ def _check_key_reuse(
     """Refuse a request whose key was revoked, or was signed for a different identity."""
     for earlier in same_key:
         owner = identity_of(earlier)
-        if earlier.serial_number in revoked:
-            problem = f"has a revoked key of {owner}"
-        elif owner != identity:
-            problem = f"has the key of {owner}"
-        else:
-            continue
-        raise _refused(file, f"{problem}; run --request in a new directory", "--sign", "conflict")
+        if earlier.serial_number in revoked or owner != identity:
+            problem = f"reuses a key of {owner}, but only its holder can renew an unrevoked key"
+            raise _refused(
+                file, f"{problem}; run --request in a new directory", "--sign", "conflict"
+            )
 
 
 def install_certificate(directory: Path, file: Path, expected: str | None) -> x509.Certificate:

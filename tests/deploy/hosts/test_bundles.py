@@ -52,7 +52,7 @@ def test_selects_wheels_that_the_host_can_load(
 def test_refuses_a_free_threaded_python() -> None:
     host = Platform(system="linux", machine="x86_64", glibc="2.36", abi="cpython-313t-x86_64")
 
-    with pytest.raises(HostError, match="not a standard CPython"):
+    with pytest.raises(HostError, match="must run a standard CPython"):
         Target.of(host)
 
 

@@ -71,7 +71,7 @@ def test_hosts_clean_up_after_the_network_is_lost(bed: Bed) -> None:
             assert not list((host.directory / "tmp").iterdir())
 
         bed.laptop.restore_link()
-        run.wait_for_output("host-c is back")
+        run.wait_for_output("host-c is ready")
         run.wait_for_round(missing=[])
 
 
@@ -88,7 +88,7 @@ def test_a_lost_host_is_missing_until_ssh_works_again(bed: Bed) -> None:
         run.interrupt()
 
     assert run.output.count("lost host-b with devices 2-3") == 2  # at once, and at the end
-    assert "host-b is back" in run.output
+    assert "host-b is ready" in run.output
     (warning,) = absence_warnings(run)
     assert warning.startswith("warning: lost host-b with devices 2-3 (")
     assert warning.endswith("; check the host and its network")
@@ -127,7 +127,7 @@ def test_a_new_agent_ends_the_devices_of_a_connection_that_only_the_launcher_has
         agent_of(bed["host-a"]).suspend()  # it cannot notice the end of its connection
         bed["host-a"].drop_connections()
 
-        run.wait_for_output("host-a is back")
+        run.wait_for_output("host-a is ready")
         assert not set(old_devices) & set(processes_with("-m comlad_device", bed["host-a"]))
         run.wait_for_round(missing=[])
 
@@ -141,7 +141,7 @@ def test_a_host_rejoins_with_the_files_from_the_start_of_the_run(bed: Bed) -> No
         bed["host-a"].run("rm -r .cache/comlad/bundles/files-*")
         bed["host-a"].drop_connections()
 
-        run.wait_for_output("host-a is back")
+        run.wait_for_output("host-a is ready")
         run.wait_for_round(missing=[])
 
 

@@ -77,8 +77,8 @@ def test_accepts_a_host_and_ignores_its_answers_to_questions_that_nobody_asked(
         ("blank-lines", "too much text"),
         ("nested", "invalid reply"),
         ("other-process", "invalid reply"),
-        ("path", "neither Linux nor macOS"),
-        ("option", "not a standard CPython"),
+        ("path", "on Linux or macOS"),
+        ("option", "must run a standard CPython"),
         ("index", "invalid reply"),
         ("file-index", "invalid reply"),  # this experiment has no files
         ("repetition", "invalid reply"),

@@ -55,7 +55,7 @@ def test_refuses_a_link_to_anything_that_is_not_listed(
 ) -> None:
     (project / link).symlink_to(target)
 
-    with pytest.raises(ConfigError, match="does not list"):
+    with pytest.raises(ConfigError, match=r"is a link to .* must be in devices\.files"):
         selected(project, entry)
 
 
@@ -64,7 +64,7 @@ def test_refuses_two_folders_that_link_to_each_other(project: Path) -> None:
     (project / "lib/src").symlink_to("../src")
     (project / "src/lib").symlink_to("../lib")
 
-    with pytest.raises(ConfigError, match="src/lib/src is a link to a folder that contains it"):
+    with pytest.raises(ConfigError, match=r"src/lib/src is a link to .* must not contain the link"):
         selected(project, "src", "lib")
 
 
@@ -74,7 +74,7 @@ def test_follows_a_link_whose_target_is_listed(project: Path) -> None:
     assert selected(project, "code", "src") == ["code", "code/net.py", "src", "src/net.py"]
 
 
-@pytest.mark.parametrize(("target", "reason"), [(".", "contains it"), ("gone", "does not exist")])
+@pytest.mark.parametrize(("target", "reason"), [(".", "not contain"), ("gone", "must exist")])
 def test_refuses_a_link_that_leads_nowhere(project: Path, target: str, reason: str) -> None:
     (project / "src/link").symlink_to(target)
 
@@ -83,7 +83,7 @@ def test_refuses_a_link_that_leads_nowhere(project: Path, target: str, reason: s
 
 
 def test_refuses_a_missing_entry(project: Path) -> None:
-    with pytest.raises(ConfigError, match=r"devices\.files lists .*config\.json, which does not"):
+    with pytest.raises(ConfigError, match=r"devices\.files.*config\.json does not exist"):
         selected(project, "config.json")
 
 

@@ -177,11 +177,9 @@ def test_a_missing_file_gives_the_exception_and_the_setting(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("torch", "is_software_sent"), [(None, False), ("raise OSError('no libcuda')", True)]
-)
+@pytest.mark.parametrize("torch", [None, "raise OSError('no libcuda')"])
 def test_a_host_without_a_working_pytorch_gets_no_files(
-    laptop: Laptop, tables: dict[str, Any], torch: str | None, is_software_sent: bool
+    laptop: Laptop, tables: dict[str, Any], torch: str | None
 ) -> None:
     (laptop.directory / "train.py").write_text("import torch")
     packages = laptop.directory / "packages"
@@ -197,5 +195,4 @@ def test_a_host_without_a_working_pytorch_gets_no_files(
 
     assert done.returncode == 2
     assert "it cannot import torch" in done.stderr
-    assert ("sending software" in done.stderr) == is_software_sent
     assert "base.bin" not in done.stderr

@@ -27,12 +27,10 @@ def test_shows_a_kind_once_with_the_hosts_that_report_it_together(reports: HostR
     (shown,) = reports.take_due(now=3)
     reports.add_warning(Origin("c", (2,)), "wrong-base", "device 2: it differs", now=4)
 
-    assert shown.text.startswith(
-        'wrong-base: a reports "device 0: it differs" (also reported by b)'
-    )
+    assert shown.text.startswith('wrong-base: a reports "device 0: it differs" (seen on a, b)')
     assert reports.take_due(now=100) == []
     (later,) = reports.take_remaining()
-    assert later.text.endswith("(also reported by b, c)")
+    assert later.text.endswith("(seen on a, b, c)")
     (summarized,) = reports.notices
     assert summarized.devices == (0, 1, 2)
     assert "b, c" in summarized.text
@@ -68,7 +66,7 @@ def test_a_host_cannot_replace_the_text_of_a_different_host(reports: HostReports
     reports.add_warning(Origin("b", (1,)), "wrong-base", "the embedding differs", now=4)
 
     (shown,) = reports.take_due(now=7)
-    assert shown.text == 'wrong-base: b reports "the embedding differs"'
+    assert shown.text == 'wrong-base: b reports "the embedding differs" (seen on b)'
 
 
 def test_a_host_with_many_warnings_cannot_silence_a_different_host(reports: HostReports) -> None:
@@ -82,19 +80,20 @@ def test_a_host_with_many_warnings_cannot_silence_a_different_host(reports: Host
 @pytest.mark.parametrize(
     ("stderr", "ending"),
     [
-        (f"{TRACEBACK}KeyError: 1\n{TRACEBACK}app.Stop: why\nbye", "exception was app.Stop: why"),
-        ('  File "train.py", line 1\nSyntaxError: invalid', "exception was SyntaxError: invalid"),
-        (f"50%|#####\r51%|#####{TRACEBACK}KeyError: 1", "exception was KeyError: 1"),
-        ("usage: train.py\ntrain.py: error: no --rate", "| train.py: error: no --rate"),
+        (f"{TRACEBACK}KeyError: 1\n{TRACEBACK}app.MyError: why\nbye", "printed: app.MyError: why"),
+        (f"{TRACEBACK}app.Stop: why", "printed: app.Stop: why"),
+        ('  File "train.py", line 1\nSyntaxError: invalid', "printed: SyntaxError: invalid"),
+        (f"50%|#####\r51%|#####{TRACEBACK}KeyError: 1", "printed: KeyError: 1"),
+        ("usage: train.py\ntrain.py: error: no --rate", "printed: train.py: error: no --rate"),
         (
             f"[rank1]: {TRACEBACK}[rank1]: KeyError: 1\n{TRACEBACK}errors.ChildFailedError:",
-            "exception was KeyError: 1",  # as torchrun prints it
+            "printed: KeyError: 1",  # as torchrun prints it
         ),
         (
             "Error in call to target 'Net':\nFileNotFoundError(2)\nfull_key: net\nSet a variable.",
-            "exception was FileNotFoundError(2)",  # as Hydra prints it
+            "printed: FileNotFoundError(2)",  # as Hydra prints it
         ),
-        ("2027-01-01 12:00:00,000 INFO connected", "comlad.join"),
+        ("2027-01-01 12:00:00,000 INFO connected", "printed: nothing"),
     ],
 )
 def test_finds_the_reason_why_a_script_has_exited(stderr: str, ending: str) -> None:

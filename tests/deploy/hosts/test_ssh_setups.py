@@ -70,7 +70,7 @@ def test_a_host_behind_a_tunnel_rejoins(bed: Bed) -> None:
 
         bed["host-a"].drop_connections()
 
-        run.wait_for_output("host-a is back")
+        run.wait_for_output("host-a is ready")
         run.wait_for_round(missing=[])
 
 

@@ -35,11 +35,12 @@ def test_early_acknowledgements_do_not_lower_the_minimum_rate(
         await asyncio.sleep(next(pauses, 0))
 
     connection = Mock(drain=drain, receive=AsyncMock())  # it acknowledges everything at once
-    setup = HostSetup(Mock(), Mock(), Mock(), marker="M")
+    packer = Mock(archive=AsyncMock(return_value=archive))
+    setup = HostSetup(Mock(), packer, Mock(), marker="M")
 
     refusal = pytest.raises(HostError, match="less than 17 kbit/s")
     with refusal if is_too_slow else nullcontext():
-        simulate(setup._send_archives(connection, {"bundle": archive}, contents=""))
+        simulate(setup._send(connection, [Mock()], contents=""))
 
 
 @pytest.mark.parametrize(("login_s", "ninth_at"), [(1, 1), (60, 5)])

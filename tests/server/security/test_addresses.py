@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 from support.cluster import PATIENCE_S, SMALL, write_experiment_file
+from support.emulation import emulate
 from support.expected_errors import raises
 from support.loopback import loopback_server
 from support.notices import codes
 from support.system_hosts import Host, resolve_names
 
 from comlad.errors import ConfigError
-from comlad_deploy.emulation import emulate
 from comlad_deploy.local import module_command
 from comlad_deploy.namespaces import check_requirements, run_ip
 from comlad_server.dashboard import Dashboard
