@@ -23,8 +23,7 @@ from dataclasses import asdict
 
 from comlad.experiment import Experiment
 from comlad.problems import Torch
-from comlad.system.programs import OWN_GROUP, kill_group, process_environment
-from comlad.system.watchdog import closed_in_forks
+from comlad.system.programs import OWN_GROUP, closed_in_forks, kill_group, process_environment
 from comlad_deploy._fork_server_main import ForkRequest, parse_exit_status, parse_pid
 
 __all__ = ["RUN_MODULE", "ForkRequest", "ForkServer", "ForkedProcess", "libraries_of"]

@@ -366,7 +366,7 @@ def test_reminds_a_host_to_install_its_certificate(identity: PeerIdentity | None
     with raises("missing", "--keys") as caught:
         read_keys(Path("site"), identity)
 
-    assert "comlad keys site --install" in str(caught.value)
+    assert "install one with comlad keys" in str(caught.value)
 
 
 def test_reports_a_certificate_that_was_not_copied() -> None:
@@ -376,7 +376,7 @@ def test_reports_a_certificate_that_was_not_copied() -> None:
     with raises("missing", "--keys") as caught:
         read_keys(Path("all/device-0"))
 
-    assert "no cert.pem; copy the whole directory" in str(caught.value)
+    assert "has no cert.pem" in str(caught.value)
 
 
 @pytest.mark.long

@@ -180,7 +180,7 @@ def test_a_failed_program_fails_the_run(engine: str, tmp_path: Path) -> None:
     done = run_comlad("run", file, f"--engine={engine}", "--per-process=5", cwd=tmp_path)
 
     assert done.returncode == 1
-    assert "exited with status 7" in done.stderr.splitlines()[-1]
+    assert "(exit status: 7)" in done.stderr.splitlines()[-1]
     assert "Traceback" not in done.stderr
 
 

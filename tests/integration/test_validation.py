@@ -216,7 +216,7 @@ def test_warns_about_test_samples_and_missing_classes() -> None:
 
 @pytest.mark.parametrize(
     ("result", "code"),
-    [("1 / 0", "failed"), ("float('nan')", "not-finite"), ("{'loss': 1}", "wrong-type")],
+    [("1 / 0", "failed"), ("float('nan')", "not-finite"), ("{'loss': 1}", "failed")],
 )
 def test_refuses_a_broken_function_before_the_run(result: str, code: Any) -> None:
     comlad.save_initial({"weight": np.zeros(2)}, "initial.safetensors")

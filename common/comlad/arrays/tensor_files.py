@@ -42,7 +42,7 @@ _SIZE_BYTES = 8  # the size of the header's length, and the alignment of the dat
 _METADATA = "__metadata__"
 # The files that may describe the model of a directory, in order of preference.
 _DIRECTORY_FILES = ("model.safetensors", "model.safetensors.index.json")
-_SHARD_NAME = re.compile(r"(?P<model>.+)-\d{5}-of-(?P<count>\d{5})\.safetensors")
+_SHARD_NAME = re.compile(r".+-\d{5}-of-(?P<count>\d{5})\.safetensors")
 
 
 class StoredTensor(NamedTuple):
@@ -213,9 +213,8 @@ def _check_not_a_shard(path: Path) -> None:
     match = _SHARD_NAME.fullmatch(path.name)
     if match is None or int(match["count"]) == 1:
         return
-    index = path.with_name(f"{match['model']}.safetensors.index.json")
     problem = f"{path} is only one of the {int(match['count'])} shards of a model"
-    raise ConfigError(f"{problem}; name its index instead: {index}", code="mismatch")
+    raise ConfigError(f"{problem}; name its .safetensors.index.json instead", code="mismatch")
 
 
 def _unsupported(name: str, kind: object) -> ConfigError:

@@ -38,16 +38,15 @@ def parse_ranges(option: str, text: str) -> tuple[range, ...]:
     Raises:
         ConfigError: The text is malformed or repeats an ID. The error names `option`.
     """
+    requirement = "must be a list of IDs and ascending ranges, such as 3 or 0,4-6"
     ranges = []
     for part in text.split(","):
         match = re.fullmatch(r"([0-9]{1,10})(?:-([0-9]{1,10}))?", part.strip())
-        requirement = "must be a list of IDs such as 3 or 0,4-6"
         if not match:
             raise invalid_value_error(option, text, requirement)
         first = int(match[1])
         last = int(match[2]) if match[2] else first
-        require(max(first, last) < _ID_LIMIT, option, text, requirement)
-        require(first <= last, option, text, "must start each range with the smaller ID")
+        require(first <= last < _ID_LIMIT, option, text, requirement)
         ranges.append(range(first, last + 1))
 
     ascending = sorted(ranges, key=lambda ids: ids.start)
@@ -85,15 +84,11 @@ def id_ranges(ids: Iterable[int]) -> tuple[range, ...]:
 def check_address(option: str, address: str) -> None:
     """Raise ConfigError unless the address is HOST:PORT, such as 10.0.0.1:5757 or [::1]:5757."""
     host, _, port = address.rpartition(":")
-    is_port = port.isascii() and port.isdigit()
-    is_valid = host != "" and is_port and int(port) <= _MAX_PORT
-    require(is_valid, option, address, f"must be HOST:PORT with a port from 0 to {_MAX_PORT}")
-
+    is_port = port.isascii() and port.isdigit() and int(port) <= _MAX_PORT
     # Without brackets the port of an IPv6 address is ambiguous; gRPC assumes that there is none.
-    is_bare_ipv6 = ":" in host and not _is_bracketed(host)
-    if "/" in host or is_bare_ipv6:
-        hint = "omit any URL scheme, and put an IPv6 address in brackets, as in [::1]:5757"
-        raise invalid_value_error(option, address, "must be HOST:PORT", hint)
+    is_host = host != "" and "/" not in host and (":" not in host or _is_bracketed(host))
+    requirement = f"must be HOST:PORT with a port from 0 to {_MAX_PORT}"
+    require(is_host and is_port, option, address, requirement, "write 10.0.0.1:5757 or [::1]:5757")
 
 
 def split_address(address: str) -> tuple[str, int]:

@@ -8,8 +8,6 @@ from pathlib import Path
 
 from comlad.errors import ConfigError, ErrorCode, brief
 
-_MAX_LISTED_ERRORS = 30
-
 
 def invalid_value_error(
     key: str, value: object, requirement: str, hint: str = "", *, code: ErrorCode = "invalid-value"
@@ -141,10 +139,8 @@ def combined_error(errors: Sequence[ConfigError]) -> ConfigError:
         return first
 
     lines = [f"{len(distinct)} problems:"]
-    for error in distinct[:_MAX_LISTED_ERRORS]:
+    for error in distinct:
         lines.append(f"  - {error}".replace("\n", "\n    "))
-    if len(distinct) > _MAX_LISTED_ERRORS:
-        lines.append(f"  - and {len(distinct) - _MAX_LISTED_ERRORS} more")
     combined = ConfigError("\n".join(lines), key=first.key, code=first.code)
     combined.parts = distinct
     return combined

@@ -186,9 +186,7 @@ def _key_advice(
         # An alias with the flag "here" gives advice only where its replacement is valid.
         points_elsewhere = not alias.get("here") and not is_same_table
         for old in old_names:
-            if local_keys and "text" in alias:
-                advice[old] = alias["text"]
-            elif local_keys:
+            if local_keys:
                 advice[old] = f"use {local_keys[0]!r}{_note_suffix(alias)}"
             elif points_elsewhere:
                 text = f"did you mean the experiment key {target}{_note_suffix(alias)}?"

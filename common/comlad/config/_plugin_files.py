@@ -32,7 +32,7 @@ from types import CodeType, ModuleType
 from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
-from comlad.config._checks import error_context, install_advice, invalid_value_error, read_file
+from comlad.config._checks import error_context, invalid_value_error, read_file
 from comlad.config._live_functions import check_live_reference, is_live_reference, live_function
 from comlad.config._names import unknown_name_error
 from comlad.config._origins import origin_of, written_in
@@ -117,10 +117,6 @@ def loaded_function(reference: str) -> Callable[..., Any]:
     if function is not None:
         return function
     if reference not in _loaded_members:
-        file, _, name = reference.rpartition(":")
-        if Path(file) in _loaded_files:
-            # If the file does not define the function, this call raises a more specific error.
-            _checked_member("function", Path(file), name)
         raise _not_loaded("function", reference)
     return _loaded_members[reference]
 
@@ -392,10 +388,6 @@ def _check_local_imports(path: Path, digests: Mapping[str, bytes]) -> None:
 
 def _load_error(path: Path, error: BaseException) -> ConfigError:
     """Describe an exception from executing a file, with the line of the file that caused it."""
-    if isinstance(error, ModuleNotFoundError) and error.name == "torch":
-        message = f"{path} requires PyTorch; {install_advice('torch')}"
-        return ConfigError(message, code="not-installed")
-
     frames = walk_tb(error.__traceback__)
     lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
     place = f"line {lines[-1]}: " if lines else ""

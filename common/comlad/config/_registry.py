@@ -12,7 +12,6 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from inspect import get_annotations, signature
-from textwrap import indent
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
@@ -27,11 +26,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_EXAMPLE = """from dataclasses import dataclass
-
-@dataclass(frozen=True)
-class {name}:
-{methods}"""
+_SEE_INTERFACES = 'see "Interfaces" in docs/guides/plugins.md'
 
 
 class Registry(Generic[T]):
@@ -44,7 +39,6 @@ class Registry(Generic[T]):
         builtin: Maps each built-in kind to its class.
         table: The table that configures a component (default: the singular of `family`).
         optional: The methods of the protocol that a class may omit, because they have defaults.
-        example: The methods of a minimal class, which the error about an invalid class shows.
     """
 
     def __init__(
@@ -55,7 +49,6 @@ class Registry(Generic[T]):
         table: str = "",
         *,
         optional: Collection[str] = (),
-        example: str = "",
     ) -> None:
         self.family = family
         self.table = table or family.removesuffix("s")
@@ -63,7 +56,6 @@ class Registry(Generic[T]):
         self.protocol = protocol
         self.builtin = dict(builtin)
         self._optional = optional
-        self._example = example
         # The classes that `admit` has registered, by kind. Other processes cannot look them up.
         self.admitted: dict[str, type[T]] = {}
 
@@ -196,29 +188,15 @@ class Registry(Generic[T]):
         message = f"{brief(component)} is not registered as one of the {self.family}"
         raise ConfigError(message, key="kind", code="unknown-name")
 
-    def validated_class(self, component: object) -> type[T]:
-        """Return a custom class; raises ConfigError if it is not a valid component."""
-        name = getattr(component, "__name__", type(component).__name__)
-        try:
-            if not (isinstance(component, type) and is_dataclass(component)):
-                raise ConfigError(f"{name} is not a dataclass", code="wrong-type")
-            _check_methods(component, self.protocol, self._optional)
-        except ConfigError as error:
-            raise ConfigError(f"{error}; {self._advice(name)}", code=error.code) from error
-        _check_fields(component)
-        return cast("type[T]", component)
-
     def _class_of(self, kind: str, component: object) -> type[T]:
+        """Return a custom class; raises ConfigError if it is not a valid component."""
         with error_context(f"kind = {kind!r}:"):
-            return self.validated_class(component)
-
-    def _advice(self, name: str) -> str:
-        """Describe everything that a class needs, so that one error is enough to correct it."""
-        if not self._example:
-            return 'see "Interfaces" in docs/guides/plugins.md, and use @dataclass(frozen=True)'
-        name = name if name.isidentifier() else "Mine"
-        code = _EXAMPLE.format(name=name, methods=indent(self._example, "    "))
-        return f"start from this complete {self.family.removesuffix('s')}:\n\n{code}"
+            if not (isinstance(component, type) and is_dataclass(component)):
+                message = "it is not a dataclass; write a class with @dataclass(frozen=True)"
+                raise ConfigError(f"{message}, and {_SEE_INTERFACES}", code="wrong-type")
+            _check_methods(component, self.protocol, self._optional)
+            _check_fields(component)
+        return cast("type[T]", component)
 
     def _entry_points(self) -> "dict[str, EntryPoint]":
         from importlib.metadata import entry_points  # slow to import, and rarely needed
@@ -257,7 +235,9 @@ def _check_methods(component: type[Any], protocol: type[Any], optional: Collecti
 
     names = [name for name in vars(protocol) if name == "__call__" or not name.startswith("_")]
     if missing := [name for name in names if name not in members and name not in optional]:
-        message = f"the class lacks {', '.join(missing)}, which {interface} requires"
+        message = (
+            f"the class lacks {', '.join(missing)}, which {interface} requires; {_SEE_INTERFACES}"
+        )
         raise ConfigError(message, code="missing")
 
     for name in names:

@@ -28,7 +28,7 @@ class DescriptionLine:
 def describe_filled_in(experiment: Experiment) -> DescriptionLine | None:
     """One line that names the preset, and the settings that f or [audit] has filled in."""
     overridden = describe_overridden(experiment)
-    defense = describe_default_defense(experiment)
+    defense = _describe_source(experiment, DEFAULT_DEFENSE)
     preset = overridden
     source = f'preset "{experiment.preset_name}"'
     if source in experiment.filled_in and not overridden:  # a resolved.toml needs no defaults
@@ -37,11 +37,6 @@ def describe_filled_in(experiment: Experiment) -> DescriptionLine | None:
     parts = [preset, defense, _describe_source(experiment, AUDIT_DEFAULTS)]
     text = "; ".join(part for part in parts if part)
     return DescriptionLine(text, is_surprising=bool(overridden or defense)) if text else None
-
-
-def describe_default_defense(experiment: Experiment) -> str | None:
-    """The settings of the defense that f > 0 has selected, if any."""
-    return _describe_source(experiment, DEFAULT_DEFENSE)
 
 
 def describe_overridden(experiment: Experiment) -> str | None:

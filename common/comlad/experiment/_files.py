@@ -32,11 +32,10 @@ from comlad.config import (
     was_edited,
     written_in,
 )
-from comlad.errors import ConfigError, Notice
+from comlad.errors import Notice
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._saved_paths import absolute_from, noting_absolute_paths, relative_to
 from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
-from comlad.problems.datasets import is_table_file
 from comlad.version import __version__
 
 _RECORD_HEADER = "# The record of all settings of a run. To change one, use experiment.toml.\n"
@@ -44,13 +43,6 @@ _RECORD_HEADER = "# The record of all settings of a run. To change one, use expe
 
 def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Experiment:
     """Read a TOML file and apply overrides; raises ConfigError if it cannot be used."""
-    if is_table_file(path.name):
-        message = f"{path} is not an experiment file; write one as in docs/guides/own-data.md"
-        raise ConfigError(message, code="wrong-type")
-    if path.suffix == ".py":
-        message = f"{path} is not an experiment file; comlad init {path} writes one for it"
-        raise ConfigError(message, code="wrong-type")
-
     is_saved = is_saved_by_run(path)
     if is_saved or path.name == RESOLVED_FILE:
         refuse_outdated_run(path.parent)

@@ -92,7 +92,7 @@ class Lad:
     needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, settings: UserSettings) -> Table:
-        return _lad_defaults("lad", settings) | {"compressor": {"kind": "identity"}}
+        return _lad_defaults(settings) | {"compressor": {"kind": "identity"}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +115,7 @@ class ComLad:
 
     def defaults(self, settings: UserSettings) -> Table:
         compressor = {"kind": "random-sparsification", "keep": 0.3}
-        return _lad_defaults("com-lad", settings) | {"compressor": compressor}
+        return _lad_defaults(settings) | {"compressor": compressor}
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +179,6 @@ class LowBandwidth:
     def defaults(self, settings: UserSettings) -> Table:
         keep = float(self.bits_per_parameter)
         require(0 < keep <= 1, "bits_per_parameter", keep, "must be positive and at most 1")
-        _check_changing_tasks("low-bandwidth", settings)
         _refuse_separate_keep(settings)
 
         load = min(ceil(3 * settings.devices.count / 10), _MAX_VOTE_LOAD)
@@ -471,20 +470,6 @@ def _refuse_separate_keep(settings: UserSettings) -> None:
         raise ConfigError(message, key="bits_per_parameter", code="conflict")
 
 
-def _check_changing_tasks(preset: str, settings: UserSettings) -> None:
-    """Refuse settings that exclude changing tasks, unless the user has switched coding off."""
-    coding = settings.tables.get("coding", {})
-    if coding.get("load") == 1 and coding.get("tasks") == "fixed":
-        return
-
-    if settings.devices.overlap:
-        message = (
-            f"{preset} changes the tasks, but with overlap a device must know its next task "
-            "in advance; set devices.overlap = false"
-        )
-        raise ConfigError(message, key="kind", code="conflict")
-
-
 def _can_redraw_subsets(settings: UserSettings) -> bool:
     """Return True if the server has the samples, and no setting ties a subset to one device."""
     problem = settings.problem
@@ -497,9 +482,8 @@ def _can_redraw_subsets(settings: UserSettings) -> bool:
     return settings.has_cyclic_coding
 
 
-def _lad_defaults(preset: str, settings: UserSettings) -> Table:
+def _lad_defaults(settings: UserSettings) -> Table:
     """The defaults that LAD and Com-LAD share, which are all except the compressor."""
-    _check_changing_tasks(preset, settings)
     coding = {"load": min(3, settings.devices.count), "tasks": "redrawn"}
     rate = 0.1 if settings.is_regression and not settings.sends_model_changes else 0.5
     return _papers_common_defaults(settings, rate) | {

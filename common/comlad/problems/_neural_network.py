@@ -8,8 +8,7 @@ from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 
-from comlad.config import PositiveInt, install_advice, is_reference
-from comlad.errors import ConfigError
+from comlad.config import PositiveInt, is_reference, require_packages
 from comlad.problems._interface import Objective
 from comlad.problems._pytorch.settings import NetworkSettings
 from comlad.problems.datasets import Arrays, Data, SampleData
@@ -76,30 +75,30 @@ class Torch(SampleData):
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
         if self.standardize is None and len(shape) == 1 and is_reference(self.model):
-            with importing_extra():
-                from comlad.problems._pytorch.network import has_layer
+            require_packages("the model", "torch", key="model")
+            from comlad.problems._pytorch.network import has_layer
 
-                return not has_layer(self.model, "Embedding")
+            return not has_layer(self.model, "Embedding")
         return SampleData.standardizes(self, shape)
 
     def objective(self, data: Data) -> Objective:
-        with importing_extra():
-            from comlad.problems._pytorch.objective import TorchObjective
+        require_packages("the model", "torch", key="model")
+        from comlad.problems._pytorch.objective import TorchObjective
 
-            settings = NetworkSettings(
-                model=self.model,
-                loss=self.loss,
-                metric=self.metric,
-                device="cpu" if self.is_kept_off_gpu() else self.device,
-                all_cores=self.all_cores,
-                micro_batch=self.micro_batch,
-            )
-            return TorchObjective(data, settings)
+        settings = NetworkSettings(
+            model=self.model,
+            loss=self.loss,
+            metric=self.metric,
+            device="cpu" if self.is_kept_off_gpu() else self.device,
+            all_cores=self.all_cores,
+            micro_batch=self.micro_batch,
+        )
+        return TorchObjective(data, settings)
 
     def gpu_count(self) -> int:
         """The number of GPUs that the network may use. Counting them allocates nothing there."""
-        with importing_extra():
-            import torch
+        require_packages("the model", "torch", key="model")
+        import torch
 
         if self.device == "cpu" or not torch.cuda.is_available():
             return 0
@@ -136,15 +135,3 @@ def as_launcher(is_launcher: bool = True) -> Iterator[None]:
         yield
     finally:
         _is_launcher.reset(token)
-
-
-@contextmanager
-def importing_extra() -> Iterator[None]:
-    """Turn a missing PyTorch into a ConfigError that says how to install it."""
-    try:
-        yield
-    except ModuleNotFoundError as error:
-        if error.name != "torch":
-            raise
-        message = f"the model requires PyTorch; {install_advice('torch')}"
-        raise ConfigError(message, key="model", code="not-installed") from error

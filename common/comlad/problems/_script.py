@@ -1,5 +1,6 @@
 """The problem "script": each device runs the user's own training script."""
 
+import os
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -80,14 +81,14 @@ class ScriptProblem(Validated):
 
         This is the only data that the devices receive.
         """
-        hint = 'write the file with comlad.save_initial(model, "initial.safetensors")'
-        if not self.initial:
-            problem = "initial must be set, unless comlad run starts the script in devices.command"
-            fix = f'{hint}, and set problem.initial = "initial.safetensors"'
-            raise ConfigError(f"{problem}; {fix}", key="initial", code="missing")
+        if not os.path.exists(self.initial):
+            message = (
+                f"initial must name an existing file, but is {self.initial!r}; write it with "
+                'comlad.save_initial(model, "initial.safetensors"), and set problem.initial'
+            )
+            raise ConfigError(message, key="initial", code="missing")
+
         with error_context("initial:"):
-            if not Path(self.initial).exists():
-                raise ConfigError(f"{self.initial} does not exist; {hint}", code="unreadable")
             layout, _ = read_tensors(Path(self.initial))
         return self.data_for(layout)
 
@@ -163,15 +164,9 @@ class ScriptObjective(Objective):
             return {}
         try:
             evaluate = loaded_function(self.problem.evaluate)
-            metrics = evaluate(self._copied_arrays(model))
+            return named_numbers(evaluate(self._copied_arrays(model)))
         except Exception as error:
             message = f"[problem] evaluate failed: {describe_exception(error)}"
-            raise ConfigError(message, key="problem.evaluate", code="failed") from error
-
-        try:
-            return named_numbers(metrics)
-        except ConfigError as error:
-            message = f"[problem] evaluate failed: {error}"
             raise ConfigError(message, key="problem.evaluate", code="failed") from error
 
     def validation_loss(self, model: Vector, buffers: Vector) -> float:
@@ -182,16 +177,10 @@ class ScriptObjective(Objective):
         arrays = self.with_buffers(buffers)._copied_arrays(model)
         try:
             loss = loaded_function(self.problem.validation)(arrays)
-        except Exception as error:
-            message = f"[problem] validation failed: {describe_exception(error)}"
-            raise ConfigError(message, key="problem.validation", code="failed") from error
-
-        try:
             return named_numbers({"loss": loss})["loss"]
-        except ConfigError as error:
-            returned = type(loss).__name__
-            message = f"[problem] validation must return one number, but returned a {returned}"
-            raise ConfigError(message, key="problem.validation", code="wrong-type") from error
+        except Exception as error:
+            message = f"[problem] validation failed to return a number: {describe_exception(error)}"
+            raise ConfigError(message, key="problem.validation", code="failed") from error
 
     def named_arrays(self, model: Vector) -> Arrays:
         layout = self.layout

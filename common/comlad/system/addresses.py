@@ -49,13 +49,10 @@ def check_listen_security(listen: str, *, has_keys: bool, insecure: bool) -> Non
     if has_keys or insecure or is_loopback(listen):
         return
 
-    if problem := loopback_problem("--listen", listen):
-        message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local devices only"
-    else:
-        message = (
-            f"other hosts can reach {listen}; pass --keys DIR to enable TLS, or --insecure if "
-            "every host on the network is trusted"
-        )
+    message = (
+        f"--listen {listen} may admit other hosts; pass --keys DIR to enable TLS, or --insecure if "
+        "every host on the network is trusted"
+    )
     raise ConfigError(message, key="--keys", code="missing")
 
 

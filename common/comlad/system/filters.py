@@ -6,7 +6,6 @@ that also prints text, or that has lost track of the messages.
 
 import os
 import select
-import signal
 import subprocess
 from collections import deque
 from collections.abc import Sequence
@@ -145,7 +144,7 @@ class _Program:
         except BlockingIOError:
             return
         except BrokenPipeError:
-            raise self._ended(incoming, closed="input") from None
+            raise self._ended(incoming) from None
 
         while unsent and count >= len(unsent[0]):
             count -= len(unsent.popleft())
@@ -155,7 +154,7 @@ class _Program:
     def _read(self, incoming: "_IncomingReply") -> None:
         count = os.readv(self._output.fileno(), incoming.free_space())
         if count == 0:
-            raise self._ended(incoming, closed="output")
+            raise self._ended(incoming)
         incoming.advance(count)
 
     def _stalled(self, incoming: "_IncomingReply") -> FilterError:
@@ -165,17 +164,13 @@ class _Program:
             "increase attack.timeout_s"
         )
 
-    def _ended(self, incoming: "_IncomingReply", *, closed: str) -> FilterError:
-        try:
-            status = self._process.wait(_EXIT_WAIT_S)
-        except subprocess.TimeoutExpired:
-            return FilterError(f"closed its standard {closed} {incoming.progress()}")
-
-        if status < 0:
-            cause = signal.strsignal(-status)
-            return FilterError(f"was killed by signal {-status} ({cause}) {incoming.progress()}")
-        problem = f"exited with status {status} {incoming.progress()}"
-        return FilterError(f"{problem}; it must answer requests until its input ends")
+    def _ended(self, incoming: "_IncomingReply") -> FilterError:
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(_EXIT_WAIT_S)
+        return FilterError(
+            f"closed a pipe {incoming.progress()} (exit status: {self._process.returncode}); it "
+            "must answer requests until its input ends"
+        )
 
     def close_input(self) -> None:
         self._input.close()

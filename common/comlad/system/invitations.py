@@ -82,13 +82,22 @@ def read_invitation(path: Path) -> Invitation:
     except OSError as error:
         raise unreadable_file_error(path, error) from error
 
-    payload = _decode(path, _find_block(path, text))
+    blocks = _find_blocks(text)
+    if len(blocks) > 1:
+        message = f"{path} contains {len(blocks)} invitations; delete all but the newest one"
+        raise ConfigError(message, key="--invitation", code="conflict")
+
     try:
-        server, ca, certificate, key = payload.split(_SEPARATOR)
+        (block,) = blocks
+        server, ca, certificate, key = _decode(block).split(_SEPARATOR)
         invitation = Invitation(server.decode("ascii"), ca=ca, certificate=certificate, key=key)
         _check_contents(invitation)
     except Exception as error:  # cryptography raises many types for invalid data
-        raise _unusable(path, "was not written by comlad keys --invite") from error
+        message = (
+            f"{path} is not a complete, undamaged invitation from comlad keys --invite; ask the "
+            "server's operator to send the invitation as an attachment"
+        )
+        raise ConfigError(message, key="--invitation", code="unreadable") from error
     return invitation
 
 
@@ -118,37 +127,23 @@ def acceptance_deadline(certificate: x509.Certificate) -> int | None:
     return None
 
 
-def _find_block(path: Path, text: bytes) -> bytes:
-    """Return the base64 characters between the two marker lines."""
+def _find_blocks(text: bytes) -> set[bytes]:
+    """The distinct base64 texts between two marker lines; empty if an end marker is missing."""
     begin = _NOT_BASE64.sub(b"", _BEGIN.encode())
     end = _NOT_BASE64.sub(b"", _END.encode())
     _, *sections = _NOT_BASE64.sub(b"", text).split(begin)
-    if not sections:
-        raise _unusable(path, f"is not an invitation, because it lacks the line {_BEGIN}")
-
-    blocks = set()
-    for section in sections:
-        block, marker, _ = section.partition(end)
-        if not marker:
-            raise _unusable(path, f"is incomplete, because it lacks the line {_END}")
-        blocks.add(block)
-    if len(blocks) > 1:
-        message = f"{path} contains {len(blocks)} invitations; delete all but the newest one"
-        raise ConfigError(message, key="--invitation", code="conflict")
-    return blocks.pop()
+    if not all(end in section for section in sections):
+        return set()
+    return {section.partition(end)[0] for section in sections}
 
 
-def _decode(path: Path, block: bytes) -> bytes:
-    """Return the payload of a block, after verifying its checksum."""
+def _decode(block: bytes) -> bytes:
+    """Return the payload of a block; raises ValueError if it is damaged."""
     padding = b"=" * (-len(block) % 4)
-    try:
-        data = b64decode(block + padding)
-    except ValueError as error:
-        raise _unusable(path, "was damaged in transit") from error
-
+    data = b64decode(block + padding)
     payload = data[_CHECKSUM_BYTES:]
     if data[:_CHECKSUM_BYTES] != _checksum(payload):
-        raise _unusable(path, "was damaged in transit")
+        raise ValueError("the checksum does not match")
     return payload
 
 
@@ -165,8 +160,3 @@ def _check_contents(invitation: Invitation) -> None:
 
 def _checksum(payload: bytes) -> bytes:
     return hashlib.sha256(payload).digest()[:_CHECKSUM_BYTES]
-
-
-def _unusable(path: Path, problem: str) -> ConfigError:
-    message = f"{path} {problem}; ask the server's operator to send the invitation as an attachment"
-    return ConfigError(message, key="--invitation", code="unreadable")

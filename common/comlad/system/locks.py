@@ -12,12 +12,10 @@ import os
 import struct
 import sys
 from contextlib import ExitStack, suppress
-from functools import cache
 from pathlib import Path
-from weakref import WeakSet
 
 from comlad.errors import Notice, log_notice
-from comlad.system.programs import at_fork
+from comlad.system.programs import closed_in_forks
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +50,9 @@ def lock(path: Path) -> ExitStack:
         stack.callback(os.close, descriptor)
         _lock_descriptor(descriptor)
         held = stack.pop_all()
-    _locks_closed_in_forks().add(held)
+    # A lock lasts until its last descriptor closes. A worker that outlived its parent, such as one
+    # of a DataLoader, would otherwise keep a killed run locked.
+    closed_in_forks().add(held)
     return held
 
 
@@ -137,20 +137,3 @@ def _lock_separate_file(path: Path) -> ExitStack:
     except Timeout as error:
         raise BlockingIOError(str(error)) from error
     return stack
-
-
-@cache
-def _locks_closed_in_forks() -> WeakSet[ExitStack]:
-    """Return the shared set of locks, whose descriptors every forked child closes.
-
-    A lock lasts until its last descriptor closes. A worker that outlived its parent, such as one of
-    a DataLoader, would otherwise keep a killed run locked.
-    """
-    locks: WeakSet[ExitStack] = WeakSet()
-
-    def close_all() -> None:
-        for held in list(locks):
-            held.close()
-
-    at_fork(after_in_child=close_all)
-    return locks

@@ -78,24 +78,17 @@ def peer_path(text: str, *, subject: str, fix: str, key: str = "") -> PurePosixP
     Raises:
         ConfigError: The path leaves its directory, or is not an ordinary name on every system.
     """
-    problem = _find_problem(text)
-    if problem is not None:
+    if not _is_portable(text):
+        problem = "must stay inside its directory, and be a valid name on both POSIX and Windows"
         raise ConfigError(f"{subject} {text[:_MAX_QUOTED_LENGTH]!r} {problem}; {fix}", key=key)
     return PurePosixPath(text)
 
 
-def _find_problem(text: str) -> str | None:
+def _is_portable(text: str) -> bool:
     path = PureWindowsPath(text)  # recognizes both kinds of slash
-    if path.anchor or ".." in path.parts:
-        return "is outside its directory"
-    if not path.parts:
-        return "has no name"
-    if match := _FORBIDDEN_CHARACTER.search(text):
-        return f"contains {match[0]!r}, which is not allowed in a portable file name"
-
-    for name in path.parts:
-        if name.endswith((".", " ")):
-            return "has a name with a trailing dot or space, which Windows ignores"
-        if match := _RESERVED_NAME.fullmatch(name):
-            return f"uses the name {match[1]!r}, which Windows reserves"
-    return None
+    if path.anchor or ".." in path.parts or not path.parts or _FORBIDDEN_CHARACTER.search(text):
+        return False
+    # Windows ignores a trailing dot or space.
+    return not any(
+        name.endswith((".", " ")) or _RESERVED_NAME.fullmatch(name) for name in path.parts
+    )

@@ -24,6 +24,7 @@ from itertools import product
 from pathlib import Path
 from threading import Thread, current_thread, main_thread
 from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakSet
 
 from comlad.system.paths import expand_home, is_path
 
@@ -211,6 +212,19 @@ def at_fork(**callbacks: Callable[[], object]) -> None:
     """Like `os.register_at_fork`, but does nothing on a system that cannot fork."""
     if not _IS_WINDOWS:
         os.register_at_fork(**callbacks)
+
+
+@cache
+def closed_in_forks() -> WeakSet[Any]:
+    """Return the shared set of pipes, sockets and locks that every forked child closes."""
+    resources: WeakSet[Any] = WeakSet()
+
+    def close_all() -> None:
+        for resource in list(resources):
+            resource.close()
+
+    at_fork(after_in_child=close_all)
+    return resources
 
 
 def send_signal(pid: int, number: int, *, to_group: bool = False) -> None:

@@ -34,6 +34,7 @@ from comlad.config import (
     unreadable_file_error,
 )
 from comlad.errors import ConfigError, inflected
+from comlad.system.printable import printable
 
 # The DNS name in the server's certificate. Devices verify this name instead of the address they
 # connect to, so the certificate is valid at any address.
@@ -114,10 +115,7 @@ class PeerIdentity:
     def __str__(self) -> str:
         if self.role != "devices":
             return f"the {self.role}"
-        ids = format_ranges(self.ranges)
-        if len(ids) > _MAX_IDS_LENGTH:
-            complete_ranges, _, _ = ids[:_MAX_IDS_LENGTH].rpartition(",")
-            ids = f"{complete_ranges} and more"
+        ids = printable(format_ranges(self.ranges), _MAX_IDS_LENGTH)
         return f"{inflected('device', self.count)} {ids}"
 
 
@@ -193,8 +191,6 @@ def key_directories(directory: Path) -> dict[str, PeerIdentity]:
 def _find_subdirectory(directory: Path, identity: PeerIdentity | None) -> Path:
     """Find the subdirectory whose certificate covers `identity`, preferring the fewest devices."""
     directories = key_directories(directory)
-    if not directories and (directory / "key.pem").exists():
-        raise _missing_certificate_error(directory)
 
     if identity is None:
         matches = [name for name, holder in directories.items() if holder.role == "devices"]
@@ -207,19 +203,10 @@ def _find_subdirectory(directory: Path, identity: PeerIdentity | None) -> Path:
     if not matches:
         names = ", ".join(sorted(directories)[:10]) or "none"
         wanted = "a device" if identity is None else str(identity)
-        message = f"{directory} has no certificate for {wanted} (found: {names})"
-        raise ConfigError(f"{message}; create one with comlad keys", code="missing")
+        message = f"{directory} has no cert.pem, and no certificate for {wanted} (found: {names})"
+        fix = "create or install one with comlad keys, as in docs/guides/keys.md"
+        raise ConfigError(f"{message}; {fix}", code="missing")
     return directory / matches[0]
-
-
-def _missing_certificate_error(directory: Path) -> ConfigError:
-    """The error for a host's directory that has a private key, but no certificate."""
-    request = directory / "request.csr"
-    if request.exists():
-        fix = f"have {request} signed, and run comlad keys {directory} --install FILE.crt"
-    else:
-        fix = "copy the whole directory that comlad keys created"
-    return ConfigError(f"{directory} has a key but no cert.pem; {fix}", code="missing")
 
 
 def _read_machine_secret(path: Path) -> str | None:

@@ -18,10 +18,15 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
-from comlad.system.programs import ADOPTS_ORPHANS, OWN_GROUP, at_fork, kill_group, send_signal
+from comlad.system.programs import (
+    ADOPTS_ORPHANS,
+    OWN_GROUP,
+    closed_in_forks,
+    kill_group,
+    send_signal,
+)
 
 if TYPE_CHECKING:  # only the watchdog process needs it
     import psutil
@@ -34,10 +39,6 @@ _WATCHDOG_START_S = 2.0
 # A shell waits for the pipe to close and only then starts Python, which needs far more memory.
 # It must survive the warning that a scheduler sends to all processes of a job.
 _WAIT_SCRIPT = 'trap "" USR1 USR2; read -r line; exec "$@"'
-
-
-class _Closable(Protocol):
-    def close(self) -> None: ...
 
 
 @contextmanager
@@ -60,7 +61,6 @@ def watchdog(scratch: str | None = None) -> Iterator[dict[str, str]]:
         # "sh" becomes the script's $0, and the Python command becomes its "$@".
         command = [shell, "-c", _WAIT_SCRIPT, "sh", *command]
 
-    pipes = closed_in_forks()
     with subprocess.Popen(
         command,
         stdin=subprocess.PIPE,
@@ -69,12 +69,12 @@ def watchdog(scratch: str | None = None) -> Iterator[dict[str, str]]:
         **OWN_GROUP,  # it must survive a signal to the owner's process group
     ) as process:
         assert process.stdin is not None
-        pipes.add(process.stdin)
+        closed_in_forks().add(process.stdin)  # otherwise a child would hide its owner's death
         try:
             yield {marker: "1"}
         finally:
             kill_group(process.pid)
-            pipes.discard(process.stdin)
+            closed_in_forks().discard(process.stdin)
 
 
 def new_marker() -> str:
@@ -85,22 +85,6 @@ def new_marker() -> str:
 def _posix_shell() -> str | None:
     """The path of `sh`, if any. A port to Windows would rewrite paths and hide its children."""
     return None if sys.platform == "win32" else shutil.which("sh")
-
-
-@cache
-def closed_in_forks() -> set[_Closable]:
-    """Return the shared set of pipes and sockets that every forked child closes.
-
-    If a child kept them open, a watchdog or a fork server would not notice the end of its owner.
-    """
-    pipes: set[_Closable] = set()
-
-    def close_all() -> None:
-        while pipes:
-            pipes.pop().close()
-
-    at_fork(after_in_child=close_all)
-    return pipes
 
 
 def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:

@@ -38,7 +38,7 @@ def test_refuses_one_of_several_shards_and_names_the_index(tmp_path: Path) -> No
     with pytest.raises(ConfigError, match="one of the 2 shards") as caught:
         TensorFiles(tmp_path / "model-00001-of-00002.safetensors")
 
-    assert str(tmp_path / INDEX) in str(caught.value)
+    assert "name its .safetensors.index.json" in str(caught.value)
     assert TensorFiles(tmp_path / "whole-00001-of-00001.safetensors").keys() == ARRAYS.keys()
 
 
@@ -80,10 +80,10 @@ def test_reading_needs_little_more_memory_than_the_model(tmp_path: Path) -> None
         ("[]", "not an index"),
         ('{"weight_map": {"w": "gone.safetensors"}}', "gone.safetensors"),
         ('{"weight_map": {"w": "part-0.safetensors"}}', "lists the tensor 'w'"),
-        ('{"weight_map": {"w": "../other.safetensors"}}', "outside its directory"),
-        ('{"weight_map": {"w": "/models/other.safetensors"}}', "outside its directory"),
-        ('{"weight_map": {"w": "C:/other.safetensors"}}', "outside its directory"),
-        ('{"weight_map": {"w": "NUL"}}', "Windows reserves"),
+        ('{"weight_map": {"w": "../other.safetensors"}}', "inside its directory"),
+        ('{"weight_map": {"w": "/models/other.safetensors"}}', "inside its directory"),
+        ('{"weight_map": {"w": "C:/other.safetensors"}}', "inside its directory"),
+        ('{"weight_map": {"w": "NUL"}}', "valid name"),
         ('{"weight_map": {"w": 1}}', "not an index"),
     ],
 )

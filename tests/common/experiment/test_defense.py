@@ -25,7 +25,8 @@ from comlad.errors import ConfigError, Notice
 from comlad.experiment import (
     Experiment,
     changed_tables,
-    describe_default_defense,
+    describe_filled_in,
+    describe_surprises,
     read_experiment,
     write_experiment,
 )
@@ -136,7 +137,7 @@ class TestWorkerMomentum:
         experiment = read(f"{BATCHES} {settings}")
 
         assert experiment.estimator == ESTIMATORS.read({"kind": "momentum", "start": "cold"})
-        assert 'estimator.kind = "momentum"' in str(describe_default_defense(experiment))
+        assert 'estimator.kind = "momentum"' in str(describe_filled_in(experiment))
         assert all_warnings(experiment) == []
 
     @pytest.mark.parametrize(
@@ -211,12 +212,12 @@ def test_says_so_and_saves_the_aggregator() -> None:
 
     saved = read_experiment(write_experiment(experiment))
 
-    assert describe_default_defense(experiment) == (
+    assert describe_surprises(experiment) == [
         'the default defense for f > 0 sets aggregator.kind = "trimmed-mean", '
         'aggregator.before = [{kind = "nnm"}]'
-    )
+    ]
     assert saved == experiment
-    assert describe_default_defense(saved) is None
+    assert describe_filled_in(saved) is None
 
 
 @pytest.mark.parametrize("preset", ["", FEDAVG])
@@ -255,7 +256,7 @@ def test_each_remedy_for_a_dominant_device_works(fix: str) -> None:
     problem = {"kind": "softmax-regression", "data": "iris", "sizes": [5, 5, 5, 60]}
     tables = BASE | {"devices": {"count": 4, "tolerate": 1}, "problem": problem}
 
-    with pytest.raises(ConfigError, match=r"honest majority.*`cap`.*weights off.*a fraction"):
+    with pytest.raises(ConfigError, match=r"honest majority.*`cap`.*weights off"):
         all_warnings(read("problem.weights=samples", tables))
 
     all_warnings(read(f"problem.weights=samples {fix}", tables))

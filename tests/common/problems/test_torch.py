@@ -243,7 +243,7 @@ class TestModule:
         ("two_outputs", "mismatch", "(2, 2)"),
         ("returns_tuple", "mismatch", "tuple"),
         ("large_images", "failed", "its inputs' device (mat1 and mat2 shapes"),
-        ("large_images", "failed", "of shape (2, 1, 8, 8) on the CPU; it must accept this shape"),
+        ("large_images", "failed", "of shape (2, 1, 8, 8) on cpu; it must accept this shape"),
         ("nothing_to_train", "missing", "trainable"),
         ("with_argument", "failed", "missing 1 required positional argument"),
         ("no_module", "wrong-type", "'a network'"),

@@ -26,5 +26,5 @@ def test_says_so_if_the_model_is_in_a_file(monkeypatch: pytest.MonkeyPatch, tmp_
     monkeypatch.setitem(sys.modules, "torch", None)
     (tmp_path / "nets.py").write_text("import torch")
 
-    with pytest.raises(ConfigError, match=HINT):
+    with pytest.raises(ConfigError, match=r"line 1: ModuleNotFoundError: .*torch"):
         load_references({"model": "nets.py:cnn"}, tmp_path)

@@ -54,7 +54,7 @@ def test_refuses_a_file_that_lacks_any_line_of_its_block(file: Path) -> None:
 
     for missing in range(begin, len(lines)):
         file.write_text("\n".join(lines[:missing] + lines[missing + 1 :]))
-        with pytest.raises(ConfigError, match=r"is not an invitation|was damaged|is incomplete"):
+        with pytest.raises(ConfigError, match="is not a complete, undamaged invitation"):
             read_invitation(file)
 
 
@@ -63,7 +63,7 @@ def test_refuses_a_change_to_the_address(file: Path) -> None:
     # Characters 12 to 15 encode the second to fourth letter of the host name.
     file.write_text(note + marker + block[:12] + "YWFh" + block[16:])
 
-    with pytest.raises(ConfigError, match="was damaged"):
+    with pytest.raises(ConfigError, match="is not a complete, undamaged invitation"):
         read_invitation(file)
 
 
@@ -77,7 +77,7 @@ def test_does_not_choose_between_two_invitations(file: Path) -> None:
 
 def assert_refused(file: Path, forged: Invitation) -> None:
     file.write_text(format_invitation(forged))
-    with pytest.raises(ConfigError, match="was not written by comlad keys"):
+    with pytest.raises(ConfigError, match="invitation from comlad keys --invite"):
         read_invitation(file)
 
 

@@ -24,9 +24,9 @@ REFUSED = {
         "..\\a",
     ],
     "no name": ["", ".", "./"],
-    "contains": ["a\\b", "./C:a", "a/C:/b", "a.py:stream", "a*", "a\0", "a\n", "a\x9b", "\ud800"],
+    "characters": ["a\\b", "./C:a", "a/C:/b", "a.py:stream", "a*", "a\0", "a\n", "a\x9b", "\ud800"],
     "trailing dot or space": ["a.", "a ", ".. /a", ".../a"],
-    "reserves": ["NUL", "con.py", "aux .tar.gz", "a/Com1/b", "LPT²", "CONIN$"],
+    "reserved": ["NUL", "con.py", "aux .tar.gz", "a/Com1/b", "LPT²", "CONIN$"],
 }
 
 
@@ -58,12 +58,10 @@ def test_accepts_an_ordinary_relative_path(text: str) -> None:
     assert peer_path(text, subject="the file", fix="rename it") == PurePosixPath(text)
 
 
-@pytest.mark.parametrize(
-    ("text", "problem"), [(text, problem) for problem in REFUSED for text in REFUSED[problem]]
-)
-def test_states_the_problem_and_then_the_fix(text: str, problem: str) -> None:
+@pytest.mark.parametrize("text", [text for texts in REFUSED.values() for text in texts])
+def test_states_the_problem_and_then_the_fix(text: str) -> None:
     with raises("invalid-value", "model") as caught:
         peer_path(text, subject="the file", fix="rename it", key="model")
 
-    assert caught.match(f"^the file .*{problem}.*; rename it$")
+    assert caught.match("^the file .* must stay inside its directory, .*; rename it$")
     assert str(caught.value).isprintable()

@@ -97,7 +97,7 @@ def test_shortens_the_name_of_many_devices() -> None:
     text = str(PeerIdentity.of_devices(range(0, 10_000, 2)))
 
     assert text.startswith("devices 0,2,4,")
-    assert text.endswith(" and more")
+    assert text.endswith("…")
     assert len(text) < 100
 
 

@@ -98,11 +98,3 @@ def test_points_to_the_guide_for_a_table() -> None:
 
     assert "docs/guides/own-data.md" in str(caught.value)
     assert not Path("experiment.toml").exists()
-
-
-@pytest.mark.parametrize(
-    ("file", "remedy"), [("train.py", "comlad init train.py"), ("table.csv", "own-data.md")]
-)
-def test_a_script_or_a_table_is_not_run_as_an_experiment(file: str, remedy: str) -> None:
-    with pytest.raises(ComladError, match=remedy):
-        comlad.run(file)

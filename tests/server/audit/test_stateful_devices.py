@@ -112,8 +112,8 @@ def test_the_error_about_a_biased_compressor_has_remedies_for_audits(compressor:
     with raises("conflict") as caught:
         comlad.run(tables, progress=False)
 
-    assert '"ef21" (not with [audit]), use an unbiased compressor such as qsgd' in str(caught.value)
-    # Both remaining remedies give a valid experiment.
+    assert '"ef21" (not with [audit]), or use an unbiased compressor' in str(caught.value)
+    # An unbiased compressor gives a valid experiment, and so does accepting the bias.
     prepare(read_experiment(with_assignments(tables, ['compressor={kind="qsgd", levels=7}'])))
     small(f"compressor={compressor}", "estimator.biased=true", audit={})
 

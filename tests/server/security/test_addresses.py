@@ -39,13 +39,15 @@ def test_warns_about_each_address(
         assert ("loopback-address" in codes(caplog)) == warns
 
 
-def test_does_not_claim_that_other_hosts_can_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requires_keys_for_a_name_that_resolves_to_loopback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     resolve_names(monkeypatch, "127.0.1.1")
 
     with raises("missing", "--keys") as caught:
         choose_transport("lab:5757", None, insecure=False)
 
-    assert "pass --listen 0.0.0.0:5757 and --keys DIR" in str(caught.value)
+    assert "may admit other hosts; pass --keys DIR" in str(caught.value)
 
 
 @pytest.mark.long

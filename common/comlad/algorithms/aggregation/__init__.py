@@ -140,10 +140,6 @@ AGGREGATORS: Registry[Aggregator] = Registry(
         "validated-weights": ValidatedWeights,
     },
     optional=["shortfall"],
-    example=(
-        "def __call__(self, vectors, context):  # context.f of the n rows may be Byzantine\n"
-        "    return vectors.mean(axis=0)  # shape (n, dimension) -> (dimension,)"
-    ),
 )
 
 PREAGGREGATORS: Registry[PreAggregator] = Registry(
@@ -156,8 +152,4 @@ PREAGGREGATORS: Registry[PreAggregator] = Registry(
         "nnm": NearestNeighborMixing,
     },
     optional=["shortfall", "output_counts"],
-    example=(
-        "def __call__(self, vectors, context):  # context.f of the n rows may be Byzantine\n"
-        "    return vectors.clip(-1, 1)  # shape (n, dimension) -> (n, dimension)"
-    ),
 )

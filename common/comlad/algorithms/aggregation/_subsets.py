@@ -280,12 +280,7 @@ class SMEA(NeedsHonestMajority):
         if _can_search_all_subsets(n, f):
             return None
 
-        max_f = 0
-        while _can_search_all_subsets(n, max_f + 1):
-            max_f += 1
-        return (
-            f"SMEA cannot search all subsets of {n} vectors with f = {f}; it requires f ≤ {max_f}"
-        )
+        return f"SMEA cannot search all subsets of {n} vectors with f = {f}"
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 4f/(n − 2f).

@@ -177,8 +177,7 @@ class Weighting:
         return (
             f"{key} = {count} requires an honest majority of the samples, but the largest {count} "
             f"of the {len(self.weights)} {noun}s can hold {self._percent(byzantine_weight)} of "
-            "them; limit each weight with `cap`, turn weights off, or, if all counts are verified, "
-            f"set {key} to a fraction of the samples"
+            "them; limit each weight with `cap`, or turn weights off"
         )
 
     def check(self, aggregation: Aggregation, key: str, *, table: str = "") -> None:

@@ -29,7 +29,7 @@ from comlad.algorithms.attacks._uplink import Uplink
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.tensors import to_array, to_type_of
 from comlad.config import error_context, load_references, require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 
 _MANY_ROUNDS = 2**32  # stands in for the unknown length of the caller's loop
 
@@ -159,8 +159,7 @@ def _attack_vector(configured_attack: Attack, view: View) -> NDArray[Any]:
     message: Any = configured_attack(view)
     shape = np.shape(message)
     if shape != view.honest.shape:
-        description = "nothing" if message is None else f"shape {shape}"
-        raise ConfigError(f"it sends {description} instead of a full vector", code="conflict")
+        raise ConfigError(f"it sends {brief(message)} instead of a full vector", code="conflict")
     return cast("NDArray[Any]", message)
 
 

@@ -212,7 +212,7 @@ class DracoCyclic(Draco):
         if self.values == "real" and (devices - self.load) % 2 == 1:
             raise ConfigError(
                 f'values = "real" requires that the number of devices ({devices}) minus the load '
-                f'is even; set load = {self.load + 1} or values = "complex"',
+                'is even; change load by 1, or set values = "complex"',
                 key="values",
                 code="conflict",
             )

@@ -62,8 +62,4 @@ STEPS: Registry[Step] = Registry(
         "sgd": Sgd,
         "streaming-sgd": StreamingSgd,
     },
-    example=(
-        "def __call__(self, model, aggregate, round, state):\n"
-        "    return model - 0.1 * aggregate, state"
-    ),
 )

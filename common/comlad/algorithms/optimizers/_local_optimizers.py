@@ -23,10 +23,9 @@ from comlad.config import (
     PositiveFloat,
     Registry,
     Validated,
-    install_advice,
     require,
+    require_packages,
 )
-from comlad.errors import ConfigError
 
 # The hint in errors about a run that would continue after its local learning rate has decayed.
 ENDED_DECAY = (
@@ -198,12 +197,8 @@ class LocalAdamW(Optimizer):
     moment_names = ("first_moment", "second_moment")
 
     def load(self) -> None:
-        try:
-            import_module("torch")
-        except ModuleNotFoundError as error:
-            advice = install_advice("torch")
-            message = f'the local optimizer "adamw" requires PyTorch; {advice}'
-            raise ConfigError(message, key="local.optimizer", code="not-installed") from error
+        require_packages('the local optimizer "adamw"', "torch", key="local.optimizer")
+        import_module("torch")
 
     def update(self, step: LocalStep) -> None:
         import torch

@@ -71,25 +71,21 @@ class Trace:
     @classmethod
     def read(cls, path: Path) -> "Trace":
         """Read a trace file; raises ConfigError if it is missing or malformed."""
-
-        def malformed(problem: str) -> ConfigError:
-            form = "each line must be a time in whole milliseconds, in ascending order"
-            message = f"{path} is not a Mahimahi trace: {problem}; {form}"
-            return ConfigError(message, code="unreadable")
-
         times: list[int] = []
-        lines = read_file(path).rstrip().splitlines()
+        lines = read_file(path).rstrip().splitlines() or [b""]
         for number, line in enumerate(lines, start=1):
             text = line.strip()
-            if not text.isdigit() or len(text) > _MAX_TIMESTAMP_DIGITS:
-                excerpt = text[:20].decode(errors="replace")
-                raise malformed(f"line {number} is {excerpt!r}")
-            time = int(text)
-            if times and time < times[-1]:
-                raise malformed(f"line {number} goes back from {times[-1]} to {time}")
-            times.append(time)
-        if not times or times[-1] == 0:
-            raise malformed("it has no time after 0")
+            is_time = text.isdigit() and len(text) <= _MAX_TIMESTAMP_DIGITS
+            earliest = times[-1] if times else 0
+            if number == len(lines):  # the last time is the period of the trace
+                earliest = max(earliest, 1)
+            if not is_time or int(text) < earliest:
+                message = (
+                    f"{path} is not a Mahimahi trace: line {number} must be a time of at least "
+                    f"{earliest} whole milliseconds, but is {text[:20].decode(errors='replace')!r}"
+                )
+                raise ConfigError(message, code="unreadable")
+            times.append(int(text))
 
         period_ms = times[-1]
         slots = sorted(time % period_ms for time in times)

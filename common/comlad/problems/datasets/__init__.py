@@ -20,7 +20,6 @@ from comlad.problems.datasets._sample_data import (
 from comlad.problems.datasets._samples import Samples, data_error
 from comlad.problems.datasets._sources import read_samples, source_files
 from comlad.problems.datasets._splits import dirichlet_split
-from comlad.problems.datasets._table_files import is_table_file
 from comlad.problems.datasets._unused import describe_unused_arrays, unused_warning
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
@@ -39,7 +38,6 @@ __all__ = [
     "encode_samples",
     "encode_training_data",
     "evaluation_data",
-    "is_table_file",
     "read_arrays",
     "read_local_copy",
     "read_samples",

@@ -14,7 +14,7 @@ from zipfile import is_zipfile
 
 import numpy as np
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, join_names
 from comlad.problems.datasets._array_names import find_array_names
 from comlad.problems.datasets._samples import (
     Array,
@@ -25,6 +25,7 @@ from comlad.problems.datasets._samples import (
     zero_matrix,
 )
 from comlad.problems.datasets._unused import describe_unused_arrays, with_unused
+from comlad.system.printable import printable
 
 # `encode_samples` keeps the column names of a DataFrame in this array of an .npz file.
 COLUMN_NAMES = "comlad_columns"
@@ -34,9 +35,9 @@ _NPZ_REMEDY = (
     ".to_numpy(float), and a sparse matrix with .toarray()"
 )
 _LIBSVM_REMEDY = (
-    "comlad reads a file as LIBSVM, with indices from 1, unless its name ends in .csv or .npz. For "
-    "any other format, unpack it if it is an archive, and set problem.data to a function that "
-    "returns (X, y); see docs/guides/own-data.md"
+    "comlad reads a file as LIBSVM unless its name ends in .csv or .npz. For any other format, "
+    "including archives, set problem.data to a function that returns (X, y); see "
+    "docs/guides/own-data.md"
 )
 _IDX_NAME = re.compile(
     r"(?:(?P<set>.+)-)?(?P<part>train|t10k|test)-(?P<array>images|labels)[-.]idx\d-ubyte(?:\.gz)?"
@@ -90,21 +91,18 @@ def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str
     Raises:
         ConfigError: The file is missing or corrupt, or a wanted array contains Python objects.
     """
-    check_data(Path(source).exists(), source, "the file does not exist", "unreadable")
     # For any other file type, numpy only reports that it would have to load a pickle.
-    check_data(is_zipfile(source), source, "the file is not an .npz archive", "unreadable")
+    check_data(is_zipfile(source), source, "there is no .npz archive at this path", "unreadable")
 
-    being_read = "the file"
     try:
         with open(source, "rb") as file, np.load(file, allow_pickle=False) as archive:
             arrays = {}
             for name in wanted:
                 if name in archive.files:
-                    being_read = name
                     arrays[name] = archive[name]
             return list(archive.files), arrays
     except Exception as error:  # zipfile, zlib and numpy raise many types
-        problem = f"{being_read} cannot be read ({error}); {_NPZ_REMEDY}"
+        problem = f"the file cannot be read ({error}); {_NPZ_REMEDY}"
         raise data_error(source, problem, "unreadable") from error
 
 
@@ -115,18 +113,14 @@ def read_idx_directory(source: str) -> Samples:
     one dataset's files. For example, "gzip/emnist-letters" selects the files in the directory gzip
     whose names start with "emnist-letters-".
     """
-    path = Path(source)
-    files = idx_files(path)
+    files = idx_files(Path(source))
     datasets = sorted({dataset for dataset, _ in files})
-    choices = ", ".join(str(path / dataset) for dataset in datasets if dataset)
-    problem = f"the directory has several datasets; choose from {choices}"
+    problem = f"the directory has the datasets {join_names(datasets)}; write DIRECTORY/DATASET"
     check_data(len(datasets) < 2, source, problem)
 
     by_content = {content: file for (_, content), file in files.items()}
-    prefix = f"{datasets[0]}-" if any(datasets) else ""
-    for kind, dimensions in (("images", 3), ("labels", 1)):
-        problem = f"the file {prefix}train-{kind}-idx{dimensions}-ubyte[.gz] is missing"
-        check_data(f"train {kind}" in by_content, source, problem, "unreadable")
+    problem = "the directory must have train-images-idx3-ubyte and train-labels-idx1-ubyte"
+    check_data({"train images", "train labels"} <= by_content.keys(), source, problem, "unreadable")
 
     test_files = [by_content[name] for name in ("test images", "test labels") if name in by_content]
     test = None
@@ -198,9 +192,6 @@ def read_libsvm(source: str) -> Samples:
 
     scikit-learn's reader is not used because it does not report which line is malformed.
     """
-    is_idx = _IDX_NAME.fullmatch(Path(source).name)
-    check_data(not is_idx, source, "this is a single IDX file; use its directory")
-
     # Typed arrays need far less memory than lists; "d" is float64 and "q" is int64.
     labels = array("d")
     counts = array("q")  # the number of index:value pairs of each sample
@@ -216,20 +207,15 @@ def read_libsvm(source: str) -> Samples:
 
             label = _parse_number(tokens[0])
             if not isfinite(label):
-                raise _token_error(source, number, tokens[0], expected="a numeric label")
+                raise _token_error(source, number, tokens[0])
             labels.append(label)
             counts.append(len(tokens) - 1)
 
             previous_index = 0
             for token in tokens[1:]:
-                feature = _parse_feature(token)
-                if feature is None:
-                    expected = "index:value, with an integer index and a finite value"
-                    raise _token_error(source, number, token, expected=expected)
-                index, value = feature
-                if index <= previous_index:
-                    expected = f"an index above {previous_index} and below 10^{_MAX_INDEX_DIGITS}"
-                    raise _token_error(source, number, token, expected=expected)
+                index, value = _parse_feature(token)
+                if index <= previous_index or not isfinite(value):
+                    raise _token_error(source, number, token)
                 previous_index = index
                 columns.append(index - 1)
                 values.append(value)
@@ -243,8 +229,7 @@ def _dense_matrix(
     source: str, *, counts: Sequence[int], columns: Sequence[int], values: Sequence[float]
 ) -> Array:
     """Build a matrix from its entries in row order; row i has `counts[i]` entries."""
-    check_data(len(counts) > 0, source, "the file contains no samples", "missing")
-    check_data(len(columns) > 0, source, "the samples have no features", "missing")
+    check_data(len(columns) > 0, source, "the file contains no samples with features", "missing")
     height = len(counts)
     width = int(np.max(columns)) + 1
 
@@ -254,24 +239,21 @@ def _dense_matrix(
     return matrix
 
 
-def _token_error(source: str, line_number: int, token: bytes, *, expected: str) -> ConfigError:
-    text = token.decode("ascii", "backslashreplace")
-    if len(text) > _MAX_QUOTED_CHARACTERS:
-        text = text[: _MAX_QUOTED_CHARACTERS - 1] + "…"
-    problem = f"line {line_number} has {text!r} where the LIBSVM format requires {expected}"
+def _token_error(source: str, line_number: int, token: bytes) -> ConfigError:
+    text = printable(token.decode("ascii", "backslashreplace"), _MAX_QUOTED_CHARACTERS)
+    problem = (
+        f"line {line_number} has {text!r}, but LIBSVM requires a numeric label and finite "
+        f"index:value pairs, with indices that ascend from 1 and stay below 10^{_MAX_INDEX_DIGITS}"
+    )
     return data_error(source, f"{problem}; {_LIBSVM_REMEDY}", "unreadable")
 
 
 @lru_cache(maxsize=4096)  # binary features repeat: a9a has only 123 distinct tokens
-def _parse_feature(token: bytes) -> tuple[int, float] | None:
-    """Parse index:value, or return None. An index with too many digits becomes the invalid 0."""
-    index, _, value_text = token.partition(b":")
-    value = _parse_number(value_text)
-    if not index.isdigit() or not isfinite(value):
-        return None
-    if len(index) > _MAX_INDEX_DIGITS:
-        return 0, value
-    return int(index), value
+def _parse_feature(token: bytes) -> tuple[int, float]:
+    """Parse index:value. An invalid index becomes 0, and an invalid value becomes NaN."""
+    index, _, value = token.partition(b":")
+    is_index = index.isdigit() and len(index) <= _MAX_INDEX_DIGITS
+    return int(index) if is_index else 0, _parse_number(value)
 
 
 def _parse_number(token: bytes) -> float:

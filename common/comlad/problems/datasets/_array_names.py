@@ -8,8 +8,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from comlad.errors import join_names
-from comlad.problems.datasets._samples import check_data, data_error
+from comlad.errors import ConfigError, ErrorCode, brief
+from comlad.problems.datasets._samples import data_error
 
 _ROLES = {
     **dict.fromkeys(("features", "x", "images", "inputs", "data"), "features"),
@@ -22,7 +22,6 @@ _PARTS = {
 }
 _UNNAMED_PART = ""
 _OWN_NAMES = ("features", "labels", "test_features", "test_labels")
-_RENAME_FIX = "name them as in np.savez(FILE, features=..., labels=...)"
 
 # The names of the arrays, indexed as `candidates[part][role]`.
 _Candidates = dict[str, dict[str, list[str]]]
@@ -53,27 +52,22 @@ def find_array_names(source: str, names: Sequence[str]) -> ArrayNames:
         own_matches = [name for name in matches if name in _OWN_NAMES]
         if own_matches and "features" in names:
             return own_matches[0]
-        problem = f"the arrays {join_names(matches)} could each be the {role}"
-        check_data(len(matches) < 2, source, f"{problem}; {_RENAME_FIX}", "conflict")
+        if len(matches) > 1:
+            raise _naming_error(source, names, "conflict")
         return matches[0] if matches else None
 
     features = select(main_part, "features")
     labels = select(main_part, "labels")
-    assert features is not None
-    if labels is None:
-        problem = f"no array has the labels of {features}; found {join_names(names)}"
-        raise data_error(source, f"{problem}; {_RENAME_FIX}", "missing")
+    if features is None or labels is None:
+        raise _naming_error(source, names, "missing")
 
     test_features = None
     test_labels = None
     if main_part != "test":
         test_features = select("test", "features")
         test_labels = select("test", "labels")
-    problem = (
-        f"a test set needs two arrays, such as test_features and test_labels, but there is only "
-        f"{test_features or test_labels}; add the missing array, or remove this one"
-    )
-    check_data((test_features is None) == (test_labels is None), source, problem, "missing")
+    if (test_features is None) != (test_labels is None):
+        raise _naming_error(source, names, "missing")
 
     owners = "owners" if "owners" in names else None
     return ArrayNames(features, labels, test_features, test_labels, owners=owners)
@@ -97,11 +91,15 @@ def _main_part(source: str, names: Sequence[str], candidates: _Candidates) -> st
         return _UNNAMED_PART
 
     parts = [part for part, by_role in candidates.items() if by_role.get("features")]
-    problem = f"no array has the features; found {join_names(names) or 'no arrays'}; {_RENAME_FIX}"
-    check_data(bool(parts), source, problem, "missing")
-
     choices = [part for part in parts if part in (_UNNAMED_PART, "train")] or parts
-    arrays = [name for part in choices for name in candidates[part]["features"]]
-    problem = f"the arrays {join_names(arrays)} could each be the features; {_RENAME_FIX}"
-    check_data(len(choices) == 1, source, problem, "conflict")
+    if len(choices) != 1:
+        raise _naming_error(source, names, "conflict" if choices else "missing")
     return choices[0]
+
+
+def _naming_error(source: str, names: Sequence[str], code: ErrorCode) -> ConfigError:
+    problem = (
+        f"a set needs one array of features and one of labels, but the file has {brief(names)}"
+    )
+    fix = "name them features and labels, and those of a test set test_features and test_labels"
+    return data_error(source, f"{problem}; {fix}", code)

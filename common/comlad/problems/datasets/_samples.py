@@ -188,8 +188,6 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str = "") -> 
     features_name = f"{prefix}features"
     labels_name = f"{prefix}labels"
     both_names = f"{features_name} and {labels_name}"
-    problem = f"{features_name} is a sparse matrix; convert it with .toarray()"
-    check_data(not hasattr(features, "toarray"), source, problem, "wrong-type")
     with as_data_error(source, f"{both_names} cannot be converted to numpy arrays", "wrong-type"):
         features = to_typed_array(features)
         labels = to_typed_array(labels)
@@ -217,7 +215,7 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str = "") -> 
 
 
 def _check_feature_values(source: str, name: str, features: Array) -> None:
-    problem = f"{name} must be numbers; encode any categories (pandas: get_dummies)"
+    problem = f"{name} must be a dense array of numbers; convert it (get_dummies, or toarray)"
     check_data(features.dtype.kind in "biuf", source, problem, "wrong-type")
     is_finite = np.isfinite(features)
     if not is_finite.all():

@@ -42,9 +42,6 @@ def read_samples(source: str, label: str = "label", owner: str | None = None) ->
     Raises:
         ConfigError: The source is missing or malformed.
     """
-    problem = "{device} is not allowed; to give each device its own file, use a training script"
-    check_data("{device}" not in source, source, problem)
-
     if source in PACKAGED:
         return _read_packaged(source)
     if source == "fashion-mnist":
@@ -124,14 +121,10 @@ def _read_fashion_mnist(source: str) -> Samples:
 
 
 def _not_found_error(source: str) -> ConfigError:
-    path = Path(source)
-    if path.suffix:
-        return data_error(source, "the file does not exist", "unreadable")
-
-    matches = get_close_matches(path.name, NAMED, n=1)
+    matches = get_close_matches(Path(source).name, NAMED, n=1)
     hint = f" (did you mean {matches[0]!r}?)" if matches else ""
     fix = f"give a path or one of {', '.join(sorted(NAMED))}"
-    return data_error(source, f"no such file or dataset{hint}; {fix}", "unknown-name")
+    return data_error(source, f"the file does not exist{hint}; {fix}", "unreadable")
 
 
 def _read_packaged(name: str) -> Samples:

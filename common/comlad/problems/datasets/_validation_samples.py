@@ -15,7 +15,6 @@ from comlad.problems.datasets._test_set import leakage_warning
 from comlad.problems.datasets._unused import without_test_set
 
 _KEY = "problem.validation"
-_WHY_SEPARATE = "the validation samples tune the model, which would inflate the test metrics"
 # A few samples can be equal by chance, for example in a table with few distinct values.
 _MAX_SHARED_FRACTION = 0.1
 
@@ -94,5 +93,5 @@ def _class_warnings(labels: Array, encoding: Encoding) -> list[Notice]:
 
 
 def _not_separate(problem: str) -> ConfigError:
-    message = f"{problem}; use separate samples, because {_WHY_SEPARATE}"
+    message = f"{problem}; use separate samples, because validation samples tune the model"
     return ConfigError(message, key=_KEY, code="conflict")

@@ -97,11 +97,11 @@ def test_decomposes_few_subsets_if_byzantine_vectors_stand_out(
 
 
 @pytest.mark.parametrize(("n", "most"), [(20, 9), (50, 3), (100, 2), (1000, 0)])
-def test_names_the_largest_possible_f(n: int, most: int) -> None:
+def test_refuses_an_f_with_too_many_subsets(n: int, most: int) -> None:
     assert SMEA().shortfall(n, most) is None
 
     if 2 * (most + 1) < n:
-        assert f"f ≤ {most}" in (SMEA().shortfall(n, most + 1) or "")
+        assert f"f = {most + 1}" in (SMEA().shortfall(n, most + 1) or "")
 
 
 def test_has_a_kappa() -> None:

@@ -35,7 +35,7 @@ def test_refuses_to_tolerate_half_of_the_samples_if_the_aggregator_uses_f() -> N
         weighting.check(TRIMMED, "tolerate", table="devices")
 
     assert str(caught.value) == weighting.shortfall(TRIMMED, "[devices] tolerate")
-    assert all(fact in str(caught.value) for fact in ("largest 1 of", "55.1 %", "a fraction"))
+    assert all(fact in str(caught.value) for fact in ("largest 1 of", "55.1 %", "`cap`"))
 
 
 def test_names_the_devices_that_the_aggregator_must_trust() -> None:
@@ -65,7 +65,7 @@ def test_names_the_remedy_if_stated_numbers_are_not_bounded() -> None:
     assert remedy in only_notice(weighting.warnings(CLIPPED), "weights-unbounded").text
     assert Weighting.from_counts(weighting.weights, 1, cap=0.3).warnings(CLIPPED) == []
     assert re.search(
-        "100 % .*`cap`.*if all counts are verified", weighting.shortfall(TRIMMED, "tolerate") or ""
+        "100 % .*`cap`.*turn weights off", weighting.shortfall(TRIMMED, "tolerate") or ""
     )
 
 

@@ -102,8 +102,8 @@ class TestFailures:
     @pytest.mark.parametrize(
         ("mode", "problem"),
         [
-            ("fails", "exited with status 7 after writing 0 of the reply's 56 bytes"),
-            ("is killed", "was killed by signal 9"),
+            ("fails", "after writing 0 of the reply's 56 bytes (exit status: 7)"),
+            ("is killed", "(exit status: -9)"),
             ("too long", "wrote more than the reply's 56 bytes"),
             ("prints", "wrote b'hello\\n' instead of the request's header"),
         ],
@@ -125,7 +125,7 @@ class TestFailures:
         view = regression_view()
         configured(view)
 
-        with pytest.raises(AttackError, match=r"status 0 .* until its input ends"):
+        with pytest.raises(AttackError, match=r"status: 0.* until its input ends"):
             configured(view)
 
         np.testing.assert_array_equal(configured(view), -2 * view.honest)
@@ -145,7 +145,7 @@ class TestFailures:
         ("mode", "problem"),
         [
             ("float32", "after writing 36 of the reply's 56 bytes; .*write one 8-byte number"),
-            ("closes its output", "closed its standard output"),
+            ("closes its output", "closed a pipe"),
         ],
     )
     def test_an_incomplete_reply_is_described(
@@ -276,8 +276,8 @@ class TestSettings:
 
         assert read_experiment(changed, PurePath(native("/exp"))).attack == after
 
-    def test_a_command_with_a_different_kind_points_to_the_filter(self) -> None:
+    def test_a_command_with_a_different_kind_is_refused(self) -> None:
         with raises("unknown-name", "attack.command") as caught:
             read_experiment(tables(attack=FLIP | {"kind": "sign-flip"}))
 
-        assert "'filter'" in str(caught.value)
+        assert "(kind 'sign-flip') unknown key 'command'" in str(caught.value)

@@ -92,10 +92,9 @@ LABEL = "label"
         (b"1 qid:7 1:2", f"'qid:7': {PAIR}"),
         (b"1 1:\xc2\xbd", rf"'1:\\xc2\\xbd': {PAIR}"),
         (b"1 " + b"y" * 99, f"'{'y' * 39}…': {PAIR}"),
-        (b"1 0:2", "'0:2': above 0"),
-        (b"1 0:3", "'0:3': indices from 1"),
-        (b"1 3:1 2:1", "'2:1': above 3"),
-        (b"1 3:1 3:1", "'3:1': above 3"),
+        (b"1 0:2", "'0:2': ascend from 1"),
+        (b"1 3:1 2:1", "'2:1': ascend from 1"),
+        (b"1 3:1 3:1", "'3:1': ascend from 1"),
         (b"1 1000000000:1", "'1000000000:1': below 10^9"),
         (b"1 " + b"9" * 5000 + b":1", f"'{'9' * 39}…': below 10^9"),
     ],
@@ -116,7 +115,7 @@ def test_rejects_a_file_without_samples(tmp_path: Path, content: bytes) -> None:
 def test_rejects_samples_without_features(tmp_path: Path) -> None:
     path = written(tmp_path, b"1\n-1\n")
 
-    assert "no features" in error_for(path, "missing")
+    assert "no samples with features" in error_for(path, "missing")
 
 
 def test_rejects_a_too_large_matrix_before_allocating_it(tmp_path: Path) -> None:
@@ -153,12 +152,12 @@ def test_rejects_a_corrupted_archive(tmp_path: Path, content: bytes) -> None:
 
 
 @pytest.mark.parametrize("kind", ["zip", "tar", "bztar"])
-def test_asks_to_unpack_an_archive_of_several_files(tmp_path: Path, kind: str) -> None:
+def test_refuses_an_archive_of_several_files(tmp_path: Path, kind: str) -> None:
     written(tmp_path, TEXT)
 
     archive = shutil.make_archive(str(tmp_path / "all"), kind, tmp_path, "data")
 
-    assert "unpack it" in error_for(archive)
+    assert "including archives" in error_for(archive)
 
 
 def test_missing_file_is_an_error(tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ class TestNames:
         with raises(code, "data") as caught:
             load(saved(**dict.fromkeys(names.split(), X)))
 
-        assert "np.savez(FILE, features=..., labels=...)" in str(caught.value)
+        assert "name them features and labels" in str(caught.value)
 
 
 class TestLabels:

@@ -66,7 +66,7 @@ class TestIdxDirectory:
         write_set(tmp_path, "emnist-digits-", test="test")
         write_set(tmp_path, "emnist-letters-", test="test")
 
-        choices = f"{tmp_path / 'emnist-digits'}, {tmp_path / 'emnist-letters'}"
+        choices = "emnist-digits, emnist-letters; write DIRECTORY/DATASET"
         assert choices in error_for(tmp_path, "invalid-value")
         assert read_samples(f"{tmp_path}/emnist-letters").test is not None
 
@@ -205,7 +205,7 @@ class TestCsv:
 def test_a_single_idx_file_is_an_error(tmp_path: Path) -> None:
     write_set(tmp_path)
 
-    assert "directory" in error_for(tmp_path / "train-images-idx3-ubyte.gz", "invalid-value")
+    assert "LIBSVM" in error_for(tmp_path / "train-images-idx3-ubyte.gz", "unreadable")
 
 
 @pytest.mark.parametrize("name", ["my.npz", "my.csv", "nothing/my.txt"])
@@ -268,7 +268,7 @@ def test_error_for_an_unknown_column_names_some(tmp_path: Path, count: int, name
 
 
 def test_unknown_name_suggests_a_similar_one() -> None:
-    assert "'digits'?" in error_for("digit", "unknown-name")
+    assert "'digits'?" in error_for("digit", "unreadable")
 
 
 @pytest.mark.parametrize("data", ["breast-cancer", "digits"])

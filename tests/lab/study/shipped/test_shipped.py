@@ -8,7 +8,7 @@ from support.long_cases import long_except
 from support.study_samples import figures
 
 import comlad_lab.study.shipped
-from comlad.experiment import describe_default_defense, read_experiment
+from comlad.experiment import read_experiment
 from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
@@ -74,7 +74,7 @@ def test_every_variant_is_an_experiment_that_chooses_its_defense(name: str) -> N
 
     for variant in study.variants():
         experiment = read_experiment(variant.tables)
-        assert describe_default_defense(experiment) is None, variant
+        assert not experiment.has_default_defense, variant
 
 
 @pytest.mark.long
