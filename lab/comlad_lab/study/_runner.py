@@ -56,11 +56,9 @@ from comlad_lab.study._workers import (
     run_jobs,
     worker_processes,
 )
-from comlad_server.records import describe_metrics
 
 logger = logging.getLogger(__name__)
 
-_MAX_SHOWN_METRICS = 3  # in the progress line of a run
 
 _UNUSED_ATTACK_WARNING = Notice(
     "attack-without-attackers",
@@ -363,7 +361,7 @@ class Runner:
                     require_free_axis_names(self._study.axes, result.metrics)
                     results[job.key] = result
 
-                    metrics = ", ".join(describe_metrics(result.final)[:_MAX_SHOWN_METRICS])
+                    metrics = _describe_metrics(result, self._study)
                     text = f"{job.name}: {result.failure or metrics or 'finished'}"
                     needs_line = bar is None or result.failure is not None
                     if needs_line and not self._options.hidden:
@@ -395,6 +393,14 @@ class Runner:
             if line and not self._options.hidden:
                 print(line, file=sys.stderr, flush=True)
         return worker_processes(count, gpus)
+
+
+def _describe_metrics(result: RunResult, study: Study) -> str:
+    """The final metrics that the study's tables name, or the first two if they name none."""
+    final = result.final
+    in_tables = {value for table in study.tables for value in table.values}
+    names = [name for name in final if name in in_tables] or list(final)[:2]
+    return ", ".join(f"{name} {final[name]:.4g}" for name in names)
 
 
 def _load_plugins(variant: Variant) -> None:
