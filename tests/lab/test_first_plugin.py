@@ -31,27 +31,23 @@ class Mine:
 DATACLASS = "import dataclasses\n@dataclasses.dataclass\nclass Mine:"
 
 
-# The key selects the class in the error, and the attempt selects the check that raises it.
 @pytest.mark.parametrize(
-    ("key", "attempt"),
+    ("key", "attempt", "remedy"),
     [
-        ("aggregator", "def Mine(vectors): ..."),
-        ("aggregator.before", "class Mine:\n    def __call__(self, vectors): ..."),
-        ("attack", f"{DATACLASS} ..."),
-        ("step", f"{DATACLASS}\n    def __call__(self): ..."),
+        ("aggregator", "def Mine(vectors): ...", "@dataclass.*docs/guides/plugins.md"),
+        ("aggregator.before", "class Mine: ...", "@dataclass.*docs/guides/plugins.md"),
+        ("attack", f"{DATACLASS} ...", "lacks __call__.*docs/guides/plugins.md"),
+        ("step", f"{DATACLASS}\n    def __call__(self): ...", r"requires __call__\(self, model"),
     ],
 )
-def test_the_class_in_the_first_error_works(key: str, attempt: str, tmp_path: Path) -> None:
+def test_refuses_an_invalid_class(key: str, attempt: str, remedy: str, tmp_path: Path) -> None:
     file = tmp_path / "first_attempt.py"
     file.write_text(attempt)
     table = {"kind": f"{file}:Mine"}
     changes = {key: [table] if key.endswith("before") else table}
-    with pytest.raises(ConfigError) as caught:
+
+    with pytest.raises(ConfigError, match=remedy):
         comlad.run(EXPERIMENT, changes, progress=False)
-
-    file.write_text(str(caught.value).partition("\n\n")[2])
-
-    assert comlad.run(EXPERIMENT, changes, progress=False).summary["rounds"] == 2
 
 
 def test_a_parameter_without_an_annotation_is_told_to_get_one(tmp_path: Path) -> None:

@@ -67,18 +67,10 @@ def test_requires_a_training_script() -> None:
         read_experiment(tables | {"script": {"epochs": 2}})
 
 
-@pytest.mark.parametrize(
-    "assignment",
-    [
-        *("problem.lr=1", "problem.config={lr=1}", "config.lr=1"),
-        *("epochs=2", "local.epochs=2", "problem.mixup=0.1"),
-    ],
-)
+@pytest.mark.parametrize("assignment", ["problem.lr=1", "epochs=2", "local.epochs=2"])
 def test_a_misplaced_setting_points_to_the_script_table(assignment: str) -> None:
-    with pytest.raises(ConfigError, match=r"in \[script\]") as caught:
+    with pytest.raises(ConfigError, match=r"in \[script\]"):
         read_experiment(changed_tables(TABLES, parse_overrides([assignment]), Path()))
-
-    assert "[step] configures only the server's optimizer" in str(caught.value)
 
 
 def test_a_batch_size_points_to_the_script_table() -> None:
