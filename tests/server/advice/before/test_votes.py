@@ -75,5 +75,5 @@ def test_round_robin_without_error_feedback_must_be_declared_biased() -> None:
 
 
 def test_refuses_overlap() -> None:
-    with raises("conflict", "preset.kind"):
+    with raises("conflict", "devices.overlap"):
         changed("devices.overlap=true")
