@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from comlad.config import Override, require, unknown_name_error
+from comlad.errors import inflected
 from comlad.system.files import write_file
 from comlad_lab.commands._overview import ReportEntry, overview_page, save_entry
 from comlad_lab.study import Changes, RunOptions, StudyReport, complete_study, study_file
@@ -171,10 +172,11 @@ def _run_study(file: Path, changes: Changes, options: RunOptions, directory: Pat
     if not options.hidden:
         report.print(directory)
 
+    noun = inflected("seed", len(study.seeds))
     seeds = ", ".join(map(str, study.seeds))
     return ReportEntry(
         name=study.name,
         title=study.title,
-        conditions=f"{study.experiment['rounds']:,} rounds, seeds {seeds}",
+        conditions=f"{study.experiment['rounds']:,} rounds, {noun} {seeds}",
         findings=tuple(findings_of(report.claims)),
     )
