@@ -16,6 +16,7 @@ from comlad.experiment import (
     is_experiment_key,
     read_attack_options,
     read_experiment_file,
+    refuse_program_as_attack,
     secrets_of,
 )
 from comlad_device.cli import device_parser, run_program, shared_options
@@ -36,6 +37,8 @@ def _with_attack(
     honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
 ) -> "ClientOptions":
     """Add the attack that the files define now to the options of an honest device."""
+    refuse_program_as_attack(options.attack)
+
     if options.experiment is None:
         client = _with_attack_from_options(honest, options, overrides)
     else:

@@ -184,7 +184,7 @@ def test_wrong_settings_fail_once_before_the_cluster_starts(tmp_path: Path) -> N
     assert "unknown key 'factor'" in error
 
 
-def test_a_static_executable_runs_as_the_guide_says(tmp_path: Path) -> None:
+def test_a_static_executable_runs_as_the_guide_and_the_error_say(tmp_path: Path) -> None:
     blocks = code_blocks(read_page("docs/guides/docker-compose.md"), "sh")
     [script] = (block for block in blocks if "-static" in block)
     clone = clone_working_tree(tmp_path / "clone", umask=0o022, autocrlf=False)
@@ -192,8 +192,7 @@ def test_a_static_executable_runs_as_the_guide_says(tmp_path: Path) -> None:
     refusal = run_demo(tmp_path, 2, ATTACK="./flip")
     run("sh", "-ec", f"cd {clone}\n{script}", OUT=str(tmp_path), ROUNDS="5")
 
-    assert "unknown attack './flip'" in refusal
-    assert " filter, " in refusal
+    assert refusal.endswith('the kind "filter" with the parameter command = ["./PROGRAM"]\n')
     report = report_in(tmp_path)
     assert report["experiment"]["attack"]["kind"] == "filter"
     assert report["replay"]["equal"]

@@ -162,18 +162,18 @@ def test_knows_which_devices_never_attack(tmp_path: Path) -> None:
 
 @needs_posix("filters need a POSIX system")
 @pytest.mark.parametrize("has_experiment", [False, True])
-def test_a_program_as_the_attack_runs_only_as_a_filter(
+def test_a_program_as_the_attack_gets_the_options_that_run_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_experiment: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "evil").touch(0o755)
     options = ["--experiment", written(tmp_path)] if has_experiment else []
 
-    with pytest.raises(ConfigError) as caught:
+    with raises("wrong-type", "attack.kind") as caught:
         client(*options, "--attack", "./evil")
     attack = client(*options, "--attack=filter", '--set=command=["./evil"]').attack
 
-    assert caught.match("unknown attack './evil'.* filter, ")
+    assert 'use the kind "filter" with the parameter command' in str(caught.value)
     assert isinstance(attack, Filter)
     assert attack.files() == [tmp_path / "evil"]
 

@@ -5,6 +5,7 @@ from TOML tables, and _files.py from a file. `comlad_server.setup` then loads it
 a run that is ready to start.
 """
 
+from comlad.experiment._attack_program import refuse_program_as_attack
 from comlad.experiment._attack_settings import attack_claim, attack_settings, comparable_value
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._descriptions import (
@@ -71,6 +72,7 @@ __all__ = [
     "read_attack_options",
     "read_experiment",
     "read_experiment_file",
+    "refuse_program_as_attack",
     "relative_to",
     "replaces_table",
     "secrets_of",
