@@ -165,6 +165,7 @@ def test_names_the_kind_that_lacks_a_key() -> None:
         read("problem.model=cnn")
 
     assert "(kind 'softmax-regression') unknown key 'model'" in str(caught.value)
+    assert str(caught.value).endswith("did you mean problem.kind = 'torch'?")
 
 
 def test_suggests_only_a_similar_name() -> None:
@@ -248,3 +249,12 @@ def test_sends_the_devices_of_a_network_to_a_group(tmp_path: Path, source: str) 
     assert "[network.groups.NAME] devices" in message
     assert "devices.count" not in message
     read("network.groups.slow.devices=[2]")
+
+
+@pytest.mark.parametrize("source", ["file", "--set"])
+def test_sends_the_devices_of_the_server_link_to_a_group(tmp_path: Path, source: str) -> None:
+    message = renamed_error(tmp_path, "network.server.devices", "[2]", source)
+
+    assert "[network.groups.NAME] devices" in message
+    assert "devices.count" not in message
+    assert "egress" not in message

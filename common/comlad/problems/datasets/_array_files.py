@@ -24,6 +24,7 @@ from comlad.problems.datasets._samples import (
     data_error,
     zero_matrix,
 )
+from comlad.problems.datasets._table_files import table_error
 from comlad.problems.datasets._unused import describe_unused_arrays, with_unused
 from comlad.system.printable import printable
 
@@ -33,11 +34,6 @@ COLUMN_NAMES = "comlad_columns"
 _NPZ_REMEDY = (
     "save it again with np.savez, and convert text with .to_numpy(str), a DataFrame with "
     ".to_numpy(float), and a sparse matrix with .toarray()"
-)
-_LIBSVM_REMEDY = (
-    "comlad reads a file as LIBSVM unless its name ends in .csv or .npz. For any other format, "
-    "including archives, set problem.data to a function that returns (X, y); see "
-    "docs/guides/own-data.md"
 )
 _IDX_NAME = re.compile(
     r"(?:(?P<set>.+)-)?(?P<part>train|t10k|test)-(?P<array>images|labels)[-.]idx\d-ubyte(?:\.gz)?"
@@ -242,10 +238,11 @@ def _dense_matrix(
 def _token_error(source: str, line_number: int, token: bytes) -> ConfigError:
     text = printable(token.decode("ascii", "backslashreplace"), _MAX_QUOTED_CHARACTERS)
     problem = (
-        f"line {line_number} has {text!r}, but LIBSVM requires a numeric label and finite "
-        f"index:value pairs, with indices that ascend from 1 and stay below 10^{_MAX_INDEX_DIGITS}"
+        f"line {line_number} has {text!r}, but a file that is not a .csv or .npz file is read as "
+        "LIBSVM, which requires a numeric label and finite index:value pairs, with indices that "
+        f"ascend from 1 and stay below 10^{_MAX_INDEX_DIGITS}"
     )
-    return data_error(source, f"{problem}; {_LIBSVM_REMEDY}", "unreadable")
+    return table_error(source, problem, "unreadable")
 
 
 @lru_cache(maxsize=4096)  # binary features repeat: a9a has only 123 distinct tokens

@@ -34,7 +34,8 @@ def error_for(path: str, code: ErrorCode = "unreadable") -> str:
         read_libsvm(path)
     before, _, after = str(caught.value).partition(": ")
     assert before == path
-    assert "\n" not in after
+    fact, _, _ = after.partition("\nA table must be")
+    assert "\n" not in fact
     return after
 
 
@@ -157,7 +158,7 @@ def test_refuses_an_archive_of_several_files(tmp_path: Path, kind: str) -> None:
 
     archive = shutil.make_archive(str(tmp_path / "all"), kind, tmp_path, "data")
 
-    assert "including archives" in error_for(archive)
+    assert "def load():" in error_for(archive)
 
 
 def test_missing_file_is_an_error(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Tables as R, pandas, spreadsheets and scipy leave them."""
 
+import gzip
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -85,6 +86,25 @@ def test_a_different_format_needs_the_function(name: str) -> None:
         SampleData(data=name, label="y").load(1, seed=0)
 
     assert REMEDY in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("my.txt", b"x,label\n1,a\n"),
+        ("my.data", b"5.1,3.5,setosa\n"),
+        ("my.jsonl", b'{"x": 1, "label": "a"}\n'),
+        ("my.csv.gz", gzip.compress(b"x,label\n1,a\n", mtime=0)),
+    ],
+    ids=["txt", "data", "jsonl", "gz"],
+)
+def test_a_table_that_is_taken_for_libsvm_gets_the_function(name: str, content: bytes) -> None:
+    Path(name).write_bytes(content)
+
+    with raises("unreadable", "data") as caught:
+        read_samples(name)
+
+    assert "def load():" in str(caught.value)
 
 
 def follow_the_error(table: str) -> Samples:
