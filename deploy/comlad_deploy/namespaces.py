@@ -146,7 +146,10 @@ def _one_line(output: bytes) -> str:
 
 
 def _unavailable(reason: str) -> ConfigError:
-    fix = "see docs/guides/troubleshooting.md#network-emulation-is-unavailable"
+    fix = (
+        "see docs/guides/troubleshooting.md#network-emulation-is-unavailable, or do without "
+        "emulation (comlad run --engine inprocess, comlad bandwidth --loopback)"
+    )
     return ConfigError(
         f"cannot emulate [network]: {reason}; {fix}", key="network", code="unavailable"
     )

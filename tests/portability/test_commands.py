@@ -347,8 +347,8 @@ with exit_in_time(130, stop=lambda number: stopped.set()), handle_signals():
         ("run run.toml --hosts=a,b,c,d", "comlad keys --invite"),
         ("bandwidth run.toml --hosts=a,b,c,d", "comlad keys --invite"),
         ("run filter.toml", "a built-in attack or a Python plug-in"),
-        ("run network.toml", "#network-emulation-is-unavailable"),
-        ("bandwidth run.toml", "#network-emulation-is-unavailable"),
+        ("run network.toml", "comlad run --engine inprocess"),
+        ("bandwidth run.toml", "comlad bandwidth --loopback"),
     ],
 )
 def test_a_feature_that_windows_lacks_names_an_alternative(words: str, fix: str) -> None:

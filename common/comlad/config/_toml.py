@@ -17,7 +17,8 @@ def read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(read_file(path).decode("utf-8-sig"))  # Windows tools may add a BOM
     except ValueError as error:  # bad syntax or encoding, or an integer with thousands of digits
-        raise ConfigError(f"{path} is not valid TOML: {error}", code="unreadable") from error
+        fix = "correct that line, or write an experiment file with comlad init"
+        raise ConfigError(f"{path} is not valid TOML: {error}; {fix}", code="unreadable") from error
 
 
 def inline_toml(value: Any) -> str:

@@ -54,6 +54,9 @@ def read_setup(
     device_count: int | None,
 ) -> Setup:
     """Combine the options of `comlad check`; raises ConfigError if they are invalid."""
+    if command and command[0].endswith(".toml"):
+        message = f"{command[0]} is not a script; pass an experiment file as --experiment"
+        raise ConfigError(message, key="COMMAND")
     if device is None:
         device = _device_from_environment()
     require(device >= 0, "--device", device, "must not be negative")

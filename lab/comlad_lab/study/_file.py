@@ -312,6 +312,11 @@ def read_study(
             raise ConfigError(message, key="--set", code="conflict")
 
     with error_context(f"{path}:"):
+        if "problem" in tables:
+            problem = "'problem' is a key of an experiment, not of a study"
+            fix = 'in a study, set experiment.from = "FILE.toml"'
+            raise ConfigError(f"{problem}; {fix}", key="problem", code="unknown-name")
+
         top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
         for key in top_level:
             refuse_removed("study key", key, key=key)

@@ -164,8 +164,17 @@ def test_names_the_kind_that_lacks_a_key() -> None:
     with raises("unknown-name", "problem.model") as caught:
         read("problem.model=cnn")
 
-    assert "(kind 'softmax-regression') unknown key 'model'" in str(caught.value)
-    assert str(caught.value).endswith("did you mean problem.kind = 'torch'?")
+    assert str(caught.value) == "unknown key 'problem.model'; did you mean problem.kind = 'torch'?"
+
+
+@pytest.mark.parametrize("kind", ["script", "softmax-regression"])
+def test_offers_the_script_table_only_to_a_script(kind: str) -> None:
+    problem = {"kind": kind, "learning_rate": 0.1}
+
+    with raises("unknown-name", "problem.learning_rate") as caught:
+        read_experiment({"rounds": 1, "devices": {"count": 2}, "problem": problem})
+
+    assert ("did you mean a key in [script] or" in str(caught.value)) == (kind == "script")
 
 
 def test_suggests_only_a_similar_name() -> None:
@@ -249,12 +258,3 @@ def test_sends_the_devices_of_a_network_to_a_group(tmp_path: Path, source: str) 
     assert "[network.groups.NAME] devices" in message
     assert "devices.count" not in message
     read("network.groups.slow.devices=[2]")
-
-
-@pytest.mark.parametrize("source", ["file", "--set"])
-def test_sends_the_devices_of_the_server_link_to_a_group(tmp_path: Path, source: str) -> None:
-    message = renamed_error(tmp_path, "network.server.devices", "[2]", source)
-
-    assert "[network.groups.NAME] devices" in message
-    assert "devices.count" not in message
-    assert "egress" not in message

@@ -268,6 +268,13 @@ def test_refuses_invalid_options(arguments: str, named: str, check: Check) -> No
     assert named in outcome.errors
 
 
+def test_refuses_an_experiment_as_the_script(check: Check) -> None:
+    outcome = check("experiment.toml")
+
+    assert outcome.status == 2
+    assert "pass an experiment file as --experiment" in outcome.errors
+
+
 @pytest.mark.torch
 @pytest.mark.long
 def test_names_what_the_ranks_of_a_torchrun_job_get_wrong(check: Check) -> None:

@@ -231,13 +231,20 @@ def test_needs_no_axis(tmp_path: Path) -> None:
     assert str(variant) == "alone"
 
 
+def test_refuses_an_experiment_as_the_study(tmp_path: Path) -> None:
+    (path := tmp_path / "e.toml").write_text('rounds = 4\nproblem.kind = "quadratic"')
+
+    with pytest.raises(ConfigError, match=r"not of a study; .*experiment\.from"):
+        read_study(path)
+
+
 @pytest.mark.parametrize(("key", "code"), [("experiment", "wrong-type"), ("from", "unknown-name")])
 def test_refuses_a_misplaced_experiment_file(tmp_path: Path, key: str, code: ErrorCode) -> None:
     (tmp_path / "e.toml").write_text(EXPERIMENT.replace("[experiment]", ""))
     (study := tmp_path / "s.toml").write_text(f'{key} = "e.toml"')
 
     with pytest.raises(
-        ConfigError, match=r"experiment must be a table|choose from .*experiment"
+        ConfigError, match=r"experiment must be a table|set experiment\.from"
     ) as caught:
         read_study(study)
 
