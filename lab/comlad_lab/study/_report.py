@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 
 from comlad.config import unknown_name_error
-from comlad.errors import Notice, counted
+from comlad.errors import Notice
 from comlad.system.files import to_csv, write_file
 from comlad_lab.output.figures import StyledFigure
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
@@ -152,7 +152,8 @@ class StudyReport:
             notes = explain_marks(cells.marks) if kind == "time" else tables.cell_notes(cells)
             figures[name] = _PlannedFigure(f"{description} {legend}", partial(draw, cells), notes)
 
-        over_seeds = f"mean over {counted(len(results.study.seeds), 'seed')}"
+        seed_count = len(results.study.seeds)
+        over_seeds = f"mean over {seed_count} seeds" if seed_count > 1 else "a single seed"
         has_failures = any(run.failure is not None for _, _, run in results.all_runs())
         curve_notes = explain_marks(marks_of(results.finished))
         if has_failures:
@@ -160,7 +161,9 @@ class StudyReport:
         for index, metric in enumerate(self._curve_metrics()):
             name = "curves" if index == 0 else f"curves-{metric}"
             subject = tables.value_name(metric).capitalize()
-            caption = f"{subject} during training: {over_seeds}. Bands: minimum to maximum."
+            caption = f"{subject} during training: {over_seeds}."
+            if seed_count > 1:
+                caption += " Bands: minimum to maximum."
             draw_metric = partial(draw_curves, results, metric, self._panel_axes)
             figures[name] = _PlannedFigure(caption, draw_metric, curve_notes)
 

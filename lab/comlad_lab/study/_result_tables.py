@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from comlad.config import is_reference, loaded_function
-from comlad.errors import counted, join_with_and
+from comlad.errors import join_with_and
 from comlad.experiment import Experiment, write_experiment
 from comlad.wire import readable_bytes
 from comlad_lab.output.figures import ROUND_PARTS
@@ -58,8 +58,16 @@ _PARTS_CAPTION = (
     "transfers, which the other columns do not show."
 )
 
-# The settings that a figure's heading shows, in addition to the numbers of devices.
-_CONDITION_KEYS = ("problem.kind", "problem.model", "problem.data", "problem.split", "attack.kind")
+# Maps each setting that a figure's heading mentions to the phrase that mentions it.
+_CONDITION_TEMPLATES = {
+    "problem.kind": "Problem {}",
+    "problem.model": "model {}",
+    "problem.data": "data {}",
+    "problem.split": "{} split",
+    "devices.count": "{} devices",
+    "devices.byzantine": "{} Byzantine",
+    "attack.kind": "attack {}",
+}
 
 FLAWED_CLAIM = "uses failed or marked runs"
 
@@ -121,8 +129,10 @@ def measured(cells: Cells, with_error: bool = True) -> str:
     text = _describe_quantity(cells, cells.values) + _describe_reductions(mean_axes, worst_axes)
 
     seeds = len(cells.results.study.seeds)
-    statistic = f"mean ± {options.error}" if with_error and seeds > 1 else "mean"
-    return f"{text}: {statistic} over {counted(seeds, 'seed')}."
+    if seeds == 1:
+        return f"{text}: a single seed."
+    statistic = f"mean ± {options.error}" if with_error else "mean"
+    return f"{text}: {statistic} over {seeds} seeds."
 
 
 def conditions(study: Study) -> str:
@@ -139,18 +149,19 @@ def conditions(study: Study) -> str:
             distinct.setdefault(key, {})[name] = None
 
     return ", ".join(
-        f"{key} = {' or '.join(values)}" for key, values in distinct.items() if len(values) <= 2
+        template.format(" or ".join(distinct[key]))
+        for key, template in _CONDITION_TEMPLATES.items()
+        if 1 <= len(distinct.get(key, ())) <= 2
     )
 
 
 def _shown_settings(experiment: Experiment) -> dict[str, Any]:
     """The settings of an experiment that a heading shows, by dotted key."""
     settings = dict(leaves(write_experiment(experiment)))
-    shown = {key: settings[key] for key in _CONDITION_KEYS if key in settings}
-    devices = experiment.devices
-    if not devices.byzantine_count:
-        shown.pop("attack.kind", None)
-    return shown | {"devices.count": devices.count, "devices.byzantine": devices.byzantine_count}
+    settings["devices.byzantine"] = experiment.devices.byzantine_count  # it may be a list of IDs
+    if not experiment.devices.byzantine_count:
+        settings.pop("attack.kind", None)
+    return {key: settings[key] for key in _CONDITION_TEMPLATES if key in settings}
 
 
 def caption(cells: Cells, *, has_bold: bool = True) -> str:

@@ -120,7 +120,7 @@ def test_a_narrow_range_of_accuracies_has_several_ticks(tmp_path: Path) -> None:
         pytest.param(
             "bytes",
             "",
-            "Bytes per device, in both directions: mean over 2 seeds, without SSH overhead.",
+            "Bytes per device, in both directions: mean over 2 seeds.",
             marks=pytest.mark.long,
         ),
     ],
@@ -136,7 +136,7 @@ def test_names_its_metric_and_conditions_above_the_panels(
     text = " ".join(caption.get_text().split())
     assert title.get_text() == "Two rules"
     assert text.startswith(metric)
-    assert text.endswith("attack.kind = sign-flip, devices.count = 6, devices.byzantine = 1.")
+    assert text.endswith("Problem least-squares, 6 devices, 1 Byzantine, attack sign-flip.")
     assert title.get_window_extent().y0 >= caption.get_window_extent().y1
     assert all(
         caption.get_window_extent().y0 > box.y1
@@ -148,23 +148,16 @@ def test_names_its_metric_and_conditions_above_the_panels(
 @pytest.mark.parametrize(
     ("labels", "expected"),
     [
-        (
-            "a.devices.byzantine = 0",
-            "problem.kind = least-squares, devices.count = 6, devices.byzantine = 0",
-        ),
+        ("a.devices.byzantine = 0", "Problem least-squares, 6 devices, 0 Byzantine"),
         (
             'a.devices.byzantine = [1, 4]\nb.attack.kind = "alie"',
-            "problem.kind = least-squares, attack.kind = sign-flip or alie, devices.count = 6, "
-            "devices.byzantine = 2 or 1",
+            "Problem least-squares, 6 devices, 2 or 1 Byzantine, attack sign-flip or alie",
         ),
-        (
-            'every = "attacks"',
-            "problem.kind = least-squares, devices.count = 6, devices.byzantine = 1",
-        ),
+        ('every = "attacks"', "Problem least-squares, 6 devices, 1 Byzantine"),
         (
             'a.problem = { kind = "softmax-regression", split = "label" }',
-            "problem.kind = softmax-regression, problem.data = digits, problem.split = label, "
-            "attack.kind = sign-flip, devices.count = 6, devices.byzantine = 1",
+            "Problem softmax-regression, data digits, label split, 6 devices, 1 Byzantine, "
+            "attack sign-flip",
         ),
     ],
 )
