@@ -90,7 +90,7 @@ def test_a_copy_is_refused_without_disturbing_the_first_machine(
         server.stop()
 
     assert {"invitation-copied", "invitation-refused"} <= set(codes(caplog))
-    assert "(accepted by 127.0.0.1 on " in manage_keys(file.parent, as_json=False, list=True)
+    assert "(accepted by: 127.0.0.1 on " in manage_keys(file.parent, as_json=False, list=True)
 
 
 def test_the_server_refuses_an_invitation_after_seven_days(tmp_path: Path) -> None:

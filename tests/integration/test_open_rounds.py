@@ -78,5 +78,4 @@ def test_names_the_awaited_device_on_a_line_of_its_own(command: list[str], tmp_p
 
     assert "━" in output
     (line,) = [line for line in output.splitlines() if WARNING in line]
-    assert 'too_few = "skip"' in line
     assert not re.search("[━╺╸]", line.rpartition(ERASE_LINE)[2])

@@ -1,6 +1,5 @@
 """Runs with `[problem] weights = "samples"`, also with devices that claim impossible numbers."""
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -284,7 +283,7 @@ def test_a_resumed_run_gives_the_same_model(tmp_path: Path) -> None:
     assert summary["claimed"]["3"] == {"samples": 90}
 
 
-def test_a_replay_names_the_devices_whose_sample_count_has_changed(
+def test_a_replay_fails_if_the_number_of_samples_has_changed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     header, *rows = ["x,label", *(f"{row * 7 % 10},{row % 2}" for row in range(50))]
@@ -299,4 +298,4 @@ def test_a_replay_names_the_devices_whose_sample_count_has_changed(
     with pytest.raises(SystemExit, match="1"):
         main(["report", str(tmp_path / "out"), "--replay"])
 
-    assert re.search(r"sample counts? of devices? 0\b", capsys.readouterr().out)
+    assert "A DIFFERENT MODEL" in capsys.readouterr().out

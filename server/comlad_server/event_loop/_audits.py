@@ -145,8 +145,9 @@ class AuditEnforcement(ServerHook):
         elif not self._auditor.heterogeneous_ids.issuperset(devices):
             reason = (
                 "this host's floating-point results may differ from the server's, so its updates "
-                f"would fail audits; use the server's CPU type and builds, {self._build}, or see "
-                "audit.heterogeneous in docs/guides/audits.md"
+                f"would fail audits; use the server's CPU type and builds, {self._build}, or "
+                "start a new run without [audit]. Some methods allow a tolerance instead, with "
+                "the server's audit.heterogeneous"
             )
             raise MessageError(reason, status, key="arithmetic", code="mismatch")
 

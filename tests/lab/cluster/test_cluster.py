@@ -313,7 +313,7 @@ class TestExperiments:
         write(volumes, SIGN_FLIP)
         write(volumes, "#!/bin/sh\nexec cat\n", "evil", 0o755)
 
-        with pytest.raises(ConfigError, match=r"unknown attack .* filter, "):
+        with pytest.raises(ConfigError, match='use the kind "filter" with the parameter command'):
             read_plan(volumes, {"ATTACK": kind})
         plan = read_plan(volumes, {"ATTACK": "filter", "ATTACK_PARAMETERS": 'command=["./evil"]'})
 

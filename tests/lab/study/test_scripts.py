@@ -197,7 +197,7 @@ def test_a_replay_without_a_recorded_command_works_as_its_error_says(
 @pytest.mark.parametrize(
     ("arguments", "fix"),
     [
-        ("check script.toml", "cannot start the script 'script.toml'"),
+        ("check script.toml", "pass an experiment file as --experiment"),
         ("run script.toml --engine=inprocess --per-process=2", "each script is one device"),
     ],
 )

@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 from comlad.config import (
     Probability,
@@ -25,6 +25,7 @@ from comlad.errors import ConfigError
 from comlad.experiment.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace
 from comlad.rng import RandomStream, server_generator
 
+T = TypeVar("T")
 _MIN_QUEUE_MS = 100.0
 _MIN_QUEUE_PACKETS = 20
 _Milliseconds = Annotated[float, lambda ms: 0 <= ms <= 60_000, "must be between 0 and 60,000"]
@@ -149,7 +150,8 @@ class _Group(_LinkKeys):
     def ids(self) -> tuple[int, ...]:
         """The IDs of the group's devices; raises ConfigError if they are malformed."""
         if isinstance(self.devices, int) and self.devices > 0:  # `byzantine = 2` is a count
-            message = f"devices = {self.devices} could be an ID or a count; write a list of IDs"
+            fix = f"for device {self.devices}, write [{self.devices}], and otherwise list the IDs"
+            message = f"devices = {self.devices} could be an ID or a count; {fix}"
             raise ConfigError(message, key="devices")
         if isinstance(self.devices, tuple):
             text = ",".join(str(device) for device in self.devices)
@@ -181,6 +183,10 @@ class _ServerKeys(Validated):
         Validated.__post_init__(self)
         _check_rates(egress=self.egress, ingress=self.ingress)
         _check_outages("outages", self.outages)
+
+    @classmethod
+    def from_table(cls, table: Mapping[str, object]) -> "_ServerKeys":
+        return _read(cls, table)
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,10 +228,10 @@ class Network(_LinkKeys):
         groups = {}
         for name, group in group_tables.items():
             with error_context(f"groups.{name}"):
-                groups[name] = read_fields(_Group, group)
+                groups[name] = _read(_Group, group)
 
         top_level = {key: value for key, value in table.items() if key != "groups"}
-        return replace(read_fields(cls, top_level), groups=groups)
+        return replace(_read(cls, top_level), groups=groups)
 
     def to_table(self) -> dict[str, Any]:
         table = write_fields(self)
@@ -366,6 +372,17 @@ class Network(_LinkKeys):
                 if isinstance(capacity, _TraceFile):
                     paths.append(Path(capacity.trace))
         return paths
+
+
+def _read(cls: type[T], table: Mapping[str, object]) -> T:
+    """Read the keys of a link."""
+    for key in ("uplink", "downlink", "egress", "ingress"):
+        capacity = table.get(key)
+        if isinstance(capacity, int | float):
+            raise invalid_value_error(
+                key, capacity, 'must have a unit, as in "10mbit"', code="wrong-type"
+            )
+    return read_fields(cls, table)
 
 
 def _link(keys: Mapping[str, Any], table_name: str) -> Link:
