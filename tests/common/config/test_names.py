@@ -164,7 +164,8 @@ def test_names_the_kind_that_lacks_a_key() -> None:
     with raises("unknown-name", "problem.model") as caught:
         read("problem.model=cnn")
 
-    assert str(caught.value) == "unknown key 'problem.model'; did you mean problem.kind = 'torch'?"
+    assert "(kind 'softmax-regression') unknown key 'model'" in str(caught.value)
+    assert str(caught.value).endswith("did you mean problem.kind = 'torch'?")
 
 
 @pytest.mark.parametrize("kind", ["script", "softmax-regression"])

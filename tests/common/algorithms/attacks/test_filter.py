@@ -276,8 +276,8 @@ class TestSettings:
 
         assert read_experiment(changed, PurePath(native("/exp"))).attack == after
 
-    def test_a_command_with_a_different_kind_is_refused(self) -> None:
+    def test_a_command_with_a_different_kind_points_to_the_filter(self) -> None:
         with raises("unknown-name", "attack.command") as caught:
             read_experiment(tables(attack=FLIP | {"kind": "sign-flip"}))
 
-        assert "(kind 'sign-flip') unknown key 'command'" in str(caught.value)
+        assert "did you mean attack.kind = 'filter'" in str(caught.value)
