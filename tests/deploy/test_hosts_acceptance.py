@@ -108,7 +108,7 @@ def test_bandwidth_agrees_with_a_packet_capture(installed: Bed, tmp_path: Path) 
         assert total_bytes(summary)[direction]["tcp"] == pytest.approx(expected, rel=0.01)
     assert run["round_bytes"] == summary["traffic"]["per_round"]
     assert run["setup_bytes"] == summary["traffic"]["per_device"]["setup"]
-    assert run["labels"]["link"] == installed.names
+    assert run["labels"]["link"] == "the hosts"
     assert run["tunneled_hosts"] == []
 
 

@@ -153,10 +153,13 @@ class TestTensors:
 
         assert temperature.tolist() == [0, 0]
 
-    def test_a_rank_restores_only_its_own_shard(self, torch: Any) -> None:
+    def test_a_rank_restores_only_its_own_shard(
+        self, torch: Any, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         values = torch.zeros(4)
         # A stand-in for a DTensor, whose first half belongs to this rank.
         kind = type("Sharded", (torch.Tensor,), {"to_local": lambda _: values[:2]})
+        monkeypatch.setattr(import_module("torch.distributed.tensor"), "DTensor", kind)
         script_state = ScriptState({"w": np.zeros(1)}, [], [values.as_subclass(kind)])
         script_state.begin(facts={})
         values += 1
