@@ -380,6 +380,8 @@ def _merge_into_base_files(
     if is_saved_by_run(path):
         refuse_outdated_run(path.parent)
     base = written_in(read_toml(path), path.parent)
+    if key != "from" and "axis" in base:  # reading it as an experiment reports the mistake
+        return merge_tables(base, changes)
     return merge_tables(_merge_into_base_files(base, key, [*visited, path.resolve()]), changes)
 
 
