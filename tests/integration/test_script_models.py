@@ -155,7 +155,7 @@ def test_a_resume_without_the_kept_model_is_refused() -> None:
 
     with pytest.raises(ConfigError, match="cannot be resumed without its initial model"):
         comlad.run("experiment.toml", {"rounds": 3}, out="out", resume=True)
-    with pytest.raises(ConfigError, match=r"an existing file, but is .*initial\.safetensors"):
+    with pytest.raises(ConfigError, match=r"initial\.safetensors does not exist; restore it"):
         comlad.run("out/resolved.toml")
 
     assert not Path("out/initial.safetensors").exists()
