@@ -632,7 +632,7 @@ def test_join_raises_the_reason_why_it_cannot_connect(monkeypatch: pytest.Monkey
     with raises("failed", error=ComladError) as caught:
         comlad.join(new_model(), device=0)
 
-    assert "COMLAD_SERVER" in str(caught.value)
+    assert "the server's address is missing" in str(caught.value)
 
 
 @pytest.mark.parametrize(

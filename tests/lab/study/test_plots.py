@@ -120,7 +120,7 @@ def test_a_narrow_range_of_accuracies_has_several_ticks(tmp_path: Path) -> None:
         pytest.param(
             "bytes",
             "",
-            "Bytes per device, in both directions: mean over 2 seeds.",
+            "Bytes per device, in both directions: mean over 2 seeds, without SSH overhead.",
             marks=pytest.mark.long,
         ),
     ],
