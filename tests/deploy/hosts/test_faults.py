@@ -91,7 +91,7 @@ def test_a_lost_host_is_missing_until_ssh_works_again(bed: Bed) -> None:
     assert "host-b is ready" in run.output
     (warning,) = absence_warnings(run)
     assert warning.startswith("warning: lost host-b with devices 2-3 (")
-    assert warning.endswith("; check the host and its network")
+    assert "; check the host and its network; " in warning
     assert leftovers(bed) == []
     purposes = [set(host["uploaded"]) for host in summary_in(run.out)["hosts"]]
     assert purposes == [{"setup"}, {"setup", "recovery"}, {"setup"}]
