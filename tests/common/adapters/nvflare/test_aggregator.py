@@ -127,7 +127,8 @@ def test_refuses_to_tolerate_the_client_with_most_samples() -> None:
     with raises("invalid-value", "f") as caught:
         RobustAggregator("median", 1, SAMPLES)
 
-    assert "set f to a fraction of the samples" in str(caught.value)
+    assert "limit each weight with `cap`" in str(caught.value)
+    assert RobustAggregator("median", 1, SAMPLES, cap=0.4).cap == 0.4
 
 
 def test_the_page_s_job_learns_the_model(tmp_path: Path) -> None:
