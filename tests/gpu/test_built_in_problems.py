@@ -224,7 +224,7 @@ def test_a_model_that_needs_the_cpu_is_refused_with_a_fix(tmp_path: Path) -> Non
 
     for error in errors:
         assert "register_buffer" in error
-        assert 'device = "cpu"' in error
+        assert "create its tensors on its inputs' device" in error
 
 
 def error_of_a_gpu_model() -> Outcome:
