@@ -225,6 +225,14 @@ def test_the_one_step_command_skips_signed_ids() -> None:
     assert names == ["server", "device-0", "watcher"]
 
 
+def test_the_one_step_command_adds_a_watcher_to_a_signed_one() -> None:
+    enroll("site", "watcher")
+
+    names = [key.directory.name for key in make_keys(Path("ca"), 1)]
+
+    assert names == ["server", "device-0", "watcher"]  # a run may have several watchers
+
+
 def test_renewal_keeps_the_key_and_revocation_covers_both_certificates() -> None:
     enroll("site", "0", days=1)
     before = read_keys(Path("site"))

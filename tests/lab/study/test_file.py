@@ -9,6 +9,7 @@ from support.study_samples import AXES, EXPERIMENT, study_of, written
 from comlad.algorithms.attacks import ATTACKS
 from comlad.config import parse_overrides
 from comlad.errors import ConfigError, ErrorCode
+from comlad.experiment import read_experiment
 from comlad_lab.study import Changes, read_study
 from comlad_lab.study._options import TableOptions
 
@@ -229,6 +230,14 @@ def test_needs_no_axis(tmp_path: Path) -> None:
     (variant,) = read_study(path).variants()
 
     assert str(variant) == "alone"
+
+
+def test_refuses_a_study_as_the_experiment(tmp_path: Path) -> None:
+    (tmp_path / "base.toml").write_text(f'from = "fig4"\n{AXES}')  # not a file, but built in
+    (study := tmp_path / "s.toml").write_text('experiment.from = "base.toml"')
+
+    with pytest.raises(ConfigError, match="this is a study, not an experiment"):
+        read_experiment(read_study(study).experiment)
 
 
 def test_refuses_an_experiment_as_the_study(tmp_path: Path) -> None:
