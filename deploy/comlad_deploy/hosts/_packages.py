@@ -30,7 +30,6 @@ _UNUSED_ON_HOSTS = {"aiohttp", "jinja2"}
 _PACKAGE_NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 _MAX_VERSION_LENGTH = 50
 
-
 _MACHINES = {"x86_64": "x86_64", "aarch64": "aarch64", "arm64": "aarch64"}
 # Most wheels need one of these versions of glibc. Fewer targets mean fewer downloads.
 _MANYLINUX_VERSIONS = (34, 28, 17)

@@ -56,9 +56,9 @@ from comlad_lab.study._workers import (
     run_jobs,
     worker_processes,
 )
+from comlad_server.records import describe_metrics
 
 logger = logging.getLogger(__name__)
-
 
 _UNUSED_ATTACK_WARNING = Notice(
     "attack-without-attackers",
@@ -400,7 +400,7 @@ def _describe_metrics(result: RunResult, study: Study) -> str:
     final = result.final
     in_tables = {value for table in study.tables for value in table.values}
     names = [name for name in final if name in in_tables] or list(final)[:2]
-    return ", ".join(f"{name} {final[name]:.4g}" for name in names)
+    return ", ".join(describe_metrics({name: final[name] for name in names}))
 
 
 def _load_plugins(variant: Variant) -> None:

@@ -248,9 +248,10 @@ def _token_error(source: str, line_number: int, token: bytes) -> ConfigError:
 @lru_cache(maxsize=4096)  # binary features repeat: a9a has only 123 distinct tokens
 def _parse_feature(token: bytes) -> tuple[int, float]:
     """Parse index:value. An invalid index becomes 0, and an invalid value becomes NaN."""
-    index, _, value = token.partition(b":")
-    is_index = index.isdigit() and len(index) <= _MAX_INDEX_DIGITS
-    return int(index) if is_index else 0, _parse_number(value)
+    index_text, _, value_text = token.partition(b":")
+    is_index = index_text.isdigit() and len(index_text) <= _MAX_INDEX_DIGITS
+    index = int(index_text) if is_index else 0
+    return index, _parse_number(value_text)
 
 
 def _parse_number(token: bytes) -> float:
