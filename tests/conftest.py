@@ -106,7 +106,7 @@ def process_settings() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of `comlad keys` for devices 0 to 9; read only."""
-    from comlad_deploy.keys._authority import make_keys
+    from comlad_deploy.keys.authority import make_keys
 
     directory = tmp_path_factory.mktemp("keys")
     make_keys(directory, 10)
@@ -118,18 +118,18 @@ def limit_clock(monkeypatch: pytest.MonkeyPatch) -> "FakeClock":
     """The clock of the limits on joins and calls, for each server that starts in this process."""
     from support.simulated_clock import FakeClock
 
-    from comlad_server.connections.assembly import Connections
+    from comlad_server.network.connections.assembly import Connections
 
     clock = FakeClock()
     with_clock = partial(Connections, limit_clock=clock)
-    monkeypatch.setattr("comlad_server.event_loop.training_run.Connections", with_clock)
+    monkeypatch.setattr("comlad_server.network.training_run.Connections", with_clock)
     return clock
 
 
 @pytest.fixture
 def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the reports of studies without figures, which take longer than small runs."""
-    monkeypatch.setattr("comlad_lab.study._report.StudyReport.figure", Mock())
+    monkeypatch.setattr("comlad_cli.study.report.StudyReport.figure", Mock())
 
 
 @pytest.fixture

@@ -16,52 +16,37 @@ Examples:
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 from comlad.version import __version__ as __version__
 
-__all__ = [
-    "FinishedRun",
-    "FinishedStudy",
-    "aggregate",
-    "attack",
-    "errors",
-    "join",
-    "load_results",
-    "run",
-    "save_initial",
-    "study",
-]
-
-# Maps each exported name to its module. The modules are imported on first use, so that a device
-# process does not load them. Nothing else in `comlad` imports `comlad_lab` or `comlad_device`.
+# Maps each public name to its module. The modules are imported on first use, so that a device
+# process does not load them. `__init__.pyi` lists the same names for editors and type checkers.
 _SOURCES = {
     "aggregate": "comlad.algorithms.aggregation",
     "attack": "comlad.algorithms.attacks",
-    "FinishedRun": "comlad_lab.api",
-    "FinishedStudy": "comlad_lab.api",
-    "run": "comlad_lab.api",
-    "study": "comlad_lab.api",
-    "load_results": "comlad_lab.results",
     "join": "comlad_device.script",
     "save_initial": "comlad_device.script",
+    "run": "comlad_cli.api",
+    "study": "comlad_cli.api",
+    "FinishedRun": "comlad_cli.api",
+    "FinishedStudy": "comlad_cli.api",
+    "load_results": "comlad_cli.results",
+    "Claim": "comlad_cli.study.claims",
+    "Comparison": "comlad_cli.study.claims",
+    "RunResult": "comlad_cli.study.run_result",
+    "StudyResults": "comlad_cli.study.grid",
 }
 
-if TYPE_CHECKING:
-    from comlad import errors
-    from comlad.algorithms.aggregation import aggregate
-    from comlad.algorithms.attacks import attack
-    from comlad_device.script import join, save_initial
-    from comlad_lab.api import FinishedRun, FinishedStudy, run, study
-    from comlad_lab.results import load_results
-else:
+__all__ = ["errors", *_SOURCES]  # noqa: PLE0604
 
-    def __getattr__(name: str) -> object:
-        if name in _SOURCES:
-            return getattr(import_module(_SOURCES[name]), name)
-        if name in __all__:
-            return import_module(f"comlad.{name}")
-        raise AttributeError(f"module 'comlad' has no attribute {name!r}")
 
-    def __dir__() -> list[str]:
-        return list(set(globals()) | set(__all__))
+def __getattr__(name: str) -> object:
+    if name in _SOURCES:
+        return getattr(import_module(_SOURCES[name]), name)
+    if name in __all__:
+        return import_module(f"comlad.{name}")
+    raise AttributeError(f"module 'comlad' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return list(set(globals()) | set(__all__))

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from comlad.config import require
+from comlad.config.checks import require
 from comlad.system.files import write_generated_file
 from comlad_deploy.launch import DeviceLaunch
 from comlad_deploy.templates import JINJA

@@ -8,7 +8,8 @@ import re
 import tomllib
 from pathlib import Path
 
-from comlad.config import RESOLVED_FILE, unreadable_file_error
+from comlad.config.checks import unreadable_file_error
+from comlad.config.saved import RESOLVED_FILE
 from comlad.errors import ConfigError
 
 # The base64 text after the header tells a key from source code that only mentions the header.

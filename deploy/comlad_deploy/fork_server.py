@@ -3,7 +3,7 @@
 A new interpreter needs almost a CPU-second to import numpy, gRPC and comlad, and a run would start
 one for every device. A fork takes milliseconds, and is just as separate a process.
 
-This module is the side of the *owner*, the process that requests the forks. `_fork_server_main.py`
+This module is the side of the *owner*, the process that requests the forks. `fork_server_main.py`
 is the fork server itself, and describes the protocol.
 
 The fork server of `multiprocessing` does not fit: a program has only one, its environment cannot be
@@ -21,17 +21,17 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
 
-from comlad.experiment import Experiment
+from comlad.experiment.experiment import Experiment
 from comlad.problems import Torch
 from comlad.system.programs import OWN_GROUP, closed_in_forks, kill_group, process_environment
-from comlad_deploy._fork_server_main import ForkRequest, parse_exit_status, parse_pid
+from comlad_deploy.fork_server_main import ForkRequest, parse_exit_status, parse_pid
 
 __all__ = ["RUN_MODULE", "ForkRequest", "ForkServer", "ForkedProcess", "libraries_of"]
 
 # The start of a command that runs a module. Python's option -P keeps the working directory out of
 # `sys.path`, so that the new process resolves plugins in the same way as this one.
 RUN_MODULE = (sys.executable, "-P", "-m")
-_MAIN_MODULE = "comlad_deploy._fork_server_main"
+_MAIN_MODULE = "comlad_deploy.fork_server_main"
 # A child writes its command line over that of the fork server. This argument reserves the space.
 _COMMAND_LINE_PADDING = " " * 1024
 

@@ -16,7 +16,7 @@ from functools import cache
 from itertools import takewhile
 from pathlib import Path
 
-from comlad.experiment import Experiment
+from comlad.experiment.experiment import Experiment
 from comlad.problems import Torch
 from comlad.system.gpus import VISIBLE_GPUS, listed_gpus
 from comlad_deploy.script_code import code_of

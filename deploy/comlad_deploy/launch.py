@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Literal
 
-from comlad.config import format_ids, split_address
-from comlad.experiment import Experiment, ExternalAttack
-from comlad.rounds import process_groups
+from comlad.config.arguments import format_ids, split_address
+from comlad.experiment.experiment import Experiment, ExternalAttack
+from comlad.rounds.roles import process_groups
 from comlad.system.files import FILES_HOME
 from comlad_device.launcher.launcher import identity_variables
 

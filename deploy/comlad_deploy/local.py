@@ -7,10 +7,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from comlad.config import RESOLVED_FILE, require
+from comlad.config.checks import require
+from comlad.config.saved import RESOLVED_FILE
 from comlad.errors import Notice, log_notice
-from comlad.experiment import Experiment, ExternalAttack, code_directories
-from comlad.system.paths import expand_home
+from comlad.experiment.experiment import Experiment, ExternalAttack
+from comlad.experiment.toml_tables import code_directories
+from comlad.paths import expand_home
 from comlad.system.programs import find_program, process_environment, program_search_path
 from comlad_deploy.fork_server import RUN_MODULE
 from comlad_deploy.launch import (
@@ -21,7 +23,8 @@ from comlad_deploy.launch import (
     device_launch,
 )
 from comlad_device import SHARES_GROUP
-from comlad_server.setup import PreparedRun, check_local_devices
+from comlad_server.setup.features.scripts import check_local_devices
+from comlad_server.setup.prepared import PreparedRun
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +102,9 @@ def local_devices(
     with ExitStack() as stack:
         copies = {}
         if keys is not None and external:
-            from comlad_deploy.keys import attacker_keys  # most runs need not load cryptography
+            from comlad_deploy.keys.attackers import (
+                attacker_keys,  # most runs need not load cryptography
+            )
 
             for device in external:
                 copy = attacker_keys(keys, device, byzantine=external)

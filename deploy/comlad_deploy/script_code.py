@@ -4,8 +4,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from comlad.config import import_root, source_digests
-from comlad.system.paths import is_absolute, is_path
+from comlad.paths import is_absolute, is_path
+from comlad.plugins.files import import_root, source_digests
 
 CODE_SUFFIXES = (".py", ".sh")
 

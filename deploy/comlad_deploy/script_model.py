@@ -13,8 +13,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Any
 
-from comlad.config import INITIAL_FILE
-from comlad.experiment import Experiment
+from comlad.config.saved import INITIAL_FILE
+from comlad.experiment.experiment import Experiment
 from comlad.system.watchdog import watchdog
 from comlad_deploy.launch import attacker_ids
 from comlad_deploy.local import script_environment

@@ -11,19 +11,21 @@ from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 from comlad.algorithms.estimators import Vector
-from comlad.config import describe_devices
+from comlad.config.arguments import describe_devices
 from comlad.errors import Notice, RoundError, log_notice
-from comlad.experiment import Experiment
+from comlad.experiment.experiment import Experiment
 from comlad.rng import device_key
-from comlad.rounds.stages import ScriptResult, ScriptUpdate
+from comlad.rounds.stages.scripts import ScriptResult, ScriptUpdate
 from comlad.system.watchdog import watchdog
 from comlad_deploy.gpus import gpu_variables, local_gpus
 from comlad_deploy.local import script_environment
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
-from comlad_device.script import ScriptFacts, ScriptNotes
-from comlad_server.events.script_versions import describe_versions
-from comlad_server.records import ScriptPeriod
-from comlad_server.setup import PreparedRun, check_local_devices
+from comlad_device.script.notes import ScriptNotes
+from comlad_device.script.run_info import ScriptFacts
+from comlad_server.records.events.script_versions import describe_versions
+from comlad_server.records.script_period import ScriptPeriod
+from comlad_server.setup.features.scripts import check_local_devices
+from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)

@@ -10,19 +10,20 @@ from pathlib import Path
 from subprocess import PIPE
 from tempfile import TemporaryDirectory
 
-from comlad.config import INITIAL_FILE, RESOLVED_FILE
+from comlad.config.saved import INITIAL_FILE, RESOLVED_FILE
 from comlad.errors import ComladError
-from comlad.experiment import Experiment
+from comlad.experiment.experiment import Experiment
 from comlad.system.programs import send_signal
 from comlad.system.run_directory import RunDirectory
-from comlad_deploy import _subprocesses
+from comlad_deploy import subprocesses
 from comlad_deploy.fork_server import ForkedProcess, ForkServer
 from comlad_deploy.local import server_command
 from comlad_deploy.waits import WaitLog
-from comlad_server.events import Observer, parse_event
-from comlad_server.events.startup import RunResumed, RunStarted, ServerListening
-from comlad_server.records import Summary, parse_summary, read_summary
+from comlad_server.records.events.base import Observer, parse_event
+from comlad_server.records.events.startup import RunResumed, RunStarted, ServerListening
+from comlad_server.records.reader import parse_summary, read_summary
 from comlad_server.records.restarts import Restart
+from comlad_server.records.summary import Summary
 from comlad_server.storage.result_files import write_experiment_file
 
 
@@ -55,7 +56,7 @@ class ServerProcess:
         self.first_round = 0
         self._experiment = experiment
         self._watch = watch
-        self._process: _subprocesses.Process | None = None
+        self._process: subprocesses.Process | None = None
 
     async def start(
         self,
@@ -83,7 +84,7 @@ class ServerProcess:
             if self._experiment.script_model is not None:  # the server copies it to its results
                 _link_or_copy(self._experiment.script_model, Path(scratch, INITIAL_FILE))
             file = Path(scratch, RESOLVED_FILE)
-            self._process = process = await _subprocesses.start(
+            self._process = process = await subprocesses.start(
                 server_command(file, self.directory, options),
                 stdout=PIPE,
                 cwd=None,
@@ -92,7 +93,7 @@ class ServerProcess:
                 fork_server=fork_server,
                 name="comlad-server",
             )
-            failure = _subprocesses.wait_for_failure(
+            failure = subprocesses.wait_for_failure(
                 process, name="the server", program="comlad-server", has_script=False, log=log
             )
             self._exit = asyncio.create_task(failure)
@@ -159,9 +160,9 @@ class ServerProcess:
         if self._process is None:
             return
         try:
-            await _subprocesses.stop([self._process])
+            await subprocesses.stop([self._process])
         except asyncio.CancelledError:
-            await _subprocesses.stop([self._process], at_once=True)
+            await subprocesses.stop([self._process], at_once=True)
             raise
         finally:
             if isinstance(self._process, ForkedProcess):

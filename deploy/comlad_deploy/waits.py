@@ -9,14 +9,14 @@ import logging
 import math
 from dataclasses import dataclass, replace
 
-from comlad.config import describe_devices
+from comlad.config.arguments import describe_devices
 from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
-from comlad_server.events import Event
-from comlad_server.events.defense import SearchStarted
-from comlad_server.events.shutdown import FinalModelPending
-from comlad_server.events.startup import DatasetDownloading, DevicesAwaited, RunStarted
-from comlad_server.events.training import (
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.defense import SearchStarted
+from comlad_server.records.events.shutdown import FinalModelPending
+from comlad_server.records.events.startup import DatasetDownloading, DevicesAwaited, RunStarted
+from comlad_server.records.events.training import (
     RepliesLate,
     RoundExtended,
     RoundPaused,

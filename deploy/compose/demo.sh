@@ -3,7 +3,7 @@
 # .env lists the variables.
 # On a terminal, the dashboard then stays up until Ctrl-C.
 #
-# The host needs no Python, so the decisions are made in the image, by lab/comlad_lab/cluster.
+# The host needs no Python, so the decisions are made in the image, by cli/comlad_cli/compose.
 # Only the results and the image are kept. The exit status is 2 if the image refuses the settings. It is
 # 1 for any other failure: of Docker, the run, the attack or the replay, or after LIMIT seconds.
 set -euo pipefail

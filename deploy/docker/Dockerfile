@@ -58,7 +58,7 @@ COPY common common
 COPY server server
 COPY device device
 COPY deploy/comlad_deploy deploy/comlad_deploy
-COPY lab/comlad_lab lab/comlad_lab
+COPY cli/comlad_cli cli/comlad_cli
 # protoc finds its plug-ins on the PATH.
 RUN echo "==> installing comlad" \
  && export PATH="/opt/build/bin:$PATH" \

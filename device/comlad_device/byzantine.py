@@ -8,21 +8,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from comlad.algorithms.attacks import ATTACKS, AttackCapabilities, runs_program
-from comlad.config import Override, error_context, load_references, parse_overrides, with_overrides
+from comlad.config.checks import error_context
+from comlad.config.overrides import Override, parse_overrides, with_overrides
 from comlad.errors import ConfigError
-from comlad.experiment import (
-    ExternalAttack,
-    attack_claim,
-    is_experiment_key,
-    read_attack_options,
-    read_experiment_file,
-    refuse_program_as_attack,
-    secrets_of,
-)
+from comlad.experiment.attack_program import refuse_program_as_attack
+from comlad.experiment.attack_settings import attack_claim
+from comlad.experiment.experiment import ExternalAttack
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.secrets import secrets_of
+from comlad.experiment.toml_tables import is_experiment_key, read_attack_options
+from comlad.plugins.files import load_references
 from comlad_device.cli import device_parser, run_program, shared_options
 
 if TYPE_CHECKING:
-    from comlad_device.client import ClientOptions
+    from comlad_device.client.options import ClientOptions
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -5,8 +5,8 @@ from dataclasses import MISSING, fields
 
 from comlad.algorithms.aggregation import CertifiedAggregator
 from comlad.algorithms.compression import COMPRESSORS, HasErrorBounds
-from comlad_lab.output.listing import REGISTRIES
-from comlad_lab.output.tables import Table
+from comlad_cli.output.listing import REGISTRIES
+from comlad_cli.output.tables import Table
 
 
 def kappa_table() -> str:

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from docs.site.docstrings import one_line
 from docs.site.markup import anchor, code_block, document, escaped, table
 
+import comlad_cli.main
 import comlad_device.byzantine
 import comlad_device.cli
-import comlad_lab.cli
-from comlad_lab.subcommands import COMMAND_GROUPS, COMMANDS
-from comlad_server._options import option_parser
+from comlad_cli.subcommands import COMMAND_GROUPS, COMMANDS
+from comlad_server.options import option_parser
 
 _HEAD = """\
 # Commands
@@ -30,7 +30,7 @@ The processes of a [cluster](../guides/multi-host.md) are [`comlad-server`](#com
 
 def page() -> str:
     """The text of docs/reference/commands.md."""
-    main_parser = comlad_lab.cli._parser()
+    main_parser = comlad_cli.main._parser()
     subparsers = _subparsers(main_parser)
     summaries = {command.name: command.summary for command in COMMANDS}
 

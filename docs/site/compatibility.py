@@ -2,7 +2,7 @@
 
 import re
 
-from comlad.experiment import CONFLICTS
+from comlad.experiment.compatibility import CONFLICTS
 
 _HEAD = """\
 # Feature compatibility

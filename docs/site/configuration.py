@@ -26,7 +26,7 @@ from docs.site.schema import (
     table_schema,
 )
 
-from comlad.experiment._toml_tables import _TopLevelKeys
+from comlad.experiment.toml_tables import _TopLevelKeys
 
 # These tables only occur as values of other keys, so they have no header such as [outage].
 _INLINE_TABLES = ("outage", "trace")

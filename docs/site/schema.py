@@ -20,14 +20,14 @@ from pydantic.json_schema import GenerateJsonSchema
 from comlad.algorithms.aggregation import PREAGGREGATORS, Aggregation
 from comlad.algorithms.attacks import Schedule
 from comlad.algorithms.optimizers import OPTIMIZERS, Optimizer
-from comlad.config import key_fields
-from comlad.experiment import ExternalAttack
-from comlad.experiment._defense import robust_aggregator
-from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
-from comlad.experiment.network import PROFILES, Network, Outage
-from comlad.experiment.network._table import _Group, _ServerKeys, _TraceFile
+from comlad.config.fields import key_fields
+from comlad.experiment.defense import robust_aggregator
+from comlad.experiment.experiment import ExternalAttack
+from comlad.experiment.toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
+from comlad.links.link import Outage
+from comlad.links.table import PROFILES, Network, _Group, _ServerKeys, _TraceFile
 from comlad.problems import Trigger
-from comlad.rounds import AttackOptions
+from comlad.rounds.attacker import AttackOptions
 
 Schema = dict[str, Any]
 

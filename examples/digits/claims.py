@@ -1,4 +1,4 @@
-from comlad_lab.study import Claim, Comparison
+from comlad import Claim, Comparison
 
 
 def claims(results):

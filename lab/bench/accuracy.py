@@ -14,10 +14,12 @@ from scipy.stats import sem
 from torch.utils.data import DataLoader, TensorDataset, random_split
 
 from bench.byzfl import Training, load_byzfl
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems.datasets import Arrays
-from comlad_lab.output.tables import Table
-from comlad_lab.study import RunOptions, complete_study, read_study
+from comlad_cli.output.tables import Table
+from comlad_cli.study.command import complete_study
+from comlad_cli.study.file import read_study
+from comlad_cli.study.runner import RunOptions
 
 
 def main() -> None:

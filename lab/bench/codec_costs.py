@@ -1,4 +1,4 @@
-"""Measure the CPU time of each compressor, for the table in `comlad_lab.engines.processing`."""
+"""Measure the CPU time of each compressor, for the table in `comlad_cli.engines.processing`."""
 
 import time
 from collections.abc import Mapping

@@ -18,8 +18,8 @@ from grpclib.exceptions import GRPCError, StreamTerminatedError
 from bench.harness import Rows, peak_memory, serving
 from comlad.errors import ConfigError
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._control import PROTOCOL
-from comlad_server.security.slots import SPARE_CONNECTIONS
+from comlad.wire.control import PROTOCOL
+from comlad_server.network.security.slots import SPARE_CONNECTIONS
 
 _SMALL_RUN = 1000  # devices
 _ROUNDS = 5

@@ -19,11 +19,13 @@ from typing import Any
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.config import Override, parse_overrides, with_overrides
-from comlad.experiment import PRESETS, read_experiment
-from comlad_lab.engines.inprocess import Simulation
-from comlad_lab.output.tables import Table
-from comlad_server.setup import PreparedRun, prepare
+from comlad.config.overrides import Override, parse_overrides, with_overrides
+from comlad.experiment.presets import PRESETS
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_cli.output.tables import Table
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 NO_PRESET = "none"
 METHODS = (NO_PRESET, *PRESETS.builtin)

@@ -11,7 +11,7 @@ lengthens them.
 without its training, with the estimate and with the simulated clock. Both may differ by 25%. The
 clock omits the server's time by default, so it is compared with the wait for the replies. The
 predictions assume a machine for each device, so the default is one device. They may fail on
-different hardware than the reference machine of `comlad_lab.engines.processing`.
+different hardware than the reference machine of `comlad_cli.engines.processing`.
 
 A difference is estimate / measurement − 1. The exit status is 1 if a comparison fails.
 """
@@ -35,17 +35,18 @@ import comlad
 from bench import estimate_script
 from bench.estimate_script import Workload, initial_model
 from bench.harness import describe_machine
-from comlad.experiment import PRESETS, read_experiment
-from comlad.experiment.network import Network
-from comlad.wire import readable_bytes
+from comlad.experiment.presets import PRESETS
+from comlad.experiment.toml_tables import read_experiment
+from comlad.links.table import Network
+from comlad.wire.byte_units import readable_bytes
+from comlad_cli.bandwidth.estimate import estimate_bandwidth
+from comlad_cli.bandwidth.estimated_times import TransferTimes
+from comlad_cli.bandwidth.links import network_table
 from comlad_deploy.processes import run_processes
-from comlad_lab.bandwidth import TransferTimes
-from comlad_lab.bandwidth.estimate import estimate_bandwidth
-from comlad_lab.bandwidth.links import network_table
-from comlad_server.events import Event
-from comlad_server.events.training import RoundProgress
-from comlad_server.records import RunReader
-from comlad_server.setup import prepare
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.training import RoundProgress
+from comlad_server.records.reader import RunReader
+from comlad_server.setup.prepare import prepare
 
 MAX_BYTES_ERROR = 0.03
 _MAX_TIME_ERROR = 0.2

@@ -13,8 +13,9 @@ import numpy as np
 import torch
 from transformers import AutoModel, AutoTokenizer
 
-from comlad_device.script.model import ModelTensors, summarize_unsent
-from comlad_device.script.model._sketches import ValueSummary
+from comlad_device.script.model.sketches import ValueSummary
+from comlad_device.script.model.tensors import ModelTensors
+from comlad_device.script.model.unsent import summarize_unsent
 
 Tensors = Mapping[str, Any]
 

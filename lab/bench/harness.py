@@ -25,15 +25,15 @@ from typing import Any
 import numpy as np
 import psutil
 
-from comlad.config import RESOLVED_FILE
-from comlad.experiment import read_experiment
+from comlad.config.saved import RESOLVED_FILE
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.output.tables import Table
 from comlad_deploy.local import server_command
 from comlad_deploy.processes import run_processes
-from comlad_lab.output.tables import Table
-from comlad_server.events import Event, parse_event
-from comlad_server.events.startup import ServerListening
-from comlad_server.events.training import RoundProgress
-from comlad_server.setup import prepare
+from comlad_server.records.events.base import Event, parse_event
+from comlad_server.records.events.startup import ServerListening
+from comlad_server.records.events.training import RoundProgress
+from comlad_server.setup.prepare import prepare
 from comlad_server.storage.result_files import write_experiment_file
 
 Rows = Iterator[Sequence[str | float]]  # the first row has the column headings

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness import Rows, WatchedServer, running, serving
-from comlad.experiment import read_experiment
-from comlad_server.messages import transport_bound
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.inbox import transport_bound
 
 _HONEST = 8  # the number of honest devices
 _HOSTILE = 8  # the ID of the hostile device

@@ -22,8 +22,8 @@ import tomli_w
 
 from bench.harness import Rows, describe_machine, markdown, running
 from comlad_deploy.local import server_command
-from comlad_server.events import parse_event
-from comlad_server.events.startup import ServerListening
+from comlad_server.records.events.base import parse_event
+from comlad_server.records.events.startup import ServerListening
 
 _DEVICES = 10
 _ORDINARY_S = 1.0

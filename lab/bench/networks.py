@@ -14,12 +14,12 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from bench.byzfl import Training, load_byzfl
 from bench.harness import Rows, WatchedServer, median_seconds, run
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems._pytorch.modules import cnn
 from comlad.problems.datasets import Arrays
 from comlad.system.allocator import keep_freed_memory
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import prepare
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepare import prepare
 
 _DEVICES = 13
 _BYZANTINE = 3

@@ -23,10 +23,11 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import RoundRecord, RunReader
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.reader import RunReader
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.prepare import prepare
 
 _KEEP = {"kind": "random-sparsification", "keep": 0.3, "index": "seeded"}
 _SLOW = {"slow": {"devices": 0, "compute_s": 1}}

@@ -17,10 +17,11 @@ from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples, run_script
 from support.parity import run_simulated
 
-from comlad.config import parse_overrides
-from comlad.experiment import read_experiment, read_experiment_file
-from comlad_deploy.keys._authority import make_keys
-from comlad_server.setup import prepare
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import read_experiment
+from comlad_deploy.keys.authority import make_keys
+from comlad_server.setup.prepare import prepare
 
 pytestmark = [
     pytest.mark.long,  # installs packages from the network

@@ -31,17 +31,12 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.estimators import fingerprint
 from comlad.rng import keyed_generator, keyed_numbers
-from comlad.rounds import (
-    EncodedBuffers,
-    buffers_id,
-    data_digests,
-    decode_buffers,
-    encode_buffers,
-)
-from comlad.rounds._arithmetic import array_digest
-from comlad.rounds.stages import SentModel, model_checksum
+from comlad.rounds.arithmetic import array_digest
+from comlad.rounds.buffers import EncodedBuffers, buffers_id, decode_buffers, encode_buffers
+from comlad.rounds.data_digests import data_digests
+from comlad.rounds.stages.downlink import SentModel, model_checksum
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import PROTOCOL
+from comlad.wire.control import PROTOCOL
 from comlad_device.connection.round_decoder import ModelCopy
 
 Case = dict[str, Any]

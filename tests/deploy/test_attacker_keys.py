@@ -11,12 +11,12 @@ import pytest
 from support.systems import has_mode, needs_posix
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad_deploy.keys import attacker_keys
-from comlad_deploy.keys._authority import make_keys
+from comlad.experiment.toml_tables import read_experiment
+from comlad_deploy.keys.attackers import attacker_keys
+from comlad_deploy.keys.authority import make_keys
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import run_processes
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 KEY_FILES = ["ca.pem", "cert.pem", "key.pem"]
 # Saves its environment and the files that it was given, and then attacks.

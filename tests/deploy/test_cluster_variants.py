@@ -31,7 +31,7 @@ from support.compose_demo import (
 from support.document_text import code_blocks, read_page
 from support.example_copies import run_script
 
-from comlad.config import read_toml
+from comlad.config.toml import read_toml
 from comlad_deploy.compose import write_compose
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1500)]

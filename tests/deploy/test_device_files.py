@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 from support.systems import needs_posix
 
-from comlad.config import read_toml
+from comlad.config.toml import read_toml
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment_file
+from comlad.experiment.files import read_experiment_file
 from comlad.system.invitations import Invitation, format_invitation
+from comlad_cli.compose.files import share_experiment
+from comlad_cli.compose.volumes import Volumes
 from comlad_deploy.device_files import refuse_private_key
-from comlad_deploy.hosts._files import select_files
+from comlad_deploy.hosts.files import select_files
 from comlad_deploy.kubernetes import write_kubernetes
-from comlad_lab.cluster._files import share_experiment
-from comlad_lab.cluster._volumes import Volumes
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 REFUSAL = "which contains a private key"
 EXPERIMENT = """

@@ -7,10 +7,9 @@ from typing import Any
 import pytest
 from support.summaries import summary_with
 
-from comlad.experiment.network import Channel, Link, Outage
-from comlad.experiment.network._link import Rate
-from comlad_deploy.emulation._measurements import Counters, ExchangeTimer, Measurements
-from comlad_deploy.emulation._relay import _Queue
+from comlad.links.link import Channel, Link, Outage, Rate
+from comlad_deploy.emulation.measurements import Counters, ExchangeTimer, Measurements
+from comlad_deploy.emulation.relay import _Queue
 from comlad_deploy.emulation.summary import summarize
 
 UP = True

@@ -27,12 +27,12 @@ from support.overrides import with_assignments
 from support.parity import assert_same_run, run_simulated
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad_deploy import _subprocesses
+from comlad.experiment.toml_tables import read_experiment
+from comlad_deploy import subprocesses
 from comlad_deploy.fork_server import RUN_MODULE, ForkedProcess, ForkServer
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import run_processes
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 pytestmark = [
     pytest.mark.integration,
@@ -57,13 +57,13 @@ sys.exit(7)
 """
 OWNER = f"""
 import asyncio, os, time
-from comlad_deploy import _subprocesses
+from comlad_deploy import subprocesses
 from comlad_deploy.fork_server import RUN_MODULE, ForkServer
 
 async def main():
     server = ForkServer()
     command = [*RUN_MODULE, "program", {SLEEP!r}]
-    child = await _subprocesses.start(
+    child = await subprocesses.start(
         command, stdout=asyncio.subprocess.PIPE, cwd=None, variables={{}}, fork_server=server
     )
     await child.stdout.readline()
@@ -95,13 +95,13 @@ def fork_server(program_on_path: None) -> Iterator[ForkServer]:
         yield server
 
 
-async def start(code: str, fork_server: ForkServer | None, **options: Any) -> _subprocesses.Process:
+async def start(code: str, fork_server: ForkServer | None, **options: Any) -> subprocesses.Process:
     options = {"stdout": PIPE, "cwd": None, "variables": {"GIVEN": "1"}} | options
     command = [*RUN_MODULE, "program", code]
-    return await _subprocesses.start(command, fork_server=fork_server, **options)
+    return await subprocesses.start(command, fork_server=fork_server, **options)
 
 
-async def outcome(process: _subprocesses.Process) -> tuple[int, bytes, bytes]:
+async def outcome(process: subprocesses.Process) -> tuple[int, bytes, bytes]:
     """The exit status, stdout and stderr."""
     assert process.stdout is not None
     assert process.stderr is not None
@@ -194,7 +194,7 @@ def test_a_signal_to_all_processes_leaves_the_child_time_to_finish(
 def test_reports_the_signal_that_stopped_a_child(fork_server: ForkServer) -> None:
     async def main() -> int:
         process = await start(SLEEP, fork_server)
-        await _subprocesses.stop([process])
+        await subprocesses.stop([process])
         status, _, _ = await outcome(process)
         return status
 

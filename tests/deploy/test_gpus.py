@@ -8,15 +8,10 @@ from typing import Any
 
 import pytest
 
-from comlad.experiment import Experiment, read_experiment
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.system.gpus import VISIBLE_GPUS, describe_gpu
-from comlad_deploy.gpus import (
-    _installed_gpus,
-    gpu_choice,
-    gpu_variables,
-    local_gpus,
-    visible_gpus,
-)
+from comlad_deploy.gpus import _installed_gpus, gpu_choice, gpu_variables, local_gpus, visible_gpus
 
 FOUR_GPUS = "".join(f"GPU {gpu}: NVIDIA A100 (UUID: GPU-{gpu}a-b)\n" for gpu in range(4))
 PARTITIONED = """GPU 0: NVIDIA A100 (UUID: GPU-0a-b)

@@ -11,9 +11,9 @@ from support.systems import has_mode
 
 from comlad.system.invitations import read_invitation
 from comlad.system.tls import SERVER_IDENTITY, read_keys
-from comlad_deploy.keys import manage_keys
-from comlad_deploy.keys._invitations import invite
-from comlad_server.security.key_files import check_keys
+from comlad_deploy.keys.command import manage_keys
+from comlad_deploy.keys.invitations import invite
+from comlad_server.network.security.key_files import check_keys
 
 SERVER = "server.example.org:5757"
 

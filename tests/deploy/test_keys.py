@@ -13,10 +13,10 @@ from support.systems import native, needs_posix
 
 from comlad.errors import ConfigError, ErrorCode
 from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, read_keys
-from comlad_deploy.keys._authority import make_keys
-from comlad_deploy.keys._x509 import load_certificate, load_key
-from comlad_lab.cli import main
-from comlad_server.security.key_files import check_keys
+from comlad_cli.main import main
+from comlad_deploy.keys.authority import make_keys
+from comlad_deploy.keys.certificates import load_certificate, load_key
+from comlad_server.network.security.key_files import check_keys
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR = timedelta(hours=1)

@@ -23,14 +23,15 @@ from support.notices import codes
 from support.simulated_rounds import simulate
 from support.systems import needs_posix
 
-from comlad.config import parse_overrides
-from comlad.experiment import Experiment, read_experiment_file
-from comlad.experiment.network import Network
-from comlad.rounds import byzantine_devices
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.files import read_experiment_file
+from comlad.links.table import Network
+from comlad.rounds.roles import byzantine_devices
 from comlad.version import __version__
+from comlad_cli.main import main
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
-from comlad_lab.cli import main
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/schedulers.md").read_text("utf-8")
 EXPERIMENT = sized_experiment(None, 10, 2)

@@ -19,14 +19,14 @@ from support.command_lines import unknown_options
 from support.systems import needs_posix
 
 from comlad import save_initial
-from comlad.experiment import read_experiment_file
+from comlad.experiment.files import read_experiment_file
+from comlad_cli.compose.plan import load_data, read_plan
+from comlad_cli.compose.setup import _attacker_services, _write_plan
+from comlad_cli.compose.volumes import Volumes
+from comlad_cli.main import main
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_deploy.launch import Placement, device_launch, device_processes
 from comlad_deploy.local import LocalDevices, module_command, script_environment, server_command
-from comlad_lab.cli import main
-from comlad_lab.cluster._plan import load_data, read_plan
-from comlad_lab.cluster._setup import _attacker_services, _write_plan
-from comlad_lab.cluster._volumes import Volumes
 
 pytestmark = needs_posix("runs the shell scripts of containers and of Slurm")
 

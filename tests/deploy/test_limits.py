@@ -6,9 +6,10 @@ import pytest
 import yaml
 from support.expected_errors import raises
 
-from comlad.experiment import Experiment, read_experiment
-from comlad_deploy._pod_limits import pod_limits
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad_deploy.kubernetes import Deployment, write_manifests
+from comlad_deploy.pod_limits import pod_limits
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/schedulers.md"
 

@@ -8,14 +8,14 @@ import pytest
 from support.samples import tables
 from support.summaries import summary_with
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad_deploy import processes
 from comlad_deploy.launch import DeviceLaunch, Program
 from comlad_deploy.processes import _Cluster
 from comlad_deploy.scripts import ScriptFailures
 from comlad_deploy.server_process import ServerProcess
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
-from comlad_server.records import Finding
+from comlad_server.records.findings import Finding
 
 
 def ends_run(

@@ -10,10 +10,10 @@ import pytest
 from support.document_text import files_in, read_page
 
 import comlad
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad_deploy.processes import run_processes
 from comlad_deploy.server_process import ProcessError
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 pytestmark = [
     pytest.mark.integration,

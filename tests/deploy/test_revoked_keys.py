@@ -9,12 +9,12 @@ from support.disk import Disk
 from support.expected_errors import raises
 
 from comlad.errors import ErrorCode
-from comlad_deploy.keys._authority import list_revoked_keys, make_keys, revoke_keys
-from comlad_deploy.keys._x509 import load_certificate
-from comlad_lab.cli import main
-from comlad_server.records import Finding
-from comlad_server.security.admission import Peers
-from comlad_server.security.key_files import read_revocation_list
+from comlad_cli.main import main
+from comlad_deploy.keys.authority import list_revoked_keys, make_keys, revoke_keys
+from comlad_deploy.keys.certificates import load_certificate
+from comlad_server.network.security.admission import Peers
+from comlad_server.network.security.key_files import read_revocation_list
+from comlad_server.records.findings import Finding
 
 
 def serial_number(directory: Path) -> int:

@@ -28,12 +28,17 @@ from comlad.system.tls import (
     PeerIdentity,
     read_keys,
 )
-from comlad_deploy.keys import manage_keys
-from comlad_deploy.keys._authority import make_keys
-from comlad_deploy.keys._x509 import issue_certificate, load_authority, load_certificate, to_pem
-from comlad_lab.cli import main
-from comlad_server.security.admission import Peers
-from comlad_server.security.key_files import check_keys, read_revocation_list
+from comlad_cli.main import main
+from comlad_deploy.keys.authority import make_keys
+from comlad_deploy.keys.certificates import (
+    issue_certificate,
+    load_authority,
+    load_certificate,
+    to_pem,
+)
+from comlad_deploy.keys.command import manage_keys
+from comlad_server.network.security.admission import Peers
+from comlad_server.network.security.key_files import check_keys, read_revocation_list
 
 CURVE = "ec -pkeyopt ec_paramgen_curve:"
 UNUSABLE = [f"{CURVE}P-521", f"{CURVE}secp256k1", "ed25519", "rsa-pss"]
@@ -391,7 +396,7 @@ def test_reports_a_certificate_that_was_not_copied() -> None:
 def test_a_site_does_not_need_the_lab_extra() -> None:
     extra = ["matplotlib", "rich", "sklearn", "scipy", "tensorboardX"]
     script = (
-        f"import sys; sys.modules |= dict.fromkeys({extra}); import comlad_lab.cli as c; c.main()"
+        f"import sys; sys.modules |= dict.fromkeys({extra}); import comlad_cli.main as c; c.main()"
     )
     command = [sys.executable, "-c", script, "keys", "site"]
 

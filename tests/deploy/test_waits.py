@@ -6,11 +6,11 @@ from support.notices import codes, notices_in, only_notice
 
 from comlad.errors import Notice
 from comlad_deploy.waits import WaitLog
-from comlad_server.events import Event
-from comlad_server.events.defense import SearchStarted
-from comlad_server.events.shutdown import FinalModelPending
-from comlad_server.events.startup import DevicesAwaited
-from comlad_server.events.training import (
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.defense import SearchStarted
+from comlad_server.records.events.shutdown import FinalModelPending
+from comlad_server.records.events.startup import DevicesAwaited
+from comlad_server.records.events.training import (
     RepliesLate,
     RoundExtended,
     RoundPaused,

@@ -12,17 +12,20 @@ from comlad.algorithms.attacks import Filter
 from comlad.algorithms.attacks._hiding import ALittleIsEnough
 from comlad.algorithms.attacks._poisoning import Backdoor
 from comlad.algorithms.attacks._reversed import InnerProductManipulation, SignFlip
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment, read_experiment_file, secrets_of
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.secrets import secrets_of
+from comlad.experiment.toml_tables import read_experiment
 from comlad.rng import device_key
-from comlad.rounds import byzantine_devices
+from comlad.rounds.roles import byzantine_devices
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import decode_welcome, encode_dataset
+from comlad.wire.arrays import encode_dataset
+from comlad.wire.welcome import decode_welcome
 from comlad_device.byzantine import _byzantine_options, _parser
-from comlad_device.client import ClientOptions
-from comlad_server.messages import encode_welcome, shared_welcome
-from comlad_server.setup import subsets_for, training_data
+from comlad_device.client.options import ClientOptions
+from comlad_server.network.connections.welcome import encode_welcome, shared_welcome
+from comlad_server.setup.distribution import subsets_for, training_data
 
 PEER = ("--server", "localhost:1", "--device", "3")
 

@@ -12,10 +12,11 @@ from support.reply_samples import messages_to
 from support.samples import small
 from support.systems import fails_under_wine
 
-from comlad.wire import encode_dataset, encode_finished
+from comlad.wire.arrays import encode_dataset
+from comlad.wire.control import encode_finished
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_server.messages import encode_welcome
-from comlad_server.session import Session
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.training.session import Session
 
 PATIENCE_S = 60.0
 

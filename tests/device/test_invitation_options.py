@@ -14,7 +14,7 @@ from support.systems import has_mode
 
 from comlad.system.invitations import read_invitation
 from comlad.system.tls import read_keys
-from comlad_deploy.keys._invitations import invite
+from comlad_deploy.keys.invitations import invite
 from comlad_device import cli
 from comlad_device.storage import invitations
 from comlad_device.storage.invitations import unpack_invitation

@@ -10,7 +10,7 @@ import pytest
 import comlad
 from comlad_device import cli
 from comlad_device.cli import _fill_in_options, _parser
-from comlad_device.client import ClientOptions
+from comlad_device.client.options import ClientOptions
 
 
 @pytest.mark.parametrize("seconds", [None, 0, 5])

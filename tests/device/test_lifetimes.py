@@ -5,12 +5,13 @@ from dataclasses import FrozenInstanceError
 import pytest
 from support.samples import tables
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_dataset
-from comlad_device.client import Client, ClientOptions
-from comlad_server.messages import encode_welcome
-from comlad_server.setup import prepare
+from comlad.wire.arrays import encode_dataset
+from comlad_device.client.client import Client
+from comlad_device.client.options import ClientOptions
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.setup.prepare import prepare
 
 OPTIONS = ClientOptions("nowhere:0", devices=(0,))
 

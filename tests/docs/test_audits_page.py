@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from support.document_text import code_blocks, files_in
 
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/audits.md").read_text("utf-8")
 

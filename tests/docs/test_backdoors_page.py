@@ -9,7 +9,7 @@ from support.rule_samples import apply, random_vectors
 from support.samples import fresh_rng
 
 from comlad.algorithms.aggregation import Aggregation, Aggregator
-from comlad.config import load_references
+from comlad.plugins.files import load_references
 
 STUDIES = Path(__file__).parents[2] / "lab/studies"
 

@@ -12,9 +12,9 @@ from support.expected_errors import raises
 from support.simulated_rounds import simulate
 
 import comlad
-from comlad.experiment import read_experiment, write_experiment
-from comlad_lab.study import Changes
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad_cli.study.command import Changes
+from comlad_server.setup.prepare import prepare
 
 COMPRESSION = read_page("docs/guides/compression.md")
 PRESET, ESTIMATOR, LOCAL, OVERLAP = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))

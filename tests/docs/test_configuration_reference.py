@@ -13,7 +13,7 @@ from jsonschema import Draft7Validator
 from support.document_text import code_blocks
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment, write_experiment
+from comlad.experiment.toml_tables import read_experiment, write_experiment
 
 MINIMAL = """
 rounds = 3

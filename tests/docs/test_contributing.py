@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from docs.site.pages import ROOT
 
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 PAGE = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
 SOURCE_ROOTS = ("common", "server", "device", "deploy", "lab", "tests")

@@ -10,8 +10,8 @@ from support.document_text import code_blocks, read_page
 from support.page_hosts import complete, follow
 
 from comlad.errors import ConfigError
+from comlad_cli.main import main
 from comlad_deploy.namespaces import check_requirements
-from comlad_lab.cli import main
 
 ROOT = Path(__file__).parents[2]
 COMPOSE = ROOT / "deploy" / "compose"

@@ -11,7 +11,7 @@ from support.document_text import code_blocks, read_page
 from support.example_copies import copy_examples, run_script
 from support.page_hosts import follow
 
-from comlad.rounds.stages import FailureReason
+from comlad.rounds.stages.failure import FailureReason
 
 PAGE = read_page("docs/guides/federation.md")
 DEVICE_TABLE = """\

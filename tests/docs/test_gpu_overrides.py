@@ -11,7 +11,7 @@ import pytest
 import yaml
 from support.document_text import code_blocks, files_in, read_page
 
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 SCHEDULERS = read_page("docs/guides/schedulers.md")

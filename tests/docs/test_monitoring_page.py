@@ -5,7 +5,7 @@ from pathlib import Path
 
 from support.run_events import metric_labels
 
-from comlad_server.events import Event
+from comlad_server.records.events.base import Event
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
 

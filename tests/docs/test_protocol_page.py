@@ -9,10 +9,10 @@ from support.cluster import summary_in
 from support.document_text import code_blocks, files_in, read_page
 from support.example_copies import EXAMPLES, run_script
 
-from comlad.experiment import read_experiment_file
-from comlad_deploy.keys._x509 import load_key
-from comlad_server.messages import shared_welcome
-from comlad_server.setup import prepare
+from comlad.experiment.files import read_experiment_file
+from comlad_deploy.keys.certificates import load_key
+from comlad_server.network.connections.welcome import shared_welcome
+from comlad_server.setup.prepare import prepare
 
 PAGE = read_page("docs/reference/protocol.md")
 

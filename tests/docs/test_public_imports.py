@@ -13,7 +13,7 @@ import pytest
 from support.document_text import read_page
 
 import comlad
-from comlad_lab.output.listing import REGISTRIES
+from comlad_cli.output.listing import REGISTRIES
 
 ROOT = Path(__file__).parents[2]
 ENTRY_POINT_GROUPS = {registry.group for registry in REGISTRIES.values()}
@@ -88,12 +88,12 @@ def test_documentation_and_examples_use_only_public_names() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "from comlad.rounds import run_devices",
+        "from comlad.rounds.device import run_devices",
         "from comlad import run, wire",
         "from comlad.config import (\n    loaded_function,\n    Registry,\n)",
         "from comlad.algorithms.aggregation._krum import Krum",
         "import comlad_server",
-        "import comlad_lab.api",
+        "import comlad_cli.api",
         "See `comlad.results`.",
         "Subclass `comlad.algorithms.estimators.Missing`.",
     ],

@@ -9,7 +9,7 @@ from support.cluster import summary_in
 from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples
 
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 METHODS = read_page("docs/concepts/how-it-works.md")
 ATTACKERS = read_page("docs/guides/attackers.md")

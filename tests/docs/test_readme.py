@@ -11,9 +11,9 @@ from support.example_copies import EXAMPLES
 
 import comlad
 from comlad.algorithms.attacks import standard_attacks
-from comlad.experiment import read_experiment, write_experiment
-from comlad_lab.cli import main
-from comlad_lab.study import read_study, study_file
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad_cli.main import main
+from comlad_cli.study.file import read_study, study_file
 
 README = read_page("README.md")
 # Maps the name in each row of the table to the method's label in the demo.

@@ -9,7 +9,7 @@ from docs.site.schema import FAMILIES
 from support.command_lines import PROGRAMS, help_of
 
 import comlad
-from comlad_lab.subcommands import COMMANDS
+from comlad_cli.subcommands import COMMANDS
 
 
 def section(file: str, heading: str) -> str:

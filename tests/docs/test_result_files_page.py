@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec import Struct
 
-from comlad_server.records import Summary
-from comlad_server.records._round_line import RoundLine
+from comlad_server.records.round_line import RoundLine
+from comlad_server.records.summary import Summary
 
 ROOT = Path(__file__).parents[2]
 

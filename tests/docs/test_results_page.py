@@ -10,7 +10,7 @@ import pytest
 from support.document_text import read_page
 
 from comlad.algorithms.attacks import standard_attacks
-from comlad_lab.study import read_study, study_file
+from comlad_cli.study.file import read_study, study_file
 
 STUDIES = Path(__file__).parents[2] / "lab/studies"
 PAGE = " ".join(read_page("docs/results.md").split())

@@ -7,7 +7,7 @@ import pytest
 from support.cluster import summary_in
 from support.document_text import code_blocks, files_in
 
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/measure-bandwidth.md").read_text("utf-8")
 

@@ -15,7 +15,7 @@ from support.cluster import summary_in
 from support.document_text import code_blocks, read_page
 
 import comlad
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 PAGE = read_page("docs/guides/own-data.md")
 NUMERIC_FILE, RAW_FILE, *_ = code_blocks(PAGE, "text")

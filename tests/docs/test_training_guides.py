@@ -10,7 +10,7 @@ from support.document_text import code_blocks, read_page
 from support.example_copies import copy_examples
 
 from comlad.algorithms.aggregation import Aggregation
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 
 @pytest.mark.long

@@ -12,10 +12,11 @@ from support.example_copies import EXAMPLES
 
 import comlad
 from comlad.errors import Notice
-from comlad.experiment import read_experiment
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.advice import before_run
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 PAGE = read_page("docs/guides/audits.md")
 VALIDATED, FLTRUST = (tomllib.loads(block) for block in code_blocks(PAGE, "toml"))

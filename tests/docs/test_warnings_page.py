@@ -12,11 +12,11 @@ from docs.site import notices, reference, warnings_page
 from docs.site.notices import Entry
 from docs.site.schema import FAMILIES, PLAIN, table_schema
 
-from comlad.rounds import AttackOptions
+from comlad.rounds.attacker import AttackOptions
+from comlad_cli.study.options import Tuning
+from comlad_cli.study.warnings import REPORT_ONLY_CODES
 from comlad_deploy.waits import _WAIT_CODES
-from comlad_lab.study._options import Tuning
-from comlad_lab.study._warnings import REPORT_ONLY_CODES
-from comlad_server.records import JOIN_WARNING_CODES
+from comlad_server.records.joins import JOIN_WARNING_CODES
 
 # Two programs detect each of these problems separately, and one of them describes it.
 CREATED_TWICE = {

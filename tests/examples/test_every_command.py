@@ -30,10 +30,10 @@ from support.study_samples import thread
 
 import comlad
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment_file
+from comlad.experiment.files import read_experiment_file
+from comlad_cli.subcommands import COMMANDS
 from comlad_deploy.namespaces import check_requirements
-from comlad_lab.subcommands import COMMANDS
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 FILE = "small.toml"  # an example's experiment with fewer devices
 # This program replaces an external attacker, whose packages would have to be downloaded.
@@ -289,9 +289,9 @@ def cells() -> Iterator[Any]:
 def without_slow_steps() -> Iterator[None]:
     """Skip the steps that do not depend on the example: new interpreters, images and waiting."""
     with (
-        patch("comlad_lab.study._runner.worker_processes", lambda *_: thread(1)),
-        patch("comlad_lab.output.figures.StyledFigure.save_reproducibly"),
-        patch("comlad_server._server.run_program", AsyncMock()),  # waits for devices
+        patch("comlad_cli.study.runner.worker_processes", lambda *_: thread(1)),
+        patch("comlad_cli.output.figures.StyledFigure.save_reproducibly"),
+        patch("comlad_server.server.run_program", AsyncMock()),  # waits for devices
         patch("comlad_server.cli._configure_memory"),
     ):
         yield

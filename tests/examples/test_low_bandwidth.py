@@ -7,12 +7,13 @@ import pytest
 from support.example_copies import EXAMPLES
 from support.expected_errors import raises
 
-from comlad.config import parse_overrides
-from comlad.experiment import read_experiment_file
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.files import read_experiment_file
 from comlad.problems.datasets import _sources
-from comlad_lab.engines.run import Engine, RunSettings, run_prepared
+from comlad_cli.engines.run import Engine, RunSettings, run_prepared
 from comlad_server.records.checkpoint_files import checkpoint_path
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 DIGITS = EXAMPLES / "digits" / "low-bandwidth.toml"
 NETWORK = EXAMPLES / "neural-network" / "low-bandwidth.toml"

@@ -11,7 +11,7 @@ from support.gpus.servers import script_server
 
 import comlad
 from comlad_device.script._scores import Scores
-from comlad_device.script.model import without_side_effects
+from comlad_device.script.model.side_effects import without_side_effects
 
 torch = pytest.importorskip("torch")
 

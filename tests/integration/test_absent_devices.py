@@ -32,7 +32,7 @@ from support.parity import replay
 
 import comlad
 from comlad_server.coordinator import _account, _awaited, _round_closing
-from comlad_server.events.training import RoundStillOpen, WarningIssued
+from comlad_server.records.events.training import RoundStillOpen, WarningIssued
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

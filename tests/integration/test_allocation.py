@@ -12,9 +12,9 @@ from support.cluster import PATIENCE_S, SMALL, wait_until
 from support.loopback import LoopbackServer, loopback_server
 from support.recording import recorded
 
-from comlad.experiment import read_experiment
-from comlad_server.events.defense import StrangerRejected
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.records.events.defense import StrangerRejected
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

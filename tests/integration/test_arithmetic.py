@@ -16,14 +16,15 @@ from support.notices import only_notice
 from support.simulated_rounds import simulate
 from tools.audit_trials import WITHOUT_AVX
 
-from comlad.experiment import read_experiment
-from comlad.rounds import Arithmetic
-from comlad.wire import Welcome
-from comlad_lab.cli import main
-from comlad_lab.output.text import describe_outcome
-from comlad_server.console.closing import closing_lines
-from comlad_server.records import RunReader, Summary
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.arithmetic import Arithmetic
+from comlad.wire.welcome import Welcome
+from comlad_cli.main import main
+from comlad_cli.output.text import describe_outcome
+from comlad_server.monitoring.console.closing import closing_lines
+from comlad_server.records.reader import RunReader
+from comlad_server.records.summary import Summary
+from comlad_server.setup.prepare import prepare
 
 NINE: dict[str, Any] = {
     "name": "nine",

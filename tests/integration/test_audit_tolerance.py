@@ -10,13 +10,14 @@ from support.loopback import loopback_server, run_on_loopback
 from support.notices import codes
 from support.parity import run_simulated
 
-from comlad.experiment import read_experiment
-from comlad.rounds import Arithmetic
-from comlad.wire import Welcome
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.arithmetic import Arithmetic
+from comlad.wire.welcome import Welcome
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_server.advice import before_run
-from comlad_server.audit import Verifier
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.audit.verifier import Verifier
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 
@@ -153,7 +154,7 @@ def test_exact_audits_stop_a_backdoor_within_the_tolerance(
 ) -> None:
     if not is_exact:
         monkeypatch.setattr(
-            "comlad_server.audit._auditor.Verifier", lambda method, _: Verifier(method)
+            "comlad_server.audit.auditor.Verifier", lambda method, _: Verifier(method)
         )
     attack = {"kind": "tolerance-backdoor", "trigger": {"pixels": [0, 32, 39]}}
     # This ε is as small for float64 as the default is for float32.

@@ -22,15 +22,15 @@ from support.loopback import loopback_server, run_on_loopback
 from support.parity import is_replayed, replay, run_simulated
 from tools.audit_trials import WITHOUT_AVX
 
-from comlad.experiment import read_experiment
-from comlad.wire import ReadyClaims, encode_ready
-from comlad_deploy.keys._authority import make_keys
+from comlad.experiment.toml_tables import read_experiment
+from comlad.wire.control import ReadyClaims, encode_ready
+from comlad_cli.commands.watch import status_line
+from comlad_deploy.keys.authority import make_keys
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.commands.watch import status_line
-from comlad_server.event_loop._audits import AuditEnforcement
-from comlad_server.events.defense import AuditFailed
-from comlad_server.records import RunReader
-from comlad_server.setup import prepare
+from comlad_server.network.audits import AuditEnforcement
+from comlad_server.records.events.defense import AuditFailed
+from comlad_server.records.reader import RunReader
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -117,7 +117,7 @@ def test_refuses_a_device_without_audit_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "comlad_device.client._attempt.encode_ready", lambda *_: encode_ready(ReadyClaims())
+        "comlad_device.client.attempt.encode_ready", lambda *_: encode_ready(ReadyClaims())
     )
 
     with loopback_server(HONEST, tmp_path) as server:

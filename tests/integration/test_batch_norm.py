@@ -13,9 +13,10 @@ from support.overrides import with_assignments
 from support.parity import compare_engines, run_simulated
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad_device.connection.downloads import FinalModelRequest
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.torch
 

@@ -18,12 +18,12 @@ from support.expected_errors import raises
 from support.loopback import loopback_server
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad.experiment._presets import PRESETS
-from comlad_device.client import Client
-from comlad_device.connection import downloads as _downloads
+from comlad.experiment.presets import PRESETS
+from comlad.experiment.toml_tables import read_experiment
+from comlad_device.client.client import Client
+from comlad_device.connection import downloads as downloads_module
 from comlad_device.connection.downloads import FinalModelRequest
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -202,13 +202,13 @@ def test_only_a_device_that_saves_downloads_the_best_model(
 ) -> None:
     prepared = prepare(read_experiment(built_in(rounds=rounds, preset="fedavg")))
     downloads: list[str] = []
-    fetch: Callable[..., Any] = _downloads.fetch_dataset  # type: ignore[attr-defined]
+    fetch: Callable[..., Any] = downloads_module.fetch_dataset  # type: ignore[attr-defined]
 
     def recording(*arguments: Any) -> Any:
         downloads.append(arguments[-1])
         return fetch(*arguments)
 
-    monkeypatch.setattr(_downloads, "fetch_dataset", recording)
+    monkeypatch.setattr(downloads_module, "fetch_dataset", recording)
 
     with loopback_server(prepared, tmp_path) as server:
         clients = [site(server.address, (0,), "saved"), site(server.address, (1,), None)]

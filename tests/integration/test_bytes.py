@@ -10,8 +10,8 @@ from support.loopback import run_on_loopback
 from support.retransmissions import pin_retransmissions
 from support.summaries import purpose_bytes
 
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 pytestmark = [
     pytest.mark.integration,

@@ -30,8 +30,8 @@ from support.summaries import purpose_bytes, total_bytes
 
 from comlad.errors import ConfigError
 from comlad_deploy.namespaces import check_requirements
-from comlad_server.ledger import ByteCount
-from comlad_server.records import RunReader
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.records.reader import RunReader
 
 pytestmark = [
     pytest.mark.integration,

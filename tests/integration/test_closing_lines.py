@@ -18,11 +18,13 @@ from support.cluster import (
 )
 
 from comlad.errors import Notice
-from comlad_lab.api import FinishedRun
-from comlad_lab.cli import main
-from comlad_server.console.closing import closing_lines, read_outcome
-from comlad_server.dashboard import RunContents
-from comlad_server.records import ROLES_CODE, Summary, read_summary
+from comlad_cli.api import FinishedRun
+from comlad_cli.main import main
+from comlad_server.monitoring.console.closing import closing_lines, read_outcome
+from comlad_server.monitoring.dashboard.contents import RunContents
+from comlad_server.records.joins import ROLES_CODE
+from comlad_server.records.reader import read_summary
+from comlad_server.records.summary import Summary
 
 pytestmark = pytest.mark.integration
 

@@ -25,10 +25,10 @@ from support.expected_errors import raises
 from support.overrides import with_assignments
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad.rounds import draw_tasks
-from comlad_server.dashboard._contents import RunContents
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.plan import draw_tasks
+from comlad_server.monitoring.dashboard.contents import RunContents
+from comlad_server.setup.prepare import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -12,7 +12,7 @@ from support.samples import small
 
 from comlad.arrays.patches import add_in_place
 from comlad_device.connection.reconnect import Connector
-from comlad_server.setup import PreparedRun
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from scripts.stranger import Stranger
 from support.cluster import PATIENCE_S, SMALL, Server, serving, wait_until
 from support.http2 import PREFACE, _frame, _request
 
-from comlad.config import split_address
+from comlad.config.arguments import split_address
 from comlad_deploy.local import server_command
-from comlad_server.security.slots import SPARE_CONNECTIONS
+from comlad_server.network.security.slots import SPARE_CONNECTIONS
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 resource = pytest.importorskip("resource")

@@ -21,14 +21,15 @@ from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Vector
 from comlad.problems._interface import Indices
 from comlad.problems._regression import SoftmaxObjective, SoftmaxRegression
-from comlad.rounds import ServerState
+from comlad.rounds.plan import ServerState
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ReadyClaims
-from comlad_device.client._joined_run import JoinedRun
+from comlad.wire.control import ReadyClaims
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_device.client.joined_run import JoinedRun
 from comlad_device.connection.round_decoder import RoundDecoder
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import RoundRecord, RunReader
-from comlad_server.setup import PreparedRun
+from comlad_server.records.reader import RunReader
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.prepared import PreparedRun
 
 DEVICES = 5
 # A counter, a statistic, a value that round 0 sets, and then the constants.

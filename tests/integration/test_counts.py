@@ -17,14 +17,14 @@ from support.run_events import scraped
 from support.samples import payloads_for
 from support.summaries import purpose_bytes, total_bytes
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.v1.training_pb2 import TrainRequest
-from comlad_lab.cli import main as comlad
-from comlad_lab.commands.track import track_run
-from comlad_lab.results import load_results
-from comlad_server.records._device_record import FAULTS
-from comlad_server.session import Session
-from comlad_server.setup import prepare
+from comlad_cli.commands.track import track_run
+from comlad_cli.main import main as comlad
+from comlad_cli.results import load_results
+from comlad_server.records.device_record import FAULTS
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.session import Session
 
 pytestmark = pytest.mark.integration
 
@@ -66,7 +66,7 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
         (server.out / "dashboard.html").read_text().partition('id="views">')[2].partition("<")[0]
     )
     statuses = watched, live_dashboard, json.loads(views)[0]["status"]
-    with patch("comlad_lab.commands.track.open_tracker") as tracker:
+    with patch("comlad_cli.commands.track.open_tracker") as tracker:
         tracker().__enter__.return_value = "", tracker().log
         track_run(server.out, "mlflow", lambda _: True)
     *logged, _traffic = [call.args[1] for call in tracker().log.call_args_list]

@@ -13,11 +13,12 @@ from support.expected_errors import raises
 from support.loopback import loopback_server
 
 from comlad.errors import MessageError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.run import RunSettings, run_prepared
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.connections.device_claims import check_data_digests
-from comlad_server.setup import data_digests_for, prepare
+from comlad_server.network.connections.device_claims import check_data_digests
+from comlad_server.setup.distribution import data_digests_for
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

@@ -16,10 +16,10 @@ from support.retransmissions import pin_retransmissions
 from support.summaries import purpose_bytes
 from support.systems import needs_linux
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad_device.connection.downloads import Datasets
-from comlad_server.connections import _datasets, _downloads
-from comlad_server.setup import prepare
+from comlad_server.network.connections import datasets, downloads
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -50,7 +50,7 @@ def test_a_device_that_timed_out_reconnects_and_finishes(
                 monkeypatch.undo()
                 super()._open(size)
 
-        monkeypatch.setattr(_downloads, "_SILENCE_S", 0.2)
+        monkeypatch.setattr(downloads, "_SILENCE_S", 0.2)
         client = new_client(server.address, (0, 1, 2, 3), datasets=SlowDatasets(tmp_path / "cache"))
         asyncio.run(asyncio.wait_for(client.run(), PATIENCE_S))
 
@@ -61,7 +61,7 @@ def test_a_device_that_timed_out_reconnects_and_finishes(
 def test_devices_download_the_digits_compactly_and_train_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_datasets, "_MAX_INLINE_BYTES", 0)  # as for large data
+    monkeypatch.setattr(datasets, "_MAX_INLINE_BYTES", 0)  # as for large data
     pin_retransmissions(monkeypatch)
     tables = {
         "rounds": 2,

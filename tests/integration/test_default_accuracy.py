@@ -13,7 +13,7 @@ from support.document_text import read_page
 from support.example_copies import EXAMPLES
 
 import comlad
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 DIGITS: dict[str, Any] = {
     "rounds": 100,

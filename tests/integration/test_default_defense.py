@@ -11,10 +11,10 @@ from support.expected_errors import raises
 from support.study_samples import run_study
 
 import comlad
-from comlad.experiment import read_experiment_file
+from comlad.experiment.files import read_experiment_file
+from comlad_cli.bandwidth.measurement import bandwidth_study
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_deploy.local import module_command
-from comlad_lab.bandwidth.measurement import bandwidth_study
 
 pytestmark = pytest.mark.integration
 

@@ -24,13 +24,14 @@ from support.notices import codes, only_notice
 from support.systems import needs_posix
 
 from comlad.algorithms.estimators import ESTIMATORS
-from comlad.experiment import read_experiment
-from comlad_device.client import ClientOptions
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.device_states import ResumePoint, networked_resume, state_directory
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_device.client.options import ClientOptions
 from comlad_device.storage.kept_states import KeptStates
 from comlad_device.storage.state_files import StateFiles
-from comlad_lab.engines.device_states import ResumePoint, networked_resume, state_directory
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.checkpoints import find_checkpoint
 
 pytestmark = pytest.mark.integration

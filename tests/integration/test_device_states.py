@@ -10,8 +10,8 @@ from support.cluster import PATIENCE_S, devices, read_rounds, wait_until
 from support.loopback import LoopbackServer, loopback_server
 from support.parity import replay
 
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

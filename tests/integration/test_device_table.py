@@ -15,10 +15,10 @@ import tomli_w
 from support.cluster import PATIENCE_S, read_rounds, run_comlad, serving, summary_in, wait_until
 
 import comlad
-from comlad.rounds.stages import Failure, FailureReason
-from comlad.wire import encode_failure_report
-from comlad_server.advice import with_device_advice
-from comlad_server.records import RunReader
+from comlad.rounds.stages.failure import Failure, FailureReason
+from comlad.wire.control import encode_failure_report
+from comlad_server.monitoring.advice.devices import with_device_advice
+from comlad_server.records.reader import RunReader
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

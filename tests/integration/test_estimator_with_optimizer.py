@@ -9,8 +9,9 @@ from support.loopback import loopback_server
 from support.overrides import with_assignments
 from support.parity import compare_engines, replay, run_simulated
 
-from comlad.experiment import read_experiment
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 

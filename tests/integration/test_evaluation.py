@@ -18,10 +18,11 @@ from support.samples import small
 from support.summaries import session_summary
 
 from comlad.errors import RoundError
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.event_loop import _backlog
-from comlad_server.session import ClosedRound, Session
-from comlad_server.setup import PreparedRun
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.network import round_recorder
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round_phases import ClosedRound
+from comlad_server.training.session import Session
 
 pytestmark = pytest.mark.integration
 
@@ -47,7 +48,7 @@ def test_evaluates_a_large_model_in_a_thread(
         in_thread.append(not is_on_event_loop())
         return EVERY_THIRD.objective.evaluate(model)
 
-    monkeypatch.setattr(_backlog, "_LONG_EVALUATION_S", 0.0 if large else np.inf)
+    monkeypatch.setattr(round_recorder, "_LONG_EVALUATION_S", 0.0 if large else np.inf)
 
     run_on_loopback(evaluated_by(evaluate, EVERY_THIRD), tmp_path)
 
@@ -92,7 +93,7 @@ def test_has_the_same_results_if_rounds_close_during_an_evaluation(
         return prepared.objective.evaluate(model)
 
     monkeypatch.setattr(Session, "finish_closing", observed)
-    monkeypatch.setattr(_backlog, "_LONG_EVALUATION_S", 0.0)
+    monkeypatch.setattr(round_recorder, "_LONG_EVALUATION_S", 0.0)
 
     with suppress(RoundError):  # of the run that diverges
         run_on_loopback(evaluated_by(evaluate, prepared), tmp_path)

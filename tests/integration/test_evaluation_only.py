@@ -21,9 +21,9 @@ from support.notices import codes, only_notice
 from support.systems import needs_posix
 
 import comlad
-from comlad_lab.cli import main
-from comlad_server.dashboard._contents import RunContents
-from comlad_server.records import RunReader
+from comlad_cli.main import main
+from comlad_server.monitoring.dashboard.contents import RunContents
+from comlad_server.records.reader import RunReader
 
 pytestmark = pytest.mark.integration
 

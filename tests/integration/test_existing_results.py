@@ -13,11 +13,11 @@ from support.loopback import loopback_server
 from support.samples import small
 
 import comlad
-from comlad.config import RUN_FORMAT
+from comlad.config.saved import RUN_FORMAT
 from comlad.errors import ComladError
+from comlad_cli.main import main
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.cli import main
 from comlad_server.records import checkpoint_files
 from comlad_server.storage.result_files import write_experiment_file
 

@@ -14,16 +14,16 @@ from support.notices import codes
 from support.parity import is_replayed, run_simulated
 
 from comlad.errors import RoundError
-from comlad.experiment import read_experiment
-from comlad.rounds import ArithmeticProbe
-from comlad_deploy.keys._authority import make_keys
-from comlad_server.audit._confirmation import _REPETITIONS
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.arithmetic import ArithmeticProbe
+from comlad_deploy.keys.authority import make_keys
+from comlad_server.audit.confirmation import _REPETITIONS
 from comlad_server.coordinator._start import StartPolicy
-from comlad_server.event_loop._audits import AuditEnforcement
-from comlad_server.hooks import Work
-from comlad_server.records import Finding
-from comlad_server.security.admission import Peers
-from comlad_server.setup import prepare
+from comlad_server.network.audits import AuditEnforcement
+from comlad_server.network.security.admission import Peers
+from comlad_server.records.findings import Finding
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.hooks import Work
 
 pytestmark = pytest.mark.integration
 
@@ -131,7 +131,7 @@ def test_a_miscomputed_fingerprint_refuses_nobody(
         def fingerprint(self, subset: int) -> bytes:
             return faults.pop() if faults else super().fingerprint(subset)
 
-    monkeypatch.setattr("comlad_server.connections.device_claims.ArithmeticProbe", Probe)
+    monkeypatch.setattr("comlad_server.network.connections.device_claims.ArithmeticProbe", Probe)
 
     with loopback_server(FLIPPING, tmp_path) as server:
         assert server.connect(range(5)).result(PATIENCE_S) == FLIPPING["rounds"]

@@ -18,7 +18,7 @@ from scripts import federation_script
 from support.cluster import free_address, run_comlad, summary_in, wait_until
 
 import comlad
-from comlad.config import read_toml
+from comlad.config.toml import read_toml
 from comlad.system.files import write_file
 from comlad.system.programs import process_environment
 from comlad_deploy.local import module_command

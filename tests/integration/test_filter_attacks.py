@@ -34,8 +34,8 @@ from support.samples import tables
 from support.study_samples import run_study, study_of, written
 
 import comlad
+from comlad_cli.main import main
 from comlad_deploy.local import module_command
-from comlad_lab.cli import main
 
 pytestmark = [pytest.mark.long, pytest.mark.integration]
 

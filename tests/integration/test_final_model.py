@@ -15,13 +15,14 @@ from support.loopback import loopback_server
 from support.notices import only_notice
 
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ReadyClaims, encode_join, encode_ready
+from comlad.wire.control import ReadyClaims, encode_join, encode_ready
 from comlad_device.connection import pending_reply
 from comlad_device.connection.downloads import FinalModelRequest
-from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.coordinator import _account, _final, inputs
-from comlad_server.events.shutdown import FinalModelUndelivered
-from comlad_server.records import Summary, read_summary
+from comlad_server.network.connections.dispatch import Dispatcher
+from comlad_server.records.events.shutdown import FinalModelUndelivered
+from comlad_server.records.reader import read_summary
+from comlad_server.records.summary import Summary
 
 pytestmark = pytest.mark.integration
 

@@ -26,10 +26,10 @@ from support.system_hosts import Host, installed
 from tools.audit_trials import WITHOUT_AVX
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad_deploy.local import module_command, server_command
 from comlad_deploy.namespaces import check_requirements, run_ip
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

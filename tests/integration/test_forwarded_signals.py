@@ -19,7 +19,7 @@ from support.loopback import LoopbackServer, loopback_server
 
 import comlad
 from comlad.errors import ComladError
-from comlad_server.events.devices import ScriptFailed
+from comlad_server.records.events.devices import ScriptFailed
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -10,9 +10,9 @@ from support.disk import file_size_limit
 from support.loopback import loopback_server
 from support.parity import run_simulated
 
-from comlad.experiment import read_experiment
-from comlad_lab.cli import main
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.main import main
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

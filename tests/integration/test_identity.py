@@ -21,11 +21,11 @@ from support.loopback import LoopbackServer, loopback_server
 from support.parity import run_simulated
 from support.simulated_clock import FakeClock
 
-from comlad.experiment import read_experiment
-from comlad_deploy.keys._authority import make_keys
-from comlad_deploy.keys._x509 import load_certificate, load_key, to_pem
+from comlad.experiment.toml_tables import read_experiment
+from comlad_deploy.keys.authority import make_keys
+from comlad_deploy.keys.certificates import load_certificate, load_key, to_pem
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

@@ -11,12 +11,12 @@ from support.cluster import PATIENCE_S, wait_until
 from support.loopback import loopback_server
 from support.simulated_rounds import simulate
 
-from comlad.experiment import read_experiment
-from comlad.rounds import device_messages
-from comlad_device.client import _trainer
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad_device.client import stream
 from comlad_device.connection import pending_reply, reconnect
-from comlad_server.records import model_sha256
-from comlad_server.setup import prepare
+from comlad_server.records.round_record import model_sha256
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -87,7 +87,7 @@ class Computations:
 
 @pytest.fixture
 def computations(monkeypatch: pytest.MonkeyPatch) -> Iterator[Computations]:
-    monkeypatch.setattr(_trainer, "device_messages", held := Computations())
+    monkeypatch.setattr(stream, "device_messages", held := Computations())
     yield held
     held.release.set()
 
@@ -132,7 +132,7 @@ def test_a_computing_device_tells_the_server(
     working = Event()
     monkeypatch.setattr(pending_reply, "_WORKING_INTERVAL_S", 0.01)
     monkeypatch.setattr(
-        "comlad_server.connections.dispatch.Dispatcher.working", lambda *_: working.set()
+        "comlad_server.network.connections.dispatch.Dispatcher.working", lambda *_: working.set()
     )
     with loopback_server(SMALL, tmp_path) as server, server.devices((0,), (1, 2)):
         assert working.wait(PATIENCE_S)

@@ -19,9 +19,9 @@ import comlad
 from comlad.system.invitations import read_invitation
 from comlad.system.programs import process_environment
 from comlad.system.tls import MACHINE_SECRET_FILE
-from comlad_deploy.keys import manage_keys
-from comlad_deploy.keys._authority import revoke_keys
-from comlad_deploy.keys._invitations import invite
+from comlad_deploy.keys.authority import revoke_keys
+from comlad_deploy.keys.command import manage_keys
+from comlad_deploy.keys.invitations import invite
 from comlad_deploy.local import module_command
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_device.storage.invitations import unpack_invitation
@@ -111,7 +111,7 @@ def test_the_server_refuses_an_invitation_after_seven_days(tmp_path: Path) -> No
 def test_a_replacement_takes_over_during_the_run_until_it_is_revoked(
     tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_server.security.admission._POLL_S", 0.01)
+    monkeypatch.setattr("comlad_server.network.security.admission._POLL_S", 0.01)
     other = invite(file.parent, "1-2", "unused:1").file
     experiment = ENDLESS | {"devices": {"count": 3}}
 
@@ -135,7 +135,7 @@ def test_a_replacement_takes_over_during_the_run_until_it_is_revoked(
 def test_a_replaced_guest_does_not_count_as_an_attacker(
     tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_server.security.admission._POLL_S", 0.01)
+    monkeypatch.setattr("comlad_server.network.security.admission._POLL_S", 0.01)
     other = invite(file.parent, "1-4", "unused:1").file
     experiment = ENDLESS | {"devices": {"count": 5}}
 

@@ -18,10 +18,11 @@ from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import ComladError, RoundError
-from comlad_lab.engines.replay import replay_run
-from comlad_lab.output.text import describe_outcome
-from comlad_lab.study._run_result import read_run
-from comlad_server.records import RunReader, Summary
+from comlad_cli.engines.replay import replay_run
+from comlad_cli.output.text import describe_outcome
+from comlad_cli.study.run_result import read_run
+from comlad_server.records.reader import RunReader
+from comlad_server.records.summary import Summary
 
 pytestmark = pytest.mark.integration
 

@@ -9,9 +9,9 @@ from support.parity import compare_engines
 from support.simulated_rounds import simulate
 
 from bench.harness import run
-from comlad.experiment import read_experiment
-from comlad_server.records import model_sha256
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.records.round_record import model_sha256
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

@@ -12,8 +12,8 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.compression import ChunkQuantization
 from comlad.arrays import memory
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.rounds import RoundOutcome
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.training.round import RoundOutcome
 
 
 def test_steps_without_copies_and_matches_a_simulation(
@@ -36,7 +36,7 @@ def test_steps_without_copies_and_matches_a_simulation(
 
     monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
     monkeypatch.setattr("comlad.arrays.patches.take_over", take_over)
-    monkeypatch.setattr("comlad_server.setup.PreparedRun.evaluates_on_server", False)
+    monkeypatch.setattr("comlad_server.setup.prepared.PreparedRun.evaluates_on_server", False)
 
     run_on_loopback(small("rounds=4", **tables), tmp_path)
 
@@ -57,7 +57,7 @@ def test_decodes_each_reply_once_even_in_a_measured_round(monkeypatch: pytest.Mo
     def measured_round() -> RoundOutcome:
         return Simulation(small("rounds=1", **tables)).run_round().outcome
 
-    with patch("comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH", 2 * dimension):
+    with patch("comlad_server.training.stages.aggregator_variants._MIN_LONG_WIDTH", 2 * dimension):
         dense = measured_round()
     monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
     decode = ChunkQuantization._decode

@@ -11,8 +11,8 @@ import comlad
 from comlad.algorithms.attacks import View, standard_attacks
 from comlad.algorithms.attacks._max_loss import MaxLoss, _learning_rate
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 BURST: dict[str, Any] = {
     "rounds": 6,

@@ -19,8 +19,8 @@ from support.expected_errors import raises
 from support.loopback import LoopbackServer, loopback_server
 
 from comlad.errors import RoundError
-from comlad_lab.cli import main
-from comlad_server.events.shutdown import DevicesNotified
+from comlad_cli.main import main
+from comlad_server.records.events.shutdown import DevicesNotified
 
 pytestmark = pytest.mark.integration
 

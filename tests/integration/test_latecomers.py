@@ -9,8 +9,8 @@ from support.cluster import SMALL, read_rounds, wait_until
 from support.loopback import loopback_server
 from support.parity import replay, run_simulated
 
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

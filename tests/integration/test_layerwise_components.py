@@ -14,12 +14,13 @@ from support.samples import tables
 import comlad
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import model_tensors
-from comlad.rounds import device_messages
-from comlad_server.rounds import plan_round
-from comlad_server.session import Session
-from comlad_server.setup import PreparedRun, prepare
+from comlad.rounds.device import device_messages
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import plan_round
+from comlad_server.training.session import Session
 
 # Iris has 4 features and 3 classes, so the weight has the coordinates 0-11, and the bias 12-14.
 IRIS = {"kind": "softmax-regression", "data": "iris"}

@@ -19,13 +19,14 @@ from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.replay import replay_run
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_cli.main import main
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.cli import main
-from comlad_lab.engines.replay import replay_run
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.records import RunReader
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.records.reader import RunReader
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.result_files import ResultFiles
 
 pytestmark = pytest.mark.integration

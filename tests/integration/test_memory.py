@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from bench.harness import WatchedServer, run
-from comlad_server.events import Event
+from comlad_server.records.events.base import Event
 
 _TABLES: dict[str, Any] = {
     "name": "soak",

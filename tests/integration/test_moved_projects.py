@@ -15,10 +15,10 @@ from support.expected_errors import raises
 from support.long_cases import long_except
 
 import comlad
-from comlad.experiment import encode_chosen, read_experiment_file
-from comlad_lab.cli import main
-from comlad_lab.study._run_result import result_key
-from comlad_server.setup import prepare
+from comlad.experiment.files import encode_chosen, read_experiment_file
+from comlad_cli.main import main
+from comlad_cli.study.run_result import result_key
+from comlad_server.setup.prepare import prepare
 from comlad_server.storage.run_file import read_run_file
 
 pytestmark = pytest.mark.integration

@@ -19,17 +19,18 @@ from support.overrides import with_assignments
 from support.summaries import total_bytes
 
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import read_experiment
-from comlad_deploy import emulation
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli import main as cli
+from comlad_cli.engines.inprocess.timeline import Timeline
+from comlad_cli.engines.run import RunSettings, run_inprocess
+from comlad_deploy.emulation import emulator as real_emulator
 from comlad_deploy.launch import device_processes
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace
 from comlad_deploy.processes import run_processes
-from comlad_lab import cli
-from comlad_lab.engines.inprocess import Timeline
-from comlad_lab.engines.run import RunSettings, run_inprocess
-from comlad_server.events import Event
-from comlad_server.events.startup import ServerListening
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.startup import ServerListening
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.result_files import ResultFiles
 
 try:
@@ -278,14 +279,14 @@ def test_replays_a_trace_from_the_positions_of_the_simulated_clock(
     prepared = experiment("seed=7", f'network.uplink.trace="{tmp_path / "trace"}"')
     assert prepared.fleet is not None
     requests = []
-    call = emulation.Emulator._call
+    call = real_emulator.Emulator._call
 
     def record(emulator: Emulator, *request: Any) -> Any:
         requests.append(request)
         return call(emulator, *request)
 
-    monkeypatch.setattr(emulation.Emulator, "_call", record)
-    with emulation.emulate(prepared.fleet.network, [[0], [1], [2]], seed=7):
+    monkeypatch.setattr(real_emulator.Emulator, "_call", record)
+    with real_emulator.emulate(prepared.fleet.network, [[0], [1], [2]], seed=7):
         relayed_links, _, _ = requests[0]
 
     assert relayed_links == Timeline(prepared.fleet).links

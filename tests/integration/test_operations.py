@@ -18,7 +18,7 @@ from support.loopback import loopback_server
 from support.summaries import total_bytes
 from support.viewing import watch
 
-from comlad_lab.commands.watch import WatchError
+from comlad_cli.commands.watch import WatchError
 
 pytestmark = pytest.mark.integration
 
@@ -116,7 +116,7 @@ def test_watch_follows_a_run_to_its_end(observed: Observed) -> None:
 
 
 def test_watch_fails_without_a_server(observed: Observed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad_lab.commands.watch._ONCE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("comlad_cli.commands.watch._ONCE_TIMEOUT_S", 0.2)
 
     with pytest.raises(WatchError, match=observed.address):
         watch(observed.address, once=True)

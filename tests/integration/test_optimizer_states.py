@@ -19,9 +19,9 @@ from support.cluster import (
 from support.parity import compare_engines, run_simulated
 from support.samples import exchanging
 
-from comlad.experiment import read_experiment
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_server.setup.prepare import prepare
 from comlad_server.storage.checkpoints import find_checkpoint
 
 pytestmark = pytest.mark.integration
@@ -100,7 +100,7 @@ def test_comlad_run_resumes_with_the_states_of_its_devices(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
 def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("comlad_lab.engines.run._LARGE_STATES_BYTES", 0)
+    monkeypatch.setattr("comlad_cli.engines.run._LARGE_STATES_BYTES", 0)
     prepared = prepare(read_experiment(exchanging()))
 
     run_prepared(prepared, tmp_path, RunSettings(engine, 5, checkpoint_every=50))

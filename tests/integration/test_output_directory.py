@@ -19,10 +19,10 @@ from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import RoundError
-from comlad.experiment import read_experiment_file
-from comlad_lab.cli import main
-from comlad_server.events.startup import RunAlreadyFinished
-from comlad_server.setup import prepare
+from comlad.experiment.files import read_experiment_file
+from comlad_cli.main import main
+from comlad_server.records.events.startup import RunAlreadyFinished
+from comlad_server.setup.prepare import prepare
 from comlad_server.storage.join_file import JoinFile
 
 pytestmark = pytest.mark.integration

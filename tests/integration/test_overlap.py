@@ -16,14 +16,14 @@ from support.parity import compare_engines, run_simulated
 from support.samples import first_plan
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad.rounds import device_messages
-from comlad.rounds.stages import ScriptUpdate
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad.rounds.stages.scripts import ScriptUpdate
 from comlad_deploy.scripts import running_scripts
-from comlad_device.client import _trainer
+from comlad_device.client import stream
 from comlad_device.connection import pending_reply
 from comlad_device.training.next_round import train_ahead
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -91,8 +91,8 @@ def test_devices_train_while_their_reply_is_in_transit(
         assert event is None or await asyncio.to_thread(event.wait, PATIENCE_S)
         await send(reply, *arguments)
 
-    monkeypatch.setattr(_trainer, "train_ahead", announce)
-    monkeypatch.setattr(_trainer, "device_messages", note)
+    monkeypatch.setattr(stream, "train_ahead", announce)
+    monkeypatch.setattr(stream, "device_messages", note)
     monkeypatch.setattr(pending_reply.PendingReply, "_send", send_late)
     tables = _BUILT_IN | {"devices": {"count": 2, "overlap": True}}
     compare_engines(prepare(read_experiment(tables)), tmp_path, per_process=2)

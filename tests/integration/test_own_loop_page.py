@@ -26,8 +26,8 @@ WITHOUT_TIME_LIMIT = """
 comlad() {
     COLUMNS=100 python -c '
 import math, sys, unittest.mock
-from comlad_lab.cli import main
-with unittest.mock.patch("comlad_lab.check._rehearsal._SHORT_ROUND_S", math.inf):
+from comlad_cli.main import main
+with unittest.mock.patch("comlad_cli.check.rehearsal._SHORT_ROUND_S", math.inf):
     sys.exit(main())
 ' "$@"
 }

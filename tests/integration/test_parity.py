@@ -15,9 +15,11 @@ from support.long_cases import long_values_except
 from support.loopback import loopback_server
 from support.parity import assert_same_run, compare_engines, run_simulated
 
-from comlad.experiment import read_experiment, read_experiment_file
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ import pytest
 from support.cluster import run_comlad, run_summary, summary_in, write_experiment_file
 from support.example_copies import EXAMPLES
 
-from comlad.config import read_toml
+from comlad.config.toml import read_toml
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -12,11 +12,12 @@ from support.parity import run_simulated
 from support.samples import tables
 
 import comlad
-from comlad.config import PrivateCopy, fresh_copy, temporary_copy
 from comlad.errors import ConfigError, RoundError
-from comlad.experiment import read_experiment
-from comlad_server.advice import before_run
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.plugins.copies import PrivateCopy, fresh_copy, temporary_copy
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 # Each class with hidden state computes the same as a class with declared state, or a built-in one.
 PLUGINS = """

@@ -16,11 +16,11 @@ from support.samples import tables
 
 from comlad import save_initial
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad_lab.output.listing import REGISTRIES
-from comlad_server.advice import before_run
-from comlad_server.audit import why_tolerance_is_unsafe
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.output.listing import REGISTRIES
+from comlad_server.audit.comparison import why_tolerance_is_unsafe
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
 
 _AUDITED = {"audit": {"per_round": 2, "closing": 0}}
 _DIGITS = {"kind": "softmax-regression", "data": "digits"}

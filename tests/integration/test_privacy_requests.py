@@ -11,8 +11,8 @@ import tomli_w
 from support.expected_errors import raises
 
 import comlad
-from comlad_lab.cluster._plan import read_plan
-from comlad_lab.cluster._volumes import Volumes
+from comlad_cli.compose.plan import read_plan
+from comlad_cli.compose.volumes import Volumes
 
 TABLES: dict[str, Any] = {
     "rounds": 2,

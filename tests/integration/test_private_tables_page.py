@@ -12,8 +12,8 @@ from support.document_text import code_blocks, files_in, read_page
 from support.example_copies import EXAMPLES, run_script
 from support.page_hosts import complete, follow, make_hosts
 
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

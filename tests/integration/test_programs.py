@@ -23,12 +23,12 @@ from support.cluster import (
     write_experiment_file,
 )
 
+from comlad_cli.main import main as deploy
 from comlad_deploy.local import module_command
 from comlad_device.byzantine import main as byzantine
 from comlad_device.cli import main as device
-from comlad_lab.cli import main as deploy
 from comlad_server.cli import main as server
-from comlad_server.event_loop.training_run import TrainingRun
+from comlad_server.network.training_run import TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -392,7 +392,7 @@ def test_a_device_process_imports_no_large_packages() -> None:
     packages = {name.partition(".")[0] for name in loaded}
     assert not packages & {
         *("matplotlib", "rich", "sklearn", "scipy", "pandas", "click", "typer", "torch"),
-        *("comlad_server", "comlad_deploy", "comlad_lab"),
+        *("comlad_server", "comlad_deploy", "comlad_cli"),
     }
 
 
@@ -425,7 +425,7 @@ def test_a_device_imports_nothing_that_only_the_server_needs() -> None:
 
     assert {"comlad_device.cli", "comlad_device.byzantine", "comlad_device.script._run"} < loaded
     packages = {name.partition(".")[0] for name in loaded}
-    assert not packages & {"comlad_server", "comlad_deploy", "comlad_lab"}
+    assert not packages & {"comlad_server", "comlad_deploy", "comlad_cli"}
 
 
 @pytest.mark.long

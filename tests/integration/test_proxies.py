@@ -28,12 +28,12 @@ from support.loopback import loopback_server
 from support.parity import run_simulated
 from support.system_hosts import installed
 
-from comlad.config import split_address
-from comlad.experiment import read_experiment
-from comlad_deploy.keys._authority import make_keys
+from comlad.config.arguments import split_address
+from comlad.experiment.toml_tables import read_experiment
+from comlad_deploy.keys.authority import make_keys
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_server.events.devices import DevicesDisconnected
-from comlad_server.setup import prepare
+from comlad_server.records.events.devices import DevicesDisconnected
+from comlad_server.setup.prepare import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -15,7 +15,7 @@ from support.parity import replay
 
 from comlad.errors import RoundError
 from comlad_server.coordinator import _round_closing
-from comlad_server.events.training import RoundExtended
+from comlad_server.records.events.training import RoundExtended
 
 pytestmark = pytest.mark.integration
 

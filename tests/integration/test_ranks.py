@@ -600,13 +600,13 @@ def test_does_not_wait_for_a_rank_that_has_left(fault: str, message: str) -> Non
 
 def _join(rank: int, options: list[dict[str, Any] | None]) -> None:
     """Join with this rank's options, or wait in a collective if it has none."""
-    from comlad_device.script.ranks import _roll_call
+    from comlad_device.script.ranks import roll_call
 
     init_process_group()
     own = options[rank]
     if None in options:
-        _roll_call._TIMEOUT_S = 0.5
-        _roll_call._FIRST_WARNING_S = 0.0
+        roll_call._TIMEOUT_S = 0.5
+        roll_call._FIRST_WARNING_S = 0.0
     if own is None:
         dist.barrier()
     else:

@@ -10,7 +10,7 @@ from support.command_lines import PROGRAMS
 from support.expected_errors import raises
 
 import comlad
-from comlad.config._removed import REMOVED
+from comlad.config.removed import REMOVED
 
 TABLES: dict[str, Any] = {
     "rounds": 4,

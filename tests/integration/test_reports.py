@@ -24,13 +24,13 @@ from support.loopback import LoopbackServer, loopback_server
 from support.recording import recorded
 from support.summaries import session_summary
 
-from comlad.experiment import read_experiment
-from comlad.rounds import MetricReport
-from comlad.wire import encode_report
-from comlad_lab.cli import main as comlad
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.session import ClosedRound, OpenRound, RoundClaims
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.evaluation import MetricReport
+from comlad.wire.control import encode_report
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_cli.main import main as comlad
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.round_phases import ClosedRound, OpenRound, RoundClaims
 
 pytestmark = pytest.mark.integration
 

@@ -31,12 +31,13 @@ from support.loopback import loopback_server
 from support.summaries import purpose_bytes
 from support.systems import needs_linux
 
-from comlad.config import format_ids
-from comlad.experiment import read_experiment
-from comlad.rounds import process_groups
-from comlad_lab.engines.run import Engine, RunSettings, run_prepared
+from comlad.config.arguments import format_ids
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.roles import process_groups
+from comlad_cli.engines.run import Engine, RunSettings, run_prepared
 from comlad_server.records.checkpoint_files import checkpoint_path, read_checkpoint
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 

@@ -13,9 +13,9 @@ from support.cluster import PATIENCE_S, SMALL, serving, wait_until
 from support.loopback import LoopbackServer, loopback_server
 from support.viewing import watch
 
-from comlad_deploy.keys._authority import make_keys, revoke_keys
+from comlad_cli.commands.watch import WatchError
+from comlad_deploy.keys.authority import make_keys, revoke_keys
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.commands.watch import WatchError
 
 pytestmark = pytest.mark.integration
 
@@ -31,7 +31,7 @@ def rounds_with(server: LoopbackServer, excluded: list[int]) -> int:
 def test_a_run_goes_on_without_a_revoked_device(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_server.security.admission._POLL_S", 0.01)
+    monkeypatch.setattr("comlad_server.network.security.admission._POLL_S", 0.01)
     keys = tmp_path / "keys"
     make_keys(keys, 3)
     shutil.copytree(keys / "device-2", tmp_path / "stolen")

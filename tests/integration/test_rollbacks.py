@@ -11,13 +11,15 @@ from support.cluster import PATIENCE_S, devices, free_address, read_rounds, serv
 from support.loopback import loopback_server
 from support.parity import run_simulated
 
-from comlad.experiment import read_experiment
-from comlad_lab.commands.watch import status_line
-from comlad_lab.engines.replay import replay_run
-from comlad_server.audit._history import History
-from comlad_server.events.defense import RollbackDecided
-from comlad_server.records import RunReader, Summary, describe_audits
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.commands.watch import status_line
+from comlad_cli.engines.replay import replay_run
+from comlad_server.audit.history import History
+from comlad_server.records.audit_text import describe_audits
+from comlad_server.records.events.defense import RollbackDecided
+from comlad_server.records.reader import RunReader
+from comlad_server.records.summary import Summary
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

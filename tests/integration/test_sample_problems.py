@@ -8,8 +8,9 @@ from support.cluster import SMALL, run_summary, write_experiment_file
 from support.example_copies import EXAMPLES
 from support.parity import run_simulated
 
-from comlad.experiment import read_experiment
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 
 def prepared(problem: dict[str, Any]) -> PreparedRun:

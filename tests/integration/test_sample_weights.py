@@ -11,14 +11,16 @@ from support.cluster import PATIENCE_S, read_rounds, wait_until
 from support.loopback import loopback_server
 from support.parity import compare_engines, run_simulated
 
-from comlad.experiment import read_experiment
-from comlad.wire import ReadyClaims, encode_ready
-from comlad_device.client import _attempt
+from comlad.experiment.toml_tables import read_experiment
+from comlad.wire.control import ReadyClaims, encode_ready
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_cli.main import main
+from comlad_device.client import attempt
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.cli import main
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.records import read_participation
-from comlad_server.setup import PreparedRun, describe_run, prepare
+from comlad_server.records.round_record import read_participation
+from comlad_server.setup.description import describe_run
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 
@@ -111,7 +113,7 @@ def claim(monkeypatch: pytest.MonkeyPatch, device: int, *samples: int) -> None:
             ReadyClaims(samples if own.samples == (SIZES[device],) else own.samples)
         )
 
-    monkeypatch.setattr(_attempt, "encode_ready", encode)
+    monkeypatch.setattr(attempt, "encode_ready", encode)
 
 
 @pytest.mark.long

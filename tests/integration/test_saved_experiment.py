@@ -11,18 +11,16 @@ import tomli_w
 from support.overrides import with_assignments
 
 import comlad
-from comlad.config import parse_overrides, read_toml
+from comlad.config.overrides import parse_overrides
+from comlad.config.toml import read_toml
 from comlad.errors import ConfigError
-from comlad.experiment import (
-    PRESETS,
-    Experiment,
-    _toml_tables,
-    read_experiment,
-    read_experiment_file,
-    write_experiment,
-)
-from comlad_lab.study._file import merge_tables
-from comlad_server.setup import prepare
+from comlad.experiment import toml_tables
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.presets import PRESETS
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad_cli.study.file import merge_tables
+from comlad_server.setup.prepare import prepare
 from comlad_server.storage.result_files import write_experiment_file
 
 Tables = dict[str, Any]
@@ -184,7 +182,7 @@ class TestChangedDefault:
     def first(self, monkeypatch: pytest.MonkeyPatch) -> Any:
         """A run with the default defense, which a later version replaces with the median."""
         run = comlad.run(BASE, out="out")
-        monkeypatch.setattr(_toml_tables, "robust_aggregator", lambda **_: {"kind": "median"})
+        monkeypatch.setattr(toml_tables, "robust_aggregator", lambda **_: {"kind": "median"})
         return run
 
     @pytest.mark.usefixtures("first")

@@ -9,8 +9,8 @@ import pytest
 from support.cluster import run_comlad, write_experiment_file
 
 import comlad
-from comlad_lab.study._run_result import read_run
-from comlad_server.dashboard._contents import RunContents
+from comlad_cli.study.run_result import read_run
+from comlad_server.monitoring.dashboard.contents import RunContents
 
 pytestmark = pytest.mark.integration
 

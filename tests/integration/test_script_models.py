@@ -13,11 +13,11 @@ from support.cluster import devices, run_comlad, serving, summary_in
 
 import comlad
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import read_experiment_file
-from comlad_lab.cli import main
-from comlad_lab.cluster import _setup
-from comlad_lab.cluster._volumes import Volumes
-from comlad_lab.study import ScriptModels
+from comlad.experiment.files import read_experiment_file
+from comlad_cli.compose import setup
+from comlad_cli.compose.volumes import Volumes
+from comlad_cli.main import main
+from comlad_cli.study.script_models import ScriptModels
 
 pytestmark = pytest.mark.integration
 
@@ -315,15 +315,15 @@ def test_compose_takes_the_model_in_a_mirror_and_keeps_it_for_a_resume(
     for name in ("train.py", "experiment.toml", "pretrained.txt"):
         shutil.copy(name, volumes.experiment)
     # These steps need the image and root.
-    monkeypatch.setattr(_setup, "share_metrics_settings", lambda volumes: None)
-    monkeypatch.setattr(_setup, "run_comlad", lambda *arguments: None)
+    monkeypatch.setattr(setup, "share_metrics_settings", lambda volumes: None)
+    monkeypatch.setattr(setup, "run_comlad", lambda *arguments: None)
 
-    _setup.set_up(volumes, {}, "2")
+    setup.set_up(volumes, {}, "2")
     assert not (volumes.experiment / "starts.txt").exists()
     comlad.run(volumes.experiment / "experiment.toml", out=volumes.results, progress=False)
     (volumes.results / "summary.json").unlink()  # as after a crash
     np.savetxt(volumes.experiment / "pretrained.txt", [100, 100])
-    _setup.set_up(volumes, {}, "2")
+    setup.set_up(volumes, {}, "2")
 
     kept = (volumes.results / "initial.safetensors").read_bytes()
     assert (volumes.plan / "initial.safetensors").read_bytes() == kept

@@ -35,13 +35,13 @@ from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import ComladError, MessageError
-from comlad.experiment import read_experiment
-from comlad.rounds import Devices, draw_participants
-from comlad.wire import ReadyClaims, encode_join, encode_ready
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device_settings import Devices, draw_participants
+from comlad.wire.control import ReadyClaims, encode_join, encode_ready
+from comlad_cli.commands.track import track_run
 from comlad_device.launcher.process import ScriptError, ScriptProcess
-from comlad_lab.commands.track import track_run
-from comlad_server.rounds import Replies
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.replies import Replies
 
 pytestmark = pytest.mark.integration
 
@@ -294,7 +294,7 @@ def test_sigkill_of_a_command_ends_all_of_its_descendants(command: str, engine: 
     Path("study.toml").write_text('experiment.from = "run.toml"\nseeds = 1\n')
     options = command, f"{command}.toml", "--engine", engine, "--out", "out"
 
-    kill_with_blocked_script([sys.executable, "-m", "comlad_lab.cli", *options])
+    kill_with_blocked_script([sys.executable, "-m", "comlad_cli.main", *options])
 
     if (command, engine) == ("run", "processes"):
         assert summary_in(Path("out"))["rounds"] == 2
@@ -517,7 +517,7 @@ def test_a_study_repeats_its_runs_if_the_script_changes() -> None:
 def test_tracks_site_metrics_at_the_round_of_their_model(monkeypatch: pytest.MonkeyPatch) -> None:
     logged: list[tuple[int, dict[str, float]]] = []
     tracker = nullcontext(("here", lambda *call: logged.append(call)))
-    monkeypatch.setattr("comlad_lab.commands.track.open_tracker", lambda *_: tracker)
+    monkeypatch.setattr("comlad_cli.commands.track.open_tracker", lambda *_: tracker)
     comlad.run(experiment(count=1), out="out", engine="inprocess", progress=False)
 
     track_run(Path("out"), "mlflow", lambda _: True)

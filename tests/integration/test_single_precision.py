@@ -14,12 +14,13 @@ from support.expected_errors import raises
 from support.parity import compare_engines
 from support.samples import close_with, initial_state
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
 from comlad.problems._regression import SoftmaxObjective
-from comlad.rounds import device_messages
-from comlad_server.rounds import plan_round
-from comlad_server.setup import PreparedRun, prepare
+from comlad.rounds.device import device_messages
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import plan_round
 
 pytestmark = pytest.mark.integration
 

@@ -17,14 +17,15 @@ from support.loopback import loopback_server, run_on_loopback
 from support.summaries import purpose_bytes
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad_device.client import Client
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_cli.main import main
+from comlad_device.client.client import Client
 from comlad_device.connection import downloads, rpc
 from comlad_device.connection.downloads import FinalModelRequest
-from comlad_lab.cli import main
-from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.coordinator import _final
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 

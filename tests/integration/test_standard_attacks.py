@@ -8,10 +8,10 @@ from support.parity import compare_engines
 
 import comlad
 from comlad.algorithms.attacks import standard_attacks
-from comlad.experiment import read_experiment
-from comlad_lab.study import read_study
-from comlad_server.advice import before_run
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.study.file import read_study
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
 
 DIGITS: dict[str, Any] = {
     "rounds": 4,

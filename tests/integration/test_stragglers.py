@@ -16,13 +16,15 @@ from support.loopback import LoopbackServer, loopback_server
 from support.overrides import with_assignments
 from support.parity import is_replayed
 
-from comlad.experiment import read_experiment
-from comlad.rounds import device_messages
-from comlad_device.client import _stream, _trainer
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad_cli.engines.replay import replay_run
+from comlad_device.client import stream
 from comlad_device.connection.rpc import fetch_estimator_state
-from comlad_lab.engines.replay import replay_run
-from comlad_server.records import RoundRecord, RunReader
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.records.reader import RunReader
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 
@@ -76,7 +78,7 @@ class Delays:
 
 @pytest.fixture
 def delays(monkeypatch: pytest.MonkeyPatch) -> Iterator[Delays]:
-    monkeypatch.setattr(_trainer, "device_messages", held := Delays())
+    monkeypatch.setattr(stream, "device_messages", held := Delays())
     yield held
     held.ended.set()
 
@@ -114,7 +116,7 @@ def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
             await asyncio.sleep(0.002)
         return await fetch_estimator_state(*arguments)
 
-    monkeypatch.setattr(_stream, "fetch_estimator_state", fetch)
+    monkeypatch.setattr(stream, "fetch_estimator_state", fetch)
     with loopback_server(prepared, tmp_path) as first, first.devices((2, 3), *OTHERS[1:]):
         with first.devices((0, 1)):
             first.wait_for_rounds(3)

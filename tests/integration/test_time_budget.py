@@ -9,9 +9,10 @@ from support.loopback import run_on_loopback
 from support.overrides import with_assignments
 from support.parity import compare_engines, is_replayed, run_simulated
 
-from comlad.experiment import read_experiment
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 

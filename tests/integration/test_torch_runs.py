@@ -8,8 +8,8 @@ import pytest
 from support.cluster import PATIENCE_S
 from support.parity import compare_engines
 
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

@@ -13,12 +13,12 @@ from support.document_text import code_blocks, files_in, read_page
 from support.example_copies import copy_examples, run_script
 from support.parity import run_simulated
 
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment_file
+from comlad.experiment.files import read_experiment_file
+from comlad_cli.study.file import read_study
 from comlad_deploy.namespaces import check_requirements
-from comlad_lab.study import read_study
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 

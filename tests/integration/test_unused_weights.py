@@ -11,12 +11,15 @@ from support.notices import codes
 from support.simulated_rounds import simulate
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad.wire import decode_welcome, encode_dataset, parse_response
-from comlad_lab.check import check_script
-from comlad_server.advice import before_run
-from comlad_server.messages import encode_welcome
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.wire.arrays import encode_dataset
+from comlad.wire.control import parse_response
+from comlad.wire.welcome import decode_welcome
+from comlad_cli.check.command import check_script
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 IGNORED = "optimizer-setting-ignored"
 DECAY = {"kind": "sgd", "learning_rate": 0.1, "weight_decay": 1e-3}

@@ -18,12 +18,13 @@ from support.parity import compare_engines
 import comlad
 from comlad.algorithms.aggregation import AggregatorCapabilities, Context
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import PROBLEMS
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.advice import before_run
-from comlad_server.messages._welcome import _encode_component
-from comlad_server.setup import PreparedRun, prepare
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.network.connections.welcome import _encode_component
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = pytest.mark.integration
 

@@ -27,9 +27,10 @@ from support.notices import codes
 
 import comlad
 from comlad.errors import ConfigError, RoundError
+from comlad_cli.main import main
 from comlad_deploy.local import module_command
-from comlad_lab.cli import main
-from comlad_server.records import RunReader, RunState
+from comlad_server.records.reader import RunReader
+from comlad_server.records.status import RunState
 
 pytestmark = pytest.mark.integration
 

@@ -12,7 +12,7 @@ from support.notices import codes, only_notice
 
 import comlad
 from comlad_server.coordinator import _account
-from comlad_server.events.training import WarningIssued
+from comlad_server.records.events.training import WarningIssued
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,7 @@ from support.notices import only_notice
 import comlad
 from comlad.errors import RoundError
 from comlad_server.coordinator import _awaited, _round_closing
-from comlad_server.events.training import RoundPaused, TrainingStalled
+from comlad_server.records.events.training import RoundPaused, TrainingStalled
 
 pytestmark = pytest.mark.integration
 

@@ -16,13 +16,14 @@ from support.systems import needs_linux
 
 from comlad import __version__
 from comlad.errors import Notice
-from comlad.experiment import read_experiment
-from comlad.wire import ProgramClaim
-from comlad_device.client import Client, ClientOptions
+from comlad.experiment.toml_tables import read_experiment
+from comlad.wire.program_claim import ProgramClaim
+from comlad_cli.commands.report import report
+from comlad_device.client.client import Client
+from comlad_device.client.options import ClientOptions
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_lab.commands.report import report
-from comlad_server.events.training import WarningIssued
-from comlad_server.setup import prepare
+from comlad_server.records.events.training import WarningIssued
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -54,7 +55,7 @@ def test_false_claims_cause_warnings_but_do_not_change_the_model(
     def opposite(_: str, role: str, _attack: str) -> ProgramClaim:
         return ProgramClaim("0.0.9", "honest" if role == "byzantine" else "byzantine")
 
-    monkeypatch.setattr("comlad_device.client._stream.ProgramClaim", opposite)
+    monkeypatch.setattr("comlad_device.client.stream.ProgramClaim", opposite)
     prepared = prepare(read_experiment(ATTACKED))
 
     summary = run_on_loopback(prepared, tmp_path / "out")

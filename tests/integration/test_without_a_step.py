@@ -9,7 +9,7 @@ from support.cluster import PATIENCE_S, SMALL, devices, serving, write_experimen
 
 import comlad
 from comlad.errors import RoundError
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 pytestmark = pytest.mark.integration
 

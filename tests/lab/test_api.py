@@ -24,9 +24,10 @@ import comlad
 from comlad.algorithms.aggregation import Aggregation
 from comlad.algorithms.aggregation._coordinate_wise import Median
 from comlad.errors import ErrorCode, RoundError
-from comlad_lab.cli import main
-from comlad_lab.output.histogram import count_classes
-from comlad_lab.study import StudyReport, _runner
+from comlad_cli.main import main
+from comlad_cli.output.histogram import count_classes
+from comlad_cli.study import runner
+from comlad_cli.study.report import StudyReport
 
 ROOT = Path(__file__).parents[2]
 MOMENTUM = tables("devices.count=3", estimator={"kind": "momentum"}, aggregator=None)
@@ -47,7 +48,7 @@ class Constant:
 @pytest.fixture(autouse=True)
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(_runner, "worker_processes", thread)
+    monkeypatch.setattr(runner, "worker_processes", thread)
 
 
 def command(*options: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from support.systems import needs_posix
 
-from comlad_lab.cli import completion_script
+from comlad_cli.main import completion_script
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ from support.command_lines import PROGRAMS
 from support.expected_errors import raises
 
 import comlad
-from comlad.config import RUN_FORMAT, read_toml
+from comlad.config.saved import RUN_FORMAT
+from comlad.config.toml import read_toml
 from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
 
 OUTDATED = f"but this version reads format {RUN_FORMAT}); use the version that wrote it"

@@ -15,12 +15,12 @@ from support.own_tables import experiment_on, patients, run_on
 import comlad
 from comlad.algorithms.compression import COMPRESSORS
 from comlad.errors import ConfigError, Notice
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems._regression import RidgeRegression
-from comlad_lab.cli import main
-from comlad_server.advice import before_run
-from comlad_server.records import RunReader
-from comlad_server.setup import prepare
+from comlad_cli.main import main
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.records.reader import RunReader
+from comlad_server.setup.prepare import prepare
 
 Capture = pytest.CaptureFixture[str]
 

@@ -18,10 +18,10 @@ from support.study_samples import thread
 
 import comlad
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment_file
-from comlad_lab.cli import main
-from comlad_lab.python_objects import PythonObjects
-from comlad_lab.study import _runner
+from comlad.experiment.files import read_experiment_file
+from comlad_cli.main import main
+from comlad_cli.python_objects import PythonObjects
+from comlad_cli.study import runner
 
 X = np.random.default_rng(0).normal(size=(120, 4))
 Y = (X[:, 0] > 0).astype(int)
@@ -49,7 +49,7 @@ build = lambda: Net()
 @pytest.fixture(autouse=True)
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(_runner, "worker_processes", thread)
+    monkeypatch.setattr(runner, "worker_processes", thread)
 
 
 def experiment(**problem: Any) -> dict[str, Any]:

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from support.expected_errors import raises
 
-from comlad.config import with_overrides
-from comlad_lab.python_settings import to_overrides
+from comlad.config.overrides import with_overrides
+from comlad_cli.python_settings import to_overrides
 
 
 class Split(StrEnum):

@@ -23,8 +23,8 @@ from support.random_experiments import Table, attempts, write_data
 
 import comlad
 from comlad.errors import ConfigError, RoundError
-from comlad_lab.engines.replay import replay_run
-from comlad_server.records import RunReader
+from comlad_cli.engines.replay import replay_run
+from comlad_server.records.reader import RunReader
 
 Summary = Mapping[str, Any]
 

@@ -5,7 +5,7 @@ import pytest
 from support.expected_errors import raises
 from support.run_files import RunFiles
 
-from comlad_lab.results import load_results
+from comlad_cli.results import load_results
 
 
 def test_loads_the_rounds_of_several_runs(tmp_path: Path) -> None:

@@ -8,12 +8,12 @@ import pytest
 from support.command_lines import PROGRAMS, help_of
 
 from comlad import __version__
-from comlad_lab.cli import main
-from comlad_lab.subcommands import COMMANDS, Command
+from comlad_cli.main import main
+from comlad_cli.subcommands import COMMANDS, Command
 
 SCRIPT = """
 import sys
-from comlad_lab.cli import main
+from comlad_cli.main import main
 
 try:
     main(["--help"])
@@ -53,9 +53,9 @@ def test_options_match_the_parameters_of_the_function(
 def test_a_log_message_begins_with_the_package_that_has_logged_it() -> None:
     program = """if True:
         import logging
-        from comlad_lab.cli import main
+        from comlad_cli.main import main
         main(["completion", "bash"])
-        for name in ("comlad_server.console", "matplotlib.font_manager", "uv.cache"):
+        for name in ("comlad_server.monitoring.console", "matplotlib.font_manager", "uv.cache"):
             logging.getLogger(name).warning("a note")
     """
 

@@ -31,8 +31,8 @@ from support.cluster import (
 from support.summaries import purpose_bytes
 from support.wine import Windows
 
-from comlad_deploy.keys._authority import make_keys
-from comlad_deploy.keys._invitations import invite
+from comlad_deploy.keys.authority import make_keys
+from comlad_deploy.keys.invitations import invite
 from comlad_deploy.local import module_command
 
 pytestmark = [pytest.mark.platforms, pytest.mark.integration]

@@ -22,11 +22,11 @@ from support.consoles import output_of, press_ctrl_c, python, started
 import comlad
 from comlad.system.programs import program_search_path
 from comlad.system.watchdog import marked_processes, new_marker
-from comlad_lab.subcommands import COMMANDS
+from comlad_cli.subcommands import COMMANDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
-COMLAD = "-m", "comlad_lab.cli"
+COMLAD = "-m", "comlad_cli.main"
 RUN = *COMLAD, "run", "run.toml", "--out=out"
 EXPERIMENT: dict[str, Any] = {
     "rounds": 6,
@@ -98,7 +98,7 @@ def test_every_command_can_be_imported() -> None:
     functions = [command.function for command in COMMANDS]
     code = f"""
 import pkgutil
-for name in {functions} + ["comlad_device.byzantine:", "comlad_server._server:", "comlad:join"]:
+for name in {functions} + ["comlad_device.byzantine:", "comlad_server.server:", "comlad:join"]:
     pkgutil.resolve_name(name)
 """
     python("-c", code)

@@ -9,20 +9,20 @@ from pathlib import Path
 import pytest
 
 from comlad.algorithms.attacks import Filter
-from comlad.config import (
+from comlad.config.toml import read_toml
+from comlad.experiment.attack_settings import attack_settings
+from comlad.plugins.files import (
     load_references,
     load_server_references,
     loaded_function,
-    read_toml,
     source_digests,
     without_directories,
 )
-from comlad.experiment._attack_settings import attack_settings
-from comlad.rounds import AttackOptions
+from comlad.rounds.attacker import AttackOptions
 from comlad.system.tls import read_keys
-from comlad_deploy.keys._invitations import invite
+from comlad_cli.study.run_result import sha256_of
+from comlad_deploy.keys.invitations import invite
 from comlad_deploy.kubernetes import write_kubernetes
-from comlad_lab.study._run_result import sha256_of
 
 CONVERSIONS: dict[str, Callable[[bytes], bytes]] = {
     "git": lambda text: text.replace(b"\n", b"\r\n"),

@@ -19,14 +19,15 @@ from support.expected_errors import raises
 from support.loopback import LoopbackServer, loopback_server
 
 from comlad import run
-from comlad.rounds import StateHistory
+from comlad.rounds.states import StateHistory
 from comlad.system import files
-from comlad.wire import encode_dataset
-from comlad_device.client import Client, ClientOptions
+from comlad.wire.arrays import encode_dataset
+from comlad_device.client.client import Client
+from comlad_device.client.options import ClientOptions
 from comlad_device.connection.downloads import Datasets, FinalModelRequest
 from comlad_device.storage.state_files import StateFiles
-from comlad_server.events.training import CheckpointFailed
 from comlad_server.records import checkpoint_files
+from comlad_server.records.events.training import CheckpointFailed
 from comlad_server.storage import result_files
 
 EXPERIMENT = SMALL | {"rounds": 4, "devices": SMALL["devices"] | {"count": 1}}

@@ -15,8 +15,8 @@ import psutil
 import pytest
 from support.cluster import PATIENCE_S, wait_for_exits
 
+from comlad.paths import shell_command
 from comlad.system import programs, watchdog
-from comlad.system.paths import shell_command
 from comlad.system.watchdog import marked_processes
 
 # Each program prints a line when it is ready. A long sleep stands for work that only a signal ends.

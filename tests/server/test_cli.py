@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from comlad_server._options import ServerOptions, option_parser
 from comlad_server.cli import _server_options
+from comlad_server.options import ServerOptions, option_parser
 
 CHANGES: dict[str, dict[str, Any]] = {
     "--resume": {"resume": True},

@@ -8,8 +8,8 @@ import pytest
 from support.samples import small
 
 from comlad.errors import ConfigError
-from comlad_server import _server
-from comlad_server._options import ServerOptions
+from comlad_server import server as server_module
+from comlad_server.options import ServerOptions
 
 
 @pytest.mark.parametrize("option", ["keys", "dashboard"])
@@ -22,7 +22,9 @@ def test_checks_certificates_and_page_before_reading_a_checkpoint(
     options = ServerOptions("127.0.0.1:0", out, resume=True, resume_from=checkpoint, **wrong)
 
     async def run() -> None:
-        await _server.serve(small(), options, lambda _: None, asyncio.Future(), start_notices=())
+        await server_module.serve(
+            small(), options, lambda _: None, asyncio.Future(), start_notices=()
+        )
 
     with pytest.raises(ConfigError) as caught:
         asyncio.run(run())
@@ -52,7 +54,7 @@ def test_waits_for_the_tasks_of_all_calls() -> None:
             await has_begun.wait()
 
             await server.stop(0.01)
-            await _server._wait_for_calls()
+            await server_module._wait_for_calls()
 
             assert asyncio.all_tasks() == {asyncio.current_task()}
             assert call.exception().code() == grpc.StatusCode.UNAVAILABLE

@@ -12,10 +12,11 @@ from random import Random
 from unittest.mock import patch
 
 from comlad.algorithms.estimators import Vector
-from comlad_server.audit import LossAlarm, _loss_alarm
-from comlad_server.audit._round_audit import RoundAudit
+from comlad_server.audit import loss_alarm
+from comlad_server.audit.loss_alarm import LossAlarm
+from comlad_server.audit.round_audit import RoundAudit
 from comlad_server.coordinator import Cohort
-from comlad_server.hooks import Work
+from comlad_server.training.hooks import Work
 from simulator.machine import is_alive
 from simulator.trace import Trace
 
@@ -63,9 +64,9 @@ class AlarmOracle:
                 calls = [*audits.call_args_list, *earlier.call_args_list]
                 self._investigated(audit, [call.args[0] for call in calls])
 
-        severe_rise = _loss_alarm._SEVERE_RISE if self._has_severe_alarms else math.inf
+        severe_rise = loss_alarm._SEVERE_RISE if self._has_severe_alarms else math.inf
         with (
-            patch.object(_loss_alarm, "_SEVERE_RISE", severe_rise),
+            patch.object(loss_alarm, "_SEVERE_RISE", severe_rise),
             patch.object(LossAlarm, "_loss", loss),
             patch.object(LossAlarm, "investigation", investigation),
         ):

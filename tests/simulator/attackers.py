@@ -12,8 +12,9 @@ from random import Random
 from typing import NamedTuple
 
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import DECLINED, WORKING, is_diagnostics, is_utilization
-from comlad_server.messages import ends_reply
+from comlad.wire.control import DECLINED, WORKING
+from comlad.wire.diagnostics import is_diagnostics, is_utilization
+from comlad_server.training.inbox import ends_reply
 from simulator.delays import STAY_AWAY_AT_RESUME, TRICKLE_FINAL_MODEL, Delays
 from simulator.network import Call
 from simulator.wasted_bytes import WASTEFUL_TACTICS, Waste

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 from itertools import chain
 
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 from comlad_server.coordinator import Cohort, Coordinator, inputs, outputs
 from simulator.limits import Requirement
 from simulator.machine import running_time

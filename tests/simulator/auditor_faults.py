@@ -13,7 +13,9 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from comlad.rounds import ArithmeticProbe, Assignment, DeviceGroup, DeviceRound, run_devices
+from comlad.rounds.arithmetic import ArithmeticProbe
+from comlad.rounds.device import DeviceGroup, DeviceRound, run_devices
+from comlad.rounds.plan import Assignment
 from simulator.faults import World
 from simulator.machine import Process
 
@@ -51,9 +53,9 @@ class FaultyAuditor:
             return run_devices(group, assignment, states)
 
         with (
-            patch("comlad_server.setup._features.audits.ArithmeticProbe", Probe),
-            patch("comlad_server.audit._verifier.run_devices", recompute),
-            patch("comlad_server.audit._history.run_devices", recompute),
+            patch("comlad_server.setup.features.audits.ArithmeticProbe", Probe),
+            patch("comlad_server.audit.verifier.run_devices", recompute),
+            patch("comlad_server.audit.history.run_devices", recompute),
         ):
             yield
 

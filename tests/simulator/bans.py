@@ -6,9 +6,9 @@ miscomputed. A finished run has acquitted it, and has discarded every step that 
 
 from collections.abc import Callable, Set
 
-from comlad.rounds import ServerState
+from comlad.rounds.plan import ServerState
 from comlad_server.coordinator import Coordinator
-from comlad_server.session import ClosedRound
+from comlad_server.training.round_phases import ClosedRound
 
 
 class BanOracle:

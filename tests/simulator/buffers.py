@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection
 import numpy as np
 
 from comlad.algorithms.estimators import Vector
-from comlad.rounds import Assignment, RoundPlan
+from comlad.rounds.plan import Assignment, RoundPlan
 from comlad_server.coordinator import Tally
-from comlad_server.session import ClosedRound
+from comlad_server.training.round_phases import ClosedRound
 
 # Thirds round in a weighted mean, and the negative zero equals a zero with different bits.
 INITIAL_BUFFERS = -np.arange(-3, 13.0) / 3

@@ -7,29 +7,31 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from comlad.rounds import Devices
-from comlad.rounds.stages import OverlappedStart
-from comlad.wire import parse_ready
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.stages.start import OverlappedStart
+from comlad.wire.control import parse_ready
 from comlad_device.launcher.process import ScriptProcess
-from comlad_device.script import ScriptNotes
-from comlad_device.script._facts import FactReader
-from comlad_server.advice._left_out import LeftOutDevices
-from comlad_server.audit import Rollback
-from comlad_server.audit._confirmation import Confirmation
-from comlad_server.connections._duplicates import Duplicate, ProcessHistory
-from comlad_server.connections._refusals import Refusals
-from comlad_server.connections.clock import RunningClock
+from comlad_device.script.notes import ScriptNotes
+from comlad_device.script.run_info import FactReader
+from comlad_server.audit.confirmation import Confirmation
+from comlad_server.audit.rollback import Rollback
 from comlad_server.coordinator import ReplyStatus, TallyPolicy, TooFew
 from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
 from comlad_server.coordinator._round_closing import RoundWait
 from comlad_server.coordinator._start import StartPolicy
-from comlad_server.ledger import ConfiguredAttackers, DownloadPurposes, Purpose
-from comlad_server.ledger._figures import DeviceCosts
-from comlad_server.ledger.traffic_counter import TrafficCounter
-from comlad_server.records import Finding, read_traffic_file
-from comlad_server.security.limits import DownloadLimit
+from comlad_server.ledger.accounts import Purpose
+from comlad_server.ledger.downloads import DownloadPurposes
+from comlad_server.ledger.figures import ConfiguredAttackers, DeviceCosts
+from comlad_server.monitoring.advice.left_out import LeftOutDevices
+from comlad_server.network.connections.clock import RunningClock
+from comlad_server.network.connections.duplicates import Duplicate, ProcessHistory
+from comlad_server.network.connections.refusals import Refusals
+from comlad_server.network.metering.traffic_counter import TrafficCounter
+from comlad_server.network.security.limits import DownloadLimit
+from comlad_server.records.findings import Finding
+from comlad_server.records.unrecorded import read_traffic_file
 from comlad_server.storage.join_file import JoinFile
 from comlad_server.storage.result_files import ResultFiles
 from simulator.limits import PATIENCE_S
@@ -82,7 +84,7 @@ def _acquittal_keeps_steps() -> _Patch:
 
 
 def _unlimited_alarms() -> _Patch:
-    return patch("comlad_server.audit._loss_alarm._BUDGET_PER_ROUND", 100)
+    return patch("comlad_server.audit.loss_alarm._BUDGET_PER_ROUND", 100)
 
 
 def _uncapped_counts() -> _Patch:
@@ -90,7 +92,9 @@ def _uncapped_counts() -> _Patch:
 
 
 def _unnoticed_skips() -> _Patch:
-    return patch("comlad_server.session._judgment._describe_too_many_skips", lambda _: None)
+    return patch(
+        "comlad_server.training.progress.judgment._describe_too_many_skips", lambda _: None
+    )
 
 
 @contextmanager
@@ -101,7 +105,10 @@ def _count_in_ready() -> Iterator[None]:
         options["is_script"] = False
         return parse_ready(*arguments, **options)
 
-    with patch("comlad_server.connections.handshake.parse_ready", parse), _uncapped_counts():
+    with (
+        patch("comlad_server.network.connections.handshake.parse_ready", parse),
+        _uncapped_counts(),
+    ):
         yield
 
 
@@ -274,7 +281,7 @@ def _mean_of_devices() -> _Patch:
     original = DeviceCosts._figures
 
     def figures(*arguments: Any) -> Any:
-        with patch("comlad_server.ledger._figures._middle", range):
+        with patch("comlad_server.ledger.figures._middle", range):
             return original(*arguments)
 
     return patch.object(DeviceCosts, "_figures", figures)

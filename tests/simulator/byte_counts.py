@@ -14,12 +14,14 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from comlad_server.connections.streams import Stream
-from comlad_server.events import Event
-from comlad_server.events.startup import ServerListening
-from comlad_server.records import RunReader, Summary, to_json_values
-from comlad_server.session import OpenRound
+from comlad_server.network.connections.streams import Stream
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.startup import ServerListening
+from comlad_server.records.json_values import to_json_values
+from comlad_server.records.reader import RunReader
+from comlad_server.records.summary import Summary
 from comlad_server.storage.run_file import RUN_FILE
+from comlad_server.training.round_phases import OpenRound
 from simulator.byte_files import ByteFiles, Entry, Json, add_up, purposes_of
 from simulator.byte_medians import HonestCounts
 from simulator.machine import now

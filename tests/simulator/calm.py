@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from unittest.mock import patch
 
-from comlad_server.event_loop.round_loop import RoundLoop
+from comlad_server.network.round_loop import RoundLoop
 from simulator.machine import now
 
 CALM_ROUNDS = 3

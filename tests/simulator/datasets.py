@@ -11,11 +11,14 @@ from unittest.mock import patch
 import numpy as np
 
 from comlad.problems import Arrays
-from comlad.rounds import DeviceGroup
-from comlad.wire import Welcome, _packing, encode_arrays
+from comlad.rounds.device import DeviceGroup
+from comlad.wire import packing
+from comlad.wire.arrays import encode_arrays
+from comlad.wire.welcome import Welcome
 from comlad_device.connection.downloads import Datasets
-from comlad_server.connections._datasets import DatasetCache
-from comlad_server.setup import PreparedRun, training_data
+from comlad_server.network.connections.datasets import DatasetCache
+from comlad_server.setup.distribution import training_data
+from comlad_server.setup.prepared import PreparedRun
 
 _SEED_PERIOD = 5
 
@@ -34,11 +37,15 @@ def changing_datasets(seed: int) -> Iterator[None]:
     with ExitStack() as stack:
 
         def start_cache(prepared: PreparedRun) -> DatasetCache:
-            stack.enter_context(patch.object(_packing, "_USEFUL_RATIO", next(useful_ratios)))
+            stack.enter_context(patch.object(packing, "_USEFUL_RATIO", next(useful_ratios)))
             return DatasetCache(prepared)
 
-        stack.enter_context(patch("comlad_server.connections._datasets._MAX_INLINE_BYTES", 0))
-        stack.enter_context(patch("comlad_server.connections.assembly.DatasetCache", start_cache))
+        stack.enter_context(
+            patch("comlad_server.network.connections.datasets._MAX_INLINE_BYTES", 0)
+        )
+        stack.enter_context(
+            patch("comlad_server.network.connections.assembly.DatasetCache", start_cache)
+        )
         yield
 
 

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable
 from random import Random
 
-from comlad.wire import WORKING
+from comlad.wire.control import WORKING
 from simulator.machine import now
 from simulator.network import Call
 

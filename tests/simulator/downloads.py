@@ -9,10 +9,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from fractions import Fraction
 
-from comlad_server.connections.streams import Stream
-from comlad_server.ledger import Purpose
-from comlad_server.records import RoundRecord
-from comlad_server.session import OpenRound
+from comlad_server.ledger.accounts import Purpose
+from comlad_server.network.connections.streams import Stream
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.training.round_phases import OpenRound
 from simulator.machine import is_alive, now
 from simulator.network import Call, Listener
 from simulator.wasted_bytes import round_piece

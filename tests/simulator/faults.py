@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 
 from comlad.errors import ConfigError
-from comlad.rounds.stages import ScriptSettings
+from comlad.rounds.stages.script_settings import ScriptSettings
 from simulator.joins import has_certificates
 from simulator.machine import now
 from simulator.network import TIMEOUT_S

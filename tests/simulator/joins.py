@@ -9,11 +9,12 @@ from random import Random
 
 from comlad import __version__
 from comlad.v1 import training_pb2 as pb
-from comlad_server.events import Event
-from comlad_server.events.devices import DevicesJoined
-from comlad_server.events.shutdown import SummaryWritten
-from comlad_server.events.startup import RunStarted
-from comlad_server.records import Summary, joins_by_device
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.devices import DevicesJoined
+from comlad_server.records.events.shutdown import SummaryWritten
+from comlad_server.records.events.startup import RunStarted
+from comlad_server.records.joins import joins_by_device
+from comlad_server.records.summary import Summary
 from simulator.scenario import Scenario, Site
 
 _MAX_VALUES = 8  # as docs/reference/result-files.md states

@@ -10,9 +10,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 from unittest.mock import patch
 
-from comlad_server.event_loop._backlog import Backlog
-from comlad_server.records import Metrics
-from comlad_server.session._progress import Progress
+from comlad_server.network.round_recorder import Backlog
+from comlad_server.records.metrics import Metrics
+from comlad_server.training.progress.progress import Progress
 
 
 @contextmanager
@@ -47,7 +47,7 @@ def sometimes_large(
     with (
         patch.object(Backlog, "_finish_evaluation", finish_as_own_work),
         patch("comlad.arrays.memory.MAX_KEPT_BYTES", 16),
-        patch("comlad.rounds.stages._running_sums._MAX_VALUES_AT_ONCE", 1),
+        patch("comlad.rounds.stages.running_sums._MAX_VALUES_AT_ONCE", 1),
         patch("comlad_device.storage.state_files._MAPPED_BYTES", 16),
         patch.object(Progress, "initial_evaluation", slow_evaluation),
     ):

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 
 # A round with too few updates waits at least this long by default.
 PATIENCE_S = 600.0

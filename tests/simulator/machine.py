@@ -19,8 +19,8 @@ from uuid import uuid4
 
 from threadpoolctl import threadpool_info, threadpool_limits
 
-from comlad.rounds import describe_build
-from comlad_server.connections.streams import Stream
+from comlad.rounds.arithmetic import describe_build
+from comlad_server.network.connections.streams import Stream
 from comlad_server.storage.result_files import versions
 
 _Arguments = TypeVarTuple("_Arguments")

@@ -6,7 +6,7 @@ any honest site, and a retired site can neither hold up a round nor lower f.
 
 from collections.abc import Callable
 
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 from comlad_server.coordinator import Tally
 from simulator.methods import subset_size
 from simulator.scenario import Scenario, Site

@@ -16,9 +16,10 @@ import numpy as np
 from comlad import save_initial
 from comlad.algorithms.compression import COMPRESSORS
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad.experiment._presets import PRESETS
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.presets import PRESETS
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 from simulator.buffers import INITIAL_BUFFERS
 
 Tables = dict[str, Any]

@@ -26,26 +26,31 @@ from support.notices import codes
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Vector
 from comlad.errors import RoundError
-from comlad.experiment import Experiment, write_experiment
-from comlad.rounds import Assignment, DeviceGroup, Devices
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import write_experiment
+from comlad.rounds.device import DeviceGroup
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.plan import Assignment
 from comlad_device.launcher.process import OutdatedScriptError, RunReplacedError
-from comlad_server.connections.lifecycle import StreamLifecycle
 from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, inputs
-from comlad_server.event_loop._waiting import Waiter
-from comlad_server.events import Event
-from comlad_server.events.defense import AuditFailed, ReplyRejected
-from comlad_server.events.devices import StateLost
-from comlad_server.events.shutdown import FinalModelPending, SummaryWritten
-from comlad_server.events.startup import RunStarted, ServerListening
-from comlad_server.events.training import CheckpointWritten, RoundRecorded, WarningIssued
-from comlad_server.ledger.traffic_counter import TrafficCounter
-from comlad_server.records import RoundRecord, standing_bans
-from comlad_server.rounds import Replies
-from comlad_server.security.limits import DownloadLimit
-from comlad_server.session import ClosedRound, OpenRound, Session
+from comlad_server.network.connections.lifecycle import StreamLifecycle
+from comlad_server.network.metering.traffic_counter import TrafficCounter
+from comlad_server.network.round_loop import Waiter
+from comlad_server.network.security.limits import DownloadLimit
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.defense import AuditFailed, ReplyRejected
+from comlad_server.records.events.devices import StateLost
+from comlad_server.records.events.shutdown import FinalModelPending, SummaryWritten
+from comlad_server.records.events.startup import RunStarted, ServerListening
+from comlad_server.records.events.training import CheckpointWritten, RoundRecorded, WarningIssued
+from comlad_server.records.findings import standing_bans
+from comlad_server.records.round_record import RoundRecord
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.run_file import RUN_FILE
+from comlad_server.training.replies import Replies
+from comlad_server.training.round_phases import ClosedRound, OpenRound
+from comlad_server.training.session import Session
 from simulator.alarms import AlarmOracle
 from simulator.bans import BanOracle
 from simulator.buffers import BufferOracle

@@ -23,32 +23,38 @@ from scripts.filter_program import filter_table
 
 from comlad.algorithms.attacks import ATTACKS, Attack, closing_attack
 from comlad.errors import ConfigError, RoundError
-from comlad.rounds import NO_STATE, Assignment, DeviceGroup, Devices, DeviceStates
+from comlad.rounds.device import DeviceGroup
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.plan import Assignment
+from comlad.rounds.states import NO_STATE, DeviceStates
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import starts_with_event
-from comlad_device.client import Client, ClientOptions, keep_running
-from comlad_device.client._attempt import Attempt
-from comlad_device.client._trainer import Trainer
+from comlad.wire.pieces import starts_with_event
+from comlad_device.client.attempt import Attempt
+from comlad_device.client.client import Client
+from comlad_device.client.options import ClientOptions
+from comlad_device.client.participation import keep_running
+from comlad_device.client.stream import Trainer
 from comlad_device.connection.diagnosis import Cause, ConnectionFailure
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.pending_reply import Computed
 from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
 from comlad_device.launcher.launcher import ScriptLauncher
 from comlad_device.launcher.process import ScriptError, ScriptProcess
-from comlad_device.script import ScriptFacts
-from comlad_device.script._channel import Message
-from comlad_device.script._facts import FactReader, RunConfig
-from comlad_device.script._failures import FailureReports
-from comlad_device.script._notes import NEVER_UNDO
+from comlad_device.script.channel import Message
+from comlad_device.script.failures import FailureReports
+from comlad_device.script.notes import NEVER_UNDO
+from comlad_device.script.run_info import FactReader, RunConfig, ScriptFacts
 from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.pacing import Slowdown
-from comlad_server._options import ServerOptions
-from comlad_server._server import serve
-from comlad_server.advice import before_run
-from comlad_server.connections.lifecycle import StreamLifecycle
-from comlad_server.events import Event, measurements
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.network.connections.lifecycle import StreamLifecycle
+from comlad_server.options import ServerOptions
 from comlad_server.records.checkpoint_files import checkpoint_path
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.records.events import measurements
+from comlad_server.records.events.base import Event
+from comlad_server.server import serve
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 from simulator.attackers import Attacker
 from simulator.buffers import trained_buffers
 from simulator.datasets import draw_sample_sources
@@ -201,14 +207,14 @@ class Server(Program):
 
         with (
             # A real server only logs the failure of an observer, such as the advisor.
-            patch("comlad_server.events._base.logger.exception", observer_failed),
+            patch("comlad_server.records.events.base.logger.exception", observer_failed),
             patch.object(StreamLifecycle, "join", join),
             patch("comlad.system.tcp.ConnectionIndex.find", find_counter),
-            patch("comlad_server._server.listen", lambda *_: (self.listener, _ADDRESS)),
-            patch("comlad_server._server.ConnectionSlots", lambda *_, **__: slots),
+            patch("comlad_server.server.listen", lambda *_: (self.listener, _ADDRESS)),
+            patch("comlad_server.server.ConnectionSlots", lambda *_, **__: slots),
             patch("comlad_device.connection.reconnect.explain_failure", lambda *_: no_server),
             patch("comlad_device.connection.reconnect.proxy_for", lambda _: None),
-            patch("comlad_device.client._stream.Trainer", _Trainer),
+            patch("comlad_device.client.stream.Trainer", _Trainer),
         ):
             yield
 

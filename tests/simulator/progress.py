@@ -9,9 +9,9 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 
 from comlad.errors import RoundError
-from comlad.experiment import Experiment
+from comlad.experiment.experiment import Experiment
 from comlad_server.coordinator import Cohort, Coordinator, inputs, outputs
-from comlad_server.records import Summary
+from comlad_server.records.summary import Summary
 from simulator.attendance import Attendance, RoundFacts
 from simulator.calm import Calm
 from simulator.coverage import Coverage

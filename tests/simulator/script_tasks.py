@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from comlad.algorithms.coding import Coding
-from comlad.rounds import RoundPlan
+from comlad.rounds.plan import RoundPlan
 
 
 class Task(NamedTuple):

@@ -140,7 +140,7 @@ def _with_fewer_measurements(scenario: Scenario) -> AbstractContextManager[objec
     """Measure transfers less often than once a second if rounds take hours of virtual time."""
     if max(site.compute_s for site in scenario.sites) < VERY_SLOW_S:
         return nullcontext()
-    return patch("comlad_server.event_loop._waiting.MEASUREMENT_INTERVAL_S", 10.0)
+    return patch("comlad_server.network.round_loop.MEASUREMENT_INTERVAL_S", 10.0)
 
 
 async def _cancel_other_tasks() -> None:

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from comlad_server.events import Event
-from comlad_server.events.startup import RunStarted, ServerListening
-from comlad_server.events.training import TrainingContinued, TrainingStalled
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.startup import RunStarted, ServerListening
+from comlad_server.records.events.training import TrainingContinued, TrainingStalled
 from simulator.attendance import Attendance, RoundFacts
 from simulator.machine import running_time
 

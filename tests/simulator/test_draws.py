@@ -6,7 +6,7 @@ import pytest
 
 from comlad.algorithms.aggregation import Context
 from comlad.algorithms.compression import COMPRESSORS
-from comlad.experiment._presets import PRESETS
+from comlad.experiment.presets import PRESETS
 from simulator.attackers import CONNECTION_TACTICS, TACTICS
 from simulator.endings import may_crash_after_last_round
 from simulator.scenario import Scenario, draw_scenario

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from comlad.experiment import Experiment
+from comlad.experiment.experiment import Experiment
 from simulator.attendance import Attendance
 from simulator.machine import running_time
 

@@ -2,7 +2,7 @@
 
 import re
 
-from comlad_server.events import Event
+from comlad_server.records.events.base import Event
 from simulator.machine import is_alive, now
 
 # These events and fields depend on the host, or say nothing about the protocol.

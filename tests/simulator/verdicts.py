@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from comlad_server.records import RoundRecord, Summary, model_sha256
+from comlad_server.records.round_record import RoundRecord, model_sha256
+from comlad_server.records.summary import Summary
 from simulator.scenario import Scenario
 
 # The round whose loss a script reports for the final model.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from google.protobuf.message import Message
 
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import field_head
+from comlad.wire.pieces import field_head
 from simulator.network import Call, Metadata
 
 _SERVICE = "/comlad.v1.TrainingService"

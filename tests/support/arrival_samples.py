@@ -4,11 +4,10 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from comlad_lab.engines.inprocess import ArrivalSource
-from comlad_lab.engines.inprocess._arrivals import may_proceed
-from comlad_lab.engines.inprocess._processes import SimulatedProcesses
+from comlad_cli.engines.inprocess.arrivals import ArrivalSource, may_proceed
+from comlad_cli.engines.inprocess.processes import SimulatedProcesses
 from comlad_server.coordinator import Coordinator, Process, inputs
-from comlad_server.records import Participation
+from comlad_server.records.round_record import Participation
 
 
 class Timetable(ArrivalSource):

@@ -8,10 +8,10 @@ from typing import Any
 
 import psutil
 
-from comlad.experiment import read_experiment
-from comlad_server.messages import transport_bound
-from comlad_server.records import RunReader
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.records.reader import RunReader
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.inbox import transport_bound
 from support.cluster import Server, devices, running, serving, wait_until
 
 __all__ = ["Attacked", "attacked", "done", "peer"]

@@ -13,19 +13,21 @@ import numpy as np
 
 from comlad.algorithms.attacks import View
 from comlad.algorithms.estimators import Vector
-from comlad.experiment import read_experiment
-from comlad.rounds import ServerState
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor, AuditVerdict, Case
-from comlad_server.audit._confirmation import Confirmation
-from comlad_server.audit._draw import Draw
-from comlad_server.audit._evidence import RawReplies
-from comlad_server.audit._round_audit import RoundAudit
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.plan import ServerState
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.audit.auditor import Auditor
+from comlad_server.audit.confirmation import Confirmation
+from comlad_server.audit.draw import Draw
+from comlad_server.audit.evidence import Case, RawReplies
+from comlad_server.audit.round_audit import RoundAudit
+from comlad_server.audit.verifier import AuditVerdict
 from comlad_server.coordinator import inputs
-from comlad_server.hooks import Compute, Work, Workload
-from comlad_server.records import RoundRecord
-from comlad_server.rounds import plan_round
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.hooks import Compute, Work, Workload
+from comlad_server.training.round import plan_round
 from support.samples import FLOAT64, fresh_rng, tables
 
 

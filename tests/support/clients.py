@@ -3,7 +3,8 @@
 from typing import Any
 
 from comlad_device.byzantine import _byzantine_options, _parser
-from comlad_device.client import Client, ClientOptions
+from comlad_device.client.client import Client
+from comlad_device.client.options import ClientOptions
 
 
 def new_client(*arguments: Any, **options: Any) -> Client:

@@ -56,7 +56,7 @@ def write_experiment_file(directory: Path, tables: dict[str, Any]) -> Path:
 
 def comlad(*arguments: object) -> list[str]:
     """The comlad command. As in the installed program, -P keeps the directory off sys.path."""
-    return [sys.executable, "-P", "-m", "comlad_lab.cli", *map(str, arguments)]
+    return [sys.executable, "-P", "-m", "comlad_cli.main", *map(str, arguments)]
 
 
 def run_comlad(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str]:

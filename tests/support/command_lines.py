@@ -8,13 +8,13 @@ from contextlib import redirect_stdout, suppress
 from functools import cache
 from itertools import takewhile
 
+import comlad_cli.main
 import comlad_device.byzantine
 import comlad_device.cli
-import comlad_lab.cli
 import comlad_server.cli
 
 PROGRAMS: dict[str, Callable[[list[str]], None]] = {
-    "comlad": comlad_lab.cli.main,
+    "comlad": comlad_cli.main.main,
     "comlad-server": comlad_server.cli.main,
     "comlad-device": comlad_device.cli.main,
     "comlad-byzantine": comlad_device.byzantine.main,

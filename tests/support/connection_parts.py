@@ -1,9 +1,9 @@
 """The server's side of the connections, without sockets or a log."""
 
-from comlad_server.connections.assembly import Connections
-from comlad_server.connections.join_log import JoinLog
-from comlad_server.ledger.traffic_counter import TrafficCounter
-from comlad_server.session import Session
+from comlad_server.network.connections.assembly import Connections
+from comlad_server.network.connections.join_log import JoinLog
+from comlad_server.network.metering.traffic_counter import TrafficCounter
+from comlad_server.training.session import Session
 from support.simulated_clock import FakeClock
 
 

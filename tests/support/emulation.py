@@ -4,12 +4,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from comlad.experiment.network import Network
-from comlad_deploy import emulation
+from comlad.links.table import Network
+from comlad_deploy.emulation import emulator
 from comlad_deploy.namespaces import command_in
 
 
-class Emulator(emulation.Emulator):
+class Emulator(emulator.Emulator):
     def on_server(self, command: list[str]) -> list[str]:
         """Wrap a command so that it runs in the server's namespace."""
         # Unless COMLAD_EMULATED is set, the server warns that it ignores [network].
@@ -31,5 +31,5 @@ def emulate(
     if isinstance(processes, int):
         processes = [[device] for device in range(processes)]
     network = Network.from_table(table)
-    with emulation.emulate(network, processes, lock_congestion=lock_congestion) as links:
+    with emulator.emulate(network, processes, lock_congestion=lock_congestion) as links:
         yield Emulator(links.server_pid, links.device_pids, links._relay)

@@ -14,8 +14,8 @@ from functools import cache
 from pathlib import Path
 from typing import IO, Any, Self
 
-from comlad_deploy._fork_server_main import parse_exit_status, parse_pid
 from comlad_deploy.fork_server import RUN_MODULE, ForkRequest, ForkServer
+from comlad_deploy.fork_server_main import parse_exit_status, parse_pid
 
 __all__ = ["Fork", "can_fork"]
 
@@ -134,7 +134,7 @@ class Fork:
 def _fork_server() -> ForkServer:
     """The fork server of this pytest worker. Its children end even if the worker is killed."""
     server = ForkServer()
-    server.warm_up(("comlad_lab.commands.run",))
+    server.warm_up(("comlad_cli.commands.run",))
     atexit.register(server.close)
     return server
 

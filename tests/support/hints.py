@@ -4,7 +4,7 @@ import re
 import tomllib
 from typing import Any
 
-from comlad.config import Registry
+from comlad.plugins.registry import Registry
 from support.expected_errors import raises
 
 

@@ -5,10 +5,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from comlad.errors import Notice
-from comlad_server.advice._after._model_facts import ModelFacts
-from comlad_server.advice._after._verdict import advise_on_verdict
-from comlad_server.records import Verdict
-from comlad_server.session._judgment import judge_run
+from comlad_server.monitoring.advice.after.model_facts import ModelFacts
+from comlad_server.monitoring.advice.after.verdict import advise_on_verdict
+from comlad_server.records.verdict import Verdict
+from comlad_server.training.progress.judgment import judge_run
 from support.summaries import summary_with
 
 __all__ = ["Judged", "judged"]

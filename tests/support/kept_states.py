@@ -11,11 +11,14 @@ import numpy as np
 
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import StateVectors, fingerprint
-from comlad.rounds import Assignment, DeviceGroup, DeviceState, DeviceStates, LastAccepted
+from comlad.rounds.device import DeviceGroup
+from comlad.rounds.plan import Assignment, LastAccepted
+from comlad.rounds.states import DeviceState, DeviceStates
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Welcome, decode_welcome, encode_dataset
+from comlad.wire.arrays import encode_dataset
+from comlad.wire.welcome import Welcome, decode_welcome
 from comlad_device.storage.kept_states import KeptStates
-from comlad_server.messages import encode_welcome
+from comlad_server.network.connections.welcome import encode_welcome
 from support.samples import dense_payload, first_plan, small
 
 DEVICES = (3, 1)

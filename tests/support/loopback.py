@@ -15,26 +15,26 @@ from threading import Thread
 from typing import Any
 
 from comlad.errors import RoundError
-from comlad.experiment import (
-    ExternalAttack,
-    attack_claim,
-    code_directories,
-    read_experiment,
-    secrets_of,
-)
-from comlad.rounds import process_groups
+from comlad.experiment.attack_settings import attack_claim
+from comlad.experiment.experiment import ExternalAttack
+from comlad.experiment.secrets import secrets_of
+from comlad.experiment.toml_tables import code_directories, read_experiment
+from comlad.rounds.roles import process_groups
 from comlad.system.programs import new_event_loop
 from comlad.system.tls import PeerIdentity, read_keys
-from comlad_device.client import Client, ClientOptions, join_one_run
+from comlad_device.client.client import Client
+from comlad_device.client.options import ClientOptions
+from comlad_device.client.participation import join_one_run
 from comlad_device.launcher.launcher import ScriptLauncher
-from comlad_server._options import ServerOptions
-from comlad_server._server import serve
-from comlad_server.advice import before_run
-from comlad_server.events import Event
-from comlad_server.events.startup import ServerListening
-from comlad_server.events.training import RoundRecorded
-from comlad_server.records import RoundRecord
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.options import ServerOptions
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.startup import ServerListening
+from comlad_server.records.events.training import RoundRecorded
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.server import serve
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 from support.cluster import PATIENCE_S, summary_in, wait_until
 from support.expected_errors import raises
 

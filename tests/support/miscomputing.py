@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from comlad.rounds import Assignment, DeviceGroup, DeviceRound, run_devices
+from comlad.rounds.device import DeviceGroup, DeviceRound, run_devices
+from comlad.rounds.plan import Assignment
 
 # Receives the device id, the round and the first data subset of a recomputation.
 IsWrong = Callable[[int, int, int], bool]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from comlad.errors import Notice
-from comlad_server.records import from_json_values
+from comlad_server.records.json_values import from_json_values
 
 Source = pytest.LogCaptureFixture | Mapping[str, Any] | Iterable[Notice]
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Any
 
-from comlad.config import parse_overrides, with_overrides
+from comlad.config.overrides import parse_overrides, with_overrides
 
 
 def with_assignments(tables: dict[str, Any], assignments: Iterable[str]) -> dict[str, Any]:

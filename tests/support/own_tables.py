@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from comlad_lab.cli import main as comlad
+from comlad_cli.main import main as comlad
 from support.cluster import summary_in, write_experiment_file
 
 __all__ = ["experiment_on", "patients", "run_on"]

@@ -4,12 +4,14 @@ import json
 from pathlib import Path
 from typing import Any
 
-from comlad.experiment import read_experiment
-from comlad_lab.engines.replay import replay_run
-from comlad_lab.engines.run import RunSettings, run_inprocess
-from comlad_server.advice import before_run
-from comlad_server.records import RunReader, read_participation
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.replay import replay_run
+from comlad_cli.engines.run import RunSettings, run_inprocess
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.records.reader import RunReader
+from comlad_server.records.round_record import read_participation
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.result_files import ResultFiles
 from support.loopback import run_on_loopback
 

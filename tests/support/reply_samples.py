@@ -7,11 +7,14 @@ from typing import Any
 
 from comlad.algorithms.coding import Cyclic
 from comlad.algorithms.compression import Payload
-from comlad.rounds import Assignment, RoundPlan
-from comlad.wire import Welcome, decode_welcome, encode_dataset, parse_response, reply_messages
-from comlad.wire._replies import encode_reply
-from comlad_server.messages import Broadcast, encode_welcome
-from comlad_server.setup import PreparedRun
+from comlad.rounds.plan import Assignment, RoundPlan
+from comlad.wire.arrays import encode_dataset
+from comlad.wire.control import parse_response
+from comlad.wire.replies import encode_reply, reply_messages
+from comlad.wire.welcome import Welcome, decode_welcome
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.broadcast import Broadcast
 from support.samples import FLOAT64, small
 
 # `small`, prepared only once for the same assignments. A test must not change the result.

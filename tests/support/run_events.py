@@ -7,15 +7,17 @@ from urllib.request import urlopen
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
-from comlad.experiment import Experiment, read_experiment
-from comlad_server.advice import with_device_advice
-from comlad_server.events import Event
-from comlad_server.events.defense import CertificatesChecked
-from comlad_server.events.devices import DevicesReady
-from comlad_server.events.training import CheckpointWritten, RoundRecorded
-from comlad_server.monitoring._prometheus import MetricsCollector
-from comlad_server.monitoring._tracker import StatusTracker
-from comlad_server.records import AuditRecord, Finding, Participation, RoundRecord
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.monitoring.advice.devices import with_device_advice
+from comlad_server.monitoring.prometheus import MetricsCollector
+from comlad_server.monitoring.tracker import StatusTracker
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.defense import CertificatesChecked
+from comlad_server.records.events.devices import DevicesReady
+from comlad_server.records.events.training import CheckpointWritten, RoundRecorded
+from comlad_server.records.findings import Finding
+from comlad_server.records.round_record import AuditRecord, Participation, RoundRecord
 
 # Device 0 claims nothing, device 1 a sample count, and device 2 also metrics.
 CLAIMED = {

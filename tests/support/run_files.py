@@ -7,9 +7,10 @@ from typing import Any
 
 import tomli_w
 
-from comlad.config import RUN_FORMAT
-from comlad.experiment import write_experiment
-from comlad_server.records import RunReader, to_json_values
+from comlad.config.saved import RUN_FORMAT
+from comlad.experiment.toml_tables import write_experiment
+from comlad_server.records.json_values import to_json_values
+from comlad_server.records.reader import RunReader
 from support.run_events import experiment_of, round_event
 from support.summaries import summary_with
 

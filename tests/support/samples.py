@@ -21,15 +21,21 @@ from comlad.algorithms.aggregation import Context, Rows
 from comlad.algorithms.attacks import Attack
 from comlad.algorithms.compression import Draws, Payload, encode_indices
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment, secrets_of
-from comlad.rounds import DeviceGroup, RoundPlan, ServerState, device_group, device_messages
+from comlad.experiment.secrets import secrets_of
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.attacker import device_group
+from comlad.rounds.device import DeviceGroup, device_messages
+from comlad.rounds.plan import RoundPlan, ServerState
 from comlad.v1 import training_pb2 as pb
 from comlad_server.coordinator import inputs
-from comlad_server.ledger import ByteCount
-from comlad_server.messages import Inbox
-from comlad_server.rounds import Replies, RoundOutcome, aggregate_and_step, plan_round
-from comlad_server.setup import PreparedRun, prepare
-from comlad_server.stages import LazyVectors, MaskedVectors, RoundAggregator, SparseVectors
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.inbox import Inbox
+from comlad_server.training.replies import Replies
+from comlad_server.training.round import RoundOutcome, aggregate_and_step, plan_round
+from comlad_server.training.stages.aggregator import RoundAggregator
+from comlad_server.training.stages.vectors import LazyVectors, MaskedVectors, SparseVectors
 from support.overrides import with_assignments
 
 # The same examples in every run, without time limits.

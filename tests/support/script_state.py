@@ -9,10 +9,12 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
 from comlad.errors import Notice
-from comlad_device.script import Message, Readings, ScriptFacts, ScriptNotes, SnapshotVersions
 from comlad_device.script._communicator import Communicator
-from comlad_device.script._notes import NoteSender
 from comlad_device.script._undo import StateKeeper
+from comlad_device.script.channel import Message
+from comlad_device.script.notes import NoteSender, ScriptNotes
+from comlad_device.script.run_info import Readings, ScriptFacts
+from comlad_device.script.snapshots import SnapshotVersions
 
 FACTS = ScriptFacts("0" * 32, "run", rounds=10, device_count=2, config={"rate": 1})
 

@@ -5,7 +5,7 @@ from collections.abc import Coroutine
 from selectors import SelectSelector
 from typing import Any
 
-from comlad_server.connections.clock import RunningClock
+from comlad_server.network.connections.clock import RunningClock
 
 
 class SkippingSelector(SelectSelector):

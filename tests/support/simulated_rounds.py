@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from comlad.rounds import ServerState
-from comlad_lab.engines.inprocess import Simulation
-from comlad_lab.engines.inprocess._simulated_devices import Observer
-from comlad_server.rounds import RoundOutcome
-from comlad_server.session import Job
+from comlad.rounds.plan import ServerState
+from comlad_cli.engines.inprocess.simulated_devices import Observer
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.training.job import Job
+from comlad_server.training.round import RoundOutcome
 
 __all__ = ["simulate"]
 

@@ -35,8 +35,8 @@ ENDLESS = SIX_DEVICES | {"rounds": 10**7}
 IMPATIENT = ENDLESS | {"devices": SIX_DEVICES["devices"] | {"deadline_s": SAFE_DEADLINE_S}}
 
 _WITH_CONSTANTS = """
-from comlad_deploy.hosts import _connection, _host, _supervision
-from comlad_lab.cli import main
+from comlad_deploy.hosts import connection, host, supervision
+from comlad_cli.main import main
 {assignments}
 main()
 """
@@ -52,7 +52,7 @@ def run_on_hosts(
 
 def refusal_of(bed: Bed, tables: dict[str, Any], *options: str, hosts: str | None = None) -> str:
     """The output of a run that refuses its hosts, after it has waited for the setup of each."""
-    constants = f"_supervision.SETUP_WINDOW_S = {PATIENCE_S}"
+    constants = f"supervision.SETUP_WINDOW_S = {PATIENCE_S}"
     with live_run(bed, tables, *options, hosts=hosts, constants=constants) as run:
         assert run.wait() == 2, run.output
     return run.output
@@ -121,7 +121,7 @@ def live_run(
     hosts: str | None = None,
     constants: str = "",
 ) -> Iterator[LiveRun]:
-    """Start a run. `constants` shortens waits, as in "_connection.SILENCE_S = 12"."""
+    """Start a run. `constants` shortens waits, as in "connection.SILENCE_S = 12"."""
     home = bed.laptop.home
     file = write_experiment_file(home, tables)
     command = [sys.executable, "-P", "-c", _WITH_CONSTANTS.format(assignments=constants)]

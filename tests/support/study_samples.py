@@ -7,9 +7,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from comlad_lab.study import RunResult, Study, StudyResults, read_study, run_studies
-from comlad_lab.study._workers import Submit, compute
-from comlad_server.ledger import Figure
+from comlad_cli.study.command import run_studies
+from comlad_cli.study.file import Study, read_study
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.run_result import RunResult
+from comlad_cli.study.workers import Submit, compute
+from comlad_server.ledger.figures import Figure
 
 __all__ = [
     "AXES",

@@ -3,11 +3,12 @@
 from collections.abc import Mapping
 from typing import Any
 
-from comlad_server.advice import after_run
-from comlad_server.ledger import Bytes
-from comlad_server.records import EngineFacts, StorageFacts, Summary, Versions, to_json_values
-from comlad_server.session import Session
-from comlad_server.setup import PreparedRun
+from comlad_server.ledger.accounts import Bytes
+from comlad_server.monitoring.advice.after import after_run
+from comlad_server.records.json_values import to_json_values
+from comlad_server.records.summary import EngineFacts, StorageFacts, Summary, Versions
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.session import Session
 
 __all__ = ["VERSIONS", "purpose_bytes", "session_summary", "summary_with", "total_bytes"]
 

@@ -2,8 +2,11 @@
 
 from typing import Any
 
-from comlad_server.ledger import ByteCount, Direction, Layer, Ledger, Purpose, RoundRoles
-from comlad_server.records import to_json_values
+from comlad_server.ledger.accounts import Direction, Layer, Purpose
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.ledger.figures import RoundRoles
+from comlad_server.ledger.ledger import Ledger
+from comlad_server.records.json_values import to_json_values
 
 ESTIMATE_NOTE = "~ estimated: devices that share a connection get equal parts of it"
 

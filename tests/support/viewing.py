@@ -3,8 +3,8 @@
 from functools import partial
 from pathlib import Path
 
-from comlad_lab.commands import report as report_command
-from comlad_lab.commands import watch as watch_command
+from comlad_cli.commands import report as report_command
+from comlad_cli.commands import watch as watch_command
 
 __all__ = ["report", "watch"]
 

@@ -23,12 +23,17 @@ from typing import Any
 from threadpoolctl import threadpool_info, threadpool_limits
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import rounding_bound
-from comlad.rounds import Arithmetic, ArithmeticProbe, ServerState, describe_build
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor, AuditVerdict, Case, Verifier, has_same_arithmetic
-from comlad_server.setup import PreparedRun, prepare
+from comlad.rounds.arithmetic import Arithmetic, ArithmeticProbe, describe_build
+from comlad.rounds.plan import ServerState
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.audit.auditor import Auditor
+from comlad_server.audit.comparison import has_same_arithmetic
+from comlad_server.audit.evidence import Case
+from comlad_server.audit.verifier import AuditVerdict, Verifier
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 __all__ = ["COMPRESSOR_TABLES", "WITHOUT_AVX", "audit_different_host"]
 

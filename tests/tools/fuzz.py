@@ -34,16 +34,19 @@ from support.wire_trees import Nodes, broken, mutated_fields, parse, pool_of, wr
 
 from comlad.algorithms.compression._float_types import ValueType
 from comlad.errors import MessageError, Status
-from comlad.rounds import Assignment, LastAccepted, RoundPlan
-from comlad.rounds.stages import Downlink
+from comlad.rounds.plan import Assignment, LastAccepted, RoundPlan
+from comlad.rounds.stages.downlink import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ReadyClaims, counted_size, encode_ready
+from comlad.wire.chunks import counted_size
+from comlad.wire.control import ReadyClaims, encode_ready
 from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
-from comlad_server.ledger import ByteCount
-from comlad_server.messages import Broadcast, Inbox
-from comlad_server.rounds import Replies, plan_round
-from comlad_server.setup import PreparedRun
-from comlad_server.stages import MaskedVectors, SparseVectors
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.broadcast import Broadcast
+from comlad_server.training.inbox import Inbox
+from comlad_server.training.replies import Replies
+from comlad_server.training.round import plan_round
+from comlad_server.training.stages.vectors import MaskedVectors, SparseVectors
 
 __all__ = ["STREAMS", "Fuzz", "Outcomes", "Server", "setups"]
 

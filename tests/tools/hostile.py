@@ -20,7 +20,7 @@ from contextlib import ExitStack, suppress
 from support.http2 import PREFACE, Connection, framed
 
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._control import PROTOCOL
+from comlad.wire.control import PROTOCOL
 
 __all__ = ["KINDS", "Target"]
 

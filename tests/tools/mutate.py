@@ -50,8 +50,8 @@ AREAS = {
     "waiting": [f"{SERVER}/coordinator", f"{SERVER}/event_loop/_waiting.py"],
     "audits": [f"{SERVER}/audit", f"{SERVER}/event_loop/_audits.py"],
     "state": [
-        "common/comlad/rounds/_states.py",
-        "common/comlad/rounds/_buffers.py",
+        "common/comlad/rounds/states.py",
+        "common/comlad/rounds/buffers.py",
         f"{DEVICE}/script/_anchors.py",
         f"{DEVICE}/script/_serialization.py",
         f"{DEVICE}/script/_snapshots.py",
@@ -65,10 +65,10 @@ AREAS = {
     ],
     "host-files": [
         "deploy/comlad_deploy/device_files.py",
-        "deploy/comlad_deploy/hosts/_bundles.py",
-        "deploy/comlad_deploy/hosts/_files.py",
-        "deploy/comlad_deploy/hosts/_imports.py",
-        "deploy/comlad_deploy/hosts/_listed_files.py",
+        "deploy/comlad_deploy/hosts/bundles.py",
+        "deploy/comlad_deploy/hosts/files.py",
+        "deploy/comlad_deploy/hosts/imports.py",
+        "deploy/comlad_deploy/hosts/listed_files.py",
     ],
     "compressors": ["common/comlad/algorithms/compression"],
     "messages": [

@@ -14,8 +14,8 @@ import numpy as np
 from support.simulated_rounds import simulate
 from threadpoolctl import threadpool_limits
 
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 ROUNDS = 3000
 MEAN: dict[str, Any] = {"kind": "mean"}

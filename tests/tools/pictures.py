@@ -14,7 +14,7 @@ from PIL import Image
 from support.browser import Browser, open_browser
 
 from comlad.algorithms.coding import Cyclic
-from comlad_lab.commands.demo import demo
+from comlad_cli.commands.demo import demo
 
 ROOT = Path(__file__).parents[2]
 DRAWING = ROOT / "docs/concepts/cyclic-code.svg"

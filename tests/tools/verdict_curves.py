@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad_server.advice._after._model_facts import class_sizes, starts_untrained
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.monitoring.advice.after.model_facts import class_sizes, starts_untrained
+from comlad_server.setup.prepare import prepare
 
 CURVES = Path(__file__).parents[1] / "recorded" / "verdict-curves.jsonl"
 _NAMES = ("loss", "held_out_loss", "accuracy", "balanced_accuracy", "r2", "attack_success_rate")

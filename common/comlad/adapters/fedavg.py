@@ -32,7 +32,8 @@ from comlad.algorithms.aggregation import (
 )
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.arrays.tensors import BUFFERS, is_buffer, total_size, views
-from comlad.config import Fraction, PositiveInt, Validated, invalid_value_error, require
+from comlad.config.checks import invalid_value_error, require
+from comlad.config.fields import Fraction, PositiveInt, Validated
 from comlad.errors import ConfigError, MessageError, Notice, RoundError
 
 __all__ = ["GlobalModel", "RobustAveraging", "check_buffers", "quoted", "read_array"]

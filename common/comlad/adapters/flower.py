@@ -10,7 +10,7 @@ from numpy.random import Generator
 from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted, read_array
 from comlad.algorithms.aggregation import Aggregation, Aggregator, tolerated_count
 from comlad.arrays.tensors import BUFFERS
-from comlad.config import install_advice, require
+from comlad.config.checks import install_advice, require
 from comlad.errors import ConfigError, MessageError, Notice, log_notice
 
 try:

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted
 from comlad.algorithms.aggregation import Aggregation, Aggregator, UsesTrustedDevice
 from comlad.arrays.tensors import BUFFERS
-from comlad.config import install_advice, require
+from comlad.config.checks import install_advice, require
 from comlad.errors import ConfigError, MessageError, Notice, log_notice
 
 try:

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import read_file, unreadable_file_error
+from comlad.config.checks import read_file, unreadable_file_error
 from comlad.errors import ConfigError
-from comlad.system.paths import peer_path
+from comlad.paths import peer_path
 
 # The numpy dtype for each dtype of the safetensors format.
 _DTYPES = {

@@ -8,7 +8,9 @@ from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 
-from comlad.config import PositiveInt, is_reference, require_packages
+from comlad.config.checks import require_packages
+from comlad.config.fields import PositiveInt
+from comlad.plugins.files import is_reference
 from comlad.problems._interface import Objective
 from comlad.problems._pytorch.settings import NetworkSettings
 from comlad.problems.datasets import Arrays, Data, SampleData

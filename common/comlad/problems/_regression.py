@@ -11,7 +11,8 @@ from typing import Any, Literal, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import NonNegativeFloat, require
+from comlad.config.checks import require
+from comlad.config.fields import NonNegativeFloat
 from comlad.errors import join_names
 from comlad.problems._interface import Floats, Indices, Vector
 from comlad.problems._linear_models import (

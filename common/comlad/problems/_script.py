@@ -21,8 +21,10 @@ from comlad.arrays.tensors import (
     total_size,
     views,
 )
-from comlad.config import Validated, error_context, is_reference, loaded_function
+from comlad.config.checks import error_context
+from comlad.config.fields import Validated
 from comlad.errors import ConfigError, describe_exception
+from comlad.plugins.files import is_reference, loaded_function
 from comlad.problems._interface import (
     Indices,
     Objective,

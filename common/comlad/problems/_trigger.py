@@ -13,14 +13,9 @@ from typing import Any, cast
 
 import numpy as np
 
-from comlad.config import (
-    PositiveInt,
-    Validated,
-    error_context,
-    require,
-    unknown_name_error,
-    write_fields,
-)
+from comlad.config.checks import error_context, require
+from comlad.config.fields import PositiveInt, Validated, write_fields
+from comlad.config.names import unknown_name_error
 from comlad.errors import ConfigError, join_names
 from comlad.problems._interface import Floats, Indices, Objective, PredictingObjective, Vector
 from comlad.problems._subsets import SampleObjective

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import ip_address
 
-from comlad.config import is_loopback, split_address
+from comlad.config.arguments import is_loopback, split_address
 from comlad.errors import ConfigError
 from comlad.system.tcp import normalize_address
 

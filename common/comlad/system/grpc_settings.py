@@ -3,7 +3,7 @@
 import argparse
 import os
 
-from comlad.config import require
+from comlad.config.checks import require
 
 # The default of --keepalive. Pings at this interval keep an idle connection open, and reveal when
 # its peer has vanished.

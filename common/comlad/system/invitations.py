@@ -18,7 +18,8 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from comlad.config import check_address, require, split_address, unreadable_file_error
+from comlad.config.arguments import check_address, split_address
+from comlad.config.checks import require, unreadable_file_error
 from comlad.errors import ConfigError
 from comlad.system.certificates import identity_of
 from comlad.system.tls import PeerIdentity

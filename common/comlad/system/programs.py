@@ -26,7 +26,7 @@ from threading import Thread, current_thread, main_thread
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet
 
-from comlad.system.paths import expand_home, is_path
+from comlad.paths import expand_home, is_path
 
 if TYPE_CHECKING:  # these modules are slow to import
     import asyncio

@@ -19,7 +19,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from comlad.config import is_loopback
+from comlad.config.arguments import is_loopback
 from comlad.errors import ConfigError, Notice
 
 Address = tuple[str, int]

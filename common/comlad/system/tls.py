@@ -24,12 +24,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from comlad.config import (
+from comlad.config.arguments import format_ranges, id_ranges, parse_ranges
+from comlad.config.checks import (
     error_context,
-    format_ranges,
-    id_ranges,
     invalid_value_error,
-    parse_ranges,
     read_file,
     unreadable_file_error,
 )

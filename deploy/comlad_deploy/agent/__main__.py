@@ -22,9 +22,8 @@ import msgspec
 from comlad.errors import WARNINGS_FILE
 from comlad.system.files import state_home
 from comlad.system.watchdog import end_marked_processes, watchdog
-from comlad_deploy import _subprocesses
-from comlad_deploy.agent import _checks, _keys
-from comlad_deploy.agent._output import LastError, WarningFile
+from comlad_deploy import subprocesses
+from comlad_deploy.agent import checks, keys
 from comlad_deploy.agent.bootstrap import (
     REPLY_PREFIX,
     cache_directory,
@@ -53,6 +52,7 @@ from comlad_deploy.agent.messages import (
     Request,
     Start,
 )
+from comlad_deploy.agent.output import LastError, WarningFile
 from comlad_deploy.copies import Copies
 from comlad_deploy.fork_server import RUN_MODULE, ForkServer
 from comlad_deploy.gpus import gpu_variables, visible_gpus
@@ -86,7 +86,7 @@ class Agent:
         self._files = Install(bundles={}, folders=[])
         self._copies: Copies | None = None
         self._copy_error: OSError | None = None
-        self._processes: dict[int, _subprocesses.Process] = {}  # the latest one for each index
+        self._processes: dict[int, subprocesses.Process] = {}  # the latest one for each index
         self._warnings: dict[int, WarningFile] = {}  # by index
         self._tasks: list[asyncio.Task[None]] = []
         self._is_stopping = False
@@ -99,7 +99,7 @@ class Agent:
                 self._files = request
                 delete_unused(cache_directory())
             case Certify(ca=ca, certificates=certificates):
-                _keys.save_certificates(self._directory, ca, certificates)
+                keys.save_certificates(self._directory, ca, certificates)
             case Probe(port=port, is_tunnel=is_tunnel, greeting=greeting):
                 client_address = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
                 host = "127.0.0.1" if is_tunnel else client_address
@@ -113,7 +113,7 @@ class Agent:
 
     async def stop(self) -> None:
         self._is_stopping = True
-        await _subprocesses.stop(list(self._processes.values()))
+        await subprocesses.stop(list(self._processes.values()))
         if self._copies is not None:
             self._copies.remove_unchanged()
             self._copies.remove_empty_directories()
@@ -132,8 +132,8 @@ class Agent:
 
     def _probe(self, host: str, port: int, greeting: bytes) -> bool:
         if greeting:
-            return _checks.is_reachable(host, port, greeting)
-        return _checks.reaches_server(host, port, keys=self._directory / "keys/0")
+            return checks.is_reachable(host, port, greeting)
+        return checks.reaches_server(host, port, keys=self._directory / "keys/0")
 
     async def _prepare(self, request: Prepare) -> Prepared:
         # The agent of a lost connection may not have noticed the loss yet. Its devices would evict
@@ -144,16 +144,16 @@ class Agent:
 
         if request.experiment is not None:
             (self._directory / "experiment.toml").write_text(request.experiment, "utf-8")
-        imports = await _checks.import_modules(request.modules, self._marking)
+        imports = await checks.import_modules(request.modules, self._marking)
         gpus = visible_gpus(imports.gpu_count)
         self._gpus = gpus if request.deals_gpus else []
         self._process_count = request.process_count
         return Prepared(
-            public_keys=_keys.create_keys(self._directory, request.process_count),
+            public_keys=keys.create_keys(self._directory, request.process_count),
             import_error=imports.error,
             versions=dict(imports.versions),
             gpu_count=len(gpus),
-            missing_programs=_checks.missing_programs(request.programs),
+            missing_programs=checks.missing_programs(request.programs),
         )
 
     async def _run(self, index: int, request: ProcessRequest, delay_s: float) -> None:
@@ -177,7 +177,7 @@ class Agent:
             return
 
         self._processes[index] = process
-        self._tasks.append(asyncio.create_task(_subprocesses.kill_orphans(process)))
+        self._tasks.append(asyncio.create_task(subprocesses.kill_orphans(process)))
         failure = asyncio.create_task(_wait_for_failure(process, request))
         while not failure.done():
             await asyncio.wait([failure], timeout=_WARNING_POLL_S)
@@ -187,7 +187,7 @@ class Agent:
 
     async def _start(
         self, index: int, request: ProcessRequest, warnings: Path
-    ) -> _subprocesses.Process:
+    ) -> subprocesses.Process:
         command = [self._filled_in(word) for word in request.command]
         if request.program is not None:
             command = [*RUN_MODULE, PROGRAM_MODULES[request.program], *command[1:]]
@@ -200,7 +200,7 @@ class Agent:
         if request.has_script:  # as on one machine, since the thread count affects rounding
             variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS", "1")
 
-        return await _subprocesses.start(
+        return await subprocesses.start(
             command,
             stdout=_STDERR,
             cwd=self._filled_in(request.directory),
@@ -228,9 +228,9 @@ def bundled_files(install: Install) -> dict[str, Path]:
     return files
 
 
-async def _wait_for_failure(process: _subprocesses.Process, request: ProcessRequest) -> str | None:
+async def _wait_for_failure(process: subprocesses.Process, request: ProcessRequest) -> str | None:
     last_error = LastError()
-    failure = await _subprocesses.wait_for_failure(
+    failure = await subprocesses.wait_for_failure(
         process,
         name=request.name,
         program=request.program or "",

@@ -9,9 +9,5 @@ Every process has its own network namespace. Each link consists of two pairs of 
 (veth) interfaces. A relay process forwards packets between the pairs, and delays or drops them.
 The emulator therefore needs neither the kernel's netem module nor /dev/net/tun.
 
-Read `_emulator.py` first, then `_relay.py`.
+Read `emulator.py` first, then `relay.py`.
 """
-
-from comlad_deploy.emulation._emulator import Emulator, emulate
-
-__all__ = ["Emulator", "emulate"]

@@ -6,10 +6,11 @@ The package does not import this module, so that the relay need not load the ser
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 
-from comlad.config import format_ids
+from comlad.config.arguments import format_ids
 from comlad.errors import Notice
-from comlad_deploy.emulation._measurements import Measurements
-from comlad_server.records import EmulatedLink, EmulatedNetwork, RoundRecord, Summary
+from comlad_deploy.emulation.measurements import Measurements
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.records.summary import EmulatedLink, EmulatedNetwork, Summary
 
 # The parts of a round are reported only if the mean message has at least this size.
 _MIN_MESSAGE_BYTES = 256

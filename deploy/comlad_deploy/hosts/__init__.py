@@ -29,17 +29,3 @@
 - No host waits for a different host, and the server decides which devices the run needs.
 - Every wait for a host has a limit, and its reports can end a run only if that needs its devices.
 """
-
-from comlad_deploy.hosts._destination import parse_hosts
-from comlad_deploy.hosts._listed_files import listed_paths
-from comlad_deploy.hosts._plan import require_real_links
-from comlad_deploy.hosts._run import check_hosts, has_same_placement, run_on_hosts
-
-__all__ = [
-    "check_hosts",
-    "has_same_placement",
-    "listed_paths",
-    "parse_hosts",
-    "require_real_links",
-    "run_on_hosts",
-]

@@ -9,16 +9,10 @@ Values with the same lifetime share an object, and a new lifetime is a new objec
     Admission      until the server cannot resume a round; the device group and the decoder
     Stream         one connection
 
-No object outlasts those above it. Read `_stream.py` first: it replies to the server's messages.
+No object outlasts those above it. Read `stream.py` first: it replies to the server's messages.
 For each round, `RoundDecoder` returns an assignment, `Trainer` computes the reply in a thread, and
-`PendingReply` sends it. `_attempt.py` joins the run, `_client.py` reconnects, and
-`_participation.py` implements --keep-running.
+`PendingReply` sends it. `attempt.py` joins the run, `client.py` reconnects, and
+`participation.py` implements --keep-running.
 
 This package imports gRPC, so import it only after `configure_grpc`.
 """
-
-from comlad_device.client._client import Client
-from comlad_device.client._options import ClientOptions
-from comlad_device.client._participation import describe_failure, join_one_run, keep_running
-
-__all__ = ["Client", "ClientOptions", "describe_failure", "join_one_run", "keep_running"]

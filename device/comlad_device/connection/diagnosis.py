@@ -16,12 +16,12 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from comlad.config import split_address
+from comlad.config.arguments import split_address
 from comlad.errors import ConfigError
 from comlad.system.addresses import is_accidental_loopback, wildcard_for
 from comlad.system.tcp import normalize_address
 from comlad.system.tls import SERVER_NAME, TlsCredentials, read_keys
-from comlad_device.connection._proxy import Proxy
+from comlad_device.connection.proxy import Proxy
 
 _TIMEOUT_S = 3.0
 _NUMERIC = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV

@@ -25,20 +25,21 @@ from threadpoolctl import threadpool_limits
 from comlad.errors import ConfigError, MessageError
 from comlad.problems import PROBLEMS, Arrays
 from comlad.problems.model_files import BEST, EXPORTED, write_model_directory
-from comlad.rounds.stages import LocalUpdate, ScriptUpdate
+from comlad.rounds.stages.local_update import LocalUpdate
+from comlad.rounds.stages.scripts import ScriptUpdate
 from comlad.system.files import discard, is_held_open, open_private, remove, writing
 from comlad.system.resources import available_memory
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
+from comlad.wire.arrays import (
     DatasetDigest,
     EncodedDataset,
-    Welcome,
     check_final_offer,
     decode_dataset,
     decode_final_model,
-    encode_report,
 )
-from comlad_device.connection._best_model import (
+from comlad.wire.control import encode_report
+from comlad.wire.welcome import Welcome
+from comlad_device.connection.best_model import (
     BestModelChoice,
     check_has_best,
     mark_pending,

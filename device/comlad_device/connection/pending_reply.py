@@ -11,8 +11,9 @@ from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.compression import Payload
 from comlad.errors import MessageError
-from comlad.rounds import Assignment
-from comlad.wire import WORKING, reply_messages
+from comlad.rounds.plan import Assignment
+from comlad.wire.control import WORKING
+from comlad.wire.replies import reply_messages
 from comlad_device.connection.rpc import TrainStream, TransferLog
 
 _Payloads = Sequence[Payload | None]

@@ -22,21 +22,21 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from comlad.config import split_address
+from comlad.config.arguments import split_address
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system import grpc_settings
 from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter
 from comlad.system.tcp_backoff import keep_backoff_limited
 from comlad.system.tls import SERVER_NAME, TlsCredentials, read_keys
 from comlad.v1 import training_pb2 as pb
-from comlad_device.connection._outages import recover_from_outages
-from comlad_device.connection._proxy import proxy_for
 from comlad_device.connection.diagnosis import (
     Cause,
     ConnectionFailure,
     explain_failure,
     is_error_page,
 )
+from comlad_device.connection.outages import recover_from_outages
+from comlad_device.connection.proxy import proxy_for
 
 logger = logging.getLogger(__name__)
 

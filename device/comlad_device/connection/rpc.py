@@ -16,9 +16,11 @@ from google.protobuf.message_factory import GetMessageClass
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError
-from comlad.rounds import Assignment, DeviceGroup
+from comlad.rounds.device import DeviceGroup
+from comlad.rounds.plan import Assignment
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ChunkSizer, DatasetDigest, decode_estimator_state, estimator_state_bound
+from comlad.wire.arrays import DatasetDigest, decode_estimator_state, estimator_state_bound
+from comlad.wire.chunks import ChunkSizer
 from comlad_device.connection.diagnosis import is_error_page
 
 logger = logging.getLogger(__name__)

@@ -10,7 +10,9 @@ import logging
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems import Arrays
 from comlad.problems.datasets import SampleData, read_local_copy
-from comlad.wire import DatasetDigest, DatasetIndex, Welcome, decode_index, encode_samples
+from comlad.wire.arrays import DatasetDigest
+from comlad.wire.dataset_index import DatasetIndex, decode_index, encode_samples
+from comlad.wire.welcome import Welcome
 from comlad_device.connection.downloads import Datasets
 from comlad_device.connection.rpc import TrainStream
 

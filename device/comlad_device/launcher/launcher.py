@@ -8,9 +8,9 @@ from functools import partial
 from threading import Lock
 from typing import Any
 
-from comlad.config import format_ids
+from comlad.config.arguments import format_ids
 from comlad.errors import ConfigError
-from comlad.rounds.stages import Failure
+from comlad.rounds.stages.failure import Failure
 from comlad.system.programs import find_program
 from comlad_device.launcher.process import ScriptError, ScriptProcess
 

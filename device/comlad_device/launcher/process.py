@@ -22,30 +22,17 @@ from comlad.errors import ComladError, ConfigError
 from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rng import DeviceRandomStream, device_generator
-from comlad.rounds.stages import (
-    Failure,
-    FailureReason,
-    ScriptResult,
-    ScriptUpdate,
-    Signs,
-    TrainedModel,
-)
+from comlad.rounds.stages.failure import Failure, FailureReason
+from comlad.rounds.stages.scripts import ScriptResult, ScriptUpdate, TrainedModel
+from comlad.rounds.stages.signs import Signs
 from comlad.system.files import device_directory
 from comlad.system.gpus import VISIBLE_GPUS, listed_gpus
 from comlad.system.programs import OWN_GROUP, kill_family, kill_group, resolve_command, send_signal
-from comlad_device.script import (
-    INVITATION,
-    FailureReports,
-    Message,
-    Readings,
-    ScriptChannel,
-    ScriptFacts,
-    ScriptNotes,
-    SnapshotVersions,
-    failure_in,
-    failure_of_exit,
-    listen,
-)
+from comlad_device.script.channel import INVITATION, Message, ScriptChannel, listen
+from comlad_device.script.failures import FailureReports, failure_in, failure_of_exit
+from comlad_device.script.notes import ScriptNotes
+from comlad_device.script.run_info import Readings, ScriptFacts
+from comlad_device.script.snapshots import SnapshotVersions
 
 logger = logging.getLogger(__name__)
 

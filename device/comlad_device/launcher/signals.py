@@ -27,14 +27,14 @@ import psutil
 from comlad.system.programs import OWN_GROUP, SIGNAL_POLL_S, accept_sigterm
 from comlad.system.watchdog import end_marked_processes, marked_processes
 from comlad_device import INTERRUPTED
-from comlad_device.launcher._signal_targets import (
+from comlad_device.launcher.launcher import ScriptLauncher
+from comlad_device.launcher.signal_targets import (
     is_ignored,
     is_running,
     send,
     termination_targets,
     warning_targets,
 )
-from comlad_device.launcher.launcher import ScriptLauncher
 
 logger = logging.getLogger(__name__)
 

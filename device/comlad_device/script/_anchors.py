@@ -40,7 +40,7 @@ from comlad_device.script._serialization import (
     set_generator_state,
     to_bytes,
 )
-from comlad_device.script.model import local_shard
+from comlad_device.script.model.sharded import local_shard
 
 # This setting of an optimizer is never restored, because it is invalid on a CPU.
 HARDWARE_SETTING = "capturable"

@@ -23,9 +23,9 @@ from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array, Shapes, total_size
 from comlad.errors import ComladError
 from comlad.system.programs import OWN_GROUP, at_fork
-from comlad_device.script._channel import INVITATION, Message, ScriptChannel
-from comlad_device.script._failures import failure_of_error
-from comlad_device.script.model import ModelTensors, Reader
+from comlad_device.script.channel import INVITATION, Message, ScriptChannel
+from comlad_device.script.failures import failure_of_error
+from comlad_device.script.model.tensors import ModelTensors, Reader
 
 T = TypeVar("T")
 
@@ -171,7 +171,7 @@ def _announce_exit(channel: ScriptChannel) -> None:
 
 def _start_device(cleanup: ExitStack) -> str:
     """Start a comlad-device process, and return its invitation."""
-    command = [sys.executable, "-P", "-m", "comlad_device._for_parent"]
+    command = [sys.executable, "-P", "-m", "comlad_device.for_parent"]
     # The device gets its own group, so that Ctrl-C reaches only the script. It exits when the
     # channel closes.
     process = Popen(command, stdin=DEVNULL, stdout=PIPE, **OWN_GROUP)

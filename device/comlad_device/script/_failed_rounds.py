@@ -28,9 +28,9 @@ from comlad_device.script._anchors import (
     is_from_module,
     is_random_generator,
 )
-from comlad_device.script._notes import FAILED_ROUNDS, NoteSender
 from comlad_device.script._settings import find_settings
 from comlad_device.script._state import ScriptState
+from comlad_device.script.notes import FAILED_ROUNDS, NoteSender
 
 # A server returns at most to its older checkpoint, and by default writes one every 50 rounds.
 _KEPT_FAILURES = 100

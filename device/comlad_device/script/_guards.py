@@ -13,12 +13,9 @@ from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, views
 from comlad.errors import ConfigError, Notice, join_names
 from comlad_device.script._communicator import Communicator
-from comlad_device.script.model import (
-    ModelTensors,
-    bit_patterns,
-    modules_of_frozen_copy,
-    unsent_differences,
-)
+from comlad_device.script.model.frozen_copies import modules_of_frozen_copy
+from comlad_device.script.model.tensors import ModelTensors, bit_patterns
+from comlad_device.script.model.unsent import unsent_differences
 
 # Rounding is measured on at most about this many values of each tensor.
 _SAMPLED_VALUES = 2**16

@@ -7,13 +7,9 @@ from typing import Any
 
 from comlad.arrays.tensors import save_tensors
 from comlad_device.script._launch import process_group_rank, wait_for_ranks
-from comlad_device.script.model import (
-    ModelTensors,
-    full_value,
-    is_plain,
-    is_sharded,
-    summarize_unsent,
-)
+from comlad_device.script.model.sharded import full_value, is_sharded
+from comlad_device.script.model.tensors import ModelTensors, is_plain
+from comlad_device.script.model.unsent import summarize_unsent
 
 # 800 MB in float32. The server holds these values in memory, and repeats them in each model file.
 _MAX_FROZEN_VALUES = 200_000_000

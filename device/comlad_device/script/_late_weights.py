@@ -19,8 +19,10 @@ from comlad.arrays.tensors import Array, Layout, equal_up_to_rounding, is_torch,
 from comlad.errors import ConfigError
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._initial import is_storable
-from comlad_device.script._notes import LATE_WEIGHTS, NoteSender
-from comlad_device.script.model import ModelTensors, full_value, is_sharded, unsent_differences
+from comlad_device.script.model.sharded import full_value, is_sharded
+from comlad_device.script.model.tensors import ModelTensors
+from comlad_device.script.model.unsent import unsent_differences
+from comlad_device.script.notes import LATE_WEIGHTS, NoteSender
 
 _SAMPLED_VALUES = 2**10  # of each tensor
 _WHOLE_VALUES = 2**16  # a tensor up to this size is compared completely, since it may be a mask

@@ -28,7 +28,7 @@ def find_communicator(options: Mapping[str, Any]) -> Communicator:
     if not _has_several_ranks():
         return Communicator()
 
-    from comlad_device.script.ranks import join_ranks
+    from comlad_device.script.ranks.joining import join_ranks
 
     return join_ranks(options)
 
@@ -43,7 +43,7 @@ def check_all_ranks_joined(communicator: Communicator) -> None:
 
 def wait_for_ranks(function: str) -> None:
     """Wait until all ranks have called `function`; raises ComladError if one does not in time."""
-    from comlad_device.script.ranks import default_store, roll_call
+    from comlad_device.script.ranks.roll_call import default_store, roll_call
 
     roll_call(default_store(), function)
 

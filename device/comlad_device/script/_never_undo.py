@@ -16,7 +16,7 @@ from comlad_device.script._anchors import (
     is_data_loader,
     is_random_generator,
 )
-from comlad_device.script.model import modules_by_prefix
+from comlad_device.script.model.classification import modules_by_prefix
 
 
 class NeverUndone:

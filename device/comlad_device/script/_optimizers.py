@@ -17,7 +17,8 @@ from typing import Any
 from comlad.arrays.tensors import is_half_precision, is_torch
 from comlad.errors import ConfigError
 from comlad_device.script._anchors import has_state_dict
-from comlad_device.script.model import ModelTensors, is_module
+from comlad_device.script.model.classification import is_module
+from comlad_device.script.model.tensors import ModelTensors
 
 _FIX = (
     'pass all modules and parameters, as in comlad.join({"encoder": encoder, "head": head}), and '

@@ -16,25 +16,27 @@ from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_co
 from comlad.arrays.blocks import blocks
 from comlad.arrays.exact import bits_differ
 from comlad.arrays.tensors import Array, Layout, views
-from comlad.config import require
+from comlad.config.checks import require
 from comlad.errors import ComladError, ConfigError, Notice, log_notice
-from comlad.rounds.stages import Failure, FailureReason, Signs
+from comlad.rounds.stages.failure import Failure, FailureReason
+from comlad.rounds.stages.signs import Signs
 from comlad.system.files import writing
 from comlad.system.run_directory import RunDirectory
-from comlad_device.script._channel import Message
-from comlad_device.script._facts import FactReader, Readings, RunConfig, ScriptFacts
-from comlad_device.script._failures import failure_of_error, is_clean_exit
 from comlad_device.script._guards import Guards
-from comlad_device.script._inspection import Inspection
 from comlad_device.script._late_weights import LateWeights
 from comlad_device.script._launch import check_all_ranks_joined, find_communicator
-from comlad_device.script._notes import NoteSender
 from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._signs import SignGuard
 from comlad_device.script._subsets import SubsetReader
 from comlad_device.script._undo import StateKeeper
 from comlad_device.script._version import script_version
-from comlad_device.script.model import ModelTensors, accelerators_of
+from comlad_device.script.channel import Message
+from comlad_device.script.failures import failure_of_error, is_clean_exit
+from comlad_device.script.inspection import Inspection
+from comlad_device.script.model.accelerators import accelerators_of
+from comlad_device.script.model.tensors import ModelTensors
+from comlad_device.script.notes import NoteSender
+from comlad_device.script.run_info import FactReader, Readings, RunConfig, ScriptFacts
 
 logger = logging.getLogger("comlad")
 

@@ -18,15 +18,11 @@ import numpy as np
 
 from comlad.arrays.tensors import is_half_precision, is_torch, named_numbers, to_numpy
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.rounds import LOCAL_PREFIX
-from comlad.wire import check_metrics
-from comlad_device.script.model import (
-    ModelTensors,
-    bit_patterns,
-    is_sharded,
-    local_shard,
-    without_side_effects,
-)
+from comlad.rounds.evaluation import LOCAL_PREFIX
+from comlad.wire.control import check_metrics
+from comlad_device.script.model.sharded import is_sharded, local_shard
+from comlad_device.script.model.side_effects import without_side_effects
+from comlad_device.script.model.tensors import ModelTensors, bit_patterns
 
 logger = logging.getLogger("comlad")
 

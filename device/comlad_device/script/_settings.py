@@ -22,7 +22,7 @@ from comlad_device.script._anchors import (
     is_data_loader,
     is_object,
 )
-from comlad_device.script._facts import Readings, ScriptFacts, is_experiment_key
+from comlad_device.script.run_info import Readings, ScriptFacts, is_experiment_key
 
 
 class Origin(NamedTuple):

@@ -13,9 +13,9 @@ from typing import Any
 
 from comlad.arrays.tensors import Array, Shapes
 from comlad.errors import Notice, join_names
-from comlad.rounds.stages import Signs, ignored_setting_notice, skipped_decay_notice
+from comlad.rounds.stages.signs import Signs, ignored_setting_notice, skipped_decay_notice
 from comlad_device.script._unused_weights import UnusedWeights
-from comlad_device.script.model import ModelTensors
+from comlad_device.script.model.tensors import ModelTensors
 
 # A vote that moves a weight this many times as far as the script does defeats a small rate. With
 # AdamW's default rate and one step per round, the factor is 20 for a model with 10,000 weights.

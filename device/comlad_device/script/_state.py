@@ -18,10 +18,11 @@ from comlad_device.script._anchors import (
     shard_of,
     values_of,
 )
-from comlad_device.script._facts import Readings
 from comlad_device.script._serialization import Placement, to_bytes
 from comlad_device.script._settings import Origin, find_settings
-from comlad_device.script.model import ModelTensors, is_sharded
+from comlad_device.script.model.sharded import is_sharded
+from comlad_device.script.model.tensors import ModelTensors
+from comlad_device.script.run_info import Readings
 
 
 class _Snapshot(NamedTuple):

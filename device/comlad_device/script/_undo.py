@@ -3,7 +3,7 @@
 The rule is: **a round whose update the server does not use is undone, except for `never_undo`, and
 except that a round that has failed does not get its random numbers and batches back.**
 
-- `_snapshots.py` returns the script to the snapshot of its last accepted update.
+- `snapshots.py` returns the script to the snapshot of its last accepted update.
 - `_never_undo.py` and `_failed_rounds.py` implement the two exceptions.
 - `_settings.py` checks that the script can continue from a restored state.
 """
@@ -14,15 +14,15 @@ from hashlib import sha256
 from typing import Any
 
 from comlad.errors import Notice
-from comlad_device.script._channel import Message
 from comlad_device.script._communicator import Communicator
-from comlad_device.script._facts import Readings, ScriptFacts
 from comlad_device.script._failed_rounds import FailedRounds, find_counters
 from comlad_device.script._never_undo import NeverUndone, refuse_privacy_in
-from comlad_device.script._notes import NEVER_UNDO, NoteSender
 from comlad_device.script._optimizers import require_trained_in_model, trained_ids
 from comlad_device.script._settings import AcceptedChanges, replaced_setting_warnings
 from comlad_device.script._state import ScriptState
+from comlad_device.script.channel import Message
+from comlad_device.script.notes import NEVER_UNDO, NoteSender
+from comlad_device.script.run_info import Readings, ScriptFacts
 
 
 class StateKeeper:

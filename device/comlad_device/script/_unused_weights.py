@@ -1,6 +1,6 @@
 """Find the weights that a script's data has not used in a round, and remove their change.
 
-`comlad.rounds.stages._signs` explains why. A weight is *unused* if its gradient is zero in every
+`comlad.rounds.stages.signs` explains why. A weight is *unused* if its gradient is zero in every
 step of a PyTorch optimizer. The gradient is the one that the optimizer receives, so the result
 reveals nothing that the noise of private training hides.
 
@@ -17,7 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.arrays.tensors import Array, Shapes, is_half_precision, to_numpy, views
-from comlad_device.script.model import ModelTensors, full_value, is_sharded, local_shard
+from comlad_device.script.model.sharded import full_value, is_sharded, local_shard
+from comlad_device.script.model.tensors import ModelTensors
 
 # In a shorter row, the values could be proportional to the weights by chance.
 _MIN_ROW_LENGTH = 4

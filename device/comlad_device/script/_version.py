@@ -11,9 +11,10 @@ import sys
 from hashlib import sha256
 from pathlib import Path
 
-from comlad.config import import_root, require, source_digest, source_digests
+from comlad.config.checks import require
 from comlad.errors import ConfigError
-from comlad.wire import VERSION_REQUIREMENT, is_version
+from comlad.plugins.files import import_root, source_digest, source_digests
+from comlad.wire.failures import VERSION_REQUIREMENT, is_version
 
 _DIGEST_LENGTH = 8  # hexadecimal digits; the digest detects mistakes, not attacks
 _OWN_PACKAGES = ("comlad", "comlad_device")

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 from cryptography import x509
 
-from comlad.config import read_file
+from comlad.config.checks import read_file
 from comlad.errors import ConfigError
 from comlad.system.files import move, write_key_file
 from comlad.system.invitations import Invitation

@@ -40,12 +40,12 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.memory import load_mapped
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.rounds import DeviceStates, StateHistory
+from comlad.rounds.states import DeviceStates, StateHistory
 from comlad.system.files import discard, move, open_synced, state_home, write_record
 from comlad.system.locks import lock, lock_if_supported
 from comlad.system.portability import PAGE_BYTES, write_uncached
 from comlad.system.run_directory import run_containing
-from comlad.wire import Welcome
+from comlad.wire.welcome import Welcome
 
 logger = logging.getLogger(__name__)
 

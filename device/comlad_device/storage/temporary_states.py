@@ -13,8 +13,8 @@ import numpy as np
 
 from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.arrays.memory import is_large
-from comlad.rounds import DeviceStates
-from comlad.rounds.stages import DeviceMethod
+from comlad.rounds.stages.method import DeviceMethod
+from comlad.rounds.states import DeviceStates
 
 logger = logging.getLogger(__name__)
 

@@ -6,8 +6,9 @@ from typing import NamedTuple
 
 from threadpoolctl import threadpool_limits
 
-from comlad.rounds import NO_STATE, Assignment, DeviceStates
-from comlad.rounds.stages import LocalResult
+from comlad.rounds.plan import Assignment
+from comlad.rounds.stages.local_update import LocalResult
+from comlad.rounds.states import NO_STATE, DeviceStates
 from comlad_device.connection.pending_reply import Computed, send_heartbeats_until_done
 from comlad_device.connection.rpc import TrainStream
 

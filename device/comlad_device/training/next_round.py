@@ -1,6 +1,6 @@
 """Train the next round before its plan arrives, in a run with [devices] overlap.
 
-Training ahead changes only when a reply is computed; `comlad.rounds.stages.OverlappedStart` defines
+Training ahead changes only when a reply is computed; the stage `OverlappedStart` defines
 the reply itself. It assumes that the server accepts the reply in transit. Otherwise the work is
 lost, and the device trains the round again, which can make it late once more. To break that cycle,
 a device trains ahead only if the server has accepted its reply to the previous round.
@@ -11,8 +11,11 @@ from collections.abc import Sequence
 import numpy as np
 
 from comlad.algorithms.compression import Payload
-from comlad.rounds import Assignment, DeviceGroup, DeviceStates, LastAccepted
-from comlad.rounds.stages import DeviceMethod, LocalResult
+from comlad.rounds.device import DeviceGroup
+from comlad.rounds.plan import Assignment, LastAccepted
+from comlad.rounds.stages.local_update import LocalResult
+from comlad.rounds.stages.method import DeviceMethod
+from comlad.rounds.states import DeviceStates
 
 
 def slots_ahead(

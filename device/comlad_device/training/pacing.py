@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from math import ceil
 
-from comlad.config import require
-from comlad.rounds import Assignment
-from comlad.rounds.stages import LocalUpdate
-from comlad.wire import Utilization, encode_utilization
+from comlad.config.checks import require
+from comlad.rounds.plan import Assignment
+from comlad.rounds.stages.local_update import LocalUpdate
+from comlad.wire.diagnostics import Utilization, encode_utilization
 
 _Clock = Callable[[], float]
 

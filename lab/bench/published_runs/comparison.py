@@ -4,8 +4,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from comlad_lab.study import RunResult
-from comlad_lab.study._cells import TCP_BYTES
+from comlad import RunResult
+from comlad_cli.study.cells import TCP_BYTES
 
 Row = Mapping[str, str]  # a row of a CSV file, by column
 

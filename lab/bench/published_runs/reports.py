@@ -15,21 +15,15 @@ from typing import Any
 
 from bench.harness import in_new_process
 from bench.published_runs.comparison import Row
+from comlad import RunResult, StudyResults
 from comlad.errors import ConfigError
 from comlad.system.files import to_csv
-from comlad_lab.commands.reproduce import CALCULATIONS
-from comlad_lab.study import (
-    Runner,
-    RunOptions,
-    RunResult,
-    Study,
-    StudyResults,
-    TableOptions,
-    read_study,
-    study_file,
-)
-from comlad_lab.study._result_tables import results_rows
-from comlad_lab.study._workers import compute
+from comlad_cli.commands.reproduce import CALCULATIONS
+from comlad_cli.study.file import Study, read_study, study_file
+from comlad_cli.study.options import TableOptions
+from comlad_cli.study.result_tables import results_rows
+from comlad_cli.study.runner import Runner, RunOptions
+from comlad_cli.study.workers import compute
 
 ROOT = Path(__file__).parents[3]
 

@@ -1,6 +1,6 @@
 """Measures for the audit studies."""
 
-from comlad_lab.study import RunResult
+from comlad import RunResult
 
 
 def caught(run: RunResult) -> float:

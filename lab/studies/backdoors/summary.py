@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from comlad_lab.output.figures import COLORS, drawing
+from comlad_cli.output.figures import COLORS, drawing
 
 HERE = Path(__file__).parent
 STUDIES = "backdoors", "other-defenses", "backdoors-audits"

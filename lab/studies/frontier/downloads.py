@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 from study import EXAMPLES, SEEDS
 
-from comlad_server.events import parse_event
+from comlad_server.records.events.base import parse_event
 
 # The experiment of each task, and the name of its data.
 TASKS = {

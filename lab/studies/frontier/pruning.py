@@ -8,7 +8,7 @@ from comlad.algorithms.attacks import Oppose, View
 from comlad.algorithms.attacks._interface import Vector
 from comlad.algorithms.attacks._layers import linear_layers
 from comlad.algorithms.estimators import StateVectors
-from comlad.config import NonNegativeFloat, NonNegativeInt
+from comlad.config.fields import NonNegativeFloat, NonNegativeInt
 
 _AVERAGE = "average_model"
 

@@ -9,8 +9,8 @@ import numpy as np
 from matplotlib import ticker
 from study import METHODS, NO_ATTACK, SUITE, Run, read_rows
 
-from comlad.wire import readable_bytes
-from comlad_lab.output.figures import COLORS, drawing
+from comlad.wire.byte_units import readable_bytes
+from comlad_cli.output.figures import COLORS, drawing
 
 TASK_NAMES = {
     "digits": "Digits, softmax regression",

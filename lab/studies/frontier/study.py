@@ -17,9 +17,9 @@ import numpy as np
 
 import comlad
 from comlad.algorithms.attacks import standard_attacks
-from comlad.experiment import read_experiment_file
-from comlad.rounds import draw_tasks
-from comlad_server.setup import prepare
+from comlad.experiment.files import read_experiment_file
+from comlad.rounds.plan import draw_tasks
+from comlad_server.setup.prepare import prepare
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parents[2] / "examples"

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 from matplotlib.axes import Axes
 
-from comlad_lab.output.figures import COLORS, drawing
+from comlad_cli.output.figures import COLORS, drawing
 
 HERE = Path(__file__).parent
 SUBSETS = 10

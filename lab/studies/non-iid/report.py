@@ -21,7 +21,7 @@ from study import (
 )
 from tasks import MAIN_TASKS, VETO_TASKS, Run
 
-from comlad_lab.output.figures import COLORS, drawing
+from comlad_cli.output.figures import COLORS, drawing
 
 NAMES = {
     "oracle": "Oracle (FedAvg)",

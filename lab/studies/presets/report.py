@@ -16,7 +16,7 @@ from settings import (
 )
 from study import NO_ATTACK, SEEDS, TUNING_SEED, read_results
 
-from comlad_lab.output.tables import Table
+from comlad_cli.output.tables import Table
 
 # A default is recommended if its worst case is within this many points of the baseline.
 MAX_LOSS = 10

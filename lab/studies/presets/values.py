@@ -1,6 +1,6 @@
 """The value of the tables whose runs differ in length."""
 
-from comlad_lab.study import RunResult
+from comlad import RunResult
 
 
 def final_accuracy(run: RunResult) -> float:

@@ -11,7 +11,7 @@ from comlad.algorithms.attacks._interface import Vector
 from comlad.algorithms.attacks._optimal import aggregator_effect
 from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.algorithms.estimators import StateVectors
-from comlad.config import MomentumFactor, PositiveFloat
+from comlad.config.fields import MomentumFactor, PositiveFloat
 
 _GRADIENT = "gradient"
 

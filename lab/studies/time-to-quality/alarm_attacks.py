@@ -17,11 +17,12 @@ from torch import Tensor
 
 from comlad.algorithms.attacks import AttackCapabilities, View
 from comlad.algorithms.estimators import Vector
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.system.allocator import keep_freed_memory
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.session import Snapshot
-from comlad_server.setup import PreparedRun, prepare
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.snapshot import Snapshot
 
 DEVICES = 10
 ATTACKERS = 3

@@ -19,11 +19,11 @@ from defenses import DEFENSES, LONG_AUDITS, experiment
 from task import HERE
 from threadpoolctl import threadpool_limits
 
-from comlad.experiment import read_experiment
-from comlad.rounds import device_messages
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
 from comlad.system.allocator import keep_freed_memory
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import prepare
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepare import prepare
 
 COSTS = HERE / "costs.json"
 PASSES = 15

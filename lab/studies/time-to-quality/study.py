@@ -19,10 +19,10 @@ from defenses import (
 from task import HERE, SEEDS, TUNING_SEED
 
 import comlad
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.system.allocator import keep_freed_memory
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import prepare
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepare import prepare
 
 RESULTS = HERE / "results.csv"
 COLUMNS = ["size", "method", "attack", "seed", "loss", "simulated_seconds", "rounds", "caught"]

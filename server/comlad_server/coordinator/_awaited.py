@@ -3,7 +3,7 @@
 import math
 from collections.abc import Collection, Set
 
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 from comlad_server.coordinator._cohort import Cohort, ReplyStatus
 from comlad_server.coordinator._exchanges import SILENCE_S, Exchange, Exchanges
 from comlad_server.coordinator._stragglers import ReplyTimes

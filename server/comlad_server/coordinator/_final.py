@@ -14,7 +14,7 @@ Two settings make the run wait longer for a device, even after it has left:
 import math
 from collections.abc import Iterable, Set
 
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S, SILENCE_S, Exchanges
 from comlad_server.coordinator._timers import Timers

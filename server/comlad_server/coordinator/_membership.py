@@ -6,7 +6,7 @@ Each round records its membership, so that a replay can follow the changes.
 
 from dataclasses import asdict, dataclass, fields, replace
 
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ import math
 from collections.abc import Collection, Mapping, Set
 
 from comlad.errors import RoundError, join_names
-from comlad.rounds import SHORTEST_DEADLINE_S
+from comlad.rounds.device_settings import SHORTEST_DEADLINE_S
 from comlad_server.coordinator._account import INITIAL_BALANCE_S
 from comlad_server.coordinator._awaited import AwaitedDevices
 from comlad_server.coordinator._cohort import MutableCohort, ReplyStatus

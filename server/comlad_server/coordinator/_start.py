@@ -4,7 +4,7 @@ import math
 from collections.abc import Set
 from functools import cached_property
 
-from comlad.rounds import SHORTEST_DEADLINE_S
+from comlad.rounds.device_settings import SHORTEST_DEADLINE_S
 from comlad_server.coordinator._account import INITIAL_BALANCE_S, WaitAccount
 from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S
 from comlad_server.coordinator._tally import TallyPolicy

@@ -1,9 +1,1 @@
-"""Monitoring of a run: live status, health checks, metrics and device tables.
-
-Read `_services.py` first. Its services all report the status that `_tracker.py` builds from events.
-"""
-
-from comlad_server.monitoring._services import Operations
-from comlad_server.monitoring._tracker import StatusTracker
-
-__all__ = ["Operations", "StatusTracker"]
+"""Everything that only watches a run: log, live status, metrics, dashboard and advice."""

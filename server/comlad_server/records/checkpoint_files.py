@@ -25,9 +25,9 @@ from numpy.typing import NDArray
 
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import is_large, pooled, recycled
-from comlad.config import RUN_FORMAT, format_error
+from comlad.config.saved import RUN_FORMAT, format_error
 from comlad.errors import ConfigError
-from comlad.rounds import LastAccepted
+from comlad.rounds.plan import LastAccepted
 from comlad.system.files import discard, replacing
 
 _HEADER_KEY = "header"

@@ -12,7 +12,7 @@ import math
 import re
 from collections.abc import Collection
 
-from comlad.rounds import SITE_PREFIX, Evaluation, is_local_metric
+from comlad.rounds.evaluation import SITE_PREFIX, Evaluation, is_local_metric
 from comlad.system.printable import printable
 
 # The standard names, in the order of their importance.

@@ -17,22 +17,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment
+from comlad.experiment.experiment import Experiment
 from comlad.rng import device_key
-from comlad.rounds import describe_build
+from comlad.rounds.arithmetic import describe_build
 from comlad.system.files import replacing
 from comlad.system.portability import sync_directory
 from comlad.version import __version__
-from comlad_server.audit import Auditor, AuditVerdict, Case
-from comlad_server.hooks import RoundHook
-from comlad_server.records import (
-    Finding,
-    Totals,
-    from_json_values,
-    to_json_values,
-    translate_read_errors,
-)
-from comlad_server.stages import Method
+from comlad_server.audit.auditor import Auditor
+from comlad_server.audit.evidence import Case
+from comlad_server.audit.verifier import AuditVerdict
+from comlad_server.records.findings import Finding
+from comlad_server.records.json_values import from_json_values, to_json_values
+from comlad_server.records.reader import translate_read_errors
+from comlad_server.records.totals import Totals
+from comlad_server.training.hooks import RoundHook
+from comlad_server.training.stages.method import Method
 
 AUDITS = "audits"
 

@@ -14,15 +14,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import import_root, refuse_outdated_run
+from comlad.config.saved import refuse_outdated_run
 from comlad.errors import ConfigError, Notice
-from comlad.experiment import (
-    Experiment,
-    ExternalAttack,
-    fixed_settings,
-    python_files,
-    without_locations,
-)
+from comlad.experiment.experiment import Experiment, ExternalAttack
+from comlad.experiment.saved_paths import without_locations
+from comlad.experiment.toml_tables import fixed_settings, python_files
+from comlad.plugins.files import import_root
 from comlad.problems import Torch, runs_scripts
 from comlad.problems.datasets import SampleData
 from comlad.system.portability import sync_directory
@@ -35,11 +32,12 @@ from comlad_server.records.checkpoint_files import (
     write_checkpoint,
 )
 from comlad_server.records.restarts import Restart
-from comlad_server.session import Snapshot
-from comlad_server.setup import PreparedRun, check_membership_change
+from comlad_server.setup.membership_changes import check_membership_change
+from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoint_schedule import CheckpointSchedule
 from comlad_server.storage.run_file import RunInfo
+from comlad_server.training.snapshot import Snapshot
 
 _KEPT_CHECKPOINTS = 2
 

@@ -11,14 +11,8 @@ from pathlib import Path
 
 from comlad.system.files import write_record
 from comlad.system.run_directory import RunDirectory
-from comlad_server.records import (
-    JoinedDevices,
-    JoinRecord,
-    from_json_values,
-    group_joins,
-    joins_by_device,
-    to_json_values,
-)
+from comlad_server.records.joins import JoinedDevices, JoinRecord, group_joins, joins_by_device
+from comlad_server.records.json_values import from_json_values, to_json_values
 
 JOIN_FILE = "joins.jsonl"
 

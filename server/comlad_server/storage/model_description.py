@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective
 from comlad.problems.datasets import Encoding
-from comlad_server.setup import PreparedRun
+from comlad_server.setup.prepared import PreparedRun
 
 
 def describe_model(prepared: PreparedRun, parameters: NDArray[np.float64]) -> dict[str, Any] | None:

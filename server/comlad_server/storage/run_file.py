@@ -21,12 +21,16 @@ from typing import Any, Self
 from msgspec import Struct
 
 from comlad.errors import Notice
-from comlad.experiment import Experiment, fixed_settings, without_locations
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.saved_paths import without_locations
+from comlad.experiment.toml_tables import fixed_settings
 from comlad.system.files import write_record
-from comlad.wire import RUN_ID_BYTES, is_run_id
+from comlad.wire.run_id import RUN_ID_BYTES, is_run_id
 from comlad_server.coordinator import Membership
-from comlad_server.records import ScriptPeriod, Summary, from_json_values, to_json_values
+from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.notices import align_warnings
+from comlad_server.records.script_period import ScriptPeriod
+from comlad_server.records.summary import Summary
 
 RUN_FILE = "run.json"
 

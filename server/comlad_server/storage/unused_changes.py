@@ -4,12 +4,14 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from comlad.config import read_saved_tables
+from comlad.config.saved import read_saved_tables
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, without_locations, write_experiment
-from comlad_server.session import Selection
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.saved_paths import without_locations
+from comlad.experiment.toml_tables import write_experiment
 from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoints import Checkpoint
+from comlad_server.training.progress.best_model import Selection
 
 # The tables that a resumed run may change.
 _CHANGEABLE_TABLES = ("script", "evaluation", "network", "devices")

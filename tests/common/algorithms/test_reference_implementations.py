@@ -19,9 +19,11 @@ from support.loopback import run_on_loopback
 import comlad
 from comlad.algorithms.byz_dm21 import byz_dm21, top_k
 from comlad.algorithms.com_lad import Floats, com_lad, draw_coordinates
-from comlad.experiment import read_experiment, read_experiment_file
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import FiniteSumObjective
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 Table = dict[str, Any]
 

@@ -4,7 +4,7 @@ from itertools import combinations
 import pytest
 from support.expected_errors import raises
 
-from comlad.config import check_address, format_ids, is_loopback, parse_ids
+from comlad.config.arguments import check_address, format_ids, is_loopback, parse_ids
 from comlad.errors import ConfigError
 
 

@@ -20,8 +20,8 @@ from comlad.algorithms.coding import CodingCapabilities
 from comlad.algorithms.compression import CompressorCapabilities
 from comlad.algorithms.estimators import EstimatorCapabilities
 from comlad.algorithms.optimizers import StepCapabilities
-from comlad.config import Capabilities
-from comlad_lab.output.listing import REGISTRIES
+from comlad.plugins.capabilities import Capabilities
+from comlad_cli.output.listing import REGISTRIES
 
 BUILTIN = tomllib.loads(Path(__file__).with_name("builtin_capabilities.toml").read_text("utf-8"))
 FAMILIES: dict[str, type[Capabilities]] = {

@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 from support.expected_errors import raises
 
-from comlad.config import error_context, install_advice, require, require_packages
+from comlad.config.checks import error_context, install_advice, require, require_packages
 
 
 def test_error_context_prefixes_the_message_and_the_key() -> None:

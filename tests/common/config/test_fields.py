@@ -14,10 +14,10 @@ from support.expected_errors import raises
 from support.samples import repeatable, texts
 
 from comlad import config
-from comlad.config import PositiveInt, Validated, read_fields, require, write_fields
-from comlad.config._fields import _declared_ranges
+from comlad.config.checks import require
+from comlad.config.fields import PositiveInt, Validated, _declared_ranges, read_fields, write_fields
 from comlad.errors import ErrorCode
-from comlad_lab.output.listing import REGISTRIES
+from comlad_cli.output.listing import REGISTRIES
 
 
 @dataclass(frozen=True)

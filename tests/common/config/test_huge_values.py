@@ -11,11 +11,13 @@ from docs.site.schema import FAMILIES, PLAIN, table_schema
 from support.example_copies import EXAMPLES
 
 import comlad
-from comlad.config import OptionParser, Override, parts_of
+from comlad.config.checks import parts_of
+from comlad.config.names import OptionParser
+from comlad.config.overrides import Override
 from comlad.errors import ComladError, ConfigError, brief, describe_exception
-from comlad.experiment import read_experiment
-from comlad_lab.cli import main
-from comlad_lab.study import read_study
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.main import main
+from comlad_cli.study.file import read_study
 
 BASE: dict[str, Any] = {
     "rounds": 1,

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 from support.expected_errors import raises
 
-from comlad.config import load_server_references, register_function
+from comlad.plugins.files import load_server_references
+from comlad.plugins.live_functions import register_function
 
 CELL = """
 from dataclasses import dataclass

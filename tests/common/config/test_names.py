@@ -12,13 +12,19 @@ from support.expected_errors import raises
 from support.overrides import with_assignments
 
 import comlad.config
-from comlad.config import parse_overrides, read_toml, unknown_name_error
-from comlad.experiment import read_experiment, read_experiment_file
-from comlad.experiment.network import Network
-from comlad.experiment.network._table import _ServerKeys
-from comlad.rounds import Audit, Devices, Evaluation
-from comlad.rounds.stages import Downlink, Local, Sampling
-from comlad_lab.output.listing import REGISTRIES
+from comlad.config.names import unknown_name_error
+from comlad.config.overrides import parse_overrides
+from comlad.config.toml import read_toml
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import read_experiment
+from comlad.links.table import Network, _ServerKeys
+from comlad.rounds.audit_settings import Audit
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.evaluation import Evaluation
+from comlad.rounds.stages.downlink import Downlink
+from comlad.rounds.stages.local_steps import Local
+from comlad.rounds.stages.tasks import Sampling
+from comlad_cli.output.listing import REGISTRIES
 
 ALIASES = read_toml(Path(comlad.config.__file__).with_name("_aliases.toml"))
 BASE = {

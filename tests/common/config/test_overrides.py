@@ -6,7 +6,7 @@ import pytest
 from support.expected_errors import raises
 from support.overrides import with_assignments
 
-from comlad.config import Override, add_change_options, parse_overrides, with_overrides
+from comlad.config.overrides import Override, add_change_options, parse_overrides, with_overrides
 
 # Without quotes or escapes, --set would refuse these strings or read a different value.
 AMBIGUOUS = ["7", "1e3", "true", "nan", "2027-01-01", "[a]", "{a=1}", "'a'", '"', " a ", "1\x7f"]

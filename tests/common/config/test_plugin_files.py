@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 from support.expected_errors import raises
 
-from comlad.config import (
+from comlad.errors import ConfigError, ErrorCode
+from comlad.plugins.files import (
     load_references,
     load_server_references,
+    loaded_class,
     loaded_function,
     referenced_files,
     without_directories,
 )
-from comlad.config._plugin_files import loaded_class
-from comlad.errors import ConfigError, ErrorCode
 
 MIRROR = """
 from dataclasses import dataclass

@@ -4,9 +4,10 @@ import pytest
 from support.command_lines import PROGRAMS
 from support.expected_errors import raises
 
-from comlad.config import parse_overrides, with_overrides
+from comlad.config.overrides import parse_overrides, with_overrides
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, read_experiment
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment
 
 BASE = {
     "rounds": 2,

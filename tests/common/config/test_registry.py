@@ -12,8 +12,8 @@ from comlad.algorithms.coding import CODINGS
 from comlad.algorithms.compression import COMPRESSORS
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.algorithms.optimizers import STEPS
-from comlad.config import Registry
 from comlad.errors import ConfigError, ErrorCode
+from comlad.plugins.registry import Registry
 from comlad.problems import PROBLEMS
 
 

@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 from support.expected_errors import raises
 
-from comlad.config import read_toml
+from comlad.config.toml import read_toml
 
 
 class TestReadToml:

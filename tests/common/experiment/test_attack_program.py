@@ -9,9 +9,9 @@ from support.expected_errors import raises
 from support.samples import tables
 from support.systems import needs_posix
 
-from comlad.config import parse_overrides
-from comlad.experiment import read_experiment_file
-from comlad_lab.cli import main
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.files import read_experiment_file
+from comlad_cli.main import main
 
 pytestmark = needs_posix("filters need a POSIX system")
 

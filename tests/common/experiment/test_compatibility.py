@@ -10,9 +10,9 @@ from support.overrides import with_assignments
 
 from comlad.algorithms.aggregation import AGGREGATORS, AggregatorCapabilities, Mean
 from comlad.algorithms.coding import CODINGS, Cyclic
-from comlad.experiment import CONFLICTS, read_experiment
-from comlad.experiment._compatibility import Conflict
-from comlad_server.setup import prepare
+from comlad.experiment.compatibility import CONFLICTS, Conflict
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 BASE = {
     "rounds": 2,

@@ -14,12 +14,16 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.aggregation import aggregate
 from comlad.algorithms.coding import Cyclic
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import Notice
-from comlad.experiment import read_experiment, read_experiment_file, secrets_of
-from comlad_lab.study import read_study
-from comlad_server.advice import experiment_warnings
-from comlad_server.setup import PreparedRun, describe_data, prepare
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.secrets import secrets_of
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.study.file import read_study
+from comlad_server.monitoring.advice.before import experiment_warnings
+from comlad_server.setup.description import describe_data
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 KRUM: dict[str, Any] = {
     "rounds": 60,

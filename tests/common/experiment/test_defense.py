@@ -20,20 +20,17 @@ from comlad.algorithms.aggregation import (
 from comlad.algorithms.aggregation._coordinate_wise import Median
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.algorithms.optimizers import StepCapabilities
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import ConfigError, Notice
-from comlad.experiment import (
-    Experiment,
-    changed_tables,
-    describe_filled_in,
-    describe_surprises,
-    read_experiment,
-    write_experiment,
-)
-from comlad.experiment._defense import gradient_estimator
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.advice import before_run, sample_weight_warnings
-from comlad_server.setup import check_weights, prepare
+from comlad.experiment.defense import gradient_estimator
+from comlad.experiment.descriptions import describe_filled_in, describe_surprises
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import changed_tables, read_experiment, write_experiment
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.monitoring.advice.before.weights import sample_weight_warnings
+from comlad_server.setup.checks import check_weights
+from comlad_server.setup.prepare import prepare
 
 NNM = (NearestNeighborMixing(),)
 DEFAULT = Aggregation(TrimmedMean(), NNM)

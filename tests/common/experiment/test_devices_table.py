@@ -8,8 +8,9 @@ from support.samples import small
 
 from comlad.errors import ConfigError
 from comlad.problems import Data, Objective
-from comlad.rounds import Devices, byzantine_devices, draw_participants, process_groups
-from comlad.rounds.stages import Sampling
+from comlad.rounds.device_settings import Devices, draw_participants
+from comlad.rounds.roles import byzantine_devices, process_groups
+from comlad.rounds.stages.tasks import Sampling
 
 
 class TestDevices:

@@ -6,8 +6,9 @@ from support.samples import small, tables, with_estimator
 
 from comlad.algorithms.estimators import ESTIMATORS, ByzVrMarina, Plain
 from comlad.algorithms.estimators._unbiased import ByzDashaPage
-from comlad.experiment import Experiment, ExternalAttack, read_experiment, write_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.experiment import Experiment, ExternalAttack
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad_server.setup.prepare import prepare
 
 
 def test_needs_an_attack_for_byzantine_devices() -> None:

@@ -6,7 +6,9 @@ import pytest
 from support.overrides import with_assignments
 
 import comlad
-from comlad.experiment import Experiment, describe_surprises, read_experiment, write_experiment
+from comlad.experiment.descriptions import describe_surprises
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment, write_experiment
 
 TASK: dict[str, Any] = {
     "rounds": 100,

@@ -13,11 +13,13 @@ from support.simulated_rounds import simulate
 
 import comlad
 from comlad.errors import ErrorCode
-from comlad.experiment import Experiment, describe_filled_in, read_experiment, write_experiment
-from comlad_lab.cli import main
-from comlad_lab.study import Changes
-from comlad_server.advice import before_run
-from comlad_server.setup import prepare
+from comlad.experiment.descriptions import describe_filled_in
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad_cli.main import main
+from comlad_cli.study.command import Changes
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
 
 ROBUST = "preset=robust-fine-tuning"
 ATTACK = "devices.byzantine=1 attack.kind="

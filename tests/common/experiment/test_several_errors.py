@@ -5,7 +5,7 @@ import tomllib
 import pytest
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 
 VALID = """
 rounds = 3

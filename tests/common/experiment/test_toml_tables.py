@@ -29,17 +29,15 @@ from comlad.algorithms.estimators import ByzVrMarina, Ef14, Plain
 from comlad.algorithms.estimators._error_feedback import ByzDm21, ByzVrDm21, Ef21, Ef21Sgdm
 from comlad.algorithms.estimators._unbiased import ByzDashaPage, Diana
 from comlad.algorithms.optimizers import Adam, Sgd
-from comlad.config import parse_overrides
-from comlad.experiment import (
-    Experiment,
-    ExternalAttack,
-    read_experiment,
-    read_experiment_file,
-    write_experiment,
-)
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.experiment import Experiment, ExternalAttack
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import read_experiment, write_experiment
 from comlad.problems import LinearRegression, SoftmaxRegression
-from comlad.rounds import Devices
-from comlad.rounds.stages import Downlink, Local, Sampling
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.stages.downlink import Downlink
+from comlad.rounds.stages.local_steps import Local
+from comlad.rounds.stages.tasks import Sampling
 
 FILE = """
 name = "com-lad-cwtm-nnm"

@@ -10,11 +10,12 @@ from support.overrides import with_assignments
 
 import comlad
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, read_experiment, write_experiment
-from comlad.rounds import byzantine_devices
-from comlad_server.advice import before_run
-from comlad_server.records import saved_devices
-from comlad_server.setup import prepare
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad.rounds.roles import byzantine_devices
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.records.reader import saved_devices
+from comlad_server.setup.prepare import prepare
 
 TRUSTED = 1
 FLTRUST = {"kind": "fltrust", "trusted": TRUSTED}

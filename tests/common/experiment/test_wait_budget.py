@@ -6,7 +6,8 @@ import pytest
 from support.expected_errors import raises
 from support.samples import tables
 
-from comlad.experiment import Experiment, read_experiment, write_experiment
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment, write_experiment
 
 EXTERNAL = {"devices": {"count": 5, "byzantine": [3]}, "attack": {"command": ["./attacker"]}}
 

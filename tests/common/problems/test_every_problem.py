@@ -11,7 +11,7 @@ from support.samples import fresh_rng, name_of
 
 from comlad.problems import PROBLEMS, Data, FiniteSumObjective, LabelledObjective, Objective
 from comlad.problems.datasets import select_subsets
-from comlad.wire import decode_dataset, encode_dataset
+from comlad.wire.arrays import decode_dataset, encode_dataset
 
 N = 6
 # Configurations, each with the factor between its loss and F, the sum of the f_k.

@@ -10,9 +10,9 @@ from support.example_copies import SCRIPTS
 from support.parity import compare_engines, run_simulated
 from support.samples import fresh_rng
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import model_tensors
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.torch
 

@@ -13,9 +13,9 @@ from comlad.arrays.tensors import Layout, read_layout
 from comlad.errors import ConfigError
 from comlad.problems import ScriptObjective, ScriptProblem
 from comlad.problems.model_files import write_network
+from comlad_cli.python_objects import function_reference
 from comlad_device.script import _initial
-from comlad_lab.python_objects import function_reference
-from comlad_server.setup._start import check_start
+from comlad_server.setup.start import check_start
 
 
 @pytest.fixture

@@ -9,12 +9,11 @@ from numpy.typing import NDArray
 from support.expected_errors import raises
 from support.samples import fresh_rng
 
-from comlad.config import load_references
 from comlad.errors import ErrorCode
+from comlad.plugins.files import load_references
 from comlad.problems import PROBLEMS
 from comlad.problems.datasets import Data, select_subsets
-from comlad.rounds.stages import Local
-from comlad.rounds.stages._local_steps import LocalTraining
+from comlad.rounds.stages.local_steps import Local, LocalTraining
 
 pytestmark = pytest.mark.torch
 

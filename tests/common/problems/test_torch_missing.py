@@ -4,8 +4,8 @@ from pathlib import Path
 import pytest
 from support.expected_errors import raises
 
-from comlad.config import load_references
 from comlad.errors import ConfigError
+from comlad.plugins.files import load_references
 from comlad.problems import PROBLEMS, Data
 
 HINT = "pip install torch"

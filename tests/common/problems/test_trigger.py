@@ -10,12 +10,12 @@ from support.expected_errors import raises
 from support.notices import codes
 from support.samples import small
 
-from comlad.config import read_fields
+from comlad.config.fields import read_fields
 from comlad.errors import ErrorCode
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import PROBLEMS, Trigger
-from comlad_server.advice import before_run
-from comlad_server.setup import prepare
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
 
 TORCH = {"kind": "torch", "model": "mlp", "device": "cpu"}
 

@@ -11,9 +11,9 @@ from support.expected_errors import raises
 from support.parity import compare_engines, run_simulated
 from support.samples import fresh_rng
 
-from comlad.config import loaded_function
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.plugins.files import loaded_function
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.torch
 

@@ -27,19 +27,14 @@ from comlad.algorithms.compression import Identity, Payload
 from comlad.algorithms.estimators import Plain, ServerContext, StateSize, StateVectors
 from comlad.algorithms.estimators._error_feedback import Ef21, Ef21Sgdm
 from comlad.errors import AttackError, ConfigError
-from comlad.experiment import read_experiment
-from comlad.rounds import (
-    Assignment,
-    DeviceGroup,
-    DeviceStates,
-    LastAccepted,
-    ServerState,
-    byzantine_devices,
-    device_messages,
-    states_after_round,
-)
-from comlad_server.rounds import plan_round
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import DeviceGroup, device_messages
+from comlad.rounds.plan import Assignment, LastAccepted, ServerState
+from comlad.rounds.roles import byzantine_devices
+from comlad.rounds.states import DeviceStates, states_after_round
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import plan_round
 
 IPM = ATTACKS.read({"kind": "ipm"})
 

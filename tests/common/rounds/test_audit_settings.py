@@ -7,8 +7,8 @@ import pytest
 from numpy.random import Generator
 from support.samples import fresh_rng
 
-from comlad.rounds import Audit
-from comlad_server.audit._draw import Draw
+from comlad.rounds.audit_settings import Audit
+from comlad_server.audit.draw import Draw
 
 
 def expected_rounds(devices: int, byzantine: int, share: float = 1, per_round: float = 1) -> float:

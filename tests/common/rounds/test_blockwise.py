@@ -13,10 +13,12 @@ import comlad
 from comlad.algorithms.estimators import ESTIMATORS, Ef14, EstimatorCapabilities, supports_blocks
 from comlad.arrays import lazy
 from comlad.arrays.lazy import LazyVector
-from comlad.experiment import read_experiment
-from comlad.rounds import DeviceStates, device_messages
-from comlad.rounds.stages import ScriptResult, ScriptUpdate
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad.rounds.stages.scripts import ScriptResult, ScriptUpdate
+from comlad.rounds.states import DeviceStates
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 TOP_K = {"kind": "top-k", "keep": 0.1}
 METHODS: dict[str, dict[str, Any]] = {

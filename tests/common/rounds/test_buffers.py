@@ -8,7 +8,13 @@ from support.expected_errors import raises
 
 from comlad.algorithms.compression import encode_indices
 from comlad.errors import ErrorCode, MessageError
-from comlad.rounds import BufferHistory, EncodedBuffers, buffers_id, decode_buffers, encode_buffers
+from comlad.rounds.buffers import (
+    BufferHistory,
+    EncodedBuffers,
+    buffers_id,
+    decode_buffers,
+    encode_buffers,
+)
 
 # Few values, so that a version often equals an earlier one. The zeros differ only in their bits.
 VALUES = np.array([0.0, -0.0, 1.0], np.float32)

@@ -25,9 +25,12 @@ from comlad.algorithms.attacks import View
 from comlad.algorithms.attacks._reversed import SignFlip
 from comlad.algorithms.compression import Draws, Identity, Payload
 from comlad.errors import AttackError
-from comlad.rounds import DeviceGroup, DeviceStates, ServerState, byzantine_devices, device_messages
-from comlad_server.rounds import plan_round
-from comlad_server.setup import PreparedRun
+from comlad.rounds.device import DeviceGroup, device_messages
+from comlad.rounds.plan import ServerState
+from comlad.rounds.roles import byzantine_devices
+from comlad.rounds.states import DeviceStates
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import plan_round
 
 SETTINGS: dict[str, dict[str, Any]] = {
     "small": {},

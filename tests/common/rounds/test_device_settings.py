@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from comlad.errors import ConfigError
-from comlad.rounds import Devices, draw_participants
+from comlad.rounds.device_settings import Devices, draw_participants
 
 
 @pytest.mark.parametrize(

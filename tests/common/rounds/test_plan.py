@@ -2,7 +2,7 @@
 
 from dataclasses import fields
 
-from comlad.rounds import Assignment
+from comlad.rounds.plan import Assignment
 
 
 def test_an_assignment_has_only_the_fields_of_the_protocol() -> None:

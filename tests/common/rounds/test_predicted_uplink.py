@@ -14,7 +14,8 @@ from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.algorithms.attacks import AttackCapabilities, View
 from comlad.algorithms.attacks._optimal import aggregator_effect
 from comlad.algorithms.estimators import ESTIMATORS
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 ATTACKERS = [1, 4]
 HONEST = [0, 2, 3, 5, 6]

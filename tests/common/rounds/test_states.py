@@ -12,16 +12,9 @@ from support.samples import dense_payload, first_plan, small
 from comlad.algorithms.estimators import Plain, StateVectors, fingerprint
 from comlad.algorithms.estimators._error_feedback import Ef21
 from comlad.algorithms.estimators._unbiased import WorkerMomentum
-from comlad.rounds import (
-    Assignment,
-    DeviceState,
-    DeviceStates,
-    LastAccepted,
-    ServerState,
-    StateHistory,
-    states_after_round,
-)
-from comlad.rounds.stages import StateLayout
+from comlad.rounds.plan import Assignment, LastAccepted, ServerState
+from comlad.rounds.stages.method import StateLayout
+from comlad.rounds.states import DeviceState, DeviceStates, StateHistory, states_after_round
 
 DEVICES = (3, 1)
 NO_REPLY = LastAccepted()

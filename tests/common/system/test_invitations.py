@@ -13,7 +13,7 @@ from support.expected_errors import raises
 from comlad.errors import ConfigError
 from comlad.system.invitations import Invitation, format_invitation, read_invitation
 from comlad.system.tls import PeerIdentity, read_keys
-from comlad_deploy.keys._invitations import invite
+from comlad_deploy.keys.invitations import invite
 
 MANGLINGS: dict[str, Callable[[str], bytes]] = {
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),

@@ -6,7 +6,7 @@ from pathlib import PurePosixPath
 import pytest
 from support.expected_errors import raises
 
-from comlad.system.paths import is_path, peer_path
+from comlad.paths import is_path, peer_path
 
 REFUSED = {
     "outside its directory": [

@@ -9,10 +9,11 @@ from support.expected_errors import raises
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError
-from comlad.rounds import LastAccepted
+from comlad.rounds.plan import LastAccepted
 from comlad.v1 import dataset_pb2 as pb
 from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse, FinalModel
-from comlad.wire import (
+from comlad.wire.arrays import (
+    _DTYPE_BY_CODE,
     EncodedDataset,
     check_final_offer,
     decode_dataset,
@@ -25,11 +26,10 @@ from comlad.wire import (
     encode_final_offer,
     estimator_state_bound,
     final_model_size,
-    parse_response,
     with_last_accepted,
 )
-from comlad.wire._arrays import _DTYPE_BY_CODE
-from comlad.wire._chunks import SMALL_CHUNK_BYTES
+from comlad.wire.chunks import SMALL_CHUNK_BYTES
+from comlad.wire.control import parse_response
 
 # A model with three parameters and two buffers.
 OBJECTIVE = Mock(dimension=3, initial_buffers=lambda: np.zeros(2))

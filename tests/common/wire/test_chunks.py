@@ -16,23 +16,21 @@ from support.samples import fresh_rng
 from comlad.algorithms.compression import Buffer
 from comlad.errors import ErrorCode, MessageError, Status
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    ChunkSizer,
-    StrayError,
-    Uploads,
-    as_field,
-    chunk_bounds,
-    stray_reply_error,
-    view_chunk,
-)
-from comlad.wire._chunks import (
+from comlad.wire.chunks import (
     LARGE_CHUNK_BYTES,
     MIN_CHUNK_BYTES,
     Assembly,
+    ChunkSizer,
+    StrayError,
+    Uploads,
+    chunk_bounds,
     counted_size,
     largest_chunk,
     split_message,
+    stray_reply_error,
+    view_chunk,
 )
+from comlad.wire.pieces import as_field
 
 PLAN = 2**31 + 5
 

@@ -4,26 +4,25 @@ import pytest
 from support.expected_errors import raises
 
 from comlad.errors import MessageError, Status
-from comlad.rounds import Arithmetic
-from comlad.rounds.stages import Failure, FailureReason
+from comlad.rounds.arithmetic import Arithmetic
+from comlad.rounds.stages.failure import Failure, FailureReason
 from comlad.system.tls import PeerIdentity, parse_identity
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
+from comlad.wire.control import (
     MAX_JOIN_BYTES,
     ReadyClaims,
-    as_field,
     encode_checkpoints,
     encode_failure_report,
     encode_finished,
     encode_join,
     encode_ready,
-    encode_unused,
+    encode_rejection,
     parse_join,
     parse_ready,
-    parse_request,
     parse_response,
 )
-from comlad.wire._control import encode_rejection
+from comlad.wire.failures import encode_unused
+from comlad.wire.pieces import as_field, parse_request
 
 
 def rejection_of(devices: list[int]) -> MessageError:

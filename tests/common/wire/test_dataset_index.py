@@ -11,14 +11,8 @@ from support.expected_errors import raises
 from comlad.errors import MessageError
 from comlad.problems import Arrays
 from comlad.problems.datasets import CopyFormat, Scales
-from comlad.wire import (
-    DatasetDigest,
-    DatasetIndex,
-    decode_dataset,
-    decode_index,
-    encode_index,
-    encode_samples,
-)
+from comlad.wire.arrays import DatasetDigest, decode_dataset
+from comlad.wire.dataset_index import DatasetIndex, decode_index, encode_index, encode_samples
 
 DIGEST = {"size": 1, "sha256": "00" * 32}
 SAMPLES: Arrays = {"features": np.array([[0.5], [1.5]]), "labels": np.array([0, 1])}

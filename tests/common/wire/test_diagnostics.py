@@ -6,18 +6,18 @@ import pytest
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    WORKING,
+from comlad.wire.control import WORKING
+from comlad.wire.diagnostics import (
     Diagnostics,
     Utilization,
     encode_diagnostics,
     encode_utilization,
     is_diagnostics,
     is_utilization,
+    median_share,
     parse_diagnostics,
     parse_utilization,
 )
-from comlad.wire._diagnostics import median_share
 
 LARGEST = Diagnostics(has_unsaved_state=True)
 ENCODED = encode_diagnostics(LARGEST)

@@ -1,19 +1,10 @@
 import pytest
 
 from comlad.errors import MessageError
-from comlad.rounds.stages import Failure, FailureReason
+from comlad.rounds.stages.failure import Failure, FailureReason
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    DECLINED,
-    WORKING,
-    ReadyClaims,
-    encode_declined,
-    encode_ready,
-    is_version,
-    parse_declined,
-    parse_failure,
-    parse_ready,
-)
+from comlad.wire.control import DECLINED, WORKING, ReadyClaims, encode_ready, parse_ready
+from comlad.wire.failures import encode_declined, is_version, parse_declined, parse_failure
 
 
 def declined(reason: int, text: str = "") -> bytes:

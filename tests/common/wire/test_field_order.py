@@ -9,9 +9,9 @@ from support.reply_samples import chunked_reply_to, messages_to, round_to, share
 from support.samples import GOOD, dense_payload, first_plan, small
 from support.wire_trees import Nodes, parse
 
-from comlad.rounds.stages import Downlink
+from comlad.rounds.stages.downlink import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad_server.messages import Broadcast
+from comlad_server.training.broadcast import Broadcast
 
 LARGE = 2**13 + 1  # float64 values that need a second chunk
 

@@ -11,17 +11,18 @@ from support.reply_samples import round_to, welcome_to
 from support.samples import first_plan, fresh_rng, permutation_of, small
 
 from comlad.algorithms.optimizers import STEPS, Adam, StepCapabilities
-from comlad.rounds import Assignment
-from comlad.wire import Welcome, parse_response
+from comlad.rounds.plan import Assignment
+from comlad.wire.control import parse_response
+from comlad.wire.welcome import Welcome
+from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_device.connection.round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.advice import before_run
-from comlad_server.ledger import ByteCount
-from comlad_server.messages import Broadcast
-from comlad_server.records import Participation
-from comlad_server.session import OpenRound
-from comlad_server.setup import PreparedRun
-from comlad_server.stages import ServerOptimizer
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.records.round_record import Participation
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.broadcast import Broadcast
+from comlad_server.training.round_phases import OpenRound
+from comlad_server.training.stages.optimizer import ServerOptimizer
 
 Q = 512
 KEPT = 64

@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 from support.reply_samples import round_to, sample_welcome, shared_run
 from support.samples import first_plan, fresh_rng, repeatable
 
-from comlad.rounds import Assignment, RoundPlan
-from comlad.rounds.stages import Downlink
+from comlad.rounds.plan import Assignment, RoundPlan
+from comlad.rounds.stages.downlink import Downlink
 from comlad.v1 import training_pb2 as pb
 from comlad_device.connection.round_decoder import RoundDecoder
-from comlad_server.ledger import ByteCount
-from comlad_server.messages import Broadcast
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.training.broadcast import Broadcast
 
 Floats = Literal["float64", "float32"]
 DELTA = Downlink(delta=True)

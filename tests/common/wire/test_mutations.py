@@ -17,22 +17,19 @@ from tools.fuzz import STREAMS, Fuzz, Server, setups
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
+from comlad.wire.arrays import decode_dataset, decode_estimator_state, encode_arrays, encode_dataset
+from comlad.wire.control import (
     ReadyClaims,
-    decode_dataset,
-    decode_estimator_state,
-    decode_welcome,
-    encode_arrays,
-    encode_dataset,
     encode_join,
     encode_ready,
     encode_report,
     parse_join,
     parse_ready,
     parse_report,
-    parse_request,
 )
-from comlad_server.messages import encode_welcome
+from comlad.wire.pieces import parse_request
+from comlad.wire.welcome import decode_welcome
+from comlad_server.network.connections.welcome import encode_welcome
 
 PREPARED = small()
 

@@ -11,18 +11,13 @@ import pytest
 from support.expected_errors import raises
 
 from comlad.errors import MessageError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import Arrays
 from comlad.problems.datasets import Scales, select_subsets
 from comlad.v1 import dataset_pb2 as pb
-from comlad.wire import (
-    _packing,
-    decode_dataset,
-    decode_estimator_state,
-    encode_arrays,
-    encode_dataset,
-)
-from comlad_server.setup import prepare
+from comlad.wire import packing
+from comlad.wire.arrays import decode_dataset, decode_estimator_state, encode_arrays, encode_dataset
+from comlad_server.setup.prepare import prepare
 
 PADDING = -1  # a token id
 IGNORED = -100  # the label that transformers excludes from the loss
@@ -233,7 +228,7 @@ def test_a_table_needs_four_uses_for_each_entry(
 def test_a_limited_number_of_columns_get_their_own_tables_from_64_rows_on(
     rows: int, columns: int, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_packing, "_MAX_COLUMNS", 3)
+    monkeypatch.setattr(packing, "_MAX_COLUMNS", 3)
     matrix = np.zeros((rows, columns))
     matrix[:, 0] = np.random.default_rng(0).normal(size=rows)
 
@@ -277,7 +272,7 @@ def test_stores_a_plane_that_would_hardly_shrink() -> None:
 def test_never_makes_an_array_longer_if_its_sample_misleads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_packing, "_USEFUL_RATIO", 2)
+    monkeypatch.setattr(packing, "_USEFUL_RATIO", 2)
 
     assert layout(np.frombuffer(np.random.default_rng(0).bytes(2000), np.uint8)) == []
 
@@ -318,7 +313,7 @@ def test_the_size_of_a_step_does_not_change_the_result(
     arrays = KINDS[kind][0](np.random.default_rng(0))
     expected = serialized(arrays)
 
-    monkeypatch.setattr(_packing, "_STEP", 777)
+    monkeypatch.setattr(packing, "_STEP", 777)
 
     assert serialized(arrays) == expected
     checked_ratio(arrays)
@@ -415,9 +410,9 @@ def test_accepts_the_largest_number_of_planes_and_an_empty_array() -> None:
 def test_limits_the_number_of_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     data = message({"columns": [column([7])] * 4})
 
-    monkeypatch.setattr(_packing, "_MAX_COLUMNS", 4)
+    monkeypatch.setattr(packing, "_MAX_COLUMNS", 4)
     assert decoded(data)["b"].tolist() == [7] * 4
-    monkeypatch.setattr(_packing, "_MAX_COLUMNS", 3)
+    monkeypatch.setattr(packing, "_MAX_COLUMNS", 3)
     with raises("invalid-value", "packed", MessageError):
         decoded(data)
 

@@ -5,17 +5,18 @@ from support.expected_errors import raises
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
+from comlad.wire.byte_units import readable_bytes
+from comlad.wire.pieces import (
     as_field,
     field_size,
-    is_run_id,
-    readable_bytes,
+    read_field,
+    read_varint,
     require_size,
     starts_with_event,
     varint,
     varint_sizes,
 )
-from comlad.wire._pieces import read_field, read_varint
+from comlad.wire.run_id import is_run_id
 
 # The numbers on both sides of each change in the length of a varint.
 NUMBERS = [0, *(2**bits - less for bits in range(7, 64, 7) for less in (1, 0)), 2**64 - 1]

@@ -4,7 +4,8 @@ import pytest
 
 from comlad import __version__
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ProgramClaim, encode_join, parse_program_claim
+from comlad.wire.control import encode_join
+from comlad.wire.program_claim import ProgramClaim, parse_program_claim
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from support.samples import GOOD, draws, first_plan, fresh_rng
 
 from comlad.algorithms.compression import Identity, Payload
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import reply_messages
-from comlad_server.messages._inbox import _payload_sizes, part_size, view_reply
+from comlad.wire.replies import reply_messages
+from comlad_server.training.inbox import _payload_sizes, part_size, view_reply
 
 
 @pytest.mark.parametrize(("slots", "replying"), [(None, [0, 2]), ((1, 4, 5), [1, 5])])

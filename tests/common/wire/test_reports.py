@@ -5,16 +5,10 @@ import pytest
 from support.expected_errors import raises
 
 from comlad.errors import ConfigError, ErrorCode, MessageError
-from comlad.rounds import MetricReport
+from comlad.rounds.evaluation import MetricReport
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    as_field,
-    check_metrics,
-    encode_join,
-    encode_report,
-    parse_report,
-    starts_with_event,
-)
+from comlad.wire.control import check_metrics, encode_join, encode_report, parse_report
+from comlad.wire.pieces import as_field, starts_with_event
 
 
 def message(round: int = 20, *parts: dict[str, Any]) -> bytes:
@@ -90,7 +84,7 @@ def test_accepts_the_largest_report_that_can_be_encoded(devices: int) -> None:
 
 def test_refuses_to_encode_a_report_that_no_server_accepts(monkeypatch: pytest.MonkeyPatch) -> None:
     limit = len(encode_report(0, [{"a": 1}]))
-    monkeypatch.setattr("comlad.wire._control.MAX_MESSAGE_BYTES", limit)
+    monkeypatch.setattr("comlad.wire.control.MAX_MESSAGE_BYTES", limit)
 
     encode_report(0, [{"a": 1}])
     with pytest.raises(ConfigError, match="run fewer devices per process"):

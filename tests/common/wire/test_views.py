@@ -12,17 +12,16 @@ from support.samples import first_plan
 
 from comlad.algorithms.compression import Buffer, Payload
 from comlad.errors import MessageError
-from comlad.rounds import Assignment
+from comlad.rounds.plan import Assignment
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_arrays
-from comlad.wire._arrays import _decode
-from comlad.wire._pieces import as_field, total_size
-from comlad.wire._replies import encode_reply
-from comlad.wire._views import MIN_VIEWED_BYTES, parse_large, parse_with_views
+from comlad.wire.arrays import _decode, encode_arrays
+from comlad.wire.pieces import as_field, total_size
+from comlad.wire.replies import encode_reply
+from comlad.wire.views import MIN_VIEWED_BYTES, parse_large, parse_with_views
 from comlad_device.connection.round_decoder import RoundDecoder
-from comlad_server.messages._broadcast import _change_field
-from comlad_server.messages._inbox import view_reply
+from comlad_server.training.broadcast import _change_field
+from comlad_server.training.inbox import view_reply
 
 HUGE = 2**32 + 8
 Join = Callable[[Sequence[Buffer]], memoryview]

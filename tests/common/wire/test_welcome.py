@@ -13,17 +13,22 @@ from support.samples import dense, first_plan, payloads_for, small
 
 from comlad.algorithms.attacks import ATTACKS
 from comlad.algorithms.estimators import ESTIMATORS
-from comlad.config import loaded_function
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment import secrets_of
+from comlad.experiment.secrets import secrets_of
+from comlad.plugins.files import loaded_function
 from comlad.problems import FiniteSumObjective, LinearRegression, Trigger
 from comlad.rng import device_key
-from comlad.rounds import ArithmeticProbe, DeviceGroup, Secrets, device_messages
-from comlad.rounds.stages import Local, Signs
+from comlad.rounds.arithmetic import ArithmeticProbe
+from comlad.rounds.device import DeviceGroup, device_messages
+from comlad.rounds.roles import Secrets
+from comlad.rounds.stages.local_steps import Local
+from comlad.rounds.stages.signs import Signs
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset
-from comlad_server.messages import encode_welcome
-from comlad_server.setup import PreparedRun, subsets_for, training_data
+from comlad.wire.arrays import decode_dataset, encode_dataset
+from comlad.wire.welcome import Welcome, decode_welcome
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.setup.distribution import subsets_for, training_data
+from comlad_server.setup.prepared import PreparedRun
 
 
 def message(prepared: PreparedRun, devices: tuple[int, ...]) -> pb.Welcome:
@@ -238,7 +243,7 @@ def test_names_parts_from_a_file_without_its_directory(tmp_path: Path) -> None:
 
 PROBLEM = """
 from dataclasses import dataclass
-from comlad.config import loaded_function
+from comlad.plugins.files import loaded_function
 from comlad.problems import LinearRegression
 
 @dataclass(frozen=True)

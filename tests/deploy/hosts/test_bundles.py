@@ -17,10 +17,11 @@ from support.systems import has_mode
 
 from comlad_deploy.agent.bootstrap import delete_unused, mark_as_used
 from comlad_deploy.agent.messages import Platform
-from comlad_deploy.hosts import _bundles, _packages
-from comlad_deploy.hosts._bundles import FileBundle, Packer, split_into_bundles
-from comlad_deploy.hosts._connection import HostError
-from comlad_deploy.hosts._packages import Needs, Target, Wheel, valid_versions
+from comlad_deploy.hosts import bundles as bundles_module
+from comlad_deploy.hosts import packages as packages_module
+from comlad_deploy.hosts.bundles import FileBundle, Packer, split_into_bundles
+from comlad_deploy.hosts.connection import HostError
+from comlad_deploy.hosts.packages import Needs, Target, Wheel, valid_versions
 
 LINUX = Target("3.11", "x86_64-manylinux_2_34")
 
@@ -200,7 +201,7 @@ def test_downloads_a_package_once_for_all_hosts_and_runs(
     packer: Packer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     download = AsyncMock(side_effect=[HostError("offline"), {"array.py": b"1"}, {"array.py": b"2"}])
-    monkeypatch.setattr(_bundles, "download", download)
+    monkeypatch.setattr(bundles_module, "download", download)
     wheel = Wheel("array", "1.0", LINUX)
     with pytest.raises(HostError, match="offline"):  # this must leave no archive
         asyncio.run(packer.archive(wheel))
@@ -229,7 +230,7 @@ def test_a_scratch_directory_that_stays_does_not_fail_the_run(
 def test_announces_a_large_file_at_once(packer: Packer, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = BytesIO()
     monkeypatch.setattr(sys, "stderr", TextIOWrapper(terminal))
-    monkeypatch.setattr(_bundles, "_ANNOUNCED_FILE_BYTES", 100)
+    monkeypatch.setattr(bundles_module, "_ANNOUNCED_FILE_BYTES", 100)
 
     asyncio.run(packer.archive(FileBundle("files", {"small": bytes(99), "large": bytes(100)})))
 
@@ -250,9 +251,9 @@ def test_a_new_run_deletes_the_archives_that_were_unused_for_long(packer: Packer
 
 def test_resolves_the_same_needs_once(packer: Packer, monkeypatch: pytest.MonkeyPatch) -> None:
     resolve = AsyncMock(side_effect=["array==1.0\n    # via solver==9\n", "array==2.0\n"])
-    monkeypatch.setattr(_bundles, "resolve", resolve)
+    monkeypatch.setattr(bundles_module, "resolve", resolve)
     monkeypatch.setattr(metadata, "requires", lambda _: ["array"])
-    monkeypatch.setattr(_packages, "_installed_versions", dict)
+    monkeypatch.setattr(packages_module, "_installed_versions", dict)
     newer = Target("3.12", LINUX.platform)
 
     for target, version in [(LINUX, "1.0"), (newer, "2.0"), (LINUX, "1.0")]:
@@ -295,7 +296,7 @@ def test_prefers_the_local_version_if_it_is_built_for_the_host(
     (tmp_path / "uv.toml").write_text(f'no-index = true\nfind-links = ["{tmp_path}"]')
     monkeypatch.setenv("UV_CONFIG_FILE", str(tmp_path / "uv.toml"))
     monkeypatch.setattr(metadata, "requires", lambda _: ["example"])
-    monkeypatch.setattr(_packages, "_installed_versions", lambda: {"example": "2.0"})
+    monkeypatch.setattr(packages_module, "_installed_versions", lambda: {"example": "2.0"})
 
     (selected,) = asyncio.run(packer.dependencies(Target(python, "x86_64-manylinux_2_34"), [], {}))
 
@@ -329,7 +330,7 @@ def test_sends_only_packages_that_the_environment_lacks_and_that_fit_its_own(
     monkeypatch.setenv("UV_CONFIG_FILE", str(tmp_path / "uv.toml"))
     monkeypatch.setattr(metadata, "requires", lambda _: ["array>=1", "solver"])
     local = dict.fromkeys(["array", "solver", "types"], "2.0")
-    monkeypatch.setattr(_packages, "_installed_versions", lambda: local)
+    monkeypatch.setattr(packages_module, "_installed_versions", lambda: local)
 
     wheels = asyncio.run(packer.dependencies(LINUX, extras=[], own=own))
 

@@ -3,8 +3,7 @@
 import pytest
 
 from comlad.errors import ConfigError
-from comlad_deploy.hosts import parse_hosts
-from comlad_deploy.hosts._destination import Destination
+from comlad_deploy.hosts.destination import Destination, parse_hosts
 
 
 @pytest.mark.parametrize(

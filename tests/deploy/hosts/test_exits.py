@@ -7,8 +7,8 @@ import pytest
 from support.samples import small
 from support.summaries import summary_with
 
-from comlad_deploy.hosts._host import Host
-from comlad_deploy.hosts._plan import DeviceOptions, plan_hosts
+from comlad_deploy.hosts.host import Host
+from comlad_deploy.hosts.plan import DeviceOptions, plan_hosts
 
 
 @pytest.mark.parametrize(

@@ -61,7 +61,7 @@ def test_nothing_stays_after_the_launcher_is_killed(bed: Bed) -> None:
 
 
 def test_hosts_clean_up_after_the_network_is_lost(bed: Bed) -> None:
-    with live_run(bed, IMPATIENT, constants="_connection.SILENCE_S = 12") as run:
+    with live_run(bed, IMPATIENT, constants="connection.SILENCE_S = 12") as run:
         run.wait_for_round(missing=[])
 
         bed.laptop.cut_link()
@@ -100,7 +100,7 @@ def test_a_lost_host_is_missing_until_ssh_works_again(bed: Bed) -> None:
 def test_the_closing_lines_name_each_lost_host_once(bed: Bed) -> None:
     tables = ENDLESS | {"devices": {"count": 6, "deadline_s": 5}}
     del tables["attack"]
-    with live_run(bed, tables, constants="_connection.SILENCE_S = 12") as run:
+    with live_run(bed, tables, constants="connection.SILENCE_S = 12") as run:
         run.wait_for_round(missing=[])
 
         bed["host-a"].cut_link()
@@ -208,7 +208,7 @@ def test_a_host_that_never_starts_its_devices_cannot_stall_the_start(bed: Bed) -
     tables = SIX_DEVICES | {"attack": {"command": ["./idle.sh"]}}
     tables["devices"] = tables["devices"] | {"deadline_s": 1}  # the interval of "waiting" events
 
-    with live_run(bed, tables, constants="_supervision.CONNECT_S = 1") as run:
+    with live_run(bed, tables, constants="supervision.CONNECT_S = 1") as run:
         assert run.wait() == 1
 
     assert "\n  host-c: device" in run.output
@@ -217,7 +217,7 @@ def test_a_host_that_never_starts_its_devices_cannot_stall_the_start(bed: Bed) -
 
 
 def test_a_host_that_ignores_the_end_cannot_hold_up_the_command(bed: Bed) -> None:
-    with live_run(bed, IMPATIENT, constants="_host._STOP_S = 1") as run:
+    with live_run(bed, IMPATIENT, constants="host._STOP_S = 1") as run:
         run.wait_for_round(missing=[])
         agent_of(bed["host-a"]).suspend()
 

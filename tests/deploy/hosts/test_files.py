@@ -10,9 +10,9 @@ import pytest
 from support.ssh_runs import SIX_DEVICES
 
 from comlad.algorithms.attacks import Filter
-from comlad.experiment import read_experiment
-from comlad.rounds import Devices
-from comlad_deploy.hosts._files import (
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device_settings import Devices
+from comlad_deploy.hosts.files import (
     HostFiles,
     attacker_experiment,
     needs_training_data,
@@ -21,7 +21,8 @@ from comlad_deploy.hosts._files import (
     select_files,
 )
 from comlad_deploy.script_code import code_of
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 ATTACKERS = [[5]]
 PLUGINS = {

@@ -12,19 +12,21 @@ from support.cluster import SMALL
 from support.expected_errors import raises
 from support.ssh_runs import SIX_DEVICES
 
-from comlad.experiment import read_experiment
-from comlad_deploy.hosts import _connection, _host, run_on_hosts
-from comlad_deploy.hosts._authority import RunAuthority
-from comlad_deploy.hosts._bundles import FileBundle, Packer
-from comlad_deploy.hosts._connection import HostError
-from comlad_deploy.hosts._host import Host, Logins, SharedResources
-from comlad_deploy.hosts._log import LogFile
-from comlad_deploy.hosts._openssh import OpenSsh
-from comlad_deploy.hosts._plan import DeviceOptions, plan_hosts
-from comlad_deploy.hosts._reports import HostReports
-from comlad_deploy.hosts._route import ServerPort
-from comlad_deploy.hosts._setup import HostSetup
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_deploy.hosts import connection
+from comlad_deploy.hosts import host as host_module
+from comlad_deploy.hosts.authority import RunAuthority
+from comlad_deploy.hosts.bundles import FileBundle, Packer
+from comlad_deploy.hosts.connection import HostError
+from comlad_deploy.hosts.host import Host, Logins, SharedResources
+from comlad_deploy.hosts.log import LogFile
+from comlad_deploy.hosts.openssh import OpenSsh
+from comlad_deploy.hosts.plan import DeviceOptions, plan_hosts
+from comlad_deploy.hosts.reports import HostReports
+from comlad_deploy.hosts.route import ServerPort
+from comlad_deploy.hosts.run import run_on_hosts
+from comlad_deploy.hosts.setup import HostSetup
+from comlad_server.setup.prepare import prepare
 
 SCRIPT = Path(__file__).parents[2] / "scripts/hostile_host.py"
 
@@ -39,7 +41,7 @@ def fake_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(Packer, "dependencies", AsyncMock(return_value=[]))
     monkeypatch.setattr(Packer, "comlad", FileBundle("comlad", {"small": b""}))
-    monkeypatch.setattr(_host, "_IDLE_STOP_S", 0)
+    monkeypatch.setattr(host_module, "_IDLE_STOP_S", 0)
 
 
 def connect(mode: str, directory: Path, times: int = 1) -> None:
@@ -114,7 +116,7 @@ def test_refuses_a_host_that_changes_its_platform(tmp_path: Path) -> None:
 def test_gives_up_on_a_host_that_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, reason: str
 ) -> None:
-    monkeypatch.setattr(_connection, "SILENCE_S", 1)
+    monkeypatch.setattr(connection, "SILENCE_S", 1)
     monkeypatch.setattr(Packer, "comlad", FileBundle("comlad", {"large": os.urandom(2**20)}))
 
     with pytest.raises(HostError, match=reason):

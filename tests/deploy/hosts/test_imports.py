@@ -7,8 +7,8 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from comlad_deploy.hosts._files import HostFiles
-from comlad_deploy.hosts._imports import imported_modules, module_search_path
+from comlad_deploy.hosts.files import HostFiles
+from comlad_deploy.hosts.imports import imported_modules, module_search_path
 
 SCRIPT = """
 import first.part, second as renamed

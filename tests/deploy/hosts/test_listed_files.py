@@ -9,8 +9,9 @@ from support.ssh_runs import SIX_DEVICES
 from support.systems import needs_linux
 
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, fixed_settings, read_experiment
-from comlad_deploy.hosts import listed_paths
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import fixed_settings, read_experiment
+from comlad_deploy.hosts.listed_files import listed_paths
 
 EXPERIMENT = "rounds = 1\n[devices]\n[problem]\n"
 

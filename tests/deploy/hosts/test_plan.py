@@ -10,9 +10,9 @@ from support.ssh_runs import SIX_DEVICES
 
 import comlad
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad_deploy.hosts._plan import DeviceOptions, HostPlan, plan_hosts, tolerance_warning
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_deploy.hosts.plan import DeviceOptions, HostPlan, plan_hosts, tolerance_warning
+from comlad_server.setup.prepare import prepare
 
 ATTACK = """
 from dataclasses import dataclass

@@ -11,7 +11,7 @@ from support.cluster import read_rounds, run_comlad, summary_in
 from support.local_hosts import Laptop
 
 import comlad
-from comlad_deploy.hosts._bundles import Packer
+from comlad_deploy.hosts.bundles import Packer
 
 pytestmark = pytest.mark.integration
 

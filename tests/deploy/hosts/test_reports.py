@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from comlad.errors import WARNINGS_FILE, Notice, log_notice
-from comlad_deploy.agent._output import LastError, WarningFile
 from comlad_deploy.agent.messages import Warned
-from comlad_deploy.hosts._reports import HostReports, Origin
+from comlad_deploy.agent.output import LastError, WarningFile
+from comlad_deploy.hosts.reports import HostReports, Origin
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 1\n    main()\n'
 EXITED = "device 0 failed: the script exited with status 1 before it called comlad.join"

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from comlad.rounds import Devices
-from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, SetupState, Supervision
-from comlad_server.events import Event
-from comlad_server.events.startup import DatasetDownloading, DevicesAwaited, ServerListening
-from comlad_server.events.training import RoundExtended, RoundPaused, RoundProgress
+from comlad.rounds.device_settings import Devices
+from comlad_deploy.hosts.supervision import DeviceExitWait, HostStatus, SetupState, Supervision
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.startup import DatasetDownloading, DevicesAwaited, ServerListening
+from comlad_server.records.events.training import RoundExtended, RoundPaused, RoundProgress
 
 
 def statuses(*failed: int) -> list[HostStatus]:

@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from support.simulated_clock import simulate
 
-from comlad_deploy.hosts._connection import HostError
-from comlad_deploy.hosts._host import Logins
-from comlad_deploy.hosts._setup import HostSetup
+from comlad_deploy.hosts.connection import HostError
+from comlad_deploy.hosts.host import Logins
+from comlad_deploy.hosts.setup import HostSetup
 
 CHUNK_BYTES = 2**17
 

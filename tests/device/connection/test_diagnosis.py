@@ -16,8 +16,8 @@ from support.refusals import refusing
 from support.system_hosts import resolve_names
 
 from comlad.system.tls import SERVER_IDENTITY, read_keys
-from comlad_deploy.keys._authority import make_keys
-from comlad_deploy.keys._x509 import (
+from comlad_deploy.keys.authority import make_keys
+from comlad_deploy.keys.certificates import (
     Authority,
     issue_certificate,
     load_certificate,
@@ -25,11 +25,7 @@ from comlad_deploy.keys._x509 import (
     to_pem,
 )
 from comlad_device.connection import diagnosis
-from comlad_device.connection.diagnosis import (
-    Cause,
-    ConnectionFailure,
-    explain_failure,
-)
+from comlad_device.connection.diagnosis import Cause, ConnectionFailure, explain_failure
 
 DAY = timedelta(days=1)
 

@@ -13,7 +13,7 @@ from support.disk import file_size_limit
 from support.systems import has_mode
 
 from comlad.errors import MessageError
-from comlad.wire import DatasetDigest, encode_arrays, encode_dataset
+from comlad.wire.arrays import DatasetDigest, encode_arrays, encode_dataset
 from comlad_device.connection import downloads
 from comlad_device.connection.downloads import Datasets
 

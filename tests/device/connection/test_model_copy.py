@@ -9,14 +9,14 @@ from support.samples import initial_state, small
 from support.simulated_rounds import simulate
 
 from comlad.errors import ConfigError
-from comlad.rounds import Assignment, ServerState
+from comlad.rounds.plan import Assignment, ServerState
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import parse_response
+from comlad.wire.control import parse_response
+from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.messages import Broadcast
-from comlad_server.rounds import plan_round
-from comlad_server.setup import PreparedRun
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.broadcast import Broadcast
+from comlad_server.training.round import plan_round
 
 Q = 512
 DENSE, ROUND_ROBIN, TOP_K = (

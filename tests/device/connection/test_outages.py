@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from comlad_device.connection._outages import TcpLink, wait_until_stuck
+from comlad_device.connection.outages import TcpLink, wait_until_stuck
 
 
 class EndOfScenarioError(Exception):

@@ -10,9 +10,9 @@ from support.cluster import PATIENCE_S
 from support.samples import small
 from support.simulated_clock import simulate
 
-from comlad.wire import WORKING
+from comlad.wire.control import WORKING
 from comlad_device.connection import pending_reply
-from comlad_server.session import Session
+from comlad_server.training.session import Session
 
 
 def test_reports_a_slow_computation_after_quick_ones(monkeypatch: pytest.MonkeyPatch) -> None:

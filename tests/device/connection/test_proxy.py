@@ -8,7 +8,7 @@ from support.cluster import SMALL
 from support.expected_errors import raises
 from support.loopback import loopback_server
 
-from comlad_device.connection._proxy import proxy_for
+from comlad_device.connection.proxy import proxy_for
 
 
 @pytest.mark.parametrize(

@@ -14,11 +14,11 @@ from support.cluster import PATIENCE_S, SMALL, free_address, wait_until
 from support.loopback import loopback_server
 from support.viewing import watch
 
-from comlad_deploy.keys._authority import make_keys
+from comlad_cli.commands.watch import WatchError
+from comlad_deploy.keys.authority import make_keys
 from comlad_device.connection import reconnect
 from comlad_device.connection.diagnosis import Cause, ConnectionFailure
 from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
-from comlad_lab.commands.watch import WatchError
 
 
 def test_keys_that_do_not_fit_give_one_message_in_either_order(

@@ -23,10 +23,11 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.estimators._error_feedback import Ef21
 from comlad.errors import MessageError
-from comlad.rounds import Assignment, LastAccepted, buffers_id
-from comlad.rounds.stages import MAX_UPDATES, SentModel
+from comlad.rounds.buffers import buffers_id
+from comlad.rounds.plan import Assignment, LastAccepted
+from comlad.rounds.stages.downlink import MAX_UPDATES, SentModel
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import as_field
+from comlad.wire.pieces import as_field
 from comlad_device.connection.round_decoder import (
     BufferCopy,
     ModelCopy,

@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from comlad.wire import encode_finished, parse_response
+from comlad.wire.control import encode_finished, parse_response
 from comlad_device.connection.rpc import TrainStream, TransferLog
 
 Handler = Callable[[Any, Any], Coroutine[Any, Any, None]]

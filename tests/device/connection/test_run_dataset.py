@@ -9,14 +9,18 @@ from typing import Any
 import numpy as np
 import pytest
 
-from comlad.experiment import read_experiment
-from comlad.wire import DatasetDigest, _packing, decode_welcome, encode_arrays, parse_response
+from comlad.experiment.toml_tables import read_experiment
+from comlad.wire import packing
+from comlad.wire.arrays import DatasetDigest, encode_arrays
+from comlad.wire.control import parse_response
+from comlad.wire.welcome import decode_welcome
 from comlad_device.connection import downloads
 from comlad_device.connection.downloads import Datasets
 from comlad_device.connection.run_dataset import RunDataset
-from comlad_server.connections._datasets import DatasetCache
-from comlad_server.messages import encode_welcome
-from comlad_server.setup import prepare, subsets_for, training_data
+from comlad_server.network.connections.datasets import DatasetCache
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.setup.distribution import subsets_for, training_data
+from comlad_server.setup.prepare import prepare
 
 CACHE = Path("cache")
 IMAGES = np.random.default_rng(0).integers(16, size=(240, 16, 16), dtype=np.uint8)
@@ -102,7 +106,7 @@ def test_reuses_the_samples_of_a_different_split() -> None:
 def test_reuses_samples_that_were_compressed_differently(monkeypatch: pytest.MonkeyPatch) -> None:
     first = Server()
     first.join(CACHE)
-    monkeypatch.setattr(_packing, "_USEFUL_PLANE_RATIO", 0)
+    monkeypatch.setattr(packing, "_USEFUL_PLANE_RATIO", 0)
     second = Server()
 
     assert second.offer.dataset != first.offer.dataset

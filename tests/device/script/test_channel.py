@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from comlad.arrays.lazy import LazyVector
-from comlad_device.script import _channel
-from comlad_device.script._channel import ScriptChannel
+from comlad_device.script import channel
+from comlad_device.script.channel import ScriptChannel
 
 Ends = tuple[ScriptChannel, ScriptChannel]
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shares memory")
@@ -68,7 +68,7 @@ def test_shares_nothing_if_the_server_announces_an_impossible_size(ends: Ends, l
 
 
 def test_copies_vectors_if_the_system_cannot_share_memory(ends: Ends, monkeypatch: Any) -> None:
-    monkeypatch.setattr(_channel, "create_file", lambda _: None)
+    monkeypatch.setattr(channel, "create_file", lambda _: None)
     device, script = ends
 
     device.share(3, "float32")
@@ -79,7 +79,7 @@ def test_copies_vectors_if_the_system_cannot_share_memory(ends: Ends, monkeypatc
 
 
 def test_sends_a_lazy_vector_in_pieces(ends: Ends, monkeypatch: Any) -> None:
-    monkeypatch.setattr(_channel, "_PIECE_BYTES", 16)
+    monkeypatch.setattr(channel, "_PIECE_BYTES", 16)
     device, script = ends
     lengths = []
 

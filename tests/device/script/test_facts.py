@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from comlad_device.script._facts import FactReader, RunConfig, ScriptFacts
+from comlad_device.script.run_info import FactReader, RunConfig, ScriptFacts
 
 FIRST = ScriptFacts("0" * 32, "first", rounds=4, device_count=2, config={"lr": 1, "sizes": [1, 2]})
 

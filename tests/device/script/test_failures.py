@@ -1,11 +1,7 @@
 import pytest
 
-from comlad.rounds.stages import Failure, FailureReason
-from comlad_device.script._failures import (
-    FailureReports,
-    failure_of_error,
-    failure_of_exit,
-)
+from comlad.rounds.stages.failure import Failure, FailureReason
+from comlad_device.script.failures import FailureReports, failure_of_error, failure_of_exit
 
 CRASH = Failure(FailureReason.EXCEPTION, "KeyError: patient 17")
 

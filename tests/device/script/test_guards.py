@@ -13,7 +13,7 @@ from comlad.arrays.tensors import read_tensors, total_size
 from comlad.errors import ConfigError, Notice
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._guards import Guards
-from comlad_device.script.model._tensors import ModelTensors
+from comlad_device.script.model.tensors import ModelTensors
 
 pytestmark = pytest.mark.torch
 torch = pytest.importorskip("torch")

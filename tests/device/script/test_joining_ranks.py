@@ -18,7 +18,7 @@ pytestmark = pytest.mark.torch
 def test_processes_are_separate_devices_only_if_their_identities_differ(
     devices: tuple[str | None, ...], keys: tuple[str, ...], are_separate: bool
 ) -> None:
-    from comlad_device.script.ranks._joining import _are_separate_devices, _Identity
+    from comlad_device.script.ranks.joining import _are_separate_devices, _Identity
 
     identities = [
         _Identity(device=device, keys=directory, invitation=None)

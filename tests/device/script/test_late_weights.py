@@ -13,8 +13,8 @@ import comlad
 from comlad.arrays.tensors import flatten, read_tensors
 from comlad.errors import ConfigError
 from comlad_device.script._late_weights import LateWeights
-from comlad_device.script._notes import NoteSender
-from comlad_device.script.model import ModelTensors
+from comlad_device.script.model.tensors import ModelTensors
+from comlad_device.script.notes import NoteSender
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.torch

@@ -12,13 +12,13 @@ from support.cluster import wait_until
 from support.samples import tables
 
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad_deploy.local import script_environment
 from comlad_device.launcher import process
 from comlad_device.launcher.process import ScriptProcess
-from comlad_device.script._channel import INVITATION, listen
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._launch import find_communicator
+from comlad_device.script.channel import INVITATION, listen
 
 TORCHRUN = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
 UNINITIALIZED = SimpleNamespace(is_available=lambda: True, is_initialized=lambda: False)

@@ -8,9 +8,8 @@ from support.expected_errors import raises
 from support.script_state import Script
 from support.systems import has_mode
 
-from comlad_device.script import ScriptNotes
 from comlad_device.script._communicator import Communicator
-from comlad_device.script._notes import FAILED_ROUNDS, NEVER_UNDO, NoteSender
+from comlad_device.script.notes import FAILED_ROUNDS, NEVER_UNDO, NoteSender, ScriptNotes
 
 NOTE = np.ones(2, np.uint8)
 

@@ -12,7 +12,7 @@ import pytest
 from comlad.arrays.blocks import blocks
 from comlad_device.script._serialization import ArrayPickler, ArrayUnpickler, Placement, to_bytes
 from comlad_device.script._state import ScriptState
-from comlad_device.script.model import ModelTensors
+from comlad_device.script.model.tensors import ModelTensors
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from support.notices import codes
 from support.script_state import FACTS, Script
 
 from comlad.errors import ComladError
-from comlad_device.script._facts import FactReader, RunConfig, ScriptFacts
+from comlad_device.script.run_info import FactReader, RunConfig, ScriptFacts
 
 Read = Callable[[FactReader], object]
 CHANGES: list[tuple[Read, dict[str, Any], str]] = [

@@ -10,9 +10,9 @@ from support.notices import only_notice
 
 from comlad.arrays.tensors import total_size, views
 from comlad.errors import Notice
-from comlad.rounds.stages import Signs
+from comlad.rounds.stages.signs import Signs
 from comlad_device.script._signs import SignGuard
-from comlad_device.script.model import ModelTensors
+from comlad_device.script.model.tensors import ModelTensors
 
 pytestmark = pytest.mark.torch
 torch = pytest.importorskip("torch")

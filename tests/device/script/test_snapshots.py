@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from comlad_device.script import SnapshotVersions
+from comlad_device.script.snapshots import SnapshotVersions
 
 
 def test_restores_the_snapshot_of_each_rank_in_order() -> None:

@@ -12,12 +12,11 @@ from support.expected_errors import raises
 from support.script_state import Script
 
 from comlad.errors import ComladError, ConfigError
-from comlad_device.script import ScriptNotes
 from comlad_device.script._anchors import is_data_loader
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._never_undo import NeverUndone
-from comlad_device.script._notes import NoteSender
 from comlad_device.script._undo import StateKeeper
+from comlad_device.script.notes import NoteSender, ScriptNotes
 
 DRAWS = np.random.default_rng(0).random(5).tolist()
 

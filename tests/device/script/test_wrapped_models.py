@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from comlad.errors import ConfigError
-from comlad_device.script.model._tensors import ModelTensors
+from comlad_device.script.model.tensors import ModelTensors
 
 with suppress(ImportError):  # the tests are then skipped
     import torch

@@ -18,9 +18,10 @@ from support.notices import codes
 from support.systems import needs_posix
 
 from comlad.arrays.lazy import LazyVector
-from comlad.rounds import DeviceState, LastAccepted
+from comlad.rounds.plan import LastAccepted
+from comlad.rounds.states import DeviceState
 from comlad.system.files import FILES_HOME
-from comlad_device.script import ScriptNotes
+from comlad_device.script.notes import ScriptNotes
 from comlad_device.storage import kept_states, state_files
 from comlad_device.storage.kept_states import KeptStates
 from comlad_device.storage.state_files import has_saved_checkpoint, needs_files

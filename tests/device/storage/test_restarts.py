@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from support.kept_states import DEVICES, EF21, MOMENTUM, OPTIMIZER, Run, number_in, vectors
 
-from comlad.rounds import DeviceState, LastAccepted
+from comlad.rounds.plan import LastAccepted
+from comlad.rounds.states import DeviceState
 
 
 @dataclass(frozen=True)

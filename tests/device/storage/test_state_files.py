@@ -23,12 +23,14 @@ from support.systems import needs_linux, needs_posix
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
-from comlad.experiment import read_experiment
-from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad.rounds.plan import LastAccepted
+from comlad.rounds.states import DeviceState, StateHistory
 from comlad.system.locks import lock
 from comlad_device.storage import state_files
 from comlad_device.storage.state_files import StateFiles
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 PREPARED = prepare(read_experiment(exchanging("preset=diloco", "devices.count=1")))
 FIRST = first_plan(PREPARED).assignment_for([0])

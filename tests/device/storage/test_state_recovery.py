@@ -17,22 +17,18 @@ from comlad.algorithms.attacks import Attack
 from comlad.algorithms.attacks._faults import Replay
 from comlad.algorithms.estimators import StateVectors, fingerprint
 from comlad.errors import ErrorCode, MessageError
-from comlad.rounds import (
-    Assignment,
-    DeviceGroup,
-    DeviceState,
-    LastAccepted,
-    RoundPlan,
-    ServerState,
-    device_group,
-    device_messages,
-)
+from comlad.rounds.attacker import device_group
+from comlad.rounds.device import DeviceGroup, device_messages
+from comlad.rounds.plan import Assignment, LastAccepted, RoundPlan, ServerState
+from comlad.rounds.states import DeviceState
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_dataset, encode_estimator_state, encode_finished
-from comlad_device.client._trainer import Trainer
+from comlad.wire.arrays import encode_dataset, encode_estimator_state
+from comlad.wire.control import encode_finished
+from comlad_device.client.stream import Trainer
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_server.messages import Broadcast, encode_welcome
-from comlad_server.rounds import plan_round
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.training.broadcast import Broadcast
+from comlad_server.training.round import plan_round
 
 PATIENCE_S = 60.0
 PREPARED = small(

@@ -7,7 +7,7 @@ import pytest
 from support.kept_states import MOMENTUM
 from support.systems import has_mode
 
-from comlad.rounds import DeviceState
+from comlad.rounds.states import DeviceState
 from comlad_device.storage.temporary_states import in_temporary_files, temporary_directory
 
 

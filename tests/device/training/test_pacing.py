@@ -9,12 +9,12 @@ from support.overrides import with_assignments
 from support.samples import first_plan, small
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad.rounds import device_messages
-from comlad.wire import Utilization, parse_utilization
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad.wire.diagnostics import Utilization, parse_utilization
 from comlad_deploy.local import LocalDevices, check_can_run
 from comlad_device.training.pacing import Slowdown, UtilizationMeter, within_budget
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 BASE = {"rounds": 1, "devices": {"count": 2}, "problem": {"kind": "linear-regression"}}
 OPTIMIZER = 'local.optimizer={kind="sgd", learning_rate=0.01}'

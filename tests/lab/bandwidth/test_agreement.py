@@ -17,9 +17,9 @@ from comlad.algorithms.coding import CODINGS
 from comlad.algorithms.compression import COMPRESSORS
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import ConfigError
-from comlad.experiment import PRESETS
-from comlad_lab.bandwidth.estimate import estimate_bandwidth
-from comlad_server.records import RunReader
+from comlad.experiment.presets import PRESETS
+from comlad_cli.bandwidth.estimate import estimate_bandwidth
+from comlad_server.records.reader import RunReader
 
 Tables = dict[str, Any]
 

@@ -9,8 +9,8 @@ import pytest
 from support.cluster import SMALL, write_experiment_file
 from support.study_samples import figures, made_up, result
 
-from comlad_lab import cli
-from comlad_lab.study import RunResult
+from comlad_cli import main as cli
+from comlad_cli.study.run_result import RunResult
 
 Compare = Callable[..., str]
 RISING = [0.1, 0.5, 0.7, 0.8, 0.9]
@@ -44,9 +44,9 @@ def compare(
     """Returns the output of `comlad bandwidth` if each named method has the given run."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "80")
-    monkeypatch.setattr("comlad_lab.study._report.StudyReport.figures", {})  # drawing is slow
-    monkeypatch.setattr("comlad_lab.study._report.StudyReport.page", lambda _: "")
-    monkeypatch.setattr("comlad_lab.bandwidth.measurement._check_methods", lambda *_, **__: None)
+    monkeypatch.setattr("comlad_cli.study.report.StudyReport.figures", {})  # drawing is slow
+    monkeypatch.setattr("comlad_cli.study.report.StudyReport.page", lambda _: "")
+    monkeypatch.setattr("comlad_cli.bandwidth.measurement._check_methods", lambda *_, **__: None)
 
     def output(options: str, **runs: RunResult | Callable[[str], RunResult]) -> str:
         def outcome(*labels: str) -> RunResult:
@@ -55,7 +55,7 @@ def compare(
             return run(*links) if callable(run) else run
 
         monkeypatch.setattr(
-            "comlad_lab.bandwidth.measurement.complete_study",
+            "comlad_cli.bandwidth.measurement.complete_study",
             lambda study, *_: made_up(study, outcome),
         )
         files = [str(write_experiment_file(tmp_path, {**SMALL, "name": name})) for name in runs]

@@ -15,11 +15,11 @@ from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES
 
 import comlad
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import ConfigError
-from comlad.experiment import PRESETS
-from comlad_lab.bandwidth.command import bandwidth
-from comlad_lab.cli import _parser, main
+from comlad.experiment.presets import PRESETS
+from comlad_cli.bandwidth.command import bandwidth
+from comlad_cli.main import _parser, main
 
 ITEM_BYTES = {"BF16": 2, "F16": 2, "F32": 4, "F64": 8, "I64": 8, "F8_E4M3": 1}
 
@@ -292,7 +292,7 @@ def test_needs_no_optional_package() -> None:
     code = (
         "import sys\n"
         "sys.modules |= dict.fromkeys(['matplotlib', 'rich', 'scipy', 'sklearn', 'torch'])\n"
-        "from comlad_lab.cli import main\n"
+        "from comlad_cli.main import main\n"
         "main(['bandwidth', '--parameters', '1e9'])\n"
         "main(['bandwidth', '--loopback'])\n"
     )

@@ -6,9 +6,10 @@ from typing import Any
 import pytest
 from support.expected_errors import raises
 
-from comlad.experiment.network import Fleet, Network
-from comlad_lab.bandwidth import TransferTimes
-from comlad_lab.engines.inprocess import Delivery, Timeline
+from comlad.links.fleet import Fleet
+from comlad.links.table import Network
+from comlad_cli.bandwidth.estimated_times import TransferTimes
+from comlad_cli.engines.inprocess.timeline import Delivery, Timeline
 
 SIZE = 1448 * 1000  # 1,000 full packets, which take 1 s at 12 Mbit/s
 

@@ -11,17 +11,18 @@ import pytest
 from comlad import save_initial
 from comlad.algorithms.estimators import Vector
 from comlad.arrays.tensors import Layout, read_layout, views
-from comlad.experiment import PRESETS, read_experiment
+from comlad.experiment.presets import PRESETS
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems.datasets import weights_by_samples
-from comlad.rounds.stages import ScriptResult, ScriptUpdate
-from comlad.wire import encode_final_model
-from comlad_lab.bandwidth.expected_sizes import (
+from comlad.rounds.stages.scripts import ScriptResult, ScriptUpdate
+from comlad.wire.arrays import encode_final_model
+from comlad_cli.bandwidth.expected_sizes import (
     MessageSizes,
     expected_message_sizes,
     usually_changing_buffers,
 )
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import method_for_layout, prepare
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepare import method_for_layout, prepare
 
 Q = 10_000
 DEVICES = 3

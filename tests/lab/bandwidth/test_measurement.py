@@ -10,12 +10,13 @@ from support.command_lines import commands_in
 from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples
 
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment_file, write_experiment
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import write_experiment
+from comlad_cli import main as cli
+from comlad_cli.bandwidth.measurement import bandwidth_study
 from comlad_deploy.namespaces import check_requirements
-from comlad_lab import cli
-from comlad_lab.bandwidth.measurement import bandwidth_study
 
 try:
     check_requirements()

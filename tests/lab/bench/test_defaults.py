@@ -8,9 +8,9 @@ from support.overrides import with_assignments
 from support.simulated_rounds import simulate
 
 from bench.defaults import LITTLE_TRAINING, METHODS, MUCH_TRAINING, NETWORKS, Case, main, train
-from comlad.config import Override
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.config.overrides import Override
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.long
 

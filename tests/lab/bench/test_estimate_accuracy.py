@@ -3,7 +3,7 @@
 import pytest
 
 from bench.estimate import MAX_BYTES_ERROR, Trial, compare
-from comlad.experiment import PRESETS
+from comlad.experiment.presets import PRESETS
 
 
 @pytest.mark.long

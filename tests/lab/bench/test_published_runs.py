@@ -17,9 +17,11 @@ from bench.published_runs.reports import (
     find_reports,
 )
 from comlad.system.files import to_csv
-from comlad_lab.study import Runner, RunOptions, StudyResults, read_study
-from comlad_lab.study._result_tables import results_rows
-from comlad_lab.study._workers import compute
+from comlad_cli.study.file import read_study
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.result_tables import results_rows
+from comlad_cli.study.runner import Runner, RunOptions
+from comlad_cli.study.workers import compute
 
 STUDY = """
 seeds = 2

@@ -14,13 +14,13 @@ from support.document_text import code_blocks, read_page
 
 import comlad
 from comlad.errors import ComladError
-from comlad_lab.bandwidth.estimate import estimate_bandwidth
-from comlad_lab.cli import _call, _exit_status, _parser
+from comlad_cli.bandwidth.estimate import estimate_bandwidth
+from comlad_cli.main import _call, _exit_status, _parser
 
 pytestmark = pytest.mark.integration
 
 SCRIPT = ["python", checked_script.__file__]
-SHORT_ROUND_S = "comlad_lab.check._rehearsal._SHORT_ROUND_S"
+SHORT_ROUND_S = "comlad_cli.check.rehearsal._SHORT_ROUND_S"
 # The ranks train without DDP, and one of them changes a frozen tensor.
 RANKS_SCRIPT = """
 import os, torch, comlad

@@ -9,8 +9,8 @@ from sklearn.datasets import load_digits
 from sklearn.linear_model import SGDClassifier
 
 from comlad.arrays.tensors import Array, total_size
-from comlad_device.script.model._tensors import ModelTensors
-from comlad_lab.check._tracer import Survival, Tracer
+from comlad_cli.check.tracer import Survival, Tracer
+from comlad_device.script.model.tensors import ModelTensors
 
 IMAGES, LABELS = load_digits(return_X_y=True)
 

@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from comlad.rounds.stages import ScriptResult
-from comlad_device.script import LoggedWarning, TensorEntry
-from comlad_lab.check._rehearsal import Observations, RestartResult
-from comlad_lab.check._tracer import Survival
-from comlad_lab.check._verdicts import CheckVerdict, judge
+from comlad.rounds.stages.scripts import ScriptResult
+from comlad_cli.check.rehearsal import Observations, RestartResult
+from comlad_cli.check.tracer import Survival
+from comlad_cli.check.verdicts import CheckVerdict, judge
+from comlad_device.script.inspection import LoggedWarning, TensorEntry
 
 on_gpu = partial(RestartResult, may_use_gpu=True)
 

@@ -22,26 +22,28 @@ from support.summaries import summary_with
 from support.systems import needs_posix
 
 from comlad.algorithms.attacks import Filter
-from comlad.config import read_toml
+from comlad.config.toml import read_toml
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import ExternalAttack, read_experiment_file, write_experiment
-from comlad_lab.cli import main
-from comlad_lab.cluster import _baselines, _setup
-from comlad_lab.cluster._exits import explain_exit
-from comlad_lab.cluster._files import share_experiment
-from comlad_lab.cluster._plan import Plan, read_plan
-from comlad_lab.cluster._programs import check_attack
-from comlad_lab.cluster._report import replay_if_possible, wait_for_outcome
-from comlad_lab.cluster._server import run_server, server_command
-from comlad_lab.cluster._setup import (
+from comlad.experiment.experiment import ExternalAttack
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import write_experiment
+from comlad_cli.compose import baselines, setup
+from comlad_cli.compose.exits import explain_exit
+from comlad_cli.compose.files import share_experiment
+from comlad_cli.compose.plan import Plan, read_plan
+from comlad_cli.compose.programs import check_attack
+from comlad_cli.compose.report import replay_if_possible, wait_for_outcome
+from comlad_cli.compose.server import run_server, server_command
+from comlad_cli.compose.setup import (
     _set_aside_finished_run,
     _write_plan,
     print_compose_file,
     set_up,
 )
-from comlad_lab.cluster._volumes import OutsideRootError, Volumes
-from comlad_lab.study import study_file
-from comlad_server.dashboard import Baselines
+from comlad_cli.compose.volumes import OutsideRootError, Volumes
+from comlad_cli.main import main
+from comlad_cli.study.file import study_file
+from comlad_server.monitoring.dashboard.baselines import Baselines
 
 pytestmark = needs_posix("this code runs in Linux containers")
 
@@ -529,10 +531,10 @@ class TestBaselines:
         assert list(volumes.comparison.iterdir()) == []
 
     def test_have_a_time_limit(self, volumes: Volumes, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(_baselines, "_TIME_LIMIT_S", 0)
+        monkeypatch.setattr(baselines, "_TIME_LIMIT_S", 0)
         self.planned(volumes, {})
 
-        (omission,) = _baselines.simulate_baselines(volumes)
+        (omission,) = baselines.simulate_baselines(volumes)
 
         assert "skipped after 0 s" in omission
 
@@ -711,7 +713,7 @@ def test_setup_gives_each_container_its_own_id_and_key(
     volumes: Volumes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owners: dict[Path, tuple[int, ...]] = {}
-    monkeypatch.setattr(_setup, "run_comlad", lambda *words: main(list(words)))
+    monkeypatch.setattr(setup, "run_comlad", lambda *words: main(list(words)))
     monkeypatch.setattr(os, "umask", lambda _: None)
     monkeypatch.setattr(os, "chown", lambda path, *ids: owners.update({path: ids}))
     shutil.copytree(ROOT / "deploy/metrics", volumes.root / "usr/share/comlad/metrics")

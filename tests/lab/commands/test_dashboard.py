@@ -13,7 +13,7 @@ import pytest
 from support.cluster import PATIENCE_S, SMALL, comlad, run_comlad, running, write_experiment_file
 from support.expected_errors import raises
 
-from comlad_lab.commands.dashboard import local_dashboard, show_runs
+from comlad_cli.commands.dashboard import local_dashboard, show_runs
 
 # A fake browser that follows the dashboard's events and saves the last one.
 BROWSER = """

@@ -10,11 +10,13 @@ from support.document_text import read_page
 from support.expected_errors import raises
 from support.notices import codes
 
-from comlad.config import parse_overrides
-from comlad.experiment import Experiment, read_experiment, read_experiment_file, write_experiment
-from comlad_lab.cli import main
-from comlad_lab.commands.demo import demo
-from comlad_lab.study import read_study, study_file
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad_cli.commands.demo import demo
+from comlad_cli.main import main
+from comlad_cli.study.file import read_study, study_file
 
 PNG = b"\x89PNG"
 DIGITS = Path(__file__).parents[3] / "examples" / "digits"

@@ -2,7 +2,7 @@ import posixpath
 import re
 from itertools import permutations, product
 
-from comlad_lab.commands._mlflow_names import MlflowNames
+from comlad_cli.commands.mlflow_names import MlflowNames
 
 
 def is_valid(name: str) -> bool:

@@ -12,11 +12,11 @@ from support.cluster import DIGITS, SMALL, summary_in, write_experiment_file
 from support.traffic_samples import ESTIMATE_NOTE, sample_traffic
 from support.viewing import report as write_report
 
-from comlad.config import format_ids
+from comlad.config.arguments import format_ids
 from comlad.errors import ConfigError
-from comlad_lab.cli import main as comlad
-from comlad_lab.engines.replay import replay_run
-from comlad_server.records import RunReader
+from comlad_cli.engines.replay import replay_run
+from comlad_cli.main import main as comlad
+from comlad_server.records.reader import RunReader
 
 Report = Callable[..., dict[str, Any]]
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from comlad.errors import ConfigError
-from comlad_lab.cli import main
-from comlad_lab.commands._overview import ReportEntry, overview_page, save_entry
-from comlad_lab.commands.reproduce import REPORTS, select_reports, study_changes
-from comlad_lab.study import read_study, study_file
-from comlad_lab.study.shipped.verdicts import PaperFinding, ReadingOutcome, Statement, calculated
+from comlad_cli.commands.overview import ReportEntry, overview_page, save_entry
+from comlad_cli.commands.reproduce import REPORTS, select_reports, study_changes
+from comlad_cli.main import main
+from comlad_cli.study.file import read_study, study_file
+from comlad_cli.study.shipped.verdicts import PaperFinding, ReadingOutcome, Statement, calculated
 
 PNG = b"\x89PNG"
 PUBLISHED = Path(__file__).parents[3] / "lab/studies/reproduction"

@@ -9,8 +9,8 @@ import pytest
 from support.cluster import SMALL, summary_in, write_experiment_file
 from support.notices import only_notice
 
-from comlad_lab.cli import main as comlad
-from comlad_lab.commands.track import track_run
+from comlad_cli.commands.track import track_run
+from comlad_cli.main import main as comlad
 
 # A fake MLflow that records its calls in the file "calls" next to it.
 MLFLOW = """
@@ -213,7 +213,7 @@ def test_does_not_wait_long_for_a_tracker(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     mlflow.write_text("import time; time.sleep(100)")
-    monkeypatch.setattr("comlad_lab.commands.track._FLUSH_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("comlad_cli.commands.track._FLUSH_TIMEOUT_S", 0.5)
 
     run("--track", "mlflow")
 

@@ -8,13 +8,13 @@ from support.run_events import CLAIMED, ready, round_event, tracker_after
 from support.viewing import watch
 
 from comlad.errors import Notice
-from comlad_lab.commands.watch import line_printer, status_line, status_table
-from comlad_server.events import Event
-from comlad_server.events.defense import ReplyRejected
-from comlad_server.events.shutdown import RunFinished
-from comlad_server.events.startup import DevicesAwaited, RunStarted
-from comlad_server.events.training import CheckpointWritten, RoundExtended, TrainingStalled
-from comlad_server.records import RunStatus
+from comlad_cli.commands.watch import line_printer, status_line, status_table
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.defense import ReplyRejected
+from comlad_server.records.events.shutdown import RunFinished
+from comlad_server.records.events.startup import DevicesAwaited, RunStarted
+from comlad_server.records.events.training import CheckpointWritten, RoundExtended, TrainingStalled
+from comlad_server.records.status import RunStatus
 
 
 def status_after(devices: int, *events: Event) -> RunStatus:

@@ -3,7 +3,7 @@ import signal
 
 import pytest
 
-from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
+from comlad_cli.engines.interrupts import defer_interrupts, run_until_signal
 
 SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]
 

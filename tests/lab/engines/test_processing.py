@@ -6,10 +6,10 @@ import pytest
 
 from comlad.algorithms.compression import COMPRESSORS
 from comlad.arrays.tensors import Layout
-from comlad_lab.bandwidth.traffic import Federation
-from comlad_lab.engines.processing import _STAGE_COSTS, device_seconds, server_seconds
-from comlad_server.setup import method_for_layout
-from comlad_server.stages import Method
+from comlad_cli.bandwidth.traffic import Federation
+from comlad_cli.engines.processing import _STAGE_COSTS, device_seconds, server_seconds
+from comlad_server.setup.prepare import method_for_layout
+from comlad_server.training.stages.method import Method
 
 
 def method_of(preset: Any, devices: int = 4) -> Method:

@@ -13,10 +13,10 @@ from scripts.marker_attack import marked
 from support.notices import only_notice
 from support.samples import small
 
-from comlad.experiment import read_experiment
-from comlad_lab.engines.run import RunSettings, run_inprocess
-from comlad_server.records import model_sha256
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.run import RunSettings, run_inprocess
+from comlad_server.records.round_record import model_sha256
+from comlad_server.setup.prepare import prepare
 from comlad_server.storage.result_files import ResultFiles
 
 

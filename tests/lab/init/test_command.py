@@ -10,8 +10,9 @@ from support.expected_errors import raises
 
 import comlad
 from comlad.errors import ComladError
-from comlad.experiment import read_experiment_file, write_experiment
-from comlad_lab.init import init_experiment
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import write_experiment
+from comlad_cli.init.command import init_experiment
 
 NUMPY_SCRIPT = """
 import sys

@@ -4,7 +4,7 @@ import pytest
 from docs.site.docstrings import parameter_meanings
 
 from comlad.errors import ConfigError
-from comlad_lab.output.listing import REGISTRIES, list_components
+from comlad_cli.output.listing import REGISTRIES, list_components
 
 PARTS = [part for registry in REGISTRIES.values() for part in registry.builtin.values()]
 

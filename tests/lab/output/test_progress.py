@@ -7,14 +7,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from comlad_lab.output.progress import progress
-from comlad_server.events.training import RoundProgress, TrainingContinued, TrainingStalled
+from comlad_cli.output.progress import progress
+from comlad_server.records.events.training import RoundProgress, TrainingContinued, TrainingStalled
 
 
 def test_prints_lines_during_an_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
     written = SimpleQueue[str]()
     monkeypatch.setattr("sys.stderr", Mock(isatty=lambda: False, write=written.put))
-    monkeypatch.setattr("comlad_lab.output.progress._LINE_INTERVAL_S", 0.01)
+    monkeypatch.setattr("comlad_cli.output.progress._LINE_INTERVAL_S", 0.01)
 
     with progress("notes", 9, is_slow=True) as watch:
         watch(RoundProgress(round=1, metrics={"loss": 3.0, "perplexity": 20.5}))

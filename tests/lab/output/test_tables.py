@@ -3,7 +3,7 @@ import io
 import pytest
 from rich.console import Console
 
-from comlad_lab.output.tables import Table
+from comlad_cli.output.tables import Table
 
 
 @pytest.mark.parametrize("width", [20, 125, 130, 200])

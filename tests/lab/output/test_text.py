@@ -3,9 +3,9 @@ from typing import Any
 import pytest
 from support.summaries import summary_with
 
-from comlad.wire import readable_bytes
-from comlad_lab.output.text import describe_faults, describe_outcome
-from comlad_server.records._device_record import FAULTS
+from comlad.wire.byte_units import readable_bytes
+from comlad_cli.output.text import describe_faults, describe_outcome
+from comlad_server.records.device_record import FAULTS
 
 SUMMARY: dict[str, Any] = {
     "experiment": {"name": "small", "rounds": 3, "evaluation": {"samples": "all"}},

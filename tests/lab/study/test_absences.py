@@ -7,10 +7,10 @@ import pytest
 from support.cluster import SMALL
 from support.study_samples import result
 
-from comlad.experiment import read_experiment, write_experiment
-from comlad.rounds.stages import Failure, FailureReason
-from comlad_lab.study._absences import describe_absences
-from comlad_server.records import Participation, RoundRecord
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad.rounds.stages.failure import Failure, FailureReason
+from comlad_cli.study.absences import describe_absences
+from comlad_server.records.round_record import Participation, RoundRecord
 
 
 def round_with(gone: tuple[int, ...] = (), **outcomes: Any) -> RoundRecord:

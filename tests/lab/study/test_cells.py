@@ -11,9 +11,9 @@ from support.expected_errors import raises
 from support.study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import ConfigError
-from comlad_lab.study import RunResult
-from comlad_lab.study._cells import Cell, Cells, differ, with_error
-from comlad_lab.study._result_tables import caption
+from comlad_cli.study.cells import Cell, Cells, differ, with_error
+from comlad_cli.study.result_tables import caption
+from comlad_cli.study.run_result import RunResult
 
 RULES = '[axis.rule]\n"mean" = {}\n"median" = {}\n'
 FAILED = RunResult(failure="it diverged")

@@ -9,9 +9,10 @@ from support.expected_errors import raises
 from support.study_samples import made_up, result, study_of
 
 from comlad.errors import ErrorCode
-from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
-from comlad_lab.study._claims import judge
-from comlad_lab.study._result_tables import claims_table
+from comlad_cli.study.claims import Claim, Comparison, judge
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.result_tables import claims_table
+from comlad_cli.study.run_result import RunResult
 
 
 def verdict(*values: list[float], **options: object) -> Claim:
@@ -75,7 +76,7 @@ def test_says_whether_other_seeds_could_change_the_result(
 
 
 CLAIMS = """
-from comlad_lab.study import Claim, Comparison
+from comlad_cli.study.claims import Claim, Comparison
 
 def claims(results):
     loss = results.each("loss")

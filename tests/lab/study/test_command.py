@@ -6,13 +6,14 @@ from pathlib import Path
 import pytest
 from support.study_samples import AXES, thread, written
 
-from comlad_lab.cli import main
-from comlad_lab.study import StudyReport, _runner
+from comlad_cli.main import main
+from comlad_cli.study import runner
+from comlad_cli.study.report import StudyReport
 
 
 @pytest.fixture
 def one_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_runner, "worker_processes", thread)
+    monkeypatch.setattr(runner, "worker_processes", thread)
 
 
 @pytest.mark.long
@@ -117,6 +118,6 @@ def test_restores_a_replaced_report_from_its_runs(
     main([*command, "--seeds", "1", "--set", "rounds=1"])
     assert (out / "results.json").read_text() != complete
 
-    monkeypatch.setattr(_runner, "worker_processes", None)  # computing a run would fail
+    monkeypatch.setattr(runner, "worker_processes", None)  # computing a run would fail
     main(command)
     assert (out / "results.json").read_text() == complete

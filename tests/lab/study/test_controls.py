@@ -10,10 +10,11 @@ import pytest
 from support.notices import notices_in
 
 import comlad
-from comlad.config import parse_overrides
-from comlad.experiment import Experiment, read_experiment
-from comlad_lab.study import read_study
-from comlad_lab.study._runner import Runner, RunOptions
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.study.file import read_study
+from comlad_cli.study.runner import Runner, RunOptions
 
 EXPERIMENT: dict[str, Any] = {
     "rounds": 3,

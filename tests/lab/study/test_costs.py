@@ -6,11 +6,12 @@ from pathlib import Path
 import pytest
 from support.study_samples import figures, made_up, result, study_of
 
-from comlad_lab.study import RunResult, StudyResults
-from comlad_lab.study._cells import Cells
-from comlad_lab.study._plots import draw_traffic
-from comlad_lab.study._result_tables import caption, study_table, traffic_table
-from comlad_server.ledger import Figure
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.plots import draw_traffic
+from comlad_cli.study.result_tables import caption, study_table, traffic_table
+from comlad_cli.study.run_result import RunResult
+from comlad_server.ledger.figures import Figure
 
 METHODS = '[axis.method]\n"dense" = {}\n"small" = {}\n'
 

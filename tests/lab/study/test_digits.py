@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from support.study_samples import made_up, result, study_of
 
-from comlad_lab.study._cells import Cells
-from comlad_lab.study._result_tables import caption, study_table, to_latex
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.result_tables import caption, study_table, to_latex
 
 
 def cells_of(directory: Path, table: str, metric: str, *values: list[float]) -> Cells:

@@ -7,11 +7,12 @@ from support.expected_errors import raises
 from support.study_samples import AXES, EXPERIMENT, study_of, written
 
 from comlad.algorithms.attacks import ATTACKS
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import ConfigError, ErrorCode
-from comlad.experiment import read_experiment
-from comlad_lab.study import Changes, read_study
-from comlad_lab.study._options import TableOptions
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.study.command import Changes
+from comlad_cli.study.file import read_study
+from comlad_cli.study.options import TableOptions
 
 
 def test_axes_multiply(tmp_path: Path) -> None:

@@ -10,11 +10,14 @@ from support.notices import codes, only_notice
 from support.study_samples import made_up, result, study_of, thread
 
 import comlad
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import Notice
-from comlad_lab.study import Cells, Changes, RunOptions, StudyReport, complete_study, read_study
-from comlad_lab.study._result_tables import caption
-from comlad_lab.study._runner import Runner
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.command import Changes, complete_study
+from comlad_cli.study.file import read_study
+from comlad_cli.study.report import StudyReport
+from comlad_cli.study.result_tables import caption
+from comlad_cli.study.runner import Runner, RunOptions
 
 EXPERIMENT: dict[str, Any] = {
     "rounds": 4,
@@ -46,7 +49,7 @@ class Fragile:
 
 @pytest.fixture(autouse=True)
 def _compute_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad_lab.study._runner.worker_processes", thread)
+    monkeypatch.setattr("comlad_cli.study.runner.worker_processes", thread)
 
 
 @dataclass(frozen=True)

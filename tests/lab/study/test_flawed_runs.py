@@ -11,15 +11,13 @@ from matplotlib.text import Text
 from support.study_samples import made_up, result, study_of
 
 from comlad.errors import Notice
-from comlad_lab.study import Cells, RunResult, StudyReport, StudyResults
-from comlad_lab.study._curves import draw_curves
-from comlad_lab.study._result_tables import (
-    claims_table,
-    study_table,
-    traffic_table,
-    tuning_table,
-)
-from comlad_lab.study._tuning import Choices
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.curves import draw_curves
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.report import StudyReport
+from comlad_cli.study.result_tables import claims_table, study_table, traffic_table, tuning_table
+from comlad_cli.study.run_result import RunResult
+from comlad_cli.study.tuning import Choices
 
 RULES = '[axis.rule]\n"mean" = {}\n"median" = {}\n'
 ATTACKS = '[axis.attack]\n"ALIE" = {}\n"IPM" = {}\n'
@@ -202,7 +200,7 @@ def test_the_tuning_table_names_the_failures(tmp_path: Path) -> None:
 
 
 CLAIMS = """
-from comlad_lab.study import Claim, Comparison
+from comlad_cli.study.claims import Claim, Comparison
 
 def claims(results):
     accuracy = results.each("accuracy")

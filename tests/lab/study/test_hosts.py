@@ -8,12 +8,13 @@ from support.notices import codes
 from support.study_samples import AXES, result, run_study, written
 from support.systems import needs_posix
 
-from comlad.config import Override
+from comlad.config.overrides import Override
 from comlad.errors import ConfigError
-from comlad_lab.study import Changes, Runner, RunOptions
-from comlad_lab.study._hosts import prepare_hosts
-from comlad_lab.study._run_result import save_result
-from comlad_server.setup import PreparedRun
+from comlad_cli.study.command import Changes
+from comlad_cli.study.hosts import prepare_hosts
+from comlad_cli.study.run_result import save_result
+from comlad_cli.study.runner import Runner, RunOptions
+from comlad_server.setup.prepared import PreparedRun
 
 pytestmark = needs_posix("--hosts")
 
@@ -67,7 +68,7 @@ def test_checks_the_hosts_once_for_each_number_of_devices(
         counts.append(prepared.experiment.devices.count)
         return 1000
 
-    monkeypatch.setattr("comlad_deploy.hosts.check_hosts", check_hosts)
+    monkeypatch.setattr("comlad_deploy.hosts.run.check_hosts", check_hosts)
     axes = AXES + '[axis.n]\n"6" = {}\n"12" = { devices.count = 12 }'
 
     uploaded_bytes = prepare_hosts(plan(written(tmp_path, axes), "a", "b").jobs)

@@ -3,9 +3,9 @@
 from support.example_copies import EXAMPLES
 from support.study_samples import made_up, result
 
-from comlad_lab.study import read_study
-from comlad_lab.study._cells import Cells
-from comlad_lab.study._claims import judge
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.claims import judge
+from comlad_cli.study.file import read_study
 
 
 def test_describes_a_study_with_claims() -> None:

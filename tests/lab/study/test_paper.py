@@ -13,8 +13,9 @@ from support.expected_errors import raises
 from support.study_samples import made_up, result, study_of
 
 from comlad.errors import Notice
-from comlad_lab.output.labels import _KNOWN_COMMANDS, _TEXT_COMMANDS, figure_text, latex_text
-from comlad_lab.study import RunResult, StudyReport
+from comlad_cli.output.labels import _KNOWN_COMMANDS, _TEXT_COMMANDS, figure_text, latex_text
+from comlad_cli.study.report import StudyReport
+from comlad_cli.study.run_result import RunResult
 
 RULES = '[axis.rule]\n"mean" = {}\n"median" = {}\n'
 ATTACKS = '[axis.threat]\n"ALIE".attack.kind = "alie"\n"IPM".attack.kind = "ipm"\n'

@@ -8,13 +8,12 @@ import pytest
 from support.parity import run_simulated
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad_lab.cli import main
-from comlad_lab.study import RunResult
-from comlad_lab.study._run_result import load_result, read_run, result_key, save_result
-from comlad_lab.study._workers import RunJob, compute
-from comlad_server.advice import experiment_warnings
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.main import main
+from comlad_cli.study.run_result import RunResult, load_result, read_run, result_key, save_result
+from comlad_cli.study.workers import RunJob, compute
+from comlad_server.monitoring.advice.before import experiment_warnings
+from comlad_server.setup.prepare import prepare
 
 DEVICES = {"count": 10, "byzantine": 3}
 FLOAT32 = {

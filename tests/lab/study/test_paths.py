@@ -17,13 +17,14 @@ from support.example_copies import EXAMPLES
 from support.study_samples import thread
 
 import comlad
-from comlad.config import Override, inline_toml
+from comlad.config.overrides import Override
+from comlad.config.toml import inline_toml
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, read_experiment, read_experiment_file, write_experiment
-from comlad.experiment._files import encode_chosen
-from comlad_lab.cli import main
-from comlad_lab.study import read_study, study_file
-from comlad_lab.study._file import leaves
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.files import encode_chosen, read_experiment_file
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad_cli.main import main
+from comlad_cli.study.file import leaves, read_study, study_file
 
 Tables = dict[str, Any]
 Capture = pytest.CaptureFixture[str]
@@ -281,7 +282,7 @@ def test_a_study_runs_two_plugins_of_the_same_name(
     engine: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if engine == "inprocess":
-        monkeypatch.setattr("comlad_lab.study._runner.worker_processes", thread)
+        monkeypatch.setattr("comlad_cli.study.runner.worker_processes", thread)
     write("base/experiment.toml", BASE | RULE)
     tables = {
         "seeds": 1,

@@ -10,10 +10,11 @@ from matplotlib.axes import Axes
 from matplotlib.text import Text
 from support.study_samples import AXES, made_up, result, study_of
 
-from comlad_lab.study import StudyReport, _plots
-from comlad_lab.study._cells import Cells
-from comlad_lab.study._curves import draw_curves
-from comlad_lab.study._result_tables import conditions
+from comlad_cli.study import plots
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.curves import draw_curves
+from comlad_cli.study.report import StudyReport
+from comlad_cli.study.result_tables import conditions
 
 
 @pytest.mark.parametrize(
@@ -50,7 +51,7 @@ def test_titles_of_panels_do_not_cover_the_panel_above(tmp_path: Path) -> None:
     study = study_of(tmp_path, axes)
     results = made_up(study, lambda *_: result(loss=[9, 1]))
 
-    figure = _plots.draw_heat_map(Cells(results, study.tables[0]))
+    figure = plots.draw_heat_map(Cells(results, study.tables[0]))
 
     figure.canvas.draw()
     above, below = figure.axes
@@ -66,7 +67,7 @@ def test_points_have_their_standard_errors(tmp_path: Path) -> None:
     results = made_up(study, lambda *_: result(loss=[9, next(losses)]))
     cells = Cells(results, study.tables[0])
 
-    figure = _plots.draw_points(cells)
+    figure = plots.draw_points(cells)
 
     for axes, column in zip(figure.axes, cells.columns, strict=True):
         bars = [tuple(container) for container in axes.containers]
@@ -97,7 +98,7 @@ def test_a_narrow_range_of_accuracies_has_several_ticks(tmp_path: Path) -> None:
     study = study_of(tmp_path, f'{AXES}\n[table]\nvalue = "accuracy"')
     results = made_up(study, lambda *_: result(loss=[9, 1], accuracy=[0.1, next(accuracies)]))
 
-    figure = _plots.draw_points(Cells(results, study.tables[0]))
+    figure = plots.draw_points(Cells(results, study.tables[0]))
 
     for axes in figure.axes:
         low, high = axes.get_xlim()

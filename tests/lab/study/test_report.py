@@ -12,16 +12,19 @@ from support import study_samples
 from support.expected_errors import raises
 from support.study_samples import AXES, made_up, result, study_of
 
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import RoundError
-from comlad_lab.study import RunResult, StudyReport, StudyResults, _runner
-from comlad_lab.study._cells import Cells
-from comlad_lab.study._result_tables import to_latex
+from comlad_cli.study import runner
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.report import StudyReport
+from comlad_cli.study.result_tables import to_latex
+from comlad_cli.study.run_result import RunResult
 
 PNG = b"\x89PNG"
 CLAIMS = """
 import numpy as np
-from comlad_lab.study import Claim, Comparison
+from comlad_cli.study.claims import Claim, Comparison
 
 def claims(results):
     yield Claim("Yes", Comparison("a", np.array([0.5, 0.5])))
@@ -227,7 +230,7 @@ def test_lists_a_run_whose_metrics_precede_its_end(tmp_path: Path, closed: int) 
 def test_ends_with_an_error_if_every_run_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_runner, "worker_processes", study_samples.thread)
+    monkeypatch.setattr(runner, "worker_processes", study_samples.thread)
     path = study_samples.written(tmp_path)
 
     with raises("failed", error=RoundError):

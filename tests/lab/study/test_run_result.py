@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from support.samples import tables
 
-from comlad.experiment import read_experiment
-from comlad_lab.study._run_result import CurvePoint, _with_rising_bytes, result_key
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.study.run_result import CurvePoint, _with_rising_bytes, result_key
 
 
 @pytest.mark.parametrize(

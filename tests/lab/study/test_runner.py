@@ -7,8 +7,8 @@ import pytest
 from support.notices import codes, notices_in
 from support.study_samples import AXES, study_of
 
-from comlad_lab.study import read_study
-from comlad_lab.study._runner import Runner, RunOptions, confounds
+from comlad_cli.study.file import read_study
+from comlad_cli.study.runner import Runner, RunOptions, confounds
 
 NNM = '[axis.mixing]\nnnm = { aggregator.before = [{ kind = "nnm" }] }\n'
 RULE = '[axis.rule]\nmean = {}\nmedian = { aggregator.kind = "median" }\n'

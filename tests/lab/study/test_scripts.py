@@ -15,12 +15,14 @@ from support.expected_errors import raises
 from support.study_samples import made_up, result, thread
 
 import comlad
-from comlad.experiment import read_experiment
-from comlad_lab import cli
-from comlad_lab.bandwidth.measurement import bandwidth_study
-from comlad_lab.engines import run
-from comlad_lab.study import RunResult, StudyReport, read_study
-from comlad_server.records import Summary
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli import main as cli
+from comlad_cli.bandwidth.measurement import bandwidth_study
+from comlad_cli.engines import run
+from comlad_cli.study.file import read_study
+from comlad_cli.study.report import StudyReport
+from comlad_cli.study.run_result import RunResult
+from comlad_server.records.summary import Summary
 
 SCRIPT: dict[str, Any] = {
     "rounds": 2,
@@ -38,9 +40,9 @@ LINK = "--link=lte"
 @pytest.fixture(autouse=True)
 def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("comlad_lab.study._report.StudyReport.figures", {})  # drawing is slow
-    monkeypatch.setattr("comlad_lab.study._report.StudyReport.page", lambda _: "")
-    monkeypatch.setattr("comlad_lab.study._runner.worker_processes", thread)
+    monkeypatch.setattr("comlad_cli.study.report.StudyReport.figures", {})  # drawing is slow
+    monkeypatch.setattr("comlad_cli.study.report.StudyReport.page", lambda _: "")
+    monkeypatch.setattr("comlad_cli.study.runner.worker_processes", thread)
     comlad.save_initial(training_script.new_model(), "initial.safetensors")
 
 
@@ -68,7 +70,7 @@ def compare(
         return replace(three_points, metrics=metrics_by_method[method], traffic=[0, 300, 600])
 
     monkeypatch.setattr(
-        "comlad_lab.bandwidth.measurement.complete_study",
+        "comlad_cli.bandwidth.measurement.complete_study",
         lambda study, *_: made_up(study, outcome),
     )
     files = [write(method, **tables) for method in metrics_by_method]
@@ -85,7 +87,7 @@ def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) 
         )
 
     monkeypatch.setattr(run, "_run_networked", simulate)
-    monkeypatch.setattr("comlad_lab.bandwidth.measurement._check_methods", lambda *_, **__: None)
+    monkeypatch.setattr("comlad_cli.bandwidth.measurement._check_methods", lambda *_, **__: None)
 
     cli.main(["bandwidth", write("script"), "--loopback", "--out=out", "--json"])
 

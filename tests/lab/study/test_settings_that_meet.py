@@ -9,13 +9,15 @@ import pytest
 from support.expected_errors import raises
 
 import comlad
-from comlad.config import Override, parse_overrides
+from comlad.config.overrides import Override, parse_overrides
 from comlad.errors import ConfigError
-from comlad.experiment._toml_tables import changed_tables
-from comlad_lab.python_settings import to_overrides
-from comlad_lab.study import RunResult, Study, StudyResults, read_study
-from comlad_lab.study._cells import Cells
-from comlad_lab.study._options import TableOptions
+from comlad.experiment.toml_tables import changed_tables
+from comlad_cli.python_settings import to_overrides
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.file import Study, read_study
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.options import TableOptions
+from comlad_cli.study.run_result import RunResult
 
 EXPERIMENT: dict[str, Any] = {
     "rounds": 2,
@@ -48,7 +50,7 @@ def test_a_common_target_ignores_the_round_before_the_first_device_report() -> N
 def test_a_simulated_network_needs_no_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_lab.study._runner.check_requirements", check := Mock())
+    monkeypatch.setattr("comlad_cli.study.runner.check_requirements", check := Mock())
     study = {"experiment": EXPERIMENT | {"network": {"profile": "dsl"}}}
 
     comlad.study(study, seeds=1, out=tmp_path, jobs=1, progress=False)

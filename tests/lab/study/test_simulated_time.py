@@ -7,8 +7,10 @@ from support.notices import codes
 
 import comlad
 from comlad.errors import ConfigError
-from comlad_lab.study import RunResult, StudyResults, read_study
-from comlad_lab.study._cells import Cells
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.file import read_study
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.run_result import RunResult
 
 
 @pytest.mark.long

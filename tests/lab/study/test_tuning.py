@@ -7,8 +7,10 @@ import pytest
 from support.expected_errors import raises
 from support.study_samples import made_up, result, study_of
 
-from comlad_lab.study import RunResult, StudyReport, StudyResults
-from comlad_lab.study._tuning import Choices
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.report import StudyReport
+from comlad_cli.study.run_result import RunResult
+from comlad_cli.study.tuning import Choices
 
 GRID = """
 [axis.threat]

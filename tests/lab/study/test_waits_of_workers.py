@@ -3,8 +3,8 @@ import logging
 import pytest
 
 from comlad.errors import Notice, log_notice
+from comlad_cli.study.waits import WaitSender, logging_waits
 from comlad_deploy import waits
-from comlad_lab.study._waits import WaitSender, logging_waits
 
 
 def test_a_later_run_is_named_only_if_it_keeps_waiting(
@@ -21,5 +21,5 @@ def test_a_later_run_is_named_only_if_it_keeps_waiting(
             log_notice(waits.logger, notice, extra={"is_reminder": is_reminder})
     waits.logger.removeHandler(sender)
 
-    forwarded = [record for record in caplog.records if record.name.startswith("comlad_lab")]
+    forwarded = [record for record in caplog.records if record.name.startswith("comlad_cli")]
     assert [record.getMessage() for record in forwarded] == ["a: waiting", "c: waiting"]

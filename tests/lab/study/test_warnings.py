@@ -8,8 +8,8 @@ from support.notices import codes
 from support.study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import Notice
-from comlad_lab.cli import main
-from comlad_lab.study import StudyReport
+from comlad_cli.main import main
+from comlad_cli.study.report import StudyReport
 
 
 def test_prints_doubts_and_unknown_warnings_and_saves_all(

@@ -26,10 +26,13 @@ from support.study_samples import (
 )
 
 from comlad.errors import Notice
-from comlad.experiment import read_experiment
-from comlad_lab.study import RunOptions, RunResult, StudyResults, _runner, _workers, complete_study
-from comlad_lab.study._run_result import load_result, result_key, save_result, to_json
-from comlad_lab.study._workers import RunJob, compute, run_jobs, worker_processes
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.study import runner, workers
+from comlad_cli.study.command import complete_study
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.run_result import RunResult, load_result, result_key, save_result, to_json
+from comlad_cli.study.runner import RunOptions
+from comlad_cli.study.workers import RunJob, compute, run_jobs, worker_processes
 
 # An aggregator that kills the first process that calls it.
 FATAL_ONCE = """
@@ -59,7 +62,7 @@ def job(tables: Mapping[str, Any], engine: str = "inprocess") -> RunJob:
 
 @pytest.fixture
 def one_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_runner, "worker_processes", thread)
+    monkeypatch.setattr(runner, "worker_processes", thread)
 
 
 def test_bits_are_those_of_devices_that_take_part() -> None:
@@ -312,7 +315,7 @@ def test_a_worker_that_died_is_not_replaced_after_ctrl_c(monkeypatch: pytest.Mon
             assert is_replacing.wait(PATIENCE_S)
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(_workers, "ProcessPoolExecutor", create_pool)
+    monkeypatch.setattr(workers, "ProcessPoolExecutor", create_pool)
     monkeypatch.setattr(multiprocessing, "active_children", list_workers)
 
     with pytest.raises(KeyboardInterrupt):
@@ -323,6 +326,6 @@ def test_a_worker_that_died_is_not_replaced_after_ctrl_c(monkeypatch: pytest.Mon
 
 @pytest.mark.long
 def test_a_worker_starts_without_matplotlib() -> None:
-    code = "import sys, comlad_lab.study._workers; sys.exit('matplotlib' in sys.modules)"
+    code = "import sys, comlad_cli.study.workers; sys.exit('matplotlib' in sys.modules)"
 
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -14,7 +14,7 @@ from comlad.algorithms.coding import Cyclic
 from comlad.algorithms.compression import TopK
 from comlad.algorithms.estimators import Plain
 from comlad.algorithms.optimizers import Sgd
-from comlad.config import loaded_function
+from comlad.plugins.files import loaded_function
 from comlad.problems import Arrays, Data, LinearRegression
 
 

@@ -12,10 +12,10 @@ import pytest
 from support.audit_samples import perform
 from support.samples import fresh_rng
 
-from comlad.rounds import ServerState
-from comlad_server.audit import LossAlarm, SampleLoss
-from comlad_server.audit._draw import Draw
-from comlad_server.hooks import HookState, Work
+from comlad.rounds.plan import ServerState
+from comlad_server.audit.draw import Draw
+from comlad_server.audit.loss_alarm import LossAlarm, SampleLoss
+from comlad_server.training.hooks import HookState, Work
 
 UNUSED: Any = None
 LOSS = SampleLoss(lambda model: model[0], cost=0.5)

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.random import Generator
 from support.samples import fresh_rng
 
-from comlad_server.audit._array_log import ArrayLog, Arrays
+from comlad_server.audit.array_log import ArrayLog, Arrays
 
 
 def random_entry(rng: Generator) -> Arrays:

@@ -7,8 +7,8 @@ import pytest
 from support.audit_samples import auditor_of, finish, with_lies
 from support.samples import small
 
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import AuditRecord, RoundRecord
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.round_record import AuditRecord, RoundRecord
 
 
 def audited(*assignments: str, **options: Any) -> Simulation:

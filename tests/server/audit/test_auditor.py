@@ -10,14 +10,15 @@ from support.samples import STATELESS_ESTIMATORS, small, with_estimator
 from support.summaries import session_summary
 
 from comlad.errors import ErrorCode
-from comlad.experiment import read_experiment, write_experiment
-from comlad.rounds.stages import model_checksum
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.advice import before_run
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad.rounds.stages.downlink import model_checksum
+from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, inputs
-from comlad_server.hooks import Compute, HookFacts
-from comlad_server.records import AuditRecord, Finding, Participation, RoundRecord
-from comlad_server.setup import PreparedRun
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.records.findings import Finding
+from comlad_server.records.round_record import AuditRecord, Participation, RoundRecord
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.hooks import Compute, HookFacts
 
 FIXED = {"tasks": "fixed"}
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from support.samples import small
 
-from comlad.rounds import Arithmetic
-from comlad_server.audit import (
+from comlad.rounds.arithmetic import Arithmetic
+from comlad_server.audit.comparison import (
     has_negligible_tolerance,
     has_same_arithmetic,
     why_tolerance_is_unsafe,

@@ -15,14 +15,15 @@ from support.parity import is_replayed, run_simulated
 from support.samples import small, with_estimator
 
 from comlad.errors import RoundError
-from comlad.rounds import ArithmeticProbe, Devices
-from comlad_lab.engines.inprocess import Simulation
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.audit import Verifier, describe_miscomputations
-from comlad_server.audit._confirmation import Confirmation, blames_server
-from comlad_server.hooks import Workload
-from comlad_server.records import Finding, standing_bans
-from comlad_server.setup import PreparedRun
+from comlad.rounds.arithmetic import ArithmeticProbe
+from comlad.rounds.device_settings import Devices
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_server.audit.confirmation import Confirmation, blames_server, describe_miscomputations
+from comlad_server.audit.verifier import Verifier
+from comlad_server.records.findings import Finding, standing_bans
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.hooks import Workload
 
 RESUMING = RunSettings(checkpoint_every=100, resume=True)
 

@@ -7,7 +7,7 @@ from math import inf, nan
 import pytest
 from support.samples import fresh_rng
 
-from comlad_server.audit._draw import Draw, idle_count, likely_accomplices
+from comlad_server.audit.draw import Draw, idle_count, likely_accomplices
 
 TRIALS = 1000
 # More than three standard deviations of a frequency.

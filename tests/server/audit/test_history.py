@@ -9,8 +9,9 @@ from support.audit_samples import auditor_of, finish, resume, with_lies
 from support.samples import fresh_rng
 
 from comlad.algorithms.estimators import Vector
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import RollbackRecord, RoundRecord
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.findings import RollbackRecord
+from comlad_server.records.round_record import RoundRecord
 
 # Too small to raise the loss alarm.
 LIE = 1.001

@@ -14,14 +14,15 @@ from support.expected_errors import raises
 from support.miscomputing import at_first, miscompute
 from support.overrides import with_assignments
 
-from comlad.experiment import read_experiment
-from comlad.rounds import ArithmeticProbe
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import LossAlarm, SampleLoss
-from comlad_server.records import RoundRecord
-from comlad_server.session import Session
-from comlad_server.setup import PreparedRun, prepare
-from comlad_server.setup._features.audits import _whole_loss
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.arithmetic import ArithmeticProbe
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.audit.loss_alarm import LossAlarm, SampleLoss
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.features.audits import _whole_loss
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.session import Session
 
 # Only the alarm can cause an audit.
 TABLES = {
@@ -57,7 +58,7 @@ def with_jumps(patch: pytest.MonkeyPatch, factors: dict[int, float]) -> None:
     """Let the alarm see a constant loss, which the steps of some rounds multiply by a factor."""
     losses = accumulate((factors.get(round, 1) for round in count()), mul, initial=1.0)
     sample_loss = SampleLoss(lambda _: next(losses), cost=0)
-    patch.setattr("comlad_server.setup._features.audits._sample_loss", lambda *_: sample_loss)
+    patch.setattr("comlad_server.setup.features.audits._sample_loss", lambda *_: sample_loss)
 
 
 def restored_rounds(simulation: Simulation) -> list[int | None]:

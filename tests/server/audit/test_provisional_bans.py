@@ -10,8 +10,8 @@ from support.miscomputing import at_first, miscompute
 from support.parity import is_replayed, run_simulated
 from support.samples import small, with_estimator
 
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import PreparedRun
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepared import PreparedRun
 
 
 def audited(*assignments: str, **changes: Any) -> PreparedRun:

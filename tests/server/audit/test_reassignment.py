@@ -8,10 +8,10 @@ import pytest
 from numpy.typing import NDArray
 from support.samples import fresh_rng, permutation_of, small
 
-from comlad.rounds import RoundPlan, ServerState
-from comlad_server.audit import Reassignment
-from comlad_server.hooks import HookState
-from comlad_server.rounds import plan_round
+from comlad.rounds.plan import RoundPlan, ServerState
+from comlad_server.audit.reassignment import Reassignment
+from comlad_server.training.hooks import HookState
+from comlad_server.training.round import plan_round
 
 Silence = Callable[[int, int, int], bool]  # of the round, the device and its subset
 

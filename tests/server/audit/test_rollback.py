@@ -13,16 +13,15 @@ from support.overrides import with_assignments
 from support.samples import STATELESS_ESTIMATORS
 from support.summaries import session_summary
 
-from comlad.experiment import read_experiment
-from comlad.rounds import MetricReport
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import (
-    Participation,
-    RollbackRecord,
-    Summary,
-    describe_audits,
-)
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.evaluation import MetricReport
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.audit_text import describe_audits
+from comlad_server.records.findings import RollbackRecord
+from comlad_server.records.round_record import Participation
+from comlad_server.records.summary import Summary
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 COMMON_MASK = 'compressor={kind="random-sparsification", keep=0.8, index="common"}'
 STATELESS = "local.optimizer.stateless=true"

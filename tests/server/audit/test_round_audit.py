@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from support.audit_samples import ScriptedAudits, perform
 
-from comlad_server.audit import Case, SentReply
+from comlad_server.audit.evidence import Case, SentReply
 from comlad_server.coordinator import inputs
-from comlad_server.hooks import Compute
+from comlad_server.training.hooks import Compute
 
 
 def failing(*devices: int) -> ScriptedAudits:

@@ -6,9 +6,9 @@ import pytest
 from support.audit_samples import auditor_of, finish, resume, with_lies
 
 from comlad.errors import RoundError
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import Finding
-from comlad_server.setup import PreparedRun
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.findings import Finding
+from comlad_server.setup.prepared import PreparedRun
 
 SETTINGS = "devices.too_few=stop", "audit.per_round=5"
 

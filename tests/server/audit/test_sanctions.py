@@ -9,10 +9,10 @@ from support.audit_samples import ScriptedAudits, perform
 from support.expected_errors import raises
 
 from comlad.errors import RoundError
-from comlad_server.audit._provisional_bans import ConfirmationQueue
-from comlad_server.audit._sanctions import Sanctions
-from comlad_server.hooks import HookState
-from comlad_server.records import Finding
+from comlad_server.audit.provisional_bans import ConfirmationQueue
+from comlad_server.audit.sanctions import Sanctions
+from comlad_server.records.findings import Finding
+from comlad_server.training.hooks import HookState
 
 ALWAYS = 99
 

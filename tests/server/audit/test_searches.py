@@ -11,14 +11,15 @@ from support.miscomputing import at_first, miscompute
 from support.samples import fresh_rng
 
 from comlad.errors import RoundError
-from comlad.rounds import ArithmeticProbe
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Rollback
-from comlad_server.audit._history import History, _SettledReplies
+from comlad.rounds.arithmetic import ArithmeticProbe
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.audit.history import History, _SettledReplies
+from comlad_server.audit.rollback import Rollback
 from comlad_server.coordinator import inputs
-from comlad_server.events.defense import SearchStarted
-from comlad_server.hooks import Announce, Compute
-from comlad_server.records import AuditRecord, Finding, Participation, RollbackRecord
+from comlad_server.records.events.defense import SearchStarted
+from comlad_server.records.findings import Finding, RollbackRecord
+from comlad_server.records.round_record import AuditRecord, Participation
+from comlad_server.training.hooks import Announce, Compute
 
 # Too small to raise the loss alarm.
 LIE = 1.001

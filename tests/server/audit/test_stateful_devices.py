@@ -10,8 +10,9 @@ from support.samples import STATELESS_ESTIMATORS, small, with_estimator
 
 import comlad
 from comlad.algorithms.estimators import ESTIMATORS
-from comlad.experiment import CONFLICTS, read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.compatibility import CONFLICTS
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 ATTACKED = {
     "rounds": 30,

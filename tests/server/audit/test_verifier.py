@@ -18,12 +18,15 @@ from tools.audit_trials import audit_different_host
 from comlad.algorithms.compression import encode_indices
 from comlad.algorithms.compression._intervals import ROUNDING_ULPS
 from comlad.errors import MessageError
-from comlad.rounds import ServerState, run_devices
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import AuditVerdict, Case, SentReply, Verifier, why_tolerance_is_unsafe
-from comlad_server.rounds import plan_round
-from comlad_server.session import Session
-from comlad_server.setup import PreparedRun
+from comlad.rounds.device import run_devices
+from comlad.rounds.plan import ServerState
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.audit.comparison import why_tolerance_is_unsafe
+from comlad_server.audit.evidence import Case, SentReply
+from comlad_server.audit.verifier import AuditVerdict, Verifier
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import plan_round
+from comlad_server.training.session import Session
 
 on_x86 = pytest.mark.skipif(
     platform.machine() != "x86_64",
@@ -385,7 +388,7 @@ def with_huge_update(patch: pytest.MonkeyPatch, value: float) -> None:
     def run(*arguments: Any) -> Any:
         return run_devices(*arguments)._replace(residuals=[np.full(6, value)])
 
-    patch.setattr("comlad_server.audit._verifier.run_devices", run)
+    patch.setattr("comlad_server.audit.verifier.run_devices", run)
 
 
 @pytest.mark.parametrize(("update", "is_wrong"), [(9e29, True), (1e30, False)])

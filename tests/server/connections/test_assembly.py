@@ -14,13 +14,14 @@ from support.samples import small, sparse_payload
 
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
-from comlad.wire import DECLINED, encode_report
-from comlad_server.connections._fetches import Fetches
-from comlad_server.connections.assembly import Connections
-from comlad_server.connections.streams import Stream
+from comlad.wire.control import DECLINED, encode_report
 from comlad_server.coordinator import inputs
-from comlad_server.ledger import MessagePart, OutgoingMessage
-from comlad_server.session import OpenRound, Session
+from comlad_server.ledger.byte_count import MessagePart, OutgoingMessage
+from comlad_server.network.connections.assembly import Connections
+from comlad_server.network.connections.downloads import Fetches
+from comlad_server.network.connections.streams import Stream
+from comlad_server.training.round_phases import OpenRound
+from comlad_server.training.session import Session
 
 STATE = {"estimate": np.arange(6.0)}  # of device 3
 PEER = "ipv4:127.0.0.1:1234"

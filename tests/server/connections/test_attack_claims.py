@@ -14,12 +14,12 @@ from support.cluster import write_experiment_file
 from support.samples import script_problem, tables
 from support.systems import needs_posix
 
-from comlad.config import Override
-from comlad.experiment import read_experiment
-from comlad_deploy.hosts._files import attacker_experiment, select_files
-from comlad_server.connections.attack_claims import ExpectedAttack
-from comlad_server.records import AttackMismatch
-from comlad_server.setup import prepare
+from comlad.config.overrides import Override
+from comlad.experiment.toml_tables import read_experiment
+from comlad_deploy.hosts.files import attacker_experiment, select_files
+from comlad_server.network.connections.attack_claims import ExpectedAttack
+from comlad_server.records.joins import AttackMismatch
+from comlad_server.setup.prepare import prepare
 
 DIGITS = "problem={kind='softmax-regression', data='digits'}"
 TABLE = "problem={kind='softmax-regression', data='iris'}"

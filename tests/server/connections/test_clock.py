@@ -10,11 +10,11 @@ import pytest
 from support.simulated_clock import FakeClock, loop_clock, simulate, suspend
 
 from comlad.errors import MessageError
-from comlad_server.connections._downloads import Downloads
-from comlad_server.connections.clock import RunningClock
-from comlad_server.connections.ending import UnnotifiedDevices
-from comlad_server.connections.handshake import Handshake
-from comlad_server.connections.streams import Stream
+from comlad_server.network.connections.clock import RunningClock
+from comlad_server.network.connections.downloads import Downloads
+from comlad_server.network.connections.ending import UnnotifiedDevices
+from comlad_server.network.connections.handshake import Handshake
+from comlad_server.network.connections.streams import Stream
 
 SUSPENSION_S = 1000
 HEARTBEAT_S = 0.25

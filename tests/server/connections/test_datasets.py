@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from support.cluster import PATIENCE_S
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import Arrays
-from comlad.wire import EncodedDataset, encode_dataset
-from comlad_server.connections import _datasets
-from comlad_server.connections._datasets import DatasetCache
-from comlad_server.setup import prepare
+from comlad.wire.arrays import EncodedDataset, encode_dataset
+from comlad_server.network.connections import datasets
+from comlad_server.network.connections.datasets import DatasetCache
+from comlad_server.setup.prepare import prepare
 
 
 class Encoder:
@@ -37,8 +37,8 @@ class Encoder:
 @pytest.fixture
 def encoder(monkeypatch: pytest.MonkeyPatch) -> Encoder:
     encoder = Encoder()
-    monkeypatch.setattr(_datasets, "encode_dataset", encoder)
-    monkeypatch.setattr(_datasets, "_MAX_INLINE_BYTES", 0)
+    monkeypatch.setattr(datasets, "encode_dataset", encoder)
+    monkeypatch.setattr(datasets, "_MAX_INLINE_BYTES", 0)
     return encoder
 
 
@@ -58,7 +58,7 @@ def cache_for(tasks: str) -> DatasetCache:
 def test_encodes_each_selection_of_subsets_once(
     encoder: Encoder, monkeypatch: pytest.MonkeyPatch, tasks: str, calls: int, inline_bytes: int
 ) -> None:
-    monkeypatch.setattr(_datasets, "_MAX_INLINE_BYTES", inline_bytes)
+    monkeypatch.setattr(datasets, "_MAX_INLINE_BYTES", inline_bytes)
     cache = cache_for(tasks)
 
     async def download(device: int) -> None:
@@ -111,7 +111,7 @@ def test_recovers_from_a_failed_encoding(encoder: Encoder) -> None:
 def test_encodes_a_dropped_dataset_again_with_the_same_digest(
     encoder: Encoder, monkeypatch: pytest.MonkeyPatch, limit: str, value: int, rejoin_calls: int
 ) -> None:
-    monkeypatch.setattr(_datasets, limit, value)
+    monkeypatch.setattr(datasets, limit, value)
     cache = cache_for("fixed")
 
     async def scenario() -> None:

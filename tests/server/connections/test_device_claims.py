@@ -4,8 +4,8 @@ from typing import Any
 import pytest
 from support.samples import small
 
-from comlad.rounds import Arithmetic, ArithmeticProbe
-from comlad_server.connections.device_claims import Fingerprints
+from comlad.rounds.arithmetic import Arithmetic, ArithmeticProbe
+from comlad_server.network.connections.device_claims import Fingerprints
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,9 @@ from comlad_server.connections.device_claims import Fingerprints
 def test_a_large_model_without_audits_takes_one_gradient_for_a_build_that_is_alike(
     large: int, tables: dict[str, Any], second: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_server.connections.device_claims._LARGE_MODEL_DIMENSION", large)
+    monkeypatch.setattr(
+        "comlad_server.network.connections.device_claims._LARGE_MODEL_DIMENSION", large
+    )
     monkeypatch.setattr(ArithmeticProbe, "subset_for", lambda _, devices: devices[0])
     monkeypatch.setattr(ArithmeticProbe, "fingerprint", lambda *_: b"own")
     fingerprints = Fingerprints(small(**tables))

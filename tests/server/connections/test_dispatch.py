@@ -14,12 +14,13 @@ from support.simulated_clock import FakeClock
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad_server.connections.dispatch import Dispatcher, ExchangeTraffic
-from comlad_server.connections.streams import Stream, StreamTable, TransferCounter
 from comlad_server.coordinator import inputs, outputs
-from comlad_server.messages import Broadcast
-from comlad_server.rounds import RoundOutcome
-from comlad_server.session import OpenRound, Session
+from comlad_server.network.connections.dispatch import Dispatcher, ExchangeTraffic
+from comlad_server.network.connections.streams import Stream, StreamTable, TransferCounter
+from comlad_server.training.broadcast import Broadcast
+from comlad_server.training.round import RoundOutcome
+from comlad_server.training.round_phases import OpenRound
+from comlad_server.training.session import Session
 
 KEY = bytes(range(16))
 
@@ -194,7 +195,9 @@ class TestSignsOfLife:
 
     def test_refuses_a_flood_of_working_messages(self, monkeypatch: pytest.MonkeyPatch) -> None:
         real_clock = FakeClock()
-        monkeypatch.setattr("comlad_server.connections.dispatch.time", Mock(monotonic=real_clock))
+        monkeypatch.setattr(
+            "comlad_server.network.connections.dispatch.time", Mock(monotonic=real_clock)
+        )
         server = Server()
         real_clock.now = 0.5
         server.dispatcher.working(server.owed_by(0))
@@ -207,7 +210,9 @@ class TestSignsOfLife:
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         real_clock = FakeClock()
-        monkeypatch.setattr("comlad_server.connections.dispatch.time", Mock(monotonic=real_clock))
+        monkeypatch.setattr(
+            "comlad_server.network.connections.dispatch.time", Mock(monotonic=real_clock)
+        )
         server = Server()
 
         real_clock.now = 100.0  # the server's own clock stands still

@@ -8,11 +8,11 @@ import pytest
 from support.simulated_clock import loop_clock, simulate
 
 from comlad.errors import MessageError, Status
-from comlad_server.connections._downloads import Downloads
-from comlad_server.connections.streams import Stream
-from comlad_server.console.log import EventLog
-from comlad_server.events import Event
-from comlad_server.events.startup import DevicesAwaited
+from comlad_server.monitoring.console.log import EventLog
+from comlad_server.network.connections.downloads import Downloads
+from comlad_server.network.connections.streams import Stream
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.startup import DevicesAwaited
 
 CHUNK = 10**4
 MIN_RATE = 1000  # the slowest download that the server accepts, in bytes per second

@@ -9,13 +9,13 @@ from support.connection_parts import parts_of
 from support.simulated_clock import FakeClock
 
 from comlad.errors import MessageError, Status
-from comlad.experiment import read_experiment
-from comlad_server.connections.attack_claims import ExpectedAttack
-from comlad_server.connections.join_log import JoinLog
-from comlad_server.connections.streams import Stream
-from comlad_server.session import Session
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.network.connections.attack_claims import ExpectedAttack
+from comlad_server.network.connections.join_log import JoinLog
+from comlad_server.network.connections.streams import Stream
+from comlad_server.setup.prepare import prepare
 from comlad_server.storage.join_file import JoinFile
+from comlad_server.training.session import Session
 
 
 async def write(_: bytes) -> None: ...

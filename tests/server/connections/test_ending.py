@@ -10,9 +10,9 @@ import pytest
 from support.cluster import PATIENCE_S
 from support.simulated_clock import loop_clock, simulate
 
-from comlad_server.connections import ending
-from comlad_server.connections.streams import Stream
-from comlad_server.events import Event
+from comlad_server.network.connections import ending
+from comlad_server.network.connections.streams import Stream
+from comlad_server.records.events.base import Event
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")

@@ -10,20 +10,21 @@ from support.notices import codes, only_notice
 from comlad import __version__
 from comlad.algorithms.attacks._reversed import SignFlip
 from comlad.errors import Notice
-from comlad.experiment import attack_claim, read_experiment
-from comlad.rounds import AttackOptions
-from comlad.wire import ProgramClaim, Role
-from comlad_server.advice import RunAdvisor
-from comlad_server.advice._during._joins import JoinReview
-from comlad_server.connections._duplicates import Duplicate
-from comlad_server.connections.attack_claims import ExpectedAttack
-from comlad_server.connections.join_log import JoinLog
-from comlad_server.connections.streams import Stream
-from comlad_server.console.log import EventLog
-from comlad_server.events import fan_out
-from comlad_server.records import JoinedDevices, VersionMismatch, joins_by_device
+from comlad.experiment.attack_settings import attack_claim
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.attacker import AttackOptions
+from comlad.wire.program_claim import ProgramClaim, Role
+from comlad_server.monitoring.advice.during import RunAdvisor
+from comlad_server.monitoring.advice.during.joins import JoinReview
+from comlad_server.monitoring.console.log import EventLog
+from comlad_server.network.connections.attack_claims import ExpectedAttack
+from comlad_server.network.connections.duplicates import Duplicate
+from comlad_server.network.connections.join_log import JoinLog
+from comlad_server.network.connections.streams import Stream
+from comlad_server.records.events.base import fan_out
+from comlad_server.records.joins import JoinedDevices, VersionMismatch, joins_by_device
 from comlad_server.records.notices import RunNotices
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 from comlad_server.storage.join_file import JoinFile
 
 SIGN_FLIP = {"kind": "sign-flip"}
@@ -249,7 +250,7 @@ def test_compares_a_version_with_that_of_the_server_at_the_time(
     before.join(0, 1)
     before.join(2, version="9.0")
 
-    monkeypatch.setattr("comlad_server.connections.join_log.__version__", "9.0")
+    monkeypatch.setattr("comlad_server.network.connections.join_log.__version__", "9.0")
     upgraded = Server(tmp_path, has_trained=True)
     upgraded.join(0, 2, version="9.0")
     upgraded.join(1)

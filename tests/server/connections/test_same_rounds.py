@@ -7,13 +7,13 @@ from unittest.mock import Mock
 import pytest
 
 from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
-from comlad.experiment import read_experiment
-from comlad_server.connections.dispatch import Dispatcher
-from comlad_server.connections.streams import StreamTable
+from comlad.experiment.toml_tables import read_experiment
 from comlad_server.coordinator import inputs, outputs
-from comlad_server.records import RoundRecord
-from comlad_server.session import Session
-from comlad_server.setup import prepare
+from comlad_server.network.connections.dispatch import Dispatcher
+from comlad_server.network.connections.streams import StreamTable
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.session import Session
 
 
 class VirtualServer:

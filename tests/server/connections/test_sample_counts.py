@@ -8,11 +8,11 @@ from support.coordinator_driver import Driver
 from support.run_events import experiment_of
 
 from comlad.algorithms.aggregation import Aggregation
-from comlad_server.advice import RunAdvisor
-from comlad_server.connections.device_claims import ClaimStore
-from comlad_server.events import Event, fan_out
-from comlad_server.events.devices import SampleCountChanged
-from comlad_server.events.training import WarningIssued
+from comlad_server.monitoring.advice.during import RunAdvisor
+from comlad_server.network.connections.device_claims import ClaimStore
+from comlad_server.records.events.base import Event, fan_out
+from comlad_server.records.events.devices import SampleCountChanged
+from comlad_server.records.events.training import WarningIssued
 from comlad_server.records.notices import RunNotices
 
 

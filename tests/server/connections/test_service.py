@@ -12,13 +12,13 @@ from support.samples import small
 from comlad.errors import MessageError
 from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter, TcpInfo
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_join
-from comlad_server.connections._fetches import Fetches
-from comlad_server.connections.streams import Stream
-from comlad_server.ledger import Purpose, total_of
-from comlad_server.security.admission import Peers
-from comlad_server.session import Session
+from comlad.wire.control import encode_join
+from comlad_server.ledger.accounts import Purpose, total_of
+from comlad_server.network.connections.downloads import Fetches
+from comlad_server.network.connections.streams import Stream
+from comlad_server.network.security.admission import Peers
 from comlad_server.storage.checkpoints import ServerTotals
+from comlad_server.training.session import Session
 
 PREPARED = small()
 PEER = "ipv4:192.0.2.1:1234"

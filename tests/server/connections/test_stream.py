@@ -5,14 +5,14 @@ from dataclasses import replace
 import numpy as np
 from support.reply_samples import messages_to
 
-from comlad.rounds import RoundPlan
-from comlad.rounds.stages import Downlink, SentModel
+from comlad.rounds.plan import RoundPlan
+from comlad.rounds.stages.downlink import Downlink, SentModel
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_checkpoints
-from comlad.wire._pieces import MAX_MESSAGE_BYTES
-from comlad_server.connections.streams import Stream
-from comlad_server.ledger import ByteCount
-from comlad_server.messages import Broadcast
+from comlad.wire.control import encode_checkpoints
+from comlad.wire.pieces import MAX_MESSAGE_BYTES
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.network.connections.streams import Stream
+from comlad_server.training.broadcast import Broadcast
 
 Q = MAX_MESSAGE_BYTES // 8 + 1
 

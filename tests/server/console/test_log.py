@@ -9,19 +9,24 @@ from support.run_events import round_event
 
 from comlad.errors import Notice
 from comlad.system.printable import printable
-from comlad_server.console.log import EventLog
-from comlad_server.events import Event, fan_out
-from comlad_server.events.defense import (
+from comlad_server.monitoring.console.log import EventLog
+from comlad_server.records.events.base import Event, fan_out
+from comlad_server.records.events.defense import (
     CertificatesChecked,
     DevicesCutOff,
     ReplyRejected,
     StrangerRejected,
     StrayReply,
 )
-from comlad_server.events.devices import DevicesDisconnected, DevicesReady, StateLost, StateRestored
-from comlad_server.events.measurements import WaitContinues
-from comlad_server.events.startup import DevicesAwaited, RunStarted
-from comlad_server.events.training import (
+from comlad_server.records.events.devices import (
+    DevicesDisconnected,
+    DevicesReady,
+    StateLost,
+    StateRestored,
+)
+from comlad_server.records.events.measurements import WaitContinues
+from comlad_server.records.events.startup import DevicesAwaited, RunStarted
+from comlad_server.records.events.training import (
     RepliesLate,
     RoundExtended,
     TrainingContinued,

@@ -5,14 +5,14 @@ import sys
 import pytest
 from support.run_events import round_event
 
-from comlad_server.console.printers import event_printer
-from comlad_server.events.startup import ServerListening
+from comlad_server.monitoring.console.printers import event_printer
+from comlad_server.records.events.startup import ServerListening
 
 
 def test_prints_the_metrics_of_the_last_evaluation(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_server.console.printers._PRINT_INTERVAL_S", 0.0)
+    monkeypatch.setattr("comlad_server.monitoring.console.printers._PRINT_INTERVAL_S", 0.0)
     observe = event_printer(as_json=True)
 
     for event in (round_event(0, 2, accuracy=0.5), round_event(1, 2, evaluated=False)):

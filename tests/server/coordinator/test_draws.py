@@ -7,7 +7,7 @@ from math import comb
 import pytest
 from support.coordinator_driver import Driver
 
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 from comlad_server.coordinator import Action, Process, ReplyStatus, Tally, TooFew, inputs, outputs
 
 

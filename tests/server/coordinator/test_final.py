@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from support.coordinator_driver import Driver
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad_server.coordinator import Action, inputs, outputs
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 Behavior = Callable[[int], Iterable[inputs.Input]]  # the events of each second
 

@@ -7,9 +7,9 @@ import pytest
 from support.coordinator_driver import Driver
 from support.expected_errors import raises
 
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 from comlad_server.coordinator import Membership, inputs
-from comlad_server.records import from_json_values, to_json_values
+from comlad_server.records.json_values import from_json_values, to_json_values
 
 MEMBERS = (0, 1, 3, 4)
 

@@ -10,7 +10,7 @@ from support.coordinator_driver import TRIM_ONE, Driver
 from support.samples import small
 
 from comlad.errors import ErrorCode, RoundError
-from comlad.rounds import Devices
+from comlad.rounds.device_settings import Devices
 from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, TooFew, inputs, outputs
 
 

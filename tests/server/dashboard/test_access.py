@@ -10,12 +10,11 @@ from typing import cast
 import pytest
 from support.cluster import PATIENCE_S
 
-from comlad_deploy.keys._authority import make_keys, revoke_keys
-from comlad_server.dashboard import Dashboard
-from comlad_server.dashboard._access import Access, TlsKeys
-from comlad_server.dashboard._http import DashboardServer
-from comlad_server.dashboard._process import listening
-from comlad_server.dashboard._views import RunViews
+from comlad_deploy.keys.authority import make_keys, revoke_keys
+from comlad_server.monitoring.dashboard.access import Access, TlsKeys
+from comlad_server.monitoring.dashboard.http_server import DashboardServer
+from comlad_server.monitoring.dashboard.process import Dashboard, listening
+from comlad_server.monitoring.dashboard.views import RunViews
 
 
 @pytest.fixture

@@ -14,13 +14,16 @@ from support.run_files import RunFiles
 from support.samples import small
 
 from comlad.algorithms.coding import Cyclic
-from comlad.rounds import draw_tasks
-from comlad.rounds.stages import LocalUpdate, TaskBatch
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.dashboard._coding import describe_round
-from comlad_server.dashboard._contents import RunContents
-from comlad_server.monitoring._tracker import StatusTracker
-from comlad_server.records import RoundRecord, RunReader, Summary
+from comlad.rounds.plan import draw_tasks
+from comlad.rounds.stages.local_update import LocalUpdate
+from comlad.rounds.stages.tasks import TaskBatch
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_server.monitoring.dashboard.coding import describe_round
+from comlad_server.monitoring.dashboard.contents import RunContents
+from comlad_server.monitoring.tracker import StatusTracker
+from comlad_server.records.reader import RunReader
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.records.summary import Summary
 
 Computed = dict[tuple[int, int], list[int]]  # the ascending subsets, by round and device
 

@@ -11,9 +11,9 @@ from support.run_files import RunFiles
 from support.samples import small
 
 from comlad.errors import Notice
-from comlad_server.advice import before_run
-from comlad_server.dashboard._contents import Curve, RunContents, find_runs
-from comlad_server.events.training import WarningIssued
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.monitoring.dashboard.contents import Curve, RunContents, find_runs
+from comlad_server.records.events.training import WarningIssued
 
 
 @pytest.fixture

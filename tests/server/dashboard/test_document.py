@@ -16,16 +16,17 @@ from support.parity import run_simulated
 from support.run_files import RunFiles
 from support.samples import small
 
-from comlad.rounds import draw_tasks
+from comlad.rounds.plan import draw_tasks
 from comlad.system.locks import lock
-from comlad_server.dashboard import Baseline, Baselines, write_dashboard
-from comlad_server.dashboard._access import Access
-from comlad_server.dashboard._contents import render
-from comlad_server.dashboard._http import DashboardServer
-from comlad_server.dashboard._views import RunViews
-from comlad_server.events.startup import DashboardServed
-from comlad_server.ledger import ByteCount, Layer, Purpose
-from comlad_server.records import to_json_values
+from comlad_server.ledger.accounts import Layer, Purpose
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.monitoring.dashboard.access import Access
+from comlad_server.monitoring.dashboard.baselines import Baseline, Baselines
+from comlad_server.monitoring.dashboard.contents import render, write_dashboard
+from comlad_server.monitoring.dashboard.http_server import DashboardServer
+from comlad_server.monitoring.dashboard.views import RunViews
+from comlad_server.records.events.startup import DashboardServed
+from comlad_server.records.json_values import to_json_values
 
 pytestmark = needs_chromium
 

@@ -6,10 +6,13 @@ from typing import Any
 import pytest
 from support.run_files import RunFiles
 
-from comlad.experiment import read_experiment, write_experiment
-from comlad_server.dashboard import Baseline, Baselines, RunContents
-from comlad_server.dashboard._method import method_name
-from comlad_server.records import ROLES_CODE, Verdict, to_json_values
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad_server.monitoring.dashboard.baselines import Baseline, Baselines
+from comlad_server.monitoring.dashboard.contents import RunContents
+from comlad_server.monitoring.dashboard.method import method_name
+from comlad_server.records.joins import ROLES_CODE
+from comlad_server.records.json_values import to_json_values
+from comlad_server.records.verdict import Verdict
 from comlad_server.storage.result_files import write_experiment_file
 
 ATTACKED = {"count": 3, "byzantine": [1]}

@@ -13,10 +13,10 @@ import pytest
 from support.cluster import PATIENCE_S, wait_until
 
 from comlad.errors import ConfigError
-from comlad_server.dashboard import _http
-from comlad_server.dashboard._access import Access
-from comlad_server.dashboard._http import DashboardServer
-from comlad_server.dashboard._views import RunViews, Update
+from comlad_server.monitoring.dashboard import http_server
+from comlad_server.monitoring.dashboard.access import Access
+from comlad_server.monitoring.dashboard.http_server import DashboardServer
+from comlad_server.monitoring.dashboard.views import RunViews, Update
 
 DOCUMENT = "<!doctype html><script>start()</script>"
 
@@ -252,13 +252,13 @@ def test_closes_the_oldest_idle_connection_for_a_new_one(server: Server) -> None
 
         assert get(server, "/").status == 200
         assert idle[0].recv(1) == b""
-        assert all(each.recv(1) == b"" for each in idle[: -_http._MAX_CONNECTIONS])
+        assert all(each.recv(1) == b"" for each in idle[: -http_server._MAX_CONNECTIONS])
 
 
 def test_drops_a_client_that_does_not_finish_its_request(
     run: OneRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_http, "_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(http_server, "_TIMEOUT_S", 0.2)
     with served(run) as server, connect(server) as slow:
         slow.sendall(b"GET / HTTP/1.1\r\n")
 
@@ -266,7 +266,7 @@ def test_drops_a_client_that_does_not_finish_its_request(
 
 
 def test_drops_a_client_that_does_not_read(run: OneRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_http, "_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(http_server, "_TIMEOUT_S", 0.2)
     monkeypatch.setattr(
         OneRun, "next", lambda *_: Update(time.monotonic_ns(), b"x" * 10**7, is_last=False)
     )
@@ -278,7 +278,7 @@ def test_drops_a_client_that_does_not_read(run: OneRun, monkeypatch: pytest.Monk
 
 
 def test_has_at_most_sixteen_streams(run: OneRun, server: Server) -> None:
-    streams = [get(server, "/events?run=a+b") for _ in range(_http._MAX_STREAMS)]
+    streams = [get(server, "/events?run=a+b") for _ in range(http_server._MAX_STREAMS)]
 
     refused = get(server, "/events?run=a+b")
     run.change(is_last=True)

@@ -11,10 +11,10 @@ from support.run_files import RunFiles
 from support.samples import small
 from support.systems import needs_linux
 
-from comlad.rounds import byzantine_devices
-from comlad_lab.study._run_result import read_run
-from comlad_lab.study._workers import _payload_bits
-from comlad_server.dashboard._contents import RunContents
+from comlad.rounds.roles import byzantine_devices
+from comlad_cli.study.run_result import read_run
+from comlad_cli.study.workers import _payload_bits
+from comlad_server.monitoring.dashboard.contents import RunContents
 
 FLOAT32 = ['compressor={kind="identity",dtype="float32"}', "downlink.dtype=float32"]
 

@@ -15,10 +15,11 @@ from support.samples import small
 from support.systems import needs_linux
 
 from comlad.system.locks import lock
-from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.dashboard import _views, write_dashboard
-from comlad_server.dashboard._views import RunViews
-from comlad_server.setup import prepare
+from comlad_cli.engines.run import RunSettings, run_prepared
+from comlad_server.monitoring.dashboard import views as views_module
+from comlad_server.monitoring.dashboard.contents import write_dashboard
+from comlad_server.monitoring.dashboard.views import RunViews
+from comlad_server.setup.prepare import prepare
 
 
 def no_status() -> None:
@@ -58,7 +59,7 @@ def test_list_has_the_runs_below_the_root(runs: Path) -> None:
 def test_list_notices_that_a_run_was_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_views, "_INTERVAL_S", 0.0)
+    monkeypatch.setattr(views_module, "_INTERVAL_S", 0.0)
     views, _ = views_of(tmp_path)
     run = RunFiles(tmp_path / "run")
     with lock(run.directory / "rounds.jsonl"):  # as a run in progress
@@ -92,7 +93,7 @@ def test_a_run_in_progress_has_the_status_of_its_server(runs: Path) -> None:
 
 def test_a_run_is_read_once_for_all_who_look(runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     reads = itertools.count()
-    monkeypatch.setattr(_views, "_INTERVAL_S", 0.2)
+    monkeypatch.setattr(views_module, "_INTERVAL_S", 0.2)
     status = tracker_after().status().to_json()
     views, is_over = views_of(runs, runs / "a", lambda: status | {"number": next(reads)})
     view = views.find("a")

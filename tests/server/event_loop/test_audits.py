@@ -13,24 +13,26 @@ from support.miscomputing import at_first, miscompute
 from support.samples import small
 
 from comlad.errors import MessageError
-from comlad.rounds import Arithmetic, describe_build
+from comlad.rounds.arithmetic import Arithmetic, describe_build
 from comlad.system.tls import PeerIdentity
-from comlad.wire import ReadyClaims
-from comlad_deploy.keys._authority import make_keys
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor, Verifier
-from comlad_server.audit._confirmation import _REPETITIONS
-from comlad_server.connections.lifecycle import StreamLifecycle
-from comlad_server.event_loop._audits import AuditEnforcement, server_hooks
-from comlad_server.event_loop.training_run import TrainingRun
-from comlad_server.events import Event
-from comlad_server.events.defense import AuditFailed
-from comlad_server.records import Finding, standing_bans, to_json_values
-from comlad_server.security.admission import Call, Peers
-from comlad_server.security.key_files import read_audit_revocations
-from comlad_server.session import Session
+from comlad.wire.control import ReadyClaims
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_deploy.keys.authority import make_keys
+from comlad_server.audit.auditor import Auditor
+from comlad_server.audit.confirmation import _REPETITIONS
+from comlad_server.audit.verifier import Verifier
+from comlad_server.network.audits import AuditEnforcement, server_hooks
+from comlad_server.network.connections.lifecycle import StreamLifecycle
+from comlad_server.network.security.admission import Call, Peers
+from comlad_server.network.security.key_files import read_audit_revocations
+from comlad_server.network.training_run import TrainingRun
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.defense import AuditFailed
+from comlad_server.records.findings import Finding, standing_bans
+from comlad_server.records.json_values import to_json_values
 from comlad_server.storage.audit_files import DeviceKey, read_findings, read_key
 from comlad_server.storage.result_files import ResultFiles
+from comlad_server.training.session import Session
 
 SERIAL = 0xA10
 HONEST = "devices.byzantine=0"
@@ -199,7 +201,7 @@ def test_a_restart_repeats_an_audit_with_its_tolerance(
     assert server.banned() == {0}
 
     # With different rounding, no reply has exactly the bytes that the server computes.
-    monkeypatch.setattr("comlad_server.audit._verifier._has_bytes", lambda *_: False)
+    monkeypatch.setattr("comlad_server.audit.verifier._has_bytes", lambda *_: False)
     monkeypatch.setattr(Verifier, "first_scale", lambda *_: server.auditor.scale)
 
     assert not Server(tmp_path, HONEST).banned()

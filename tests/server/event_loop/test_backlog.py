@@ -6,13 +6,13 @@ from unittest.mock import Mock
 import pytest
 from support.samples import small
 
-from comlad_server.event_loop._backlog import Backlog
-from comlad_server.events import Event
-from comlad_server.events.training import CheckpointWritten
+from comlad_server.network.round_recorder import Backlog
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.training import CheckpointWritten
 from comlad_server.records.restarts import Restart
-from comlad_server.session import Session
 from comlad_server.storage.checkpoints import ServerTotals, find_checkpoint
 from comlad_server.storage.result_files import ResultFiles
+from comlad_server.training.session import Session
 
 PREPARED = small("rounds=100")
 

@@ -12,12 +12,12 @@ from support.coordinator_driver import Driver
 
 from comlad.errors import RoundError
 from comlad_server.coordinator import inputs, outputs
-from comlad_server.event_loop._waiting import Waiter
-from comlad_server.events import Event
-from comlad_server.events.measurements import DelayMeasured, WaitContinues
-from comlad_server.events.shutdown import FinalModelPending
-from comlad_server.events.startup import DevicesAwaited
-from comlad_server.events.training import (
+from comlad_server.network.round_loop import Waiter
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.measurements import DelayMeasured, WaitContinues
+from comlad_server.records.events.shutdown import FinalModelPending
+from comlad_server.records.events.startup import DevicesAwaited
+from comlad_server.records.events.training import (
     RepliesLate,
     RoundExtended,
     RoundPaused,

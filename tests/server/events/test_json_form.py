@@ -13,11 +13,12 @@ import pytest
 from support.run_events import round_event
 
 from comlad.errors import Notice
-from comlad.rounds.stages import FailureReason
-from comlad_server.console.log import EventLog
-from comlad_server.console.printers import event_printer
-from comlad_server.events import Event, defense, devices, parse_event, shutdown, startup, training
-from comlad_server.records import RollbackRecord
+from comlad.rounds.stages.failure import FailureReason
+from comlad_server.monitoring.console.log import EventLog
+from comlad_server.monitoring.console.printers import event_printer
+from comlad_server.records.events import defense, devices, shutdown, startup, training
+from comlad_server.records.events.base import Event, parse_event
+from comlad_server.records.findings import RollbackRecord
 from comlad_server.records.restarts import Restart
 
 ROLLBACK = RollbackRecord(round=5, devices=[1], recomputed=3, found=False)

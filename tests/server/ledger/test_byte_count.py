@@ -6,23 +6,25 @@ from random import Random
 
 import pytest
 
-from comlad_server.ledger import (
+from comlad_server.ledger.accounts import (
     ATTACHED,
     DIRECTIONS,
     LAYERS,
     Account,
     Accounts,
-    ByteCount,
     Direction,
     Layer,
-    MessagePart,
-    OutgoingMessage,
-    Overhead,
     Purpose,
     add_accounts,
     as_unfinished,
-    group_by_message_size,
     outermost,
+)
+from comlad_server.ledger.byte_count import (
+    ByteCount,
+    MessagePart,
+    OutgoingMessage,
+    Overhead,
+    group_by_message_size,
     overhead,
 )
 

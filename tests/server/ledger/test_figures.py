@@ -6,21 +6,19 @@ from collections.abc import Collection, Sequence
 import msgspec
 import pytest
 
-from comlad.rounds import Devices, byzantine_devices
-from comlad_server.ledger import (
-    ByteCount,
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.roles import byzantine_devices
+from comlad_server.ledger.accounts import Direction, Layer, Purpose
+from comlad_server.ledger.byte_count import ByteCount, MessagePart
+from comlad_server.ledger.figures import (
     ConfiguredAttackers,
-    Direction,
     Figure,
-    Layer,
-    Ledger,
-    MessagePart,
-    Purpose,
     RoundRoles,
     float32_round_bytes,
     medians,
     two_way_saving,
 )
+from comlad_server.ledger.ledger import Ledger
 
 
 def downloads(sizes: Sequence[int], purpose: Purpose = Purpose.ROUNDS) -> ByteCount:

@@ -9,21 +9,18 @@ from statistics import median
 
 import pytest
 
-from comlad_server.ledger import (
+from comlad_server.ledger.accounts import (
     ATTACHED,
     DIRECTIONS,
     LAYERS,
     Account,
-    ByteCount,
     Direction,
-    Figure,
     Layer,
-    Ledger,
-    MessagePart,
     Purpose,
-    RoundRoles,
-    TrafficSummary,
 )
+from comlad_server.ledger.byte_count import ByteCount, MessagePart
+from comlad_server.ledger.figures import Figure, RoundRoles
+from comlad_server.ledger.ledger import Ledger, TrafficSummary
 
 IRREGULAR = (Purpose.SETUP, Purpose.RECOVERY)
 KERNEL_LAYERS = ("tcp", "link")

@@ -7,13 +7,16 @@ from typing import Any
 import pytest
 from support.parity import compare_engines
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import split_message
+from comlad.wire.chunks import split_message
 from comlad_server.coordinator import inputs
-from comlad_server.ledger import ByteCount, DownloadPurposes
-from comlad_server.session import OpenRound, Session
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.ledger.downloads import DownloadPurposes
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round_phases import OpenRound
+from comlad_server.training.session import Session
 
 
 @dataclass

@@ -10,12 +10,12 @@ from support.samples import first_plan, fresh_rng, repeatable, small
 
 from comlad.algorithms.compression import RandomSparsification
 from comlad.algorithms.estimators._error_feedback import Ef21
-from comlad.rounds import Assignment, LastAccepted, RoundPlan
-from comlad.rounds.stages import Downlink
+from comlad.rounds.plan import Assignment, LastAccepted, RoundPlan
+from comlad.rounds.stages.downlink import Downlink
 from comlad.v1 import training_pb2 as pb
 from comlad_device.connection.round_decoder import RoundDecoder
-from comlad_server.ledger import ByteCount
-from comlad_server.messages import Broadcast
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.training.broadcast import Broadcast
 
 COMMON = RandomSparsification(4, "common")
 

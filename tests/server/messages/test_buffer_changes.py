@@ -10,19 +10,12 @@ from support.samples import first_plan, small
 from comlad.algorithms.compression import encode_indices
 from comlad.algorithms.estimators import Vector
 from comlad.errors import MessageError
-from comlad.rounds import (
-    Assignment,
-    BufferHistory,
-    EncodedBuffers,
-    RoundPlan,
-    buffers_id,
-    decode_buffers,
-)
-from comlad.rounds.stages import Downlink
+from comlad.rounds.buffers import BufferHistory, EncodedBuffers, buffers_id, decode_buffers
+from comlad.rounds.plan import Assignment, RoundPlan
+from comlad.rounds.stages.downlink import Downlink
 from comlad_device.connection.round_decoder import BufferCopy, ModelMismatchError, RoundDecoder
-from comlad_server.ledger import DownloadPurposes
-from comlad_server.messages import Broadcast
-from comlad_server.messages._broadcast import BufferEncoder
+from comlad_server.ledger.downloads import DownloadPurposes
+from comlad_server.training.broadcast import Broadcast, BufferEncoder
 
 B = 1000
 PLAN = first_plan(small())

@@ -21,14 +21,14 @@ from support.samples import (
 
 from comlad.algorithms.compression import Attachments
 from comlad.errors import Status
-from comlad.rounds import RoundPlan
+from comlad.rounds.plan import RoundPlan
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import as_field
-from comlad_server.ledger import ByteCount, Purpose
-from comlad_server.messages import Inbox, ends_reply, reply_bound
-from comlad_server.messages._inbox import view_reply
-from comlad_server.rounds import Replies
-from comlad_server.setup import PreparedRun
+from comlad.wire.pieces import as_field
+from comlad_server.ledger.accounts import Purpose
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.inbox import Inbox, ends_reply, reply_bound, view_reply
+from comlad_server.training.replies import Replies
 
 Stream = tuple[int, ...]
 Q = 17_000  # such a reply is parsed with views

@@ -10,9 +10,9 @@ from support.samples import GOOD, accepted_vectors, dense, open_inbox, reject, s
 
 from comlad.algorithms.compression import Payload
 from comlad.errors import Status
-from comlad.rounds import RoundPlan
+from comlad.rounds.plan import RoundPlan
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_join
+from comlad.wire.control import encode_join
 
 INVALID = Status.INVALID_ARGUMENT
 PRECONDITION = Status.FAILED_PRECONDITION

@@ -24,15 +24,15 @@ from support.samples import (
 
 from comlad.algorithms.compression import Payload
 from comlad.errors import Status
-from comlad.rounds import LastAccepted, RoundPlan
+from comlad.rounds.plan import LastAccepted, RoundPlan
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import as_field
+from comlad.wire.pieces import as_field
 from comlad_server.coordinator import inputs
-from comlad_server.ledger import ByteCount, Direction, Purpose
-from comlad_server.messages import Inbox
-from comlad_server.messages._inbox import plan_bound
-from comlad_server.rounds import Replies
-from comlad_server.setup import PreparedRun
+from comlad_server.ledger.accounts import Direction, Purpose
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.inbox import Inbox, plan_bound
+from comlad_server.training.replies import Replies
 
 Stream = tuple[int, ...]
 DENSE = 'compressor={kind="identity", dtype="float64"}'

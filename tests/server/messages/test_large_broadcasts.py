@@ -9,14 +9,14 @@ import pytest
 from support.reply_samples import messages_to, round_to, sample_welcome
 from support.samples import fresh_rng
 
-from comlad.rounds import Assignment, RoundPlan
-from comlad.rounds.stages import Downlink
+from comlad.rounds.plan import Assignment, RoundPlan
+from comlad.rounds.stages.downlink import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import parse_response
-from comlad.wire._chunks import Assembly
+from comlad.wire.chunks import Assembly
+from comlad.wire.control import parse_response
 from comlad_device.connection.round_decoder import RoundDecoder
-from comlad_server.ledger import ByteCount
-from comlad_server.messages import Broadcast
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.training.broadcast import Broadcast
 
 N = 300
 Q = 2**14 + 1  # three chunks

@@ -10,11 +10,16 @@ from support.samples import first_plan, open_inbox, payloads_for, reject, replie
 
 from comlad.algorithms.compression import PayloadSize, expected_size
 from comlad.errors import Status
-from comlad.rounds import LastAccepted
+from comlad.rounds.plan import LastAccepted
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import MAX_MESSAGE_BYTES, as_field
-from comlad_server.messages import expected_reply_size, reply_bound, reply_size, transport_bound
-from comlad_server.messages._inbox import plan_bound
+from comlad.wire.pieces import MAX_MESSAGE_BYTES, as_field
+from comlad_server.training.inbox import (
+    expected_reply_size,
+    plan_bound,
+    reply_bound,
+    reply_size,
+    transport_bound,
+)
 
 DENSE = 'compressor={kind="identity", dtype="float64"}'
 LONG = 'problem={kind="quadratic", dimension=17000}', DENSE

@@ -17,7 +17,7 @@ from support.samples import (
 from comlad.errors import Status
 from comlad.v1 import training_pb2 as pb
 from comlad_server.coordinator import inputs
-from comlad_server.messages import is_empty_reply
+from comlad_server.training.inbox import is_empty_reply
 
 EXISTS = Status.ALREADY_EXISTS
 

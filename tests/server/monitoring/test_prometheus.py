@@ -8,12 +8,13 @@ import pytest
 from support.expected_errors import raises
 from support.run_events import CLAIMED, experiment_of, round_event, scraped
 
-from comlad_server.events.devices import DevicesReady
-from comlad_server.events.training import CheckpointWritten, TrafficCounted
-from comlad_server.ledger import ByteCount, Layer, Purpose
-from comlad_server.monitoring._http import MAX_CONNECTIONS, BoundedServer
-from comlad_server.monitoring._prometheus import serve_metrics
-from comlad_server.monitoring._tracker import StatusTracker
+from comlad_server.ledger.accounts import Layer, Purpose
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.monitoring.http_server import MAX_CONNECTIONS, BoundedServer
+from comlad_server.monitoring.prometheus import serve_metrics
+from comlad_server.monitoring.tracker import StatusTracker
+from comlad_server.records.events.devices import DevicesReady
+from comlad_server.records.events.training import CheckpointWritten, TrafficCounted
 
 
 def samples_of(tracker: StatusTracker) -> dict[tuple[str, ...], float]:

@@ -8,12 +8,12 @@ from support.http2 import Connection, framed
 from support.run_events import experiment_of, round_event
 
 from comlad.v1 import watch_pb2 as pb
-from comlad_server.events.shutdown import RunFinished
-from comlad_server.monitoring import _services
-from comlad_server.monitoring._services import WatchService
-from comlad_server.monitoring._tracker import StatusTracker
-from comlad_server.records import RunState, RunStatus
-from comlad_server.security.admission import Peers
+from comlad_server.monitoring import services
+from comlad_server.monitoring.services import WatchService
+from comlad_server.monitoring.tracker import StatusTracker
+from comlad_server.network.security.admission import Peers
+from comlad_server.records.events.shutdown import RunFinished
+from comlad_server.records.status import RunState, RunStatus
 
 
 class Watcher:
@@ -71,7 +71,7 @@ def test_sends_the_status_at_once_and_after_the_run() -> None:
 
 
 def test_sends_changes_at_an_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_services, "_INTERVAL_S", 0.001)
+    monkeypatch.setattr(services, "_INTERVAL_S", 0.001)
 
     async def run() -> None:
         tracker = StatusTracker(experiment_of(2))
@@ -91,7 +91,7 @@ def test_sends_changes_at_an_interval(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_does_not_wait_for_a_watcher_that_does_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_services, "_FINISH_S", 0.01)
+    monkeypatch.setattr(services, "_FINISH_S", 0.01)
 
     async def run() -> None:
         tracker = StatusTracker(experiment_of(2))

@@ -4,21 +4,22 @@ import pytest
 from support.run_events import ready, round_event, tracker_after
 from support.run_files import RunFiles
 
-from comlad_server.events import Event
-from comlad_server.events.defense import CertificateRevoked, DevicesCutOff, StrangerRejected
-from comlad_server.events.devices import DevicesDisconnected
-from comlad_server.events.measurements import WaitContinues
-from comlad_server.events.shutdown import RunFinished, RunStopped
-from comlad_server.events.startup import RunStarted
-from comlad_server.events.training import (
+from comlad_server.records.device_columns import state_label
+from comlad_server.records.events.base import Event
+from comlad_server.records.events.defense import CertificateRevoked, DevicesCutOff, StrangerRejected
+from comlad_server.records.events.devices import DevicesDisconnected
+from comlad_server.records.events.measurements import WaitContinues
+from comlad_server.records.events.shutdown import RunFinished, RunStopped
+from comlad_server.records.events.startup import RunStarted
+from comlad_server.records.events.training import (
     RepliesLate,
     RoundExtended,
     RoundStillOpen,
     TrainingContinued,
     TrainingStalled,
 )
-from comlad_server.records import RunReader, RunState, RunStatus, read_summary
-from comlad_server.records._device_columns import state_label
+from comlad_server.records.reader import RunReader, read_summary
+from comlad_server.records.status import RunState, RunStatus
 
 STARTED: Event = RunStarted(round=0)
 STALLED: Event = TrainingStalled(devices=[0, 2], needed=1, reason="too few")

@@ -5,20 +5,17 @@ import pytest
 from support.run_events import round_event
 
 from comlad.errors import ConfigError
-from comlad.rounds import Devices, MetricReport
-from comlad.rounds.stages import Failure, FailureReason
-from comlad_server.advice import with_device_advice
-from comlad_server.advice._devices import check_devices
-from comlad_server.events.script_versions import describe_versions
-from comlad_server.records import (
-    Coverage,
-    DeviceReview,
-    LatestFailure,
-    RunState,
-    RunStatus,
-    Totals,
-    device_table,
-)
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.evaluation import MetricReport
+from comlad.rounds.stages.failure import Failure, FailureReason
+from comlad_server.monitoring.advice.devices import check_devices, with_device_advice
+from comlad_server.records.coverage import Coverage
+from comlad_server.records.device_record import LatestFailure
+from comlad_server.records.device_review import DeviceReview
+from comlad_server.records.device_table import device_table
+from comlad_server.records.events.script_versions import describe_versions
+from comlad_server.records.status import RunState, RunStatus
+from comlad_server.records.totals import Totals
 
 Line = dict[str, Any]
 SAMPLES = {"0": 600, "1": 300, "2": 100}

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from comlad_server.records import DeviceEvaluation
+from comlad_server.records.metrics import DeviceEvaluation
 
 # What an attacker may do: stay silent, lie in both directions, or report a different metric.
 ATTACKS: list[dict[str, float]] = [{}, {"dice": -1e308}, {"dice": 1e308}, {"invented": 1.0}]

@@ -8,10 +8,10 @@ from support.notices import codes, notices_in, only_notice
 
 import comlad
 from comlad.errors import Notice
-from comlad_server.console.log import EventLog
-from comlad_server.events.devices import StateLost
-from comlad_server.events.training import WarningIssued
-from comlad_server.records import from_json_values, to_json_values
+from comlad_server.monitoring.console.log import EventLog
+from comlad_server.records.events.devices import StateLost
+from comlad_server.records.events.training import WarningIssued
+from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.notices import RunNotices
 from comlad_server.storage.run_file import StartFacts
 
@@ -82,7 +82,7 @@ def test_computes_the_start_warnings_once(monkeypatch: pytest.MonkeyPatch) -> No
         calls.append(arguments)
         return []
 
-    monkeypatch.setattr("comlad_lab.engines.run.before_run", before_run)
+    monkeypatch.setattr("comlad_cli.engines.run.before_run", before_run)
 
     comlad.run(ATTACKED, progress=False)
 

@@ -6,8 +6,9 @@ from support.samples import small
 
 from comlad.errors import ConfigError, MessageError
 from comlad_server.coordinator import inputs
-from comlad_server.records import Participation, read_participation
-from comlad_server.session import RoundClaims, Session
+from comlad_server.records.round_record import Participation, read_participation
+from comlad_server.training.round_phases import RoundClaims
+from comlad_server.training.session import Session
 
 
 def line(number: int, missing: Any = (), **rejected: str) -> str:

@@ -12,12 +12,13 @@ from support.system_hosts import unshared
 from support.systems import needs_linux
 
 from comlad.system.locks import lock
-from comlad_server.records import RunReader, RunStatus
+from comlad_server.records.reader import RunReader
+from comlad_server.records.status import RunStatus
 
 # Prints the state of a run, and whether it has a final summary, for each line of input.
 READER = """
 import pathlib, sys
-from comlad_server.records import RunReader
+from comlad_server.records.reader import RunReader
 reader = RunReader(pathlib.Path(sys.argv[1]))
 for _ in sys.stdin:
     list(reader.read())

@@ -12,25 +12,22 @@ from support.run_events import CLAIMED, round_event
 from support.samples import small
 from support.summaries import session_summary
 
-from comlad.experiment import read_experiment
-from comlad.rounds import MetricReport, ServerState
-from comlad.rounds.stages import Failure, FailureReason
-from comlad.wire import Utilization
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.evaluation import MetricReport
+from comlad.rounds.plan import ServerState
+from comlad.rounds.stages.failure import Failure, FailureReason
+from comlad.wire.diagnostics import Utilization
 from comlad_server.coordinator import Membership
-from comlad_server.ledger import Account, Purpose
-from comlad_server.records import (
-    AssignmentRecord,
-    AuditRecord,
-    Finding,
-    InfluenceSample,
-    Participation,
-    RollbackRecord,
-    RoundRecord,
-)
-from comlad_server.rounds import RoundOutcome
-from comlad_server.session import ClosedRound, Session
-from comlad_server.session._new_record import measure_replies
-from comlad_server.setup import PreparedRun
+from comlad_server.ledger.accounts import Account, Purpose
+from comlad_server.records.assignment import AssignmentRecord
+from comlad_server.records.findings import Finding, RollbackRecord
+from comlad_server.records.round_line import InfluenceSample
+from comlad_server.records.round_record import AuditRecord, Participation, RoundRecord
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.progress.new_record import measure_replies
+from comlad_server.training.round import RoundOutcome
+from comlad_server.training.round_phases import ClosedRound
+from comlad_server.training.session import Session
 
 
 def record(model: float = 0.5) -> RoundRecord:

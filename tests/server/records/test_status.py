@@ -3,8 +3,11 @@ from typing import Any, cast
 import pytest
 from support.run_events import CLAIMED, ready, round_event, tracker_after
 
-from comlad_server.dashboard._devices import describe_devices
-from comlad_server.records import Column, RunStatus, _device_columns, device_table
+from comlad_server.monitoring.dashboard.devices import describe_devices
+from comlad_server.records import device_columns
+from comlad_server.records.device_columns import Column
+from comlad_server.records.device_table import device_table
+from comlad_server.records.status import RunStatus
 
 
 def test_has_rows_for_each_device_for_shared_bytes_and_for_all() -> None:
@@ -54,10 +57,10 @@ def test_one_new_column_appears_in_the_terminal_and_the_dashboard(
 ) -> None:
     column = Column(
         lambda device: device.last_round,
-        _device_columns.Terminal("replies", ("last", "reply")),
-        _device_columns.Web("Last reply", "count"),
+        device_columns.Terminal("replies", ("last", "reply")),
+        device_columns.Web("Last reply", "count"),
     )
-    monkeypatch.setattr(_device_columns, "COLUMNS", (*_device_columns.COLUMNS, column))
+    monkeypatch.setattr(device_columns, "COLUMNS", (*device_columns.COLUMNS, column))
     status = tracker_after(round_event(0, 3), round_event(1, 3, missing=[2])).status()
 
     lines = device_table(status, ["replies"])
@@ -68,9 +71,9 @@ def test_one_new_column_appears_in_the_terminal_and_the_dashboard(
 
 
 def test_a_new_column_gets_its_total(monkeypatch: pytest.MonkeyPatch) -> None:
-    style = _device_columns.Terminal("replies", ("", "kept"), has_total=True)
+    style = device_columns.Terminal("replies", ("", "kept"), has_total=True)
     column = Column(lambda device: device.kept_rounds, style)
-    monkeypatch.setattr(_device_columns, "COLUMNS", (*_device_columns.COLUMNS, column))
+    monkeypatch.setattr(device_columns, "COLUMNS", (*device_columns.COLUMNS, column))
     status = tracker_after(round_event(0, 3), round_event(1, 3, missing=[2])).status()
 
     last_line = device_table(status, ["replies"])[-1].split()

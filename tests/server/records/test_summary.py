@@ -6,7 +6,8 @@ import pytest
 from support.summaries import summary_with
 
 from comlad.errors import ConfigError
-from comlad_server.records import Summary, read_summary
+from comlad_server.records.reader import read_summary
+from comlad_server.records.summary import Summary
 
 
 def test_keeps_null_apart_from_an_absent_key() -> None:

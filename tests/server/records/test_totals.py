@@ -4,8 +4,10 @@ import pytest
 from msgspec import structs
 from support.run_events import CLAIMED, round_event
 
-from comlad_server.events.training import RoundRecorded
-from comlad_server.records import AuditRecord, RollbackRecord, Totals
+from comlad_server.records.events.training import RoundRecorded
+from comlad_server.records.findings import RollbackRecord
+from comlad_server.records.round_record import AuditRecord
+from comlad_server.records.totals import Totals
 
 FAULTY = [
     round_event(0, 3, missing=[0], rejected={"1": "bad"}, stray=[[1, "twice"]], claimed=CLAIMED),

@@ -16,12 +16,12 @@ from comlad.algorithms.estimators import Vector
 from comlad.errors import MessageError
 from comlad.problems._interface import Indices
 from comlad.problems._regression import SoftmaxObjective
-from comlad.rounds import ServerState
+from comlad.rounds.plan import ServerState
 from comlad.v1 import training_pb2 as pb
+from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_device.connection.round_decoder import RoundDecoder
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import RoundRecord
-from comlad_server.setup import PreparedRun
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.prepared import PreparedRun
 
 B = 6
 

@@ -6,12 +6,15 @@ import numpy as np
 import pytest
 from support.samples import first_plan, small
 
-from comlad.config import parse_overrides
-from comlad.experiment import changed_tables
-from comlad.rounds import DeviceStates, ServerState, device_messages
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.rounds import Replies, aggregate_and_step, plan_round
-from comlad_server.setup import PreparedRun
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.toml_tables import changed_tables
+from comlad.rounds.device import device_messages
+from comlad.rounds.plan import ServerState
+from comlad.rounds.states import DeviceStates
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.replies import Replies
+from comlad_server.training.round import aggregate_and_step, plan_round
 
 PLAIN: dict[str, Any] = {"coding": None, "compressor": None, "attack": None}
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from comlad.algorithms.aggregation import aggregate_buffers
-from comlad_server.rounds._buffers import next_buffers
+from comlad_server.training.round import next_buffers
 
 # The mean of equal copies of 0.1 has a rounding error, and a sum loses the sign of a zero.
 VALUES = np.array([-0.0, 0.0, 0.1, 0.7])

@@ -12,8 +12,8 @@ from support.samples import (
     small,
 )
 
-from comlad.rounds import RoundPlan, ServerState
-from comlad_server.rounds import plan_round
+from comlad.rounds.plan import RoundPlan, ServerState
+from comlad_server.training.round import plan_round
 
 
 def test_starts_from_zero() -> None:

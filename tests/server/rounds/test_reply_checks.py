@@ -26,21 +26,16 @@ from support.samples import (
     uncompressed,
 )
 
-from comlad.algorithms.compression import (
-    COMPRESSORS,
-    Attachments,
-    Buffer,
-    Payload,
-    encode_indices,
-)
+from comlad.algorithms.compression import COMPRESSORS, Attachments, Buffer, Payload, encode_indices
 from comlad.algorithms.compression._blockwise import EncodedValues
 from comlad.errors import MessageError, Status
-from comlad.rounds import LastAccepted, ServerState
+from comlad.rounds.plan import LastAccepted, ServerState
 from comlad_server.coordinator import inputs
-from comlad_server.hooks import RoundHook
-from comlad_server.rounds import Replies, plan_round
-from comlad_server.setup import PreparedRun
-from comlad_server.stages import DenseVectors, SparseVectors
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.hooks import RoundHook
+from comlad_server.training.replies import Replies
+from comlad_server.training.round import plan_round
+from comlad_server.training.stages.vectors import DenseVectors, SparseVectors
 
 DENSE = 'compressor={kind="identity", dtype="float64"}'
 
@@ -286,7 +281,7 @@ class TestBatches:
     def test_accept_the_valid_replies_among_hostile_ones(
         self, block: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("comlad_server.rounds._reply_checks._BLOCK_VALUES", block)
+        monkeypatch.setattr("comlad_server.training.replies._BLOCK_VALUES", block)
         prepared = shared_run("devices.count=8")
         plan = replace(first_plan(prepared), participants=tuple(range(7)))
         replies = replies_to(prepared, plan)
@@ -339,7 +334,7 @@ class TestBatches:
     def test_have_a_limited_number_of_values(
         self, block: int, sizes: list[int], monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("comlad_server.rounds._reply_checks._BLOCK_VALUES", block)
+        monkeypatch.setattr("comlad_server.training.replies._BLOCK_VALUES", block)
         replies = first_replies(shared_run())
         replies.updates.collector = collector = Mock()
 

@@ -25,10 +25,10 @@ from support.simulated_rounds import simulate
 from comlad.algorithms.aggregation import AGGREGATORS, Aggregation, Context, Mean
 from comlad.algorithms.compression import Payload
 from comlad.errors import ConfigError, RoundError
-from comlad.rounds import ServerState
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.rounds import RoundOutcome
-from comlad_server.setup import PreparedRun
+from comlad.rounds.plan import ServerState
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import RoundOutcome
 
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
 NEED_NORMS = "geometric-median", "caf", "faba", "maximum-correntropy", "smea"

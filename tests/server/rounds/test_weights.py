@@ -23,13 +23,14 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.compression import Attachments
 from comlad.errors import ErrorCode
-from comlad.experiment import as_control, read_experiment
-from comlad.rounds import ServerState
-from comlad_server.advice import experiment_warnings
+from comlad.experiment.toml_tables import as_control, read_experiment
+from comlad.rounds.plan import ServerState
 from comlad_server.coordinator import inputs
-from comlad_server.rounds import RoundOutcome, plan_round
-from comlad_server.session import Session
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.monitoring.advice.before import experiment_warnings
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import RoundOutcome, plan_round
+from comlad_server.training.session import Session
 
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)

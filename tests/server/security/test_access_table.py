@@ -20,9 +20,9 @@ from support.loopback import loopback_server
 from comlad.system.tls import SERVER_NAME
 from comlad.v1 import training_pb2 as pb
 from comlad.v1 import watch_pb2
-from comlad.wire import PROCESS_KEY_BYTES, PROTOCOL
-from comlad_deploy.keys._authority import make_keys, revoke_keys
-from comlad_deploy.keys._x509 import load_certificate
+from comlad.wire.control import PROCESS_KEY_BYTES, PROTOCOL
+from comlad_deploy.keys.authority import make_keys, revoke_keys
+from comlad_deploy.keys.certificates import load_certificate
 
 OK = grpc.StatusCode.OK
 DENIED = grpc.StatusCode.PERMISSION_DENIED

@@ -16,8 +16,8 @@ from support.system_hosts import Host, resolve_names
 from comlad.errors import ConfigError
 from comlad_deploy.local import module_command
 from comlad_deploy.namespaces import check_requirements, run_ip
-from comlad_server.dashboard import Dashboard
-from comlad_server.security.listener import choose_transport
+from comlad_server.monitoring.dashboard.process import Dashboard
+from comlad_server.network.security.listener import choose_transport
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux answers at 127.0.1.1")
 

@@ -15,19 +15,24 @@ from support.notices import codes
 
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
-from comlad_deploy.keys._authority import make_keys, revoke_keys
-from comlad_deploy.keys._x509 import issue_revocation_list, load_authority, load_certificate, to_pem
-from comlad_server.records import Finding
-from comlad_server.security import admission as _peers
-from comlad_server.security.admission import Peers, peer_identity
-from comlad_server.security.key_files import RevocationList
+from comlad_deploy.keys.authority import make_keys, revoke_keys
+from comlad_deploy.keys.certificates import (
+    issue_revocation_list,
+    load_authority,
+    load_certificate,
+    to_pem,
+)
+from comlad_server.network.security import admission
+from comlad_server.network.security.admission import Peers, peer_identity
+from comlad_server.network.security.key_files import RevocationList
+from comlad_server.records.findings import Finding
 
 DEVICE = PeerIdentity.of_devices([0])
 
 
 @pytest.fixture(autouse=True)
 def fast(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_peers, "_POLL_S", 0.001)
+    monkeypatch.setattr(admission, "_POLL_S", 0.001)
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from support.systems import native
 
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
-from comlad_server.security import invitations
-from comlad_server.security.invitations import Guest, Invitations
+from comlad_server.network.security import invitations
+from comlad_server.network.security.invitations import Guest, Invitations
 
 FIRST = Guest(
     identity=PeerIdentity.of_devices([0, 1]),

@@ -2,7 +2,7 @@ import pytest
 from support.expected_errors import raises
 
 from comlad.errors import MessageError, Status
-from comlad_server.security.limits import (
+from comlad_server.network.security.limits import (
     ExponentialBackoff,
     JoinRateLimit,
     ProgressTimer,

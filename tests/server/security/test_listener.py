@@ -19,16 +19,16 @@ from support.systems import needs_posix
 
 from comlad.errors import ConfigError, ErrorCode, RoundError
 from comlad.system.tls import SERVER_IDENTITY, read_keys
-from comlad_deploy.keys._authority import make_keys
-from comlad_server.messages import transport_bound
-from comlad_server.security.key_files import check_keys
-from comlad_server.security.listener import (
+from comlad_deploy.keys.authority import make_keys
+from comlad_server.network.security.key_files import check_keys
+from comlad_server.network.security.listener import (
     CertificateReloader,
     choose_transport,
     connection_limit,
     server_credentials,
     transport_options,
 )
+from comlad_server.training.inbox import transport_bound
 
 ROOT = Path(__file__).parents[3]
 OPTION = re.compile(r'\("(grpc\.[\w.]+)"')

@@ -3,7 +3,7 @@
 from typing import Any, cast
 
 from comlad.system.tcp import AcceptedConnection, Address
-from comlad_server.security.slots import SPARE_CONNECTIONS, ConnectionSlots
+from comlad_server.network.security.slots import SPARE_CONNECTIONS, ConnectionSlots
 
 DEVICES = 4
 ALLOWED = DEVICES + 1024

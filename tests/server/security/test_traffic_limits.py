@@ -4,7 +4,7 @@ import pytest
 from support.simulated_clock import FakeClock
 
 from comlad.errors import MessageError
-from comlad_server.security.limits import CallLimit, DownloadLimit
+from comlad_server.network.security.limits import CallLimit, DownloadLimit
 
 
 @pytest.mark.parametrize(("copies", "must_pause"), [(3.99, False), (4, True)])

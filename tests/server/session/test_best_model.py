@@ -11,15 +11,18 @@ from support.notices import only_notice
 from support.samples import script_problem, small
 
 from comlad.errors import ConfigError, Notice
-from comlad.experiment import read_experiment
-from comlad.rounds import Evaluation, MetricReport, ServerState
-from comlad_server.advice import RunAdvisor
-from comlad_server.advice._best_model import _coverage_warnings
-from comlad_server.records import BestModel, DeviceEvaluation
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.evaluation import Evaluation, MetricReport
+from comlad.rounds.plan import ServerState
+from comlad_server.monitoring.advice.best_model import _coverage_warnings
+from comlad_server.monitoring.advice.during import RunAdvisor
+from comlad_server.records.metrics import DeviceEvaluation
 from comlad_server.records.notices import RunNotices
-from comlad_server.session import RoundClaims, Session
-from comlad_server.session._best_model import Selection
-from comlad_server.setup import prepare
+from comlad_server.records.summary import BestModel
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.progress.best_model import Selection
+from comlad_server.training.round_phases import RoundClaims
+from comlad_server.training.session import Session
 
 MODEL = np.zeros(1)
 Attack = Callable[[int], Mapping[str, float]]

@@ -12,11 +12,12 @@ import pytest
 from support.loopback import run_on_loopback
 from support.samples import small
 
-from comlad.rounds import ServerState
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.hooks import HookContext, RoundHook
-from comlad_server.records import RoundRecord, RunReader
-from comlad_server.setup import PreparedRun
+from comlad.rounds.plan import ServerState
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.reader import RunReader
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.hooks import HookContext, RoundHook
 
 
 class Drift(RoundHook):

@@ -10,13 +10,13 @@ from support.samples import small
 
 from comlad.algorithms.compression import Attachments, Buffer
 from comlad.errors import MessageError
-from comlad.rounds import RoundPlan, ServerState
-from comlad_lab.engines.inprocess import Simulation
+from comlad.rounds.plan import RoundPlan, ServerState
+from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.coordinator import Cohort, Coordinator, inputs
-from comlad_server.hooks import HookContext, HookState, RoundHook
-from comlad_server.records import RoundRecord
-from comlad_server.session import Snapshot
-from comlad_server.setup import PreparedRun
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.hooks import HookContext, HookState, RoundHook
+from comlad_server.training.snapshot import Snapshot
 
 
 class Watchdog(RoundHook):

@@ -10,11 +10,11 @@ from support.parity import compare_engines
 from support.samples import small
 from support.summaries import session_summary
 
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.hooks import Entropy
-from comlad_server.records import RoundRecord
-from comlad_server.rounds import RoundOutcome
-from comlad_server.session._influence_sampling import InfluenceSampling
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.training.hooks import Entropy
+from comlad_server.training.influence_sampling import InfluenceSampling
+from comlad_server.training.round import RoundOutcome
 
 ROUNDS = 200
 # The rounds that the default schedule leaves out, counted from 0.

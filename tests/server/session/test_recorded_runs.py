@@ -17,9 +17,9 @@ from tools.recorded_runs import (
 )
 
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepare import prepare
 
 RECORDED = json.loads(RECORDING.read_text("utf-8"))
 SINGLE_RUNS = single_runs()

@@ -9,12 +9,17 @@ from support.samples import FLOAT64, fresh_rng, small
 from support.summaries import VERSIONS, session_summary
 
 from comlad.errors import RoundError
-from comlad.experiment import read_experiment
-from comlad.rounds import EARLY_ROUNDS, DeviceStates, device_messages, process_groups
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import EngineFacts, RoundRecord, StorageFacts
-from comlad_server.session import Session
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad.rounds.evaluation import EARLY_ROUNDS
+from comlad.rounds.roles import process_groups
+from comlad.rounds.states import DeviceStates
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.round_record import RoundRecord
+from comlad_server.records.summary import EngineFacts, StorageFacts
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.session import Session
 
 ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 

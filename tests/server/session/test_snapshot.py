@@ -14,15 +14,17 @@ from support.samples import name_of, small, tables
 from support.summaries import session_summary
 
 from comlad.algorithms.attacks import StatefulAttack
-from comlad.experiment import fixed_settings, read_experiment
-from comlad.rounds import BufferHistory, DeviceState, LastAccepted, ServerState
-from comlad.rounds.stages import ModelUpdate, SentModel
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.hooks import HookState
-from comlad_server.records import Participation
-from comlad_server.rounds import plan_round
-from comlad_server.session import Snapshot
-from comlad_server.setup import PreparedRun
+from comlad.experiment.toml_tables import fixed_settings, read_experiment
+from comlad.rounds.buffers import BufferHistory
+from comlad.rounds.plan import LastAccepted, ServerState
+from comlad.rounds.stages.downlink import ModelUpdate, SentModel
+from comlad.rounds.states import DeviceState
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.round_record import Participation
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.hooks import HookState
+from comlad_server.training.round import plan_round
+from comlad_server.training.snapshot import Snapshot
 
 ROUNDS = 4
 # A device that misses every second round.

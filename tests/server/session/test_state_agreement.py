@@ -12,22 +12,17 @@ from support.samples import close_with, fresh_rng, initial_state, name_of, small
 
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import StateVectors
-from comlad.rounds import (
-    DeviceGroup,
-    DeviceStates,
-    RoundPlan,
-    ServerState,
-    StateHistory,
-    device_messages,
-    draw_participants,
-)
+from comlad.rounds.device import DeviceGroup, device_messages
+from comlad.rounds.device_settings import draw_participants
+from comlad.rounds.plan import RoundPlan, ServerState
+from comlad.rounds.states import DeviceStates, StateHistory
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse
-from comlad.wire import decode_estimator_state, encode_estimator_state
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import read_participation
-from comlad_server.rounds import plan_round
-from comlad_server.session import Snapshot
-from comlad_server.setup import PreparedRun
+from comlad.wire.arrays import decode_estimator_state, encode_estimator_state
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.round_record import read_participation
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import plan_round
+from comlad_server.training.snapshot import Snapshot
 
 ROUNDS = 10
 DEVICES = 5

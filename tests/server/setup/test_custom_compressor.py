@@ -13,7 +13,8 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.compression import COMPRESSORS, Draws, Identity, Payload
 from comlad.errors import ConfigError
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,8 @@ import pytest
 from support.expected_errors import raises
 from support.samples import small
 
-from comlad.rounds import Evaluation
-from comlad_server.setup import PreparedRun
+from comlad.rounds.evaluation import Evaluation
+from comlad_server.setup.prepared import PreparedRun
 
 IMAGES = {"kind": "softmax-regression"}
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from support.samples import FLOAT64, small
 
-from comlad.rounds import byzantine_devices
-from comlad_lab.engines.inprocess import Simulation
+from comlad.rounds.roles import byzantine_devices
+from comlad_cli.engines.inprocess.simulation import Simulation
 
 FEDERATED = "coding.tasks='fixed'", "coding.load=1"
 

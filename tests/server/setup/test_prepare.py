@@ -13,12 +13,12 @@ from support.spies import CALLED
 
 from comlad.algorithms.compression import Identity, chain_stages
 from comlad.errors import ConfigError
-from comlad.experiment import write_experiment
-from comlad_lab.output.listing import REGISTRIES
+from comlad.experiment.toml_tables import write_experiment
+from comlad_cli.output.listing import REGISTRIES
 
 HEAD = """
 from dataclasses import dataclass
-from comlad_lab.output.listing import REGISTRIES
+from comlad_cli.output.listing import REGISTRIES
 
 @dataclass(frozen=True)
 class Own(REGISTRIES[{family!r}].lookup({kind!r})):

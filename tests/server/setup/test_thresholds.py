@@ -10,11 +10,14 @@ from support.samples import FLOAT64, script_problem, tables
 from support.summaries import session_summary
 
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, read_experiment
-from comlad.rounds import Devices, MetricReport
-from comlad_server.advice import experiment_warnings
-from comlad_server.session import RoundClaims, Session
-from comlad_server.setup import prepare
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.evaluation import MetricReport
+from comlad_server.monitoring.advice.before import experiment_warnings
+from comlad_server.setup.prepare import prepare
+from comlad_server.training.round_phases import RoundClaims
+from comlad_server.training.session import Session
 
 OWN_DATA = script_problem()
 

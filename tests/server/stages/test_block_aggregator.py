@@ -19,9 +19,9 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.aggregation import Aggregation, Context, Rows
 from comlad.errors import MessageError
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.rounds import aggregate_and_step, plan_round
-from comlad_server.setup import PreparedRun
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import aggregate_and_step, plan_round
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
@@ -106,7 +106,7 @@ def test_a_run_is_bit_identical_to_one_with_a_matrix(
     def run(prepared: PreparedRun) -> list[Any]:
         return [(state.model.tobytes(), outcome) for state, outcome in simulate(prepared)]
 
-    monkeypatch.setattr("comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad_server.training.stages.aggregator_variants._MIN_LONG_WIDTH", 100)
     prepared = experiment(1000, **tables)
 
     assert run(prepared) == run(with_dense_aggregator(prepared))
@@ -145,9 +145,9 @@ def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
         return exact, close
 
     exact, close = run()
-    monkeypatch.setattr("comlad_server.stages._sparse._BLOCK_WIDTH", 500)
+    monkeypatch.setattr("comlad_server.training.stages.sparse._BLOCK_WIDTH", 500)
     monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
-    monkeypatch.delattr("comlad_server.stages.RoundAggregator._empty_aggregate")
+    monkeypatch.delattr("comlad_server.training.stages.aggregator.RoundAggregator._empty_aggregate")
 
     assert [*run()] == [exact, pytest.approx(close)]
 
@@ -198,7 +198,7 @@ def test_compressed_replies_give_the_model_of_decoded_ones(
         return prepared.method.aggregator.accepts_encoded_values, models
 
     was_encoded, expected = run()
-    monkeypatch.setattr("comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad_server.training.stages.aggregator_variants._MIN_LONG_WIDTH", 100)
     monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
 
     assert not was_encoded

@@ -10,8 +10,8 @@ from support.simulated_rounds import simulate
 from support.spies import WIDTHS
 
 from comlad.errors import ConfigError
-from comlad_server.setup import PreparedRun
-from comlad_server.stages import RoundAggregator
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.stages.aggregator import RoundAggregator
 
 PLUGINS = '''
 from dataclasses import dataclass

@@ -20,9 +20,10 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.aggregation import Context
 from comlad.algorithms.compression import Payload
-from comlad.rounds import Assignment, ServerState, byzantine_devices
-from comlad_server.rounds import RoundOutcome
-from comlad_server.setup import PreparedRun
+from comlad.rounds.plan import Assignment, ServerState
+from comlad.rounds.roles import byzantine_devices
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import RoundOutcome
 
 
 def all_payloads(prepared: PreparedRun) -> dict[int, Payload]:

@@ -19,10 +19,10 @@ from support.samples import (
 
 from comlad.algorithms.aggregation import squared_distances_to
 from comlad.algorithms.compression import Payload
-from comlad.rounds import ServerState
-from comlad_server.rounds import RoundOutcome
-from comlad_server.setup import PreparedRun
-from comlad_server.stages import _sparse
+from comlad.rounds.plan import ServerState
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import RoundOutcome
+from comlad_server.training.stages import sparse
 
 
 def close(prepared: PreparedRun, payloads: dict[int, Payload]) -> RoundOutcome:
@@ -113,8 +113,8 @@ def test_are_equal_for_sparse_and_dense_vectors(dtype: type[np.floating[Any]]) -
     (everywhere,) = np.nonzero(aggregate)
     payloads.append(sparse_payload(width, everywhere, aggregate[everywhere]))
 
-    vectors = [_sparse.SparseVector(np.asarray(each.indices), each.values) for each in payloads]
-    distances = _sparse.distances(vectors, aggregate)
+    vectors = [sparse.SparseVector(np.asarray(each.indices), each.values) for each in payloads]
+    distances = sparse.distances(vectors, aggregate)
 
     expected = [np.linalg.norm(dense(payload, width) - aggregate) for payload in payloads]
     # The last distance is 0, and comes from sums of about 300 squares that cancel.

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from support.samples import small, with_dense_aggregator
 
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import PreparedRun
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepared import PreparedRun
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 CLIPPED = {"before": [{"kind": "clipping", "limit": "median"}]}
@@ -47,8 +47,8 @@ def test_equal_those_of_a_matrix(  # noqa: PLR0917
     tolerance: float,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH", 100)
-    monkeypatch.setattr("comlad_server.stages._sparse._BLOCK_WIDTH", 2000)
+    monkeypatch.setattr("comlad_server.training.stages.aggregator_variants._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad_server.training.stages.sparse._BLOCK_WIDTH", 2000)
     prepared = experiment(dimension, aggregator=aggregator, compressor=compressor)
 
     found = first_measures(prepared)
@@ -85,7 +85,7 @@ def test_an_overflowing_norm_does_not_hide_the_influences(aggregator: Any) -> No
 
 
 def test_do_not_change_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.rounds._evaluation.EARLY_ROUNDS", 0)
+    monkeypatch.setattr("comlad.rounds.evaluation.EARLY_ROUNDS", 0)
 
     def final_model(interval: int) -> bytes:
         aggregator = {"kind": "median", "before": [{"kind": "bucketing", "size": 1}]}

@@ -16,10 +16,11 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.compression import Payload
 from comlad.errors import MessageError
-from comlad.experiment import read_experiment
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
-MIN_LONG_WIDTH = "comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH"
+MIN_LONG_WIDTH = "comlad_server.training.stages.aggregator_variants._MIN_LONG_WIDTH"
 # Half of these values fill neither their last chunk nor their last byte.
 DIMENSION = 5_006
 # Scales as bfloat16 codes.

@@ -28,8 +28,8 @@ from comlad.algorithms.aggregation import (
 )
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Plain, ServerContext, StateSize, StateVectors
-from comlad_server.setup import PreparedRun
-from comlad_server.stages import _sparse
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.stages import sparse
 
 Vector = NDArray[np.float64]
 
@@ -60,7 +60,7 @@ def sparse_payloads(count: int = 20) -> dict[int, Payload]:
 
 @pytest.mark.parametrize("kind", ["mean", "trimmed-mean", "median"])
 def test_blocks_do_not_change_the_result(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_sparse, "_BLOCK_VALUES", 1000)
+    monkeypatch.setattr(sparse, "_BLOCK_VALUES", 1000)
     prepared = sparse_run(kind)
     payloads = sparse_payloads()
     plan = first_plan(prepared)

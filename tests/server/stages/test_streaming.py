@@ -4,7 +4,8 @@ import numpy as np
 
 from comlad.algorithms.optimizers import StepState, StreamingSgd
 from comlad.arrays.patches import built
-from comlad_server.stages import Skipped, StreamingOptimizer
+from comlad_server.training.stages.aggregator import Skipped
+from comlad_server.training.stages.optimizer import StreamingOptimizer
 
 
 def test_the_other_fragments_keep_their_values_and_their_momentum() -> None:

@@ -16,14 +16,14 @@ from support.notices import codes
 from support.samples import fresh_rng, small, tables
 from support.systems import needs_posix
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import Data
-from comlad_lab.engines.run import RunSettings, run_inprocess
-from comlad_server.records import RollbackRecord, ScriptPeriod
+from comlad_cli.engines.run import RunSettings, run_inprocess
 from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
+from comlad_server.records.findings import RollbackRecord
 from comlad_server.records.restarts import Restart
-from comlad_server.session import Session, Snapshot
-from comlad_server.setup import PreparedRun
+from comlad_server.records.script_period import ScriptPeriod
+from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.checkpoints import (
     Checkpoint,
     Checkpoints,
@@ -33,6 +33,8 @@ from comlad_server.storage.checkpoints import (
 )
 from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.run_file import RunInfo
+from comlad_server.training.session import Session
+from comlad_server.training.snapshot import Snapshot
 
 PREPARED = small("rounds=100")
 DECAY = 'local.optimizer={kind="sgd", learning_rate=0.1, linear_decay='

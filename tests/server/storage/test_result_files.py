@@ -10,20 +10,16 @@ from support.expected_errors import raises
 from support.run_events import round_event
 from support.samples import small
 
-from comlad_server.advice import after_run
-from comlad_server.ledger import Accounts, ByteCount, Layer, Purpose
-from comlad_server.records import (
-    EngineFacts,
-    Participation,
-    RoundRecord,
-    SshHost,
-    read_hosts,
-    read_traffic_file,
-    with_host_traffic,
-)
-from comlad_server.session import Session, Snapshot
+from comlad_server.ledger.accounts import Accounts, Layer, Purpose
+from comlad_server.ledger.byte_count import ByteCount
+from comlad_server.monitoring.advice.after import after_run
+from comlad_server.records.round_record import Participation, RoundRecord
+from comlad_server.records.summary import EngineFacts, SshHost
+from comlad_server.records.unrecorded import read_hosts, read_traffic_file, with_host_traffic
 from comlad_server.storage.checkpoints import find_checkpoint
 from comlad_server.storage.result_files import ResultFiles, record_host
+from comlad_server.training.session import Session
+from comlad_server.training.snapshot import Snapshot
 
 PREPARED = small("rounds=100")
 EXPERIMENT = PREPARED.experiment

@@ -8,10 +8,12 @@ from unittest.mock import Mock
 from support.notices import only_notice
 
 import comlad
-from comlad.experiment import Experiment, read_experiment
-from comlad.rounds.stages import ScriptSettings
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.stages.script_settings import ScriptSettings
 from comlad_server.cli import _without_unused_command
-from comlad_server.ledger import ByteCount, Layer, Purpose
+from comlad_server.ledger.accounts import Layer, Purpose
+from comlad_server.ledger.byte_count import ByteCount
 from comlad_server.storage.result_files import ResultFiles
 from comlad_server.storage.run_file import RUN_FILE, RunInfo
 

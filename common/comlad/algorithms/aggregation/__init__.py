@@ -67,7 +67,7 @@ from comlad.algorithms.aggregation._weighting import (
     check_byzantine_bound,
     is_sample_count,
 )
-from comlad.config import Registry
+from comlad.plugins.registry import Registry
 
 __all__ = [
     "AGGREGATORS",

@@ -24,7 +24,7 @@ from comlad.algorithms.aggregation._weighting import (
     is_sample_count,
 )
 from comlad.arrays.tensors import to_array, to_type_of
-from comlad.config import require
+from comlad.config.checks import require
 from comlad.errors import ConfigError, brief
 
 

@@ -38,7 +38,7 @@ from comlad.algorithms.aggregation._interface import (
     Context,
     NeedsHonestMajority,
 )
-from comlad.config import require
+from comlad.config.checks import require
 
 _FLOAT32_MAGNITUDE_MASK = 2**31 - 1  # all bits except the sign
 

@@ -15,8 +15,9 @@ from numpy.typing import ArrayLike, NDArray
 from comlad.algorithms.aggregation._blocks import Floats, Indices, Vectors, weighted_sum
 from comlad.algorithms.aggregation._copies import first_copies, total_weight
 from comlad.arrays.named_tensors import NO_MODEL, NamedTensors, TensorSource, unavailable_tensors
-from comlad.config import Capabilities, Validated, need, promise, shortcut
+from comlad.config.fields import Validated
 from comlad.errors import ConfigError
+from comlad.plugins.capabilities import Capabilities, need, promise, shortcut
 
 # The state of each device by ID: a float64 number, or a read-only float64 array.
 States = Mapping[int, Floats]

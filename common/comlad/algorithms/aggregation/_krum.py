@@ -17,7 +17,7 @@ from comlad.algorithms.aggregation._copies import first_copies
 from comlad.algorithms.aggregation._distances import distance_blocks, squared_distances
 from comlad.algorithms.aggregation._influence import mean_around_coefficients
 from comlad.algorithms.aggregation._interface import AggregatorCapabilities, Component, Context
-from comlad.config import PositiveInt
+from comlad.config.fields import PositiveInt
 
 
 @dataclass(frozen=True, slots=True)

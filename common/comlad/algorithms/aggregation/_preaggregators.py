@@ -35,7 +35,8 @@ from comlad.algorithms.aggregation._interface import (
     NeedsHonestMajority,
     PreAggregatorCapabilities,
 )
-from comlad.config import PositiveInt, require
+from comlad.config.checks import require
+from comlad.config.fields import PositiveInt
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from comlad.algorithms.aggregation._interface import (
     NeedsHonestMajority,
     require_enough,
 )
-from comlad.config import MomentumFactor
+from comlad.config.fields import MomentumFactor
 from comlad.errors import ConfigError
 
 DeviceId = Annotated[int, lambda x: x >= 0, "must be a device ID"]

@@ -34,7 +34,7 @@ from comlad.algorithms.aggregation._interface import (
     Context,
     NeedsHonestMajority,
 )
-from comlad.config import PositiveFloat, PositiveInt
+from comlad.config.fields import PositiveFloat, PositiveInt
 
 # The geometric median counts as exact with this many iterations. A few dozen usually suffice.
 _EXACT_ITERATIONS = 1000

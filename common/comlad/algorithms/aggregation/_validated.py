@@ -19,7 +19,7 @@ from comlad.algorithms.aggregation._interface import (
     NeedsHonestMajority,
     NewStates,
 )
-from comlad.config import MomentumFactor, PositiveFloat
+from comlad.config.fields import MomentumFactor, PositiveFloat
 
 # Scores stay within this distance of their median, so a device has at most about twice, and at
 # least about half, the median weight per sample. Without the upper limit, a free rider can capture

@@ -18,7 +18,7 @@ import numpy as np
 from comlad.algorithms.aggregation._copies import Weights, tolerated_count
 from comlad.algorithms.aggregation._interface import RemovesOutliers
 from comlad.algorithms.aggregation._pipeline import Aggregation
-from comlad.config import require
+from comlad.config.checks import require
 from comlad.errors import ConfigError, Notice, join_names
 
 # The description of a valid sample count, for error messages.

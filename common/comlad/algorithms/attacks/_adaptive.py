@@ -30,7 +30,7 @@ from comlad.algorithms.compression import (
     mask_scope,
 )
 from comlad.algorithms.estimators import StateVectors
-from comlad.config import (
+from comlad.config.fields import (
     FiniteFloat,
     Fraction,
     MomentumFactor,

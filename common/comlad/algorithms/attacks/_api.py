@@ -28,8 +28,9 @@ from comlad.algorithms.attacks._simulated import with_simulated_aggregators
 from comlad.algorithms.attacks._uplink import Uplink
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.tensors import to_array, to_type_of
-from comlad.config import error_context, load_references, require
+from comlad.config.checks import error_context, require
 from comlad.errors import ConfigError, brief
+from comlad.plugins.files import load_references
 
 _MANY_ROUNDS = 2**32  # stands in for the unknown length of the caller's loop
 

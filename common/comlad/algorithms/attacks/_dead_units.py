@@ -12,7 +12,7 @@ from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, Vie
 from comlad.algorithms.attacks._layers import LinearLayer, linear_layers, normalization_biases
 from comlad.algorithms.attacks._optimal import SearchingAttack
 from comlad.algorithms.attacks._poisoning import without_local_steps
-from comlad.config import Fraction, Validated
+from comlad.config.fields import Fraction, Validated
 from comlad.problems import FiniteSumObjective, ObjectiveCapabilities
 
 # Without a disguise, the update is this many times as long as the attacker's honest update.

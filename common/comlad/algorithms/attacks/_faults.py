@@ -11,7 +11,7 @@ import numpy as np
 
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.algorithms.estimators import StateVectors
-from comlad.config import (
+from comlad.config.fields import (
     FiniteFloat,
     Fraction,
     NonNegativeFloat,

@@ -16,10 +16,12 @@ from typing import Annotated, Any, Self, TypeGuard
 import numpy as np
 
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
-from comlad.config import Validated, normalized_path, require
+from comlad.config.checks import require
+from comlad.config.fields import Validated
+from comlad.config.origins import normalized_path
 from comlad.errors import AttackError, ConfigError
+from comlad.paths import expand_home
 from comlad.system.filters import FilterError, FilterPrograms
-from comlad.system.paths import expand_home
 from comlad.system.portability import require_posix
 from comlad.system.programs import find_program
 

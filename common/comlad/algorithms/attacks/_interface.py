@@ -20,16 +20,10 @@ from comlad.algorithms.coding import Coding
 from comlad.algorithms.compression import Compressor, Payload
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.named_tensors import NO_MODEL, NamedTensors, TensorSource
-from comlad.config import (
-    Capabilities,
-    PositiveInt,
-    Probability,
-    Validated,
-    need,
-    require,
-    shortcut,
-)
+from comlad.config.checks import require
+from comlad.config.fields import PositiveInt, Probability, Validated
 from comlad.errors import ConfigError
+from comlad.plugins.capabilities import Capabilities, need, shortcut
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rng import DeviceRandomStream, device_generator
 

@@ -13,7 +13,7 @@ from comlad.algorithms.attacks._optimal import Oppose, aggregator_effect
 from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.algorithms.attacks._strike import clipping_radius
 from comlad.algorithms.estimators import StateVectors
-from comlad.config import PositiveInt
+from comlad.config.fields import PositiveInt
 
 # The state: the previous round's model and, after an attack, the harmful update and the mean of all
 # updates in that round.

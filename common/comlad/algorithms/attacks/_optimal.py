@@ -24,15 +24,14 @@ from comlad.algorithms.attacks._line_search import maximize, refine
 from comlad.algorithms.attacks._poisoning import Backdoor, without_local_steps
 from comlad.algorithms.attacks._simulated import simulated
 from comlad.arrays.named_tensors import NamedTensors
-from comlad.config import (
+from comlad.config.checks import error_context, require
+from comlad.config.fields import (
     FiniteFloat,
     Fraction,
     NonNegativeInt,
     PositiveFloat,
     PositiveInt,
     Validated,
-    error_context,
-    require,
 )
 from comlad.errors import ConfigError
 

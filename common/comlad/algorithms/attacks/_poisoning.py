@@ -16,7 +16,7 @@ import numpy as np
 
 from comlad.algorithms.attacks._honest_vectors import with_norm
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
-from comlad.config import Fraction, NonNegativeInt, PositiveFloat, Validated
+from comlad.config.fields import Fraction, NonNegativeInt, PositiveFloat, Validated
 from comlad.errors import ConfigError
 from comlad.problems import LabelledObjective, Objective, Trigger, rounding_bound
 

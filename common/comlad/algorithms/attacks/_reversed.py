@@ -13,7 +13,8 @@ import numpy as np
 
 from comlad.algorithms.aggregation import NormThresholding
 from comlad.algorithms.attacks._interface import AttackCapabilities, Gain, Vector, View
-from comlad.config import FiniteFloat, MomentumFactor, NonNegativeInt, Validated, require
+from comlad.config.checks import require
+from comlad.config.fields import FiniteFloat, MomentumFactor, NonNegativeInt, Validated
 
 # This factor keeps the attack's norm below an honest norm, even after rounding to float32.
 _NORM_SAFETY_FACTOR = 1 - 1e-6

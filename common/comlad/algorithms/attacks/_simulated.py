@@ -7,7 +7,7 @@ from typing import Any, TypeVar, cast
 from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation import Aggregation, Context
-from comlad.config import PrivateCopy, plugins_in
+from comlad.plugins.copies import PrivateCopy, plugins_in
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from comlad.algorithms.attacks._interface import Vector, View
 from comlad.algorithms.attacks._optimal import Oppose, aggregator_effect
 from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.algorithms.estimators import StateVectors
-from comlad.config import NonNegativeInt
+from comlad.config.fields import NonNegativeInt
 
 # The state: the previous round's model, and its clipped vectors with that of the attackers last.
 _MODEL = "model"

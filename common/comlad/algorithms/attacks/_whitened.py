@@ -12,7 +12,7 @@ from comlad.algorithms.attacks._layers import LinearLayer, linear_layers
 from comlad.algorithms.attacks._optimal import Oppose
 from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.algorithms.estimators import StateVectors
-from comlad.config import MomentumFactor, PositiveFloat
+from comlad.config.fields import MomentumFactor, PositiveFloat
 from comlad.errors import ConfigError
 from comlad.problems import FiniteSumObjective, LabelledObjective
 

@@ -26,7 +26,7 @@ from comlad.algorithms.coding._interface import (
     coded_dtype,
     task_load,
 )
-from comlad.config import Registry
+from comlad.plugins.registry import Registry
 
 __all__ = [
     "CODINGS",

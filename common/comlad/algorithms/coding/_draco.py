@@ -18,7 +18,8 @@ from numpy.typing import NDArray
 from comlad.algorithms.coding._draco_decoder import decode, scale_rows
 from comlad.algorithms.coding._interface import DecodingResult, Indices, ReceivedVectors
 from comlad.algorithms.coding._reed_solomon import ComplexArray, reed_solomon_code
-from comlad.config import Validated, require
+from comlad.config.checks import require
+from comlad.config.fields import Validated
 from comlad.errors import ConfigError
 
 # The number of gradient values that are copied at a time.

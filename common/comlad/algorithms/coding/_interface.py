@@ -13,7 +13,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import Capabilities, need, promise, shortcut
+from comlad.plugins.capabilities import Capabilities, need, promise, shortcut
 
 Indices = NDArray[np.intp]
 

@@ -74,9 +74,9 @@ from comlad.algorithms.compression._rice import (
     max_index_bytes,
     mean_index_bytes,
 )
-from comlad.algorithms.compression._sparsity import TopK
 from comlad.algorithms.compression._tolerance import could_produce
-from comlad.config import Registry
+from comlad.algorithms.compression._top_k import TopK
+from comlad.plugins.registry import Registry
 
 __all__ = [
     "COMPRESSORS",

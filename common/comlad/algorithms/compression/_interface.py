@@ -14,8 +14,8 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import Capabilities, need, promise, shortcut
 from comlad.errors import ConfigError, MessageError
+from comlad.plugins.capabilities import Capabilities, need, promise, shortcut
 
 # Bytes, or a byte view of an array.
 Buffer = bytes | memoryview

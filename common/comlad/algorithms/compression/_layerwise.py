@@ -10,7 +10,7 @@ from typing import Any, Self, cast
 from comlad.algorithms.compression._chain import chain_compressors, chain_stages
 from comlad.algorithms.compression._interface import Compressor, CompressorCapabilities
 from comlad.arrays.named_tensors import NO_MODEL, NamedTensors, TensorSource
-from comlad.config import NOT_A_KEY
+from comlad.config.fields import NOT_A_KEY
 from comlad.errors import ConfigError
 
 

@@ -18,7 +18,7 @@ from comlad.algorithms.compression._interface import (
     Sparsifier,
     mask_scope,
 )
-from comlad.config import fresh_copy
+from comlad.plugins.copies import fresh_copy
 
 # A compressor that declares nothing is tested on vectors with at most this many coordinates.
 _MAX_TEST_DIMENSION = 2**14

@@ -45,7 +45,8 @@ from comlad.algorithms.compression._intervals import (
     within,
 )
 from comlad.algorithms.compression._signs import sign_bits
-from comlad.config import Validated, require
+from comlad.config.checks import require
+from comlad.config.fields import Validated
 
 # With more levels, a value would take more than 17 bits.
 _Levels = Annotated[int, lambda levels: 1 <= levels < 2**16, "must be from 1 to 65535"]

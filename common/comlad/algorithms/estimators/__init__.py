@@ -42,7 +42,7 @@ from comlad.algorithms.estimators._unbiased import (
     RoSdhb,
     WorkerMomentum,
 )
-from comlad.config import Registry
+from comlad.plugins.registry import Registry
 
 __all__ = [
     "ESTIMATE",

@@ -28,7 +28,7 @@ from comlad.algorithms.optimizers._server_optimizers import (
     Sgd,
     StreamingSgd,
 )
-from comlad.config import Registry
+from comlad.plugins.registry import Registry
 
 __all__ = [
     "ENDED_DECAY",

@@ -13,7 +13,7 @@ from comlad.algorithms.optimizers._interface import StepCapabilities, StepState,
 from comlad.algorithms.optimizers._server_optimizers import ScheduledStep
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import recycled
-from comlad.config import MomentumFactor, PositiveFloat
+from comlad.config.fields import MomentumFactor, PositiveFloat
 
 # The names of the arrays in a step's state.
 _MEAN = "mean"  # the first moment m

@@ -10,7 +10,7 @@ from typing import Any, Protocol, Self, runtime_checkable
 
 from numpy.typing import NDArray
 
-from comlad.config import Capabilities, need, promise, shortcut
+from comlad.plugins.capabilities import Capabilities, need, promise, shortcut
 
 Vector = NDArray[Any]  # with the model's dtype
 # The named arrays that a step keeps between rounds, such as its momentum.

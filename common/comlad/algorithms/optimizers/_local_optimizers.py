@@ -16,16 +16,15 @@ import numpy as np
 from comlad.algorithms.optimizers._interface import Vector
 from comlad.arrays.blocks import blocks
 from comlad.arrays.named_tensors import NamedTensors
-from comlad.config import (
+from comlad.config.checks import require, require_packages
+from comlad.config.fields import (
     MomentumFactor,
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
-    Registry,
     Validated,
-    require,
-    require_packages,
 )
+from comlad.plugins.registry import Registry
 
 # The hint in errors about a run that would continue after its local learning rate has decayed.
 ENDED_DECAY = (

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from comlad.arrays.tensors import named_numbers
-from comlad.config import loaded_function
+from comlad.plugins.files import loaded_function
 from comlad.problems._pytorch.settings import blaming, setting_error
 from comlad.problems._scores import HELD_OUT_LOSS
 

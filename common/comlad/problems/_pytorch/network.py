@@ -14,8 +14,8 @@ import torch
 
 from comlad.arrays.tensors import views
 from comlad.arrays.torch_internals import copy_module, scripted_class_name
-from comlad.config import loaded_function
 from comlad.errors import ConfigError, Notice, brief, join_names, log_notice
+from comlad.plugins.files import loaded_function
 from comlad.problems._interface import Vector
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
 from comlad.problems._pytorch.settings import NetworkSettings, setting_error

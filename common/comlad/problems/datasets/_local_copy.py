@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from comlad.config import load_references
+from comlad.plugins.files import load_references
 from comlad.problems.datasets._data import Arrays
 from comlad.problems.datasets._encoding import Scales
 from comlad.problems.datasets._sample_data import SampleData

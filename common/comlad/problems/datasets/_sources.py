@@ -10,8 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from comlad.config import install_advice, is_reference, loaded_function
+from comlad.config.checks import install_advice
 from comlad.errors import ConfigError
+from comlad.plugins.files import is_reference, loaded_function
 from comlad.problems.datasets._array_files import (
     idx_files,
     read_idx_directory,

@@ -10,7 +10,7 @@ from typing import Literal
 import numpy as np
 from numpy.random import Generator
 
-from comlad.config import require
+from comlad.config.checks import require
 from comlad.errors import ConfigError
 from comlad.problems.datasets._data import Data
 from comlad.problems.datasets._samples import Array, Samples

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from comlad.config import error_context
+from comlad.config.checks import error_context
 from comlad.errors import ConfigError, Notice, join_names
 from comlad.problems.datasets._data import Arrays, Data
 from comlad.problems.datasets._encoding import Encoding

@@ -16,7 +16,7 @@ from comlad.algorithms.aggregation import (
     TrimmedMean,
 )
 from comlad.algorithms.aggregation._krum import Krum
-from comlad_server.stages._measures import measure_matrix
+from comlad_server.training.stages.measures import measure_matrix
 
 COORDINATE_WISE = {
     "mean-of-senders",

@@ -16,11 +16,11 @@ from comlad.algorithms.attacks._hiding import ALittleIsEnough
 from comlad.algorithms.attacks._optimal import aggregator_effect
 from comlad.algorithms.attacks._poisoning import ModelReplacement
 from comlad.algorithms.attacks._reversed import NormHiding
-from comlad.config import read_fields
-from comlad.experiment import read_experiment, write_experiment
-from comlad.rounds import device_messages
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import PreparedRun
+from comlad.config.fields import read_fields
+from comlad.experiment.toml_tables import read_experiment, write_experiment
+from comlad.rounds.device import device_messages
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.setup.prepared import PreparedRun
 
 RAND_K = {"kind": "random-sparsification", "keep": 0.3}
 KEY = bytes(16)

@@ -12,10 +12,11 @@ from support.notices import codes
 from support.parity import compare_engines, run_simulated
 from support.samples import FLOAT64, first_plan, payloads_for
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import Data, Trigger
 from comlad.problems.datasets import Encoding, Scales
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 KINDS = ["backdoor", "model-replacement", "distributed-backdoor", "bounded-backdoor"]
 CORNER = [0, 1, 8, 9]

@@ -16,7 +16,7 @@ from comlad.algorithms.attacks._optimal import (
     OptimalInnerProductManipulation,
 )
 from comlad.algorithms.attacks._reversed import NormHiding
-from comlad.experiment import read_experiment, write_experiment
+from comlad.experiment.toml_tables import read_experiment, write_experiment
 
 RULE = Aggregation(TrimmedMean(1), (NearestNeighborMixing(),))
 

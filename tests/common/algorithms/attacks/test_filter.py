@@ -18,10 +18,10 @@ from support.samples import fresh_rng, tables
 from support.systems import native, needs_posix
 
 from comlad.algorithms.attacks import Filter, attack, closing_attack
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import AttackError
-from comlad.experiment import (
-    ExternalAttack,
+from comlad.experiment.experiment import ExternalAttack
+from comlad.experiment.toml_tables import (
     changed_tables,
     fixed_settings,
     read_experiment,

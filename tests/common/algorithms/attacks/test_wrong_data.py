@@ -12,15 +12,12 @@ from comlad.algorithms.attacks._adaptive import PartialCorruption, WrongTask
 from comlad.algorithms.attacks._poisoning import LabelFlip
 from comlad.algorithms.compression import Payload
 from comlad.problems import Data, Objective, SoftmaxRegression
-from comlad.rounds import (
-    DeviceStates,
-    LastAccepted,
-    ServerState,
-    byzantine_devices,
-    device_messages,
-)
-from comlad_server.rounds import plan_round
-from comlad_server.setup import PreparedRun
+from comlad.rounds.device import device_messages
+from comlad.rounds.plan import LastAccepted, ServerState
+from comlad.rounds.roles import byzantine_devices
+from comlad.rounds.states import DeviceStates
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import plan_round
 
 ROWS = np.array([[0.0, 1], [1, 0], [9, 9], [2, 2], [3, 1]])
 

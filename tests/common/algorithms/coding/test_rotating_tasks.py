@@ -10,11 +10,11 @@ from support.samples import permutation_of, small
 
 from comlad.algorithms.coding import Cyclic, possible_subsets
 from comlad.errors import ConfigError
-from comlad.rounds import RoundPlan, ServerState, draw_tasks
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.advice import before_run
-from comlad_server.rounds import plan_round
-from comlad_server.setup import PreparedRun
+from comlad.rounds.plan import RoundPlan, ServerState, draw_tasks
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.round import plan_round
 
 
 def rotating(*assignments: str, count: int = 5, load: int = 2, **changes: Any) -> PreparedRun:

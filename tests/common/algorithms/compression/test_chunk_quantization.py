@@ -8,11 +8,7 @@ import pytest
 from support.expected_errors import raises
 from support.samples import draws, fresh_rng
 
-from comlad.algorithms.compression import (
-    ChunkQuantization,
-    CompressorCapabilities,
-    could_produce,
-)
+from comlad.algorithms.compression import ChunkQuantization, CompressorCapabilities, could_produce
 from comlad.errors import ErrorCode, MessageError
 
 every_width = pytest.mark.parametrize("bits", [1, 2, 4, 8])

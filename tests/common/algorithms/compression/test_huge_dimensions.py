@@ -15,7 +15,7 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.compression._interface import scaled_floor
 from comlad.rng import keyed_numbers
-from comlad_server.stages._vectors import SparseCollector
+from comlad_server.training.stages.vectors import SparseCollector
 
 KEY = bytes(range(16))
 KEPT = 200

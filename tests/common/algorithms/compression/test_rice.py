@@ -15,7 +15,7 @@ from comlad.algorithms.compression import (
     mean_index_bytes,
 )
 from comlad.algorithms.compression._rice import decode_rows, encode_rows, rice_parameter
-from comlad.algorithms.compression._sparsity import subset_bits
+from comlad.algorithms.compression._sparse_encoding import subset_bits
 from comlad.errors import MessageError
 
 

@@ -11,7 +11,7 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.compression import RoundRobin
 from comlad.rng import keyed_numbers
-from comlad.rounds import device_group
+from comlad.rounds.attacker import device_group
 
 
 @pytest.mark.parametrize(("length", "count"), [(1, 1), (10, 7), (1000, 74), (12, 3)])
@@ -75,7 +75,7 @@ def test_lazy_gradients_do_not_change_the_result_of_a_chain(
     )
     expected = [state.model for state, _ in simulate(prepared)]
 
-    monkeypatch.setattr("comlad.rounds.stages._local_update._MIN_LAZY_DIMENSION", 1)
+    monkeypatch.setattr("comlad.rounds.stages.local_update._MIN_LAZY_DIMENSION", 1)
 
     is_lazy = prepared.device_group().method.local is not prepared.method.local
     assert is_lazy == (kind != "top-k")
@@ -85,7 +85,7 @@ def test_lazy_gradients_do_not_change_the_result_of_a_chain(
 def test_a_custom_compress_method_gets_whole_gradients_even_through_a_subclass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("comlad.rounds.stages._local_update._MIN_LAZY_DIMENSION", 1)
+    monkeypatch.setattr("comlad.rounds.stages.local_update._MIN_LAZY_DIMENSION", 1)
     custom = type("Custom", (RoundRobin,), {"compress": lambda *_: None})
     subclass = type("Subclass", (custom,), {"draw_indices": lambda *_: None})
     method = small(problem={"kind": "quadratic", "dimension": 100}, coding={"load": 1}).method

@@ -19,8 +19,8 @@ from comlad.algorithms.compression import (
     TopK,
     chain_compressors,
 )
-from comlad.experiment import read_experiment
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.setup.prepare import prepare
 
 WITHOUT_ZERO: list[dict[str, Any]] = [
     {"kind": "scaled-sign"},

@@ -22,7 +22,7 @@ from comlad.algorithms.estimators import (
     StateVectors,
     fingerprint,
 )
-from comlad.rounds.stages import StateLayout
+from comlad.rounds.stages.method import StateLayout
 
 ESTIMATORS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "plain"},

@@ -14,7 +14,7 @@ from support.simulated_rounds import simulate
 from comlad.algorithms.compression import Draws
 from comlad.algorithms.estimators import ESTIMATORS, LocalGradient
 from comlad.algorithms.estimators._unbiased import WorkerMomentum
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import FiniteSumObjective
 from comlad.rng import (
     DeviceRandomStream,
@@ -23,7 +23,8 @@ from comlad.rng import (
     device_key,
     server_generator,
 )
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 ROUNDS = 5
 DEVICES = 3

@@ -8,8 +8,8 @@ import pytest
 from support.samples import fresh_rng, name_of
 
 from comlad.algorithms.optimizers import STEPS, DependsOnRounds, Step, StepState
-from comlad.config import load_references
 from comlad.errors import ConfigError
+from comlad.plugins.files import load_references
 
 STEPS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "sgd", "learning_rate": 0.1},

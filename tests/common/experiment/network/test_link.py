@@ -7,8 +7,7 @@ import numpy as np
 import pytest
 
 from comlad.errors import ConfigError
-from comlad.experiment.network import Channel, Outage
-from comlad.experiment.network._link import Rate, Trace, packet_bytes
+from comlad.links.link import Channel, Outage, Rate, Trace, packet_bytes
 
 
 def trace_of(tmp_path: Path, text: str) -> Trace:

@@ -7,9 +7,10 @@ import pytest
 import tomli_w
 
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, fixed_settings, read_experiment, write_experiment
-from comlad.experiment.network import PROFILES, Link, Network
-from comlad.experiment.network._link import Rate, Trace
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import fixed_settings, read_experiment, write_experiment
+from comlad.links.link import Link, Rate, Trace
+from comlad.links.table import PROFILES, Network
 
 BASE = 'step.learning_rate = 0.1\nrounds = 2\ndevices.count = 6\nproblem.kind = "quadratic"\n'
 MIXED = """

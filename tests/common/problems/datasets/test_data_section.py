@@ -8,10 +8,10 @@ from typing import get_args
 
 import numpy as np
 
-from comlad.experiment import read_experiment
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems.datasets._sources import NAMED
 from comlad.problems.datasets._splits import SplitKind
-from comlad_server.setup import prepare
+from comlad_server.setup.prepare import prepare
 
 PAGE = (Path(__file__).parents[4] / "docs/reference/experiment.md").read_text("utf-8")
 SECTION = PAGE.partition("## Data\n")[2].partition("\n## ")[0]

@@ -8,15 +8,11 @@ import pytest
 from support.expected_errors import raises
 from support.notices import only_notice
 
-from comlad.config import load_references
 from comlad.errors import ErrorCode
+from comlad.plugins.files import load_references
 from comlad.problems import LinearRegression, SoftmaxRegression
 from comlad.problems._regression import RidgeRegression
-from comlad.problems.datasets import (
-    Data,
-    SampleData,
-    with_validation_samples,
-)
+from comlad.problems.datasets import Data, SampleData, with_validation_samples
 
 RNG = np.random.default_rng(0)
 X = RNG.integers(256, size=(30, 6, 6, 3), dtype=np.uint8)

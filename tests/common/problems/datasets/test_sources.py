@@ -11,8 +11,8 @@ import pytest
 from support.expected_errors import raises
 from support.systems import native
 
-from comlad.config import load_references
 from comlad.errors import ErrorCode
+from comlad.plugins.files import load_references
 from comlad.problems.datasets import _sources, read_samples
 
 IMAGES = np.arange(24, dtype=np.uint8).reshape(4, 2, 3)

@@ -12,8 +12,8 @@ from scipy.sparse import csr_matrix
 from support.expected_errors import raises
 from support.notices import only_notice
 
-from comlad.config import load_references
 from comlad.errors import ConfigError, ErrorCode
+from comlad.plugins.files import load_references
 from comlad.problems.datasets import SampleData, Samples, read_samples
 
 REMEDY = 'problem.data = "./data.py:load"'

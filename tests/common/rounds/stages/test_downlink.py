@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from support.samples import close_with, dense, first_plan, payloads_for, permutation_of, small
 
-from comlad.rounds import ServerState
-from comlad_server.rounds import plan_round
+from comlad.rounds.plan import ServerState
+from comlad_server.training.round import plan_round
 
 OWN = "downlink.permutation=own"
 

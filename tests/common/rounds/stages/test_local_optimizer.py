@@ -14,11 +14,12 @@ from support.samples import dense, draws, exchanging, small, with_estimator
 from support.summaries import session_summary
 
 from comlad.algorithms.estimators import ESTIMATORS
-from comlad.experiment import read_experiment
-from comlad.rounds.stages._local_steps import LocalTraining
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import Participation
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.stages.local_steps import LocalTraining
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.round_record import Participation
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 PRESETS = {"round-robin": "robust-fine-tuning", "top-k": "sparseloco", "all": "diloco"}
 Q = 200

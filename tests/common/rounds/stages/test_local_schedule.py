@@ -10,10 +10,10 @@ from support.samples import exchanging
 
 import comlad
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad_lab.cli import main
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_cli.main import main
+from comlad_server.setup.prepare import prepare
 
 PLUGINS = custom_optimizers.__file__
 # Device 4 is caught in round 2, so rounds 2 and 3 are discarded.

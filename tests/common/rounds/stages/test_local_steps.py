@@ -9,9 +9,8 @@ from support.samples import dense, first_plan, initial_state, payloads_for, smal
 from support.simulated_rounds import simulate
 
 from comlad.problems.datasets import Data, select_subsets
-from comlad.rounds.stages import Local
-from comlad.rounds.stages._local_steps import LocalTraining
-from comlad_server.setup import PreparedRun
+from comlad.rounds.stages.local_steps import Local, LocalTraining
+from comlad_server.setup.prepared import PreparedRun
 
 UNEVEN: dict[str, Any] = {
     "devices": {"count": 5},

@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 from support.samples import first_plan
 
-from comlad.experiment import read_experiment
-from comlad.rounds import device_messages
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
-LIMIT = "comlad.rounds.stages._running_sums._MAX_VALUES_AT_ONCE"
+LIMIT = "comlad.rounds.stages.running_sums._MAX_VALUES_AT_ONCE"
 LOCAL_TABLES: dict[str, dict[str, Any]] = {
     "gradients": {},
     "local steps": {"steps": 3, "learning_rate": 0.01},

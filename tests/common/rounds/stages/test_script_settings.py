@@ -9,9 +9,9 @@ import pytest
 from support.expected_errors import raises
 
 import comlad
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment import (
+from comlad.experiment.toml_tables import (
     changed_tables,
     fixed_settings,
     python_files,
@@ -19,9 +19,11 @@ from comlad.experiment import (
     write_experiment,
 )
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import decode_welcome, encode_dataset, parse_response
-from comlad_server.messages import encode_welcome
-from comlad_server.setup import prepare
+from comlad.wire.arrays import encode_dataset
+from comlad.wire.control import parse_response
+from comlad.wire.welcome import decode_welcome
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.setup.prepare import prepare
 
 TABLES: dict[str, Any] = {
     "rounds": 2,

@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 from support.overrides import with_assignments
 
-from comlad.experiment import read_experiment
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.records import Participation
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.records.round_record import Participation
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 RATE = 0.01
 STEPS = 2

@@ -17,13 +17,15 @@ from support.parity import is_replayed, run_simulated
 from support.reply_samples import reply_to
 from support.samples import exchanging, open_inbox, payloads_for, reject
 
-from comlad.experiment import read_experiment
-from comlad.rounds.stages import Local
-from comlad_lab.engines.inprocess import Simulation
-from comlad_lab.output.text import describe_outcome
-from comlad_server.advice import simulation_warnings
-from comlad_server.records import RoundRecord, Summary, model_sha256
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.stages.local_steps import Local
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_cli.output.text import describe_outcome
+from comlad_server.monitoring.advice.before.simulation import simulation_warnings
+from comlad_server.records.round_record import RoundRecord, model_sha256
+from comlad_server.records.summary import Summary
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 BUDGET = "local.steps=4", "local.budget_s=0.4"
 # Devices 0, 1 and 4 have time for one, three and two steps. Device 4 attacks.

@@ -12,7 +12,7 @@ from comlad.arrays.tensors import read_layout, total_size
 from comlad_device.script._scores import Scores
 from comlad_device.script._serialization import to_bytes
 from comlad_device.script._state import ScriptState
-from comlad_device.script.model import ModelTensors
+from comlad_device.script.model.tensors import ModelTensors
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.torch

@@ -10,7 +10,8 @@ from support.expected_errors import raises
 
 import comlad
 from comlad.arrays.tensors import Layout, flatten, read_tensors, total_size
-from comlad_device.script.model import ModelTensors, unsent_differences
+from comlad_device.script.model.tensors import ModelTensors
+from comlad_device.script.model.unsent import unsent_differences
 
 
 def layout_of(model: Any, directory: Path, keep_local: list[str] | None = None) -> Layout:
@@ -282,7 +283,7 @@ class TestPyTorch:
 
 @pytest.mark.parametrize("dtype", ["float32", "float16", "float64"])
 def test_measures_the_change_from_the_rounded_weights(dtype: str, monkeypatch: Any) -> None:
-    monkeypatch.setattr("comlad_device.script.model._tensors._BLOCK_VALUES", 4)
+    monkeypatch.setattr("comlad_device.script.model.tensors._BLOCK_VALUES", 4)
     model = {"head": np.ones(1, dtype), "transposed": np.zeros((2, 3), dtype).T}
     shapes = {"head": (1,), "transposed": (3, 2)}
     tensors = ModelTensors(model, ["head"])

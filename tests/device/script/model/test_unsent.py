@@ -21,7 +21,8 @@ from comlad.arrays.tensors import Layout, read_layout
 from comlad.errors import ConfigError
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._guards import Guards
-from comlad_device.script.model import ModelTensors, summarize_unsent, unsent_differences
+from comlad_device.script.model.tensors import ModelTensors
+from comlad_device.script.model.unsent import summarize_unsent, unsent_differences
 
 pytestmark = pytest.mark.torch
 torch = pytest.importorskip("torch")

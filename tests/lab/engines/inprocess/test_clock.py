@@ -12,12 +12,15 @@ from support.overrides import with_assignments
 from support.summaries import session_summary
 
 from comlad.errors import ConfigError, Notice, RoundError
-from comlad.experiment import read_experiment
-from comlad.experiment.network._link import packet_bytes
-from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup_seconds
-from comlad_lab.engines.processing import device_seconds
-from comlad_server.records import RoundRecord, model_sha256
-from comlad_server.setup import PreparedRun, prepare, subsets_for, training_data
+from comlad.experiment.toml_tables import read_experiment
+from comlad.links.link import packet_bytes
+from comlad_cli.engines.inprocess.overheads import aggregation_warnings, setup_seconds
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_cli.engines.processing import device_seconds
+from comlad_server.records.round_record import RoundRecord, model_sha256
+from comlad_server.setup.distribution import subsets_for, training_data
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 BASE = {
     "name": "clock",

@@ -9,17 +9,28 @@ from support.samples import tables
 
 from comlad.algorithms.attacks._reversed import SignFlip
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
-from comlad.rounds import Assignment, StateHistory, device_messages, process_groups
-from comlad.wire import decode_welcome, encode_dataset, parse_response, reply_messages
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device import device_messages
+from comlad.rounds.plan import Assignment
+from comlad.rounds.roles import process_groups
+from comlad.rounds.states import StateHistory
+from comlad.wire.arrays import encode_dataset
+from comlad.wire.control import parse_response
+from comlad.wire.replies import reply_messages
+from comlad.wire.welcome import decode_welcome
+from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
-from comlad_lab.engines.inprocess import Simulation
 from comlad_server.coordinator import inputs
-from comlad_server.ledger import Direction, DownloadPurposes, OutgoingMessage
-from comlad_server.messages import encode_welcome, is_empty_reply
-from comlad_server.records import Participation
-from comlad_server.session import ClosedRound, OpenRound, Session
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.ledger.accounts import Direction
+from comlad_server.ledger.byte_count import OutgoingMessage
+from comlad_server.ledger.downloads import DownloadPurposes
+from comlad_server.network.connections.welcome import encode_welcome
+from comlad_server.records.round_record import Participation
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.inbox import is_empty_reply
+from comlad_server.training.round_phases import ClosedRound, OpenRound
+from comlad_server.training.session import Session
 
 ROUNDS = 4
 QUANTIZED = ("qsgd", "terngrad", "natural", "scaled-sign", "stochastic-quantization", "identity")

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-import comlad_lab.study.shipped
+import comlad_cli.study.shipped
 from comlad.problems.datasets import SampleData
 
-FOLDER = Path(comlad_lab.study.shipped.__file__).parent / "a9a"
+FOLDER = Path(comlad_cli.study.shipped.__file__).parent / "a9a"
 README = (FOLDER / "README.md").read_text("utf-8")
 
 

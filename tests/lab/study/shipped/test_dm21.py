@@ -9,11 +9,12 @@ from scipy.optimize import minimize
 from scipy.special import expit
 from support.study_samples import made_up, result
 
-from comlad.experiment import read_experiment
-from comlad_lab.study import RunResult, read_study, study_file
-from comlad_lab.study._claims import judge
-from comlad_lab.study.shipped.dm21 import final_gradient, rate, straightness
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.study.claims import judge
+from comlad_cli.study.file import read_study, study_file
+from comlad_cli.study.run_result import RunResult
+from comlad_cli.study.shipped.dm21 import final_gradient, rate, straightness
+from comlad_server.setup.prepare import prepare
 
 
 def verdicts(name: str, outcome: Callable[..., RunResult]) -> list[bool]:

@@ -7,7 +7,7 @@ import pytest
 from support.samples import fresh_rng
 
 from comlad.algorithms.byz_dm21 import byz_dm21
-from comlad_lab.study.shipped.dm21_rates import (
+from comlad_cli.study.shipped.dm21_rates import (
     RECURSIONS,
     VR_CONSTANT,
     doubled_sums,

@@ -12,10 +12,12 @@ from support.study_samples import made_up, result, study_of
 
 import comlad
 from comlad.algorithms.coding import Cyclic
-from comlad_lab.study import Claim, RunResult, StudyReport, read_study, study_file
-from comlad_lab.study._claims import judge
-from comlad_lab.study.shipped.lad import LARGE_STEP, PAPER_STEP, FinalLosses, Reductions
-from comlad_lab.study.shipped.verdicts import PaperFinding, findings_of
+from comlad_cli.study.claims import Claim, judge
+from comlad_cli.study.file import read_study, study_file
+from comlad_cli.study.report import StudyReport
+from comlad_cli.study.run_result import RunResult
+from comlad_cli.study.shipped.lad import LARGE_STEP, PAPER_STEP, FinalLosses, Reductions
+from comlad_cli.study.shipped.verdicts import PaperFinding, findings_of
 
 # Loss reductions that agree with all claims.
 FIGURE_4 = {

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from support.samples import fresh_rng
 
-from comlad_lab.study.shipped.calculation import Calculation
-from comlad_lab.study.shipped.lad_theory import Bounds, coverage_imbalance, fig2, fig3
+from comlad_cli.study.shipped.calculation import Calculation
+from comlad_cli.study.shipped.lad_theory import Bounds, coverage_imbalance, fig2, fig3
 
 FIG_2 = {
     0.0: 224.9801116011,

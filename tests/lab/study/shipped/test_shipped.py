@@ -7,15 +7,17 @@ import pytest
 from support.long_cases import long_except
 from support.study_samples import figures
 
-import comlad_lab.study.shipped
-from comlad.experiment import read_experiment
-from comlad_lab.study import RunResult, Study, StudyResults, read_study
-from comlad_lab.study._cells import Cells
-from comlad_lab.study._claims import judge
-from comlad_lab.study._tuning import Choices
+import comlad_cli.study.shipped
+from comlad.experiment.toml_tables import read_experiment
+from comlad_cli.study.cells import Cells
+from comlad_cli.study.claims import judge
+from comlad_cli.study.file import Study, read_study
+from comlad_cli.study.grid import StudyResults
+from comlad_cli.study.run_result import RunResult
+from comlad_cli.study.tuning import Choices
 
 ROOT = Path(__file__).parents[4]
-BUILT_IN = sorted(Path(comlad_lab.study.shipped.__file__).parent.glob("*.toml"))
+BUILT_IN = sorted(Path(comlad_cli.study.shipped.__file__).parent.glob("*.toml"))
 DOCUMENTED = [
     path for path in sorted((ROOT / "lab/studies").rglob("*.toml")) if "runs" not in path.parts
 ]

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from comlad_lab.study import Comparison
-from comlad_lab.study.shipped.verdicts import (
+from comlad_cli.study.claims import Comparison
+from comlad_cli.study.shipped.verdicts import (
     CheckedStatement,
     ReadingOutcome,
     Statement,

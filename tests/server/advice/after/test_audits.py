@@ -3,12 +3,12 @@
 import pytest
 from support.samples import small
 
-from comlad.rounds import Devices
-from comlad_server.advice._after._audits import _excess_ban_warnings
-from comlad_server.audit import Auditor
-from comlad_server.hooks import HookFacts
-from comlad_server.records import Finding
-from comlad_server.session import Session
+from comlad.rounds.device_settings import Devices
+from comlad_server.audit.auditor import Auditor
+from comlad_server.monitoring.advice.after.audits import _excess_ban_warnings
+from comlad_server.records.findings import Finding
+from comlad_server.training.hooks import HookFacts
+from comlad_server.training.session import Session
 
 
 @pytest.mark.parametrize(("caught", "warns"), [(2, False), (3, True)])

@@ -12,10 +12,10 @@ from support.summaries import VERSIONS, summary_with
 
 import comlad
 from comlad.errors import Notice, RoundError
-from comlad_lab.engines.inprocess import Simulation
-from comlad_server.advice import after_run
-from comlad_server.records import EngineFacts, Grade, RunAdvice, StorageFacts, Verdict
-from comlad_server.records._verdict import VerdictKind
+from comlad_cli.engines.inprocess.simulation import Simulation
+from comlad_server.monitoring.advice.after import after_run
+from comlad_server.records.summary import EngineFacts, RunAdvice, StorageFacts
+from comlad_server.records.verdict import Grade, Verdict, VerdictKind
 
 
 @pytest.mark.parametrize("kind", get_args(VerdictKind))
@@ -60,7 +60,7 @@ def test_a_run_is_saved_even_if_its_advice_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     failing = Mock(side_effect=ZeroDivisionError("in a check"))
-    monkeypatch.setattr("comlad_server.advice._after.check_devices", failing)
+    monkeypatch.setattr("comlad_server.monitoring.advice.devices.check_devices", failing)
 
     comlad.run(tables("rounds=3"), out=tmp_path)
 

@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from support.judgments import Judged, judged
 from tools.verdict_curves import CURVES
 
-from comlad.rounds import Devices, Evaluation, MetricReport
-from comlad_server.advice._after._model_facts import ModelFacts
-from comlad_server.records import from_json_values, to_json_values
-from comlad_server.session._training_evidence import TrainingEvidence
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.evaluation import Evaluation, MetricReport
+from comlad_server.monitoring.advice.after.model_facts import ModelFacts
+from comlad_server.records.json_values import from_json_values, to_json_values
+from comlad_server.training.progress.judgment import TrainingEvidence
 
 Curves = Mapping[str, Sequence[float]]  # the values of each metric, from round 0 on
 

@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from support.judgments import Judged, judged
 
 from comlad.errors import RoundError
-from comlad.rounds import Devices, Evaluation, MetricReport
-from comlad_server.advice._after._metric_changes import reported_changes
-from comlad_server.advice._after._model_facts import ModelFacts
-from comlad_server.records import BestModel, SkippedRounds, from_json_values, to_json_values
+from comlad.rounds.device_settings import Devices
+from comlad.rounds.evaluation import Evaluation, MetricReport
+from comlad_server.monitoring.advice.after.metric_changes import reported_changes
+from comlad_server.monitoring.advice.after.model_facts import ModelFacts
+from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.metric_names import format_score
-from comlad_server.session._judgment import diverged_reported_loss
-from comlad_server.session._training_evidence import TrainingEvidence
+from comlad_server.records.summary import BestModel, SkippedRounds
+from comlad_server.training.progress.judgment import TrainingEvidence, diverged_reported_loss
 
 ROUNDS = 10
 MOVED = TrainingEvidence(first_change=1, active=(0, 1, 2))

@@ -9,9 +9,10 @@ from support.notices import codes, only_notice
 from support.overrides import with_assignments
 from support.simulated_rounds import simulate
 
-from comlad.experiment import read_experiment
-from comlad_server.advice import before_run
-from comlad_server.setup import PreparedRun, prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 CODE = "parameters-never-updated"
 # A cycle takes 14 rounds. Values are not quantized, so that no aggregate is zero by chance.

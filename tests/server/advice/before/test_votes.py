@@ -6,10 +6,11 @@ from support.expected_errors import raises
 from support.notices import codes
 from support.simulated_rounds import simulate
 
-from comlad.config import parse_overrides
-from comlad.experiment import read_experiment_file
-from comlad_server.advice import before_run
-from comlad_server.setup import PreparedRun, prepare
+from comlad.config.overrides import parse_overrides
+from comlad.experiment.files import read_experiment_file
+from comlad_server.monitoring.advice.before import before_run
+from comlad_server.setup.prepare import prepare
+from comlad_server.setup.prepared import PreparedRun
 
 UNCODED = "coding={load=1,tasks='fixed'}"
 

@@ -9,12 +9,13 @@ from support.example_copies import EXAMPLES
 from support.notices import codes
 from support.samples import name_of, tables
 
-from comlad.config import parse_overrides
+from comlad.config.overrides import parse_overrides
 from comlad.errors import Notice
-from comlad.experiment import read_experiment, read_experiment_file
+from comlad.experiment.files import read_experiment_file
+from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import SoftmaxRegression
 from comlad.problems.datasets import Data, Samples
-from comlad_server.advice import experiment_warnings
+from comlad_server.monitoring.advice.before import experiment_warnings
 
 # Attacks whose last parameter makes them ineffective.
 WITHOUT_EFFECT: list[dict[str, Any]] = [

@@ -9,13 +9,14 @@ from support.run_events import round_event
 from support.samples import tables
 
 from comlad.errors import Notice
-from comlad.experiment import read_experiment
-from comlad.rounds import Devices
-from comlad_server.advice._after._unused_updates import straggler_warnings
-from comlad_server.advice._devices import check_devices
-from comlad_server.advice._left_out import LeftOutDevices
-from comlad_server.records import DeviceReview, Totals
-from comlad_server.setup import prepare
+from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.device_settings import Devices
+from comlad_server.monitoring.advice.after.unused_updates import straggler_warnings
+from comlad_server.monitoring.advice.devices import check_devices
+from comlad_server.monitoring.advice.left_out import LeftOutDevices
+from comlad_server.records.device_review import DeviceReview
+from comlad_server.records.totals import Totals
+from comlad_server.setup.prepare import prepare
 
 Line = dict[str, Any]
 DEVICES = Devices(4, wait_budget=1.0)

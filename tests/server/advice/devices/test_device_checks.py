@@ -6,9 +6,11 @@ from typing import Any
 import pytest
 from support.run_events import round_event
 
-from comlad.rounds import Devices
-from comlad_server.advice._devices import check_devices
-from comlad_server.records import DeviceReview, Totals, to_json_values
+from comlad.rounds.device_settings import Devices
+from comlad_server.monitoring.advice.devices import check_devices
+from comlad_server.records.device_review import DeviceReview
+from comlad_server.records.json_values import to_json_values
+from comlad_server.records.totals import Totals
 
 Line = dict[str, Any]
 EVEN = [0.2] * 5

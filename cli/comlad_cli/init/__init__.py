@@ -1,0 +1,1 @@
+"""`comlad init`: write a short, commented experiment that runs at once."""

@@ -1,0 +1,1 @@
+"""Plug-ins: find a component by its `kind`, load it from a user's file, and copy it."""

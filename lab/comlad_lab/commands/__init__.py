@@ -1,4 +1,0 @@
-"""The short subcommands of `comlad`, one module each. A larger one has its own package.
-
-`comlad_lab.subcommands` declares all of them, with their options.
-"""

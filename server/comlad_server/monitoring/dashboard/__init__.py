@@ -1,0 +1,1 @@
+"""The dashboard, which shows runs in a browser, either live or as a saved dashboard.html."""

@@ -1,0 +1,1 @@
+"""Measure the bytes of real connections, and pass them to the ledger."""

@@ -1,0 +1,1 @@
+"""Protect the server: mutual TLS, admission by certificate, and limits on a peer's resources."""

@@ -1,0 +1,1 @@
+"""Record closed rounds, keep the best model, and judge the run."""
