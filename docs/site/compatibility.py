@@ -24,7 +24,7 @@ _TAIL = """\
   An estimator with error feedback requires a contractive one.
   See [Compression](../guides/compression.md).
 - **Sample weights and aggregator.** `bulyan`, `smea`, exact `mda` and `bucketing` do not support
-  [sample weights](../guides/own-data.md#weight-devices-by-sample-count).
+  [sample weights](../guides/own-model.md#weight-devices-by-sample-count).
 - **`draco-cyclic` and compressor.** Decoding requires a linear compressor with float64 output.
 - **Audits and rounding.** [Audits](../guides/audits.md) refuse a host whose floating-point results
   differ from the server's, if tolerating the difference could hide an attack.

@@ -1,4 +1,4 @@
-"""The sections of docs/guides/own-data.md about tables and about applying a model."""
+"""The sections of docs/guides/own-model.md about tables and about applying a model."""
 
 import json
 import runpy
@@ -17,7 +17,7 @@ from support.document_text import code_blocks, read_page
 import comlad
 from comlad_lab.cli import main
 
-PAGE = read_page("docs/guides/own-data.md")
+PAGE = read_page("docs/guides/own-model.md")
 NUMERIC_FILE, RAW_FILE, *_ = code_blocks(PAGE, "text")
 EXPERIMENT, FUNCTION_PROBLEM, *_ = code_blocks(PAGE, "toml")
 FUNCTION, LINEAR, REGRESSION, NETWORK, *_ = code_blocks(PAGE, "python")

@@ -46,6 +46,7 @@ def test_commands_print_the_sample_output(  # noqa: PLR0917
 
 
 def test_the_recommended_weighted_aggregator_needs_no_tolerance() -> None:
-    table = code_blocks(read_page("docs/guides/own-data.md"), "toml")[-1]
+    blocks = code_blocks(read_page("docs/guides/own-model.md"), "toml")
+    (table,) = [block for block in blocks if block.startswith("[aggregator]")]
 
     assert not Aggregation.of(tomllib.loads(table)["aggregator"]).uses_f

@@ -1,5 +1,6 @@
-"""The commands of docs/guides/own-model.md. Fine-tuning has fewer rounds, and needs the hub.
+"""The commands for PyTorch modules in docs/guides/own-model.md.
 
+Fine-tuning has fewer rounds, and needs the hub.
 tests/deploy/hosts/test_fine_tuning_guide.py runs the job with a language model.
 """
 
@@ -22,7 +23,7 @@ ATTACK = "--set devices.byzantine=1 --set attack.kind=sign-flip --out out/attack
 def test_the_module_reaches_the_stated_accuracy_and_loads(tmp_path: Path) -> None:
     example = copy_examples(tmp_path) / "neural-network"
     (commands,) = [block for block in code_blocks(PAGE, "sh") if "net.toml" in block]
-    (loading,) = [block for block in code_blocks(PAGE, "python") if "load_state_dict" in block]
+    (loading,) = [block for block in code_blocks(PAGE, "python") if "out/net/" in block]
 
     run_script(commands, tmp_path)
 

@@ -1,4 +1,4 @@
-"""The commands and the claims about private data in own-loop.md and own-data.md."""
+"""The commands and the claims about private data in own-loop.md and own-model.md."""
 
 import shutil
 from contextlib import ExitStack
@@ -18,7 +18,7 @@ from comlad_server.setup import prepare
 pytestmark = pytest.mark.integration
 
 _, _, TABLES = read_page("docs/guides/own-loop.md").partition("\n## Train on private tables\n")
-_, _, PAGE = read_page("docs/guides/own-data.md").partition("\n## Keep the data on the devices\n")
+_, _, PAGE = read_page("docs/guides/own-model.md").partition("\n## Weight devices by sample count")
 HOSPITALS = [f"hospital-{device}" for device in range(5)]
 
 

@@ -1,4 +1,4 @@
-"""Apply a saved linear model, as docs/guides/own-data.md describes."""
+"""Apply a saved linear model, as docs/guides/own-model.md describes."""
 
 import json
 from pathlib import Path

@@ -14,12 +14,12 @@ REMOVED = {
         "pass a study file, or compare finished runs with comlad dashboard or comlad.load_results"
     ),
     ("option", "comlad init --label"): (
-        "write an experiment that sets problem.label, as in docs/guides/own-data.md"
+        "write an experiment that sets problem.label, as in docs/guides/own-model.md"
     ),
     ("option", "comlad study --listen"): (
         "use --hosts, or start comlad-server once for each variant, with its own --set and --out"
     ),
-    ("command", "predict"): "apply the run's model.json in Python, as in docs/guides/own-data.md",
+    ("command", "predict"): "apply the run's model.json in Python, as in docs/guides/own-model.md",
     ("data source", "devices"): _OWN_DATA,
     ("command", "split"): _OWN_DATA,
     ("option", "--data"): f"name a shared dataset in problem.data, or {_OWN_DATA}",
@@ -46,7 +46,7 @@ REMOVED = {
     ),
     ("key", "problem.columns"): (
         "select and encode the columns in a function that returns (X, y), as in "
-        "docs/guides/own-data.md"
+        "docs/guides/own-model.md"
     ),
     ("problem", "language-model"): _FINE_TUNE_IN_SCRIPT,
     ("key", "problem.lora"): _FINE_TUNE_IN_SCRIPT,

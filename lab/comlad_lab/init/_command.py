@@ -38,7 +38,7 @@ def init_experiment(script: Path | None, arguments: Sequence[str]) -> Iterator[s
     """
     if script is not None and script.suffix != ".py":
         problem = f"{script} is not a Python script"
-        fix = "to train on a data file, write an experiment as in docs/guides/own-data.md"
+        fix = "to train on a data file, write an experiment as in docs/guides/own-model.md"
         raise ConfigError(f"{problem}; {fix}", key="FILE", code="wrong-type")
     if _EXPERIMENT.exists():
         message = f"{_EXPERIMENT} already exists; rename or delete it, or use a different directory"

@@ -96,5 +96,5 @@ def test_points_to_the_guide_for_a_table() -> None:
     with raises("wrong-type", "FILE") as caught:
         init("table.csv")
 
-    assert "docs/guides/own-data.md" in str(caught.value)
+    assert "docs/guides/own-model.md" in str(caught.value)
     assert not Path("experiment.toml").exists()
