@@ -15,7 +15,7 @@ from support.document_text import code_blocks, files_in, read_page
 from support.example_copies import run_script
 
 ROOT = Path(__file__).parents[2]
-PAGE = read_page("docs/guides/multi-host.md")
+PAGE, _, _ = read_page("docs/guides/multi-host.md").partition("\n## Manage keys and certificates\n")
 WHEEL, INSTALL = code_blocks(PAGE, "bash")
 _, _, DOCKER_AND_SYSTEMD = read_page("docs/guides/schedulers.md").partition("\n## Docker\n")
 BUILD, DOCKER_SERVER, DOCKER_DEVICE, *SERVICES = code_blocks(DOCKER_AND_SYSTEMD, "bash")

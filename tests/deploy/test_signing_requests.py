@@ -402,7 +402,7 @@ def test_a_site_does_not_need_the_lab_extra() -> None:
 
 @needs_posix("bash and openssl")
 def test_the_documented_openssl_command_works() -> None:
-    page = (Path(__file__).parents[2] / "docs/guides/keys.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/guides/multi-host.md").read_text("utf-8")
     (script,) = re.findall(r"^mkdir .*\nopenssl req .*\n.*", page, re.MULTILINE)
 
     subprocess.run(["bash", "-euc", script], check=True)

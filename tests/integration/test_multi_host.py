@@ -15,8 +15,9 @@ from support.page_hosts import complete, follow, make_hosts
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 PAGE = read_page("docs/guides/multi-host.md")
-_, _, INVITATIONS = PAGE.partition("\n## Invite a machine without SSH\n")
-KEYS, _, SIGNING = read_page("docs/guides/keys.md").partition("\n## Signing requests\n")
+_, _, WITHOUT_SSH = PAGE.partition("\n## Invite a machine without SSH\n")
+INVITATIONS, _, CERTIFICATES = WITHOUT_SSH.partition("\n## Manage keys and certificates\n")
+KEYS, _, SIGNING = CERTIFICATES.partition("\n### Signing requests\n")
 
 
 @pytest.fixture

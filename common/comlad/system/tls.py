@@ -204,7 +204,7 @@ def _find_subdirectory(directory: Path, identity: PeerIdentity | None) -> Path:
         names = ", ".join(sorted(directories)[:10]) or "none"
         wanted = "a device" if identity is None else str(identity)
         message = f"{directory} has no cert.pem, and no certificate for {wanted} (found: {names})"
-        fix = "create or install one with comlad keys, as in docs/guides/keys.md"
+        fix = "create or install one with comlad keys, as in docs/guides/multi-host.md"
         raise ConfigError(f"{message}; {fix}", code="missing")
     return directory / matches[0]
 

@@ -131,7 +131,7 @@ class CertificatesExpiring(Event, frozen=True, tag="certificates"):
 
     Warns:
         certificates-expiring: Certificates expire soon. Their owners cannot connect afterward.
-            Fix: [Renew them](../guides/keys.md) with `comlad keys`.
+            Fix: [Renew them](../guides/multi-host.md#list-and-renew-keys) with `comlad keys`.
     """
 
     expires: Mapping[str, float]
