@@ -85,7 +85,7 @@ def test_the_sdist_builds_a_complete_wheel_that_works_in_a_clean_environment(
     with zipfile.ZipFile(wheel) as built, tarfile.open(sdist) as sources:
         installed = set(built.namelist())
         packed = [Path(name) for name in sources.getnames()]
-    packages = [f"{root}/comlad*" for root in ("common", "server", "device", "deploy", "lab")]
+    packages = [f"{root}/comlad*" for root in ("common", "server", "device", "deploy", "cli")]
     tracked = run("git", "ls-files", *packages, cwd=ROOT).splitlines()
     assert {name.partition("/")[2] for name in tracked} - installed == set()
     assert {"LICENSE", "README.md", "training.proto"} <= {path.name for path in packed}

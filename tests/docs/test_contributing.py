@@ -10,7 +10,7 @@ from docs.site.pages import ROOT
 from comlad_cli.main import main
 
 PAGE = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
-SOURCE_ROOTS = ("common", "server", "device", "deploy", "lab", "tests")
+SOURCE_ROOTS = ("common", "server", "device", "deploy", "cli", "tests")
 
 
 def test_names_only_existing_targets_modules_and_lists() -> None:

@@ -46,7 +46,7 @@ WITHOUT_AVX = {
 }
 _ROOT = Path(__file__).parents[2]
 # The other interpreter may not have comlad installed.
-_SOURCE_ROOTS = ("common", "server", "device", "deploy", "lab", "tests")
+_SOURCE_ROOTS = ("common", "server", "device", "deploy", "cli", "tests")
 _SEARCH_PATH = os.pathsep.join(str(_ROOT / part) for part in _SOURCE_ROOTS)
 _CPUS = {
     "without-avx": WITHOUT_AVX,

@@ -243,7 +243,7 @@ def skips_its_ranges(cls: type) -> bool:
 def test_no_class_of_the_product_skips_its_ranges() -> None:
     root = Path(__file__).parents[3]
     classes = list[type]()
-    for top in ("common", "server", "device", "deploy", "lab"):
+    for top in ("common", "server", "device", "deploy", "cli"):
         for path in (root / top).glob("comlad*/**/*.py"):
             # The PyTorch backend is slow to import, and its settings are declared outside of it.
             source = path.read_text("utf-8")
