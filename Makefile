@@ -206,11 +206,11 @@ audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 	  PYTHONPATH=tests $(BIN)/python -m tools.audit_trials $$trial --python $(VENV)-oldest/bin/python || exit 1; done
 
 check-results: $(VENV)/.torch
-	$(BIN)/python -m bench.published_runs $(TOPICS) $(addprefix --runs ,$(RUNS)) \
+	PYTHONPATH=tests $(BIN)/python -m tools.published_runs $(TOPICS) $(addprefix --runs ,$(RUNS)) \
 	  $(addprefix --seed ,$(SEED)) $(addprefix --max-seconds ,$(MAX_SECONDS))
 
-# Each study's run.sh names its environment in a comment; see lab/studies/README.md.
-results-%: lab/studies/%/run.sh
+# Each study's run.sh names its environment in a comment; see studies/README.md.
+results-%: studies/%/run.sh
 	@grep -E '^# (Duration|Needs):' $<
 	@$(MAKE) --no-print-directory $(VENV)/.$$(sed -n 's/^# Environment: //p' $<)
 	PATH="$(abspath $(BIN)):$$PATH" VENV="$(abspath $(VENV))" sh $<
@@ -218,7 +218,7 @@ results-%: lab/studies/%/run.sh
 # make uses this rule if there is no such study.
 results-%:
 	@test $* = list || echo "There is no study named $*. Use one of these:"
-	@for recipe in lab/studies/*/run.sh; do \
+	@for recipe in studies/*/run.sh; do \
 	  printf '  make results-%-16s%s\n' "$$(basename "$$(dirname $$recipe)")" \
 	    "$$(sed -n 's/^# Duration: //p' $$recipe)"; done
 	@test $* = list

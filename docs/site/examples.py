@@ -47,8 +47,8 @@ def _current_block(block: re.Match[str]) -> str:
 def all_pages() -> list[Path]:
     """The README, the documentation and the study reports."""
     documentation = sorted(ROOT.glob("docs/**/*.md"))
-    reports = sorted(ROOT.glob("lab/studies/*/README.md"))
-    return [ROOT / "README.md", *documentation, ROOT / "lab/studies/README.md", *reports]
+    reports = sorted(ROOT.glob("studies/*/README.md"))
+    return [ROOT / "README.md", *documentation, ROOT / "studies/README.md", *reports]
 
 
 def main(pages: list[Path]) -> None:

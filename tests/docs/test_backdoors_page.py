@@ -1,4 +1,4 @@
-"""The defenses of lab/studies/backdoors, compared with plain implementations."""
+"""The defenses of studies/backdoors, compared with plain implementations."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from support.samples import fresh_rng
 from comlad.algorithms.aggregation import Aggregation, Aggregator
 from comlad.config import load_references
 
-STUDIES = Path(__file__).parents[2] / "lab/studies"
+STUDIES = Path(__file__).parents[2] / "studies"
 
 
 def defense(name: str, **keys: float) -> Aggregator:

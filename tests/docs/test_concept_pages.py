@@ -84,7 +84,7 @@ def test_shows_the_accuracy_of_a_compressed_downlink(settings: str) -> None:
 def test_shows_a_valid_time_budget_and_study() -> None:
     (setting,) = re.findall(r"`(local\.budget_s = .+?)`", read_page("docs/guides/failures.md"))
     budget = tomllib.loads(setting)
-    file = Path(__file__).parents[2] / "lab/studies/stragglers/time-budget.toml"
+    file = Path(__file__).parents[2] / "studies/stragglers/time-budget.toml"
 
     assert all(read_experiment(each.tables) for each in Changes([]).read(file).variants())
     assert written(local=PRESET["local"] | budget["local"])["local"]["budget_s"] == 60

@@ -23,7 +23,7 @@ step.learning_rate = 0.1
 """
 FILES = [
     path.relative_to(ROOT).as_posix()
-    for directory in ("deploy", "docs", "examples", "lab/studies")
+    for directory in ("deploy", "docs", "examples", "studies")
     for path in sorted((ROOT / directory).rglob("*.toml"))
     if not {"out", "runs"} & set(path.relative_to(ROOT).parts)
     and re.search(r"^\[problem\]|^problem[ .]", path.read_text("utf-8"), re.MULTILINE)

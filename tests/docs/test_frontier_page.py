@@ -1,4 +1,4 @@
-"""lab/studies/frontier/README.md agrees with the runs of its study."""
+"""studies/frontier/README.md agrees with the runs of its study."""
 
 import re
 import shutil
@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 from support.document_text import read_page
 
-STUDY = Path(__file__).parents[2] / "lab/studies/frontier"
+STUDY = Path(__file__).parents[2] / "studies/frontier"
 
 
 def test_shows_the_main_tables_as_they_were_measured() -> None:
     measured = (STUDY / "tables.md").read_text("utf-8")
 
-    shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("lab/studies/frontier/README.md"))
+    shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("studies/frontier/README.md"))
 
     assert shown
     for table in shown:

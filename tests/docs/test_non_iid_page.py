@@ -1,4 +1,4 @@
-"""lab/studies/non-iid/README.md agrees with the runs of its study."""
+"""studies/non-iid/README.md agrees with the runs of its study."""
 
 import csv
 from collections import defaultdict
@@ -8,7 +8,7 @@ from statistics import mean
 import pytest
 from support.document_text import read_page
 
-RESULTS = Path(__file__).parents[2] / "lab/studies/non-iid/results.csv"
+RESULTS = Path(__file__).parents[2] / "studies/non-iid/results.csv"
 TASKS = ("mlp", "mlp-20", "linear", "cnn")
 LABELS = {
     "nnm": "NNM + trimmed mean",
@@ -45,7 +45,7 @@ def test_the_table_shows_the_gaps_to_the_oracle(rule: str) -> None:
         worst_gaps.append(worst - oracle["absent"])
 
     row = f"| {LABELS[rule]} | {as_range(clean_gaps)} | {as_range(worst_gaps)} |"
-    assert row in read_page("lab/studies/non-iid/README.md")
+    assert row in read_page("studies/non-iid/README.md")
 
 
 @pytest.mark.parametrize(
@@ -55,4 +55,4 @@ def test_the_tables_of_late_attacks_are_those_of_the_study(title: str) -> None:
     blocks = RESULTS.with_name("tables.md").read_text("utf-8").split("\n\n")
     heading = blocks.index(f"## {title}")
 
-    assert blocks[heading + 1] in read_page("lab/studies/non-iid/README.md").replace("−", "-")
+    assert blocks[heading + 1] in read_page("studies/non-iid/README.md").replace("−", "-")

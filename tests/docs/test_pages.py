@@ -124,7 +124,7 @@ def test_are_collected_with_all_files_to_which_they_link(site: Path) -> None:
 
 
 def test_study_reports_are_collected_with_their_pictures_and_data(site: Path) -> None:
-    study = site / "files/lab/studies/non-iid"
+    study = site / "files/studies/non-iid"
 
     assert "](figure.png)" in (study / "index.md").read_text("utf-8")
     assert (study / "figure.png").is_file()

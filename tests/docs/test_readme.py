@@ -31,7 +31,7 @@ VARIANTS = [*METHODS.values()][-3:]
 
 def published(study: str, column: str, **labels: str) -> float:
     """The mean of a column over the runs with these labels."""
-    rows = csv.DictReader(read_page(f"lab/studies/{study}/results.csv").splitlines())
+    rows = csv.DictReader(read_page(f"studies/{study}/results.csv").splitlines())
     return mean(float(row[column]) for row in rows if labels.items() <= row.items())
 
 
@@ -76,7 +76,7 @@ def test_shows_the_settings_and_published_results_of_a_method(name: str, method:
 @pytest.mark.parametrize("name", ["methods", "fashion"])
 def test_every_learning_rate_follows_the_stated_procedure(name: str) -> None:
     """The smallest rate whose mean accuracy is within one point of the method's best."""
-    folder = EXAMPLES.parent / "lab/studies/load"
+    folder = EXAMPLES.parent / "studies/load"
     rates = read_study(folder / f"{name}-tuning.toml").axes["rate"]
 
     for method, changes in read_study(folder / f"{name}.toml").axes["method"].items():
@@ -135,7 +135,7 @@ def test_the_map_of_the_source_links_to_the_code_that_it_names(link: str, code: 
 @pytest.mark.long
 @pytest.mark.parametrize("method", METHODS.values())
 def test_the_documented_study_gives_the_published_results(method: str) -> None:
-    (command,) = code_blocks(read_page("lab/studies/load/README.md"), "sh")
+    (command,) = code_blocks(read_page("studies/load/README.md"), "sh")
     study = read_study(EXAMPLES.parent / command.strip().removeprefix("comlad study "))
     labels = {"method": method, "attack": "sign-flip"}
     variant = next(each for each in study.variants() if each.labels == labels)

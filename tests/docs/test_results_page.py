@@ -12,7 +12,7 @@ from support.document_text import read_page
 from comlad.algorithms.attacks import standard_attacks
 from comlad_lab.study import read_study, study_file
 
-STUDIES = Path(__file__).parents[2] / "lab/studies"
+STUDIES = Path(__file__).parents[2] / "studies"
 PAGE = " ".join(read_page("docs/results.md").split())
 
 
@@ -29,7 +29,7 @@ def row(file: str, label: str, occurrence: int = 0) -> list[float]:
 
 
 def test_links_to_every_study() -> None:
-    linked = re.findall(r"lab/studies/([\w-]+)/README\.md", PAGE)
+    linked = re.findall(r"studies/([\w-]+)/README\.md", PAGE)
 
     assert set(linked) == {recipe.parent.name for recipe in STUDIES.glob("*/run.sh")}
 

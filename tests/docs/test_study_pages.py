@@ -1,4 +1,4 @@
-"""The reports in lab/studies show the tables of their studies."""
+"""The reports in studies show the tables of their studies."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-STUDIES = ROOT / "lab/studies"
+STUDIES = ROOT / "studies"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""lab/studies/time-to-quality/README.md agrees with the runs of its study."""
+"""studies/time-to-quality/README.md agrees with the runs of its study."""
 
 import re
 import runpy
@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from support.document_text import read_page
 
-STUDY = Path(__file__).parents[2] / "lab/studies/time-to-quality"
+STUDY = Path(__file__).parents[2] / "studies/time-to-quality"
 
 
 def test_the_tables_follow_from_the_recorded_runs() -> None:
     report = runpy.run_path(str(STUDY / "report.py"))
     tables = report["tables"](report["Results"](STUDY / "results.csv"))
 
-    shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("lab/studies/time-to-quality/README.md"))
+    shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("studies/time-to-quality/README.md"))
 
     alarm_attacks = (STUDY / "alarm_attacks.txt").read_text("utf-8")
     assert shown == [tables["Speed-up"], tables["Ten devices"], alarm_attacks]

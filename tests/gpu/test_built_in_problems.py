@@ -239,7 +239,7 @@ def test_a_model_that_names_the_gpu_is_refused_with_a_fix(tmp_path: Path) -> Non
 
 
 def count_copies() -> list[float]:
-    from bench.gpu_copies import copies_per_local_step
+    from benchmarks.gpu_copies import copies_per_local_step
 
     return [copies_per_local_step(micro_batches) for micro_batches in (1, 8)]
 

@@ -8,7 +8,7 @@ from support.cluster import PATIENCE_S
 from support.parity import compare_engines
 from support.simulated_rounds import simulate
 
-from bench.harness import run
+from benchmarks.harness import run
 from comlad.experiment import read_experiment
 from comlad_server.records import model_sha256
 from comlad_server.setup import prepare

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from bench.harness import WatchedServer, run
+from benchmarks.harness import WatchedServer, run
 from comlad_server.events import Event
 
 _TABLES: dict[str, Any] = {

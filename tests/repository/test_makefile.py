@@ -10,7 +10,7 @@ from support.systems import needs_posix
 
 ROOT = Path(__file__).parents[2]
 MAKEFILE = (ROOT / "Makefile").read_text("utf-8")
-RECIPES = sorted(ROOT.glob("lab/studies/*/run.sh"))
+RECIPES = sorted(ROOT.glob("studies/*/run.sh"))
 
 pytestmark = [
     pytest.mark.skipif(not shutil.which("make"), reason="needs make"),
@@ -31,7 +31,7 @@ def test_an_unknown_study_fails_and_lists_the_valid_ones() -> None:
 
 
 def test_runs_a_recipe_after_installing_its_environment(tmp_path: Path) -> None:
-    recipe = tmp_path / "lab/studies/new/run.sh"
+    recipe = tmp_path / "studies/new/run.sh"
     recipe.parent.mkdir(parents=True)
     recipe.write_text("# Duration: none\n# Environment: torch\necho computed\n")
 

@@ -17,7 +17,7 @@ _LINK_START = r'\]\(|\b(?:src|href)="|(?m:^\[[^]^\n]+\]: )'
 LINK = re.compile(rf'{_CODE_BLOCK}|{_CODE_SPAN}|(?:{_LINK_START})(?!\w+:)(?P<target>[^)"\s]+)')
 # The path of a page in a comment or a message, which starts at the repository.
 MENTION = re.compile(
-    r"(?<![\w/.-])(?P<target>(?:docs/[\w/-]+|lab/studies/(?:[a-z-]+/)?README)\.md\b(?:#[\w-]+)?)"
+    r"(?<![\w/.-])(?P<target>(?:docs/[\w/-]+|studies/(?:[a-z-]+/)?README)\.md\b(?:#[\w-]+)?)"
 )
 
 

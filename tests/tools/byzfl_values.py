@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from bench.byzfl import load_byzfl
+from benchmarks.byzfl import load_byzfl
 
 __all__ = ["INPUTS", "RECORDED", "digest"]
 

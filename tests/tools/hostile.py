@@ -290,7 +290,7 @@ def _main() -> None:
     parser.add_argument("--device", type=int, default=0)
     parser.add_argument("--largest", type=int, default=2**16)
     parser.add_argument(
-        "--nice", action="store_true", help="lowest priority, for lab/bench/hostile.py"
+        "--nice", action="store_true", help="lowest priority, for benchmarks/hostile.py"
     )
     options = parser.parse_args()
     os.nice(19 * options.nice)

@@ -9,7 +9,7 @@ multiplies that distance by 1 − γ s, which converges only if γ s < 2. With N
 limit is 2 (1 + µ) / (1 + 2µ). Error feedback into the model keeps s at most 1. Error feedback into
 the update adds the same change in every round, so that s can approach 1 / (1 − decay).
 
-`python -m bench.defaults` runs every preset with its defaults.
+`python -m benchmarks.defaults` runs every preset with its defaults.
 """
 
 from collections.abc import Mapping
@@ -30,7 +30,7 @@ Table = dict[str, Any]
 Bits = Literal[1, 2, 4, 8, 16, 32]
 
 _FIXED_SUBSETS = {"kind": "cyclic", "load": 1, "tasks": "fixed"}
-# The highest default load of low-bandwidth; lab/studies/presets/README.md compares the loads.
+# The highest default load of low-bandwidth; studies/presets/README.md compares the loads.
 _MAX_VOTE_LOAD = 9
 
 

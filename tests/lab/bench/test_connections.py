@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from bench.connections import max_devices, measure_run, measure_single_events
+from benchmarks.connections import max_devices, measure_run, measure_single_events
 from comlad.errors import ConfigError
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]

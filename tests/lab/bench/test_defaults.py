@@ -7,7 +7,7 @@ import pytest
 from support.overrides import with_assignments
 from support.simulated_rounds import simulate
 
-from bench.defaults import LITTLE_TRAINING, METHODS, MUCH_TRAINING, NETWORKS, Case, main, train
+from benchmarks.defaults import LITTLE_TRAINING, METHODS, MUCH_TRAINING, NETWORKS, Case, main, train
 from comlad.config import Override
 from comlad.experiment import read_experiment
 from comlad_server.setup import prepare

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bench.estimate import MAX_BYTES_ERROR, Trial, compare
+from benchmarks.estimate import MAX_BYTES_ERROR, Trial, compare
 from comlad.experiment import PRESETS
 
 

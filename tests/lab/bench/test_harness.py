@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from bench.harness import describe_machine, markdown, running, with_table
+from benchmarks.harness import describe_machine, markdown, running, with_table
 
-PAGE = (Path(__file__).parents[3] / "lab/studies/speed/README.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "studies/speed/README.md").read_text("utf-8")
 
 
 def test_a_table_has_rounded_numbers() -> None:
@@ -50,7 +50,7 @@ def test_a_failed_process_invalidates_the_measurement(monkeypatch: pytest.Monkey
         (process := Popen(*arguments, **options)).wait()
         return process
 
-    monkeypatch.setattr("bench.harness.Popen", finished)
+    monkeypatch.setattr("benchmarks.harness.Popen", finished)
 
     with running(["-c", "pass"]):
         pass

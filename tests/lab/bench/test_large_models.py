@@ -1,11 +1,11 @@
-"""The memory and disk space of a real site, as lab/studies/large-models states them."""
+"""The memory and disk space of a real site, as studies/large-models states them."""
 
 import sys
 from dataclasses import replace
 
 import pytest
 
-from bench.large_models import Workload, measure
+from benchmarks.large_models import Workload, measure
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bench import late_devices
+from benchmarks import late_devices
 
 
 @pytest.mark.long

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bench import packet_capture
-from bench.packet_capture import Condition, Model, measure, unmet_requirement
+from benchmarks import packet_capture
+from benchmarks.packet_capture import Condition, Model, measure, unmet_requirement
 from comlad.errors import ConfigError
 from comlad_deploy.namespaces import check_requirements
 

@@ -4,18 +4,18 @@ import csv
 from pathlib import Path
 
 import pytest
-
-from bench.published_runs import check
-from bench.published_runs.__main__ import main
-from bench.published_runs.check import check_report
-from bench.published_runs.comparison import Row, deviations, is_within_noise
-from bench.published_runs.reports import (
+from tools.published_runs import check
+from tools.published_runs.__main__ import main
+from tools.published_runs.check import check_report
+from tools.published_runs.comparison import Row, deviations, is_within_noise
+from tools.published_runs.reports import (
     ROOT,
     PublishedReport,
     StudyFileReport,
     UncheckedReport,
     find_reports,
 )
+
 from comlad.system.files import to_csv
 from comlad_lab.study import Runner, RunOptions, StudyResults, read_study
 from comlad_lab.study._result_tables import results_rows
@@ -39,7 +39,7 @@ PUBLISHED = [report for report in find_reports() if not isinstance(report, Unche
 @pytest.fixture
 def topic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The directory of a topic whose study has just been published."""
-    directory = tmp_path / "lab/studies/toy"
+    directory = tmp_path / "studies/toy"
     directory.mkdir(parents=True)
     (directory / "run.sh").touch()
     (directory / "toy.toml").write_text(STUDY)
@@ -55,7 +55,7 @@ def topic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def check_all(topic: Path, *options: str) -> int:
-    return main(find_reports(topic.parents[2]), ["--runs", "4", *options])
+    return main(find_reports(topic.parents[1]), ["--runs", "4", *options])
 
 
 def rows_in(topic: Path) -> list[dict[str, str]]:
@@ -173,7 +173,7 @@ def test_a_report_counts_as_checked_if_only_some_runs_take_too_long(
 
 
 def test_the_seed_selects_the_sample(topic: Path) -> None:
-    (report,) = find_reports(topic.parents[2])
+    (report,) = find_reports(topic.parents[1])
 
     def sample(seed: int) -> str:
         (result,) = check_report(report, count=1, seed=seed)
@@ -196,7 +196,7 @@ def test_finds_the_tuned_label_of_a_row(topic: Path) -> None:
 @pytest.mark.long
 def test_a_stable_run_matches_its_control(topic: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    (report,) = find_reports(topic.parents[2])
+    (report,) = find_reports(topic.parents[1])
     run = {"step": "large", "seed": "0"}
     (row,) = report.rerun(run)
 
@@ -277,7 +277,7 @@ def test_a_published_report_has_a_row_for_each_run(report: PublishedReport) -> N
 
 
 def test_knows_every_published_results_file() -> None:
-    files = ROOT.glob("lab/studies/**/results.csv")
+    files = ROOT.glob("studies/**/results.csv")
 
     assert {file for file in files if "out" not in file.relative_to(ROOT).parts} <= {
         report.file for report in PUBLISHED

@@ -76,7 +76,7 @@ def test_the_quickstart_shows_the_results(tmp_path: Path) -> None:
 
 
 def test_the_quickstart_shows_the_published_tcp_bytes() -> None:
-    published = rows_of(read_page("lab/studies/load/methods-traffic/table.md"))
+    published = rows_of(read_page("studies/load/methods-traffic/table.md"))
     shown = rows_of(read_page("docs/quickstart.md"))
 
     for method in METHODS:

@@ -16,7 +16,7 @@ from comlad_lab.study import read_study, study_file
 from comlad_lab.study.shipped.verdicts import PaperFinding, ReadingOutcome, Statement, calculated
 
 PNG = b"\x89PNG"
-PUBLISHED = Path(__file__).parents[3] / "lab/studies/reproduction"
+PUBLISHED = Path(__file__).parents[3] / "studies/reproduction"
 THEORY = "The theory and the other claims"  # a heading of the overview
 DEFAULT_REPORTS = select_reports(["all"], full=False)
 DEFAULT_STUDIES = [name for name in DEFAULT_REPORTS if study_file(name).exists()]

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
+from benchmarks.simulated_time import Outcome, Schedule, random_schedule, simulate
 from comlad.experiment import read_experiment
 from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.connections.streams import StreamTable

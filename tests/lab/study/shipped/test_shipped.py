@@ -17,7 +17,7 @@ from comlad_lab.study._tuning import Choices
 ROOT = Path(__file__).parents[4]
 BUILT_IN = sorted(Path(comlad_lab.study.shipped.__file__).parent.glob("*.toml"))
 DOCUMENTED = [
-    path for path in sorted((ROOT / "lab/studies").rglob("*.toml")) if "runs" not in path.parts
+    path for path in sorted((ROOT / "studies").rglob("*.toml")) if "runs" not in path.parts
 ]
 
 # These are base experiments, not studies.

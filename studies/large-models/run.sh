@@ -1,0 +1,19 @@
+# Run with `make results-large-models`.
+# Duration: 30 minutes
+# Environment: torch
+# Needs: Linux, an idle machine, 24 GB of memory and 30 GB of disk space
+set -eu
+
+# Prints the numbers of README.md.
+python -m benchmarks.memory
+python -m benchmarks.large_models --state momentum
+for preset in '"fedavg"' '"robust-fine-tuning"' '{kind = "diloco", bits = 4}'; do
+  python -m benchmarks.large_models --state adamw --dtype float32 --evaluate --checkpoint-every 0 \
+    --set "preset=$preset"
+done
+python -m benchmarks.large_models --evaluate --set devices.overlap=true
+for sites in 5 20; do
+  python -m benchmarks.large_models --millions 10 --rounds 6 --sites "$sites" \
+    --set "devices.tolerate=$((sites / 5))"
+done
+python -m benchmarks.complete_run

@@ -1,0 +1,14 @@
+# Run with `make results-presets`.
+# Duration: an hour on two cores
+# Environment: torch
+set -eu
+here=$(dirname "$0")
+
+rm -f "$here/results.csv"
+python "$here/study.py"
+python "$here/report.py"
+comlad study --out "$here" "$here/planned-drift.toml" "$here/momentum.toml"
+
+# These print the remaining tables of README.md.
+python "$here/costs.py"
+python -m benchmarks.defaults
