@@ -1,4 +1,4 @@
-"""Run byzfl.toml with comlad and with ByzFL, and print the table of studies/byzfl/README.md.
+"""Run byzfl.toml with comlad and with ByzFL, and print the table of studies/other-libraries/README.md.
 
 Aggregators and attacks are labeled with ByzFL's class names. ByzFL splits the samples and draws
 the minibatches itself, so the two libraries share only the test set.
@@ -28,7 +28,7 @@ def main() -> None:
     models.digits = _softmax_regression
     torch.set_num_threads(1)
 
-    study = read_study(Path(__file__).parents[1] / "studies/byzfl/byzfl.toml")
+    study = read_study(Path(__file__).parents[1] / "studies/other-libraries/byzfl.toml")
     results = complete_study(study, Path("out", study.name), RunOptions(jobs=1))
     rows = []
     for variant in study.variants():

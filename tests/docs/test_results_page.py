@@ -129,7 +129,7 @@ def test_quotes_percentages_as_fractions(study: str, label: str, text: str) -> N
 @pytest.mark.parametrize(
     ("topic", "pattern", "text"),
     [
-        ("flower", r"transfers (\d+%) as", "only {} of the bytes"),
+        ("other-libraries", r"transfers (\d+%) as", "only {} of the bytes"),
         ("large-models", r"The server needed (\S+ GB)", "the server needed {}"),
         ("non-iid", r"\| curvature \| yes \| – \| −(\S+)", "cost {} points"),
     ],
