@@ -25,8 +25,8 @@ from typing import Literal, NamedTuple
 from benchmarks.harness import markdown, with_table
 from comlad_deploy.namespaces import command_in, create_namespace, run_ip
 
-_REPORT = Path(__file__).parents[1] / "studies/packet-capture/README.md"
-_SECTION = "Comparison with a packet capture"
+_REPORT = Path(__file__).parents[1] / "studies/bandwidth/README.md"
+_SECTION = "Accuracy of the byte counts"
 _TOOLS = ("ip", "ss", "tc", "iptables", "tcpdump", "tshark")
 _PROGRAMS = Path(sys.executable).parent
 _PORT = 5757

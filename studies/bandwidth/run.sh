@@ -1,7 +1,7 @@
 # Run with `make results-bandwidth`.
-# Duration: 45 minutes
+# Duration: 50 minutes
 # Environment: lab
-# Needs: Linux and an idle machine
+# Needs: Linux, an idle machine, root or sudo, iptables, tcpdump and tshark
 set -eu
 here=$(dirname "$0")
 
@@ -17,3 +17,10 @@ python -m benchmarks.estimate rounds
 python -m benchmarks.estimate bytes --parameters 1e6
 python -m benchmarks.estimate bytes --parameters 1e6 --updates digits --presets diloco sparseloco
 python -m benchmarks.simulated_time
+
+# Updates the table of the packet capture in README.md.
+if [ "$(id -u)" = 0 ]; then
+  python -B -m benchmarks.packet_capture
+else
+  sudo env PYTHONPATH="${PYTHONPATH:-}" "$VENV/bin/python" -B -m benchmarks.packet_capture
+fi

@@ -150,7 +150,7 @@ def test_derives_the_savings_against_float16() -> None:
 
 
 def test_bounds_the_error_of_the_tcp_counts() -> None:
-    report = read_page(STUDIES / "packet-capture/README.md")
+    report = read_page(STUDIES / "bandwidth/README.md").split("## Accuracy of the byte counts")[1]
     rows = re.findall(r"(?m)^\| (?!Server killed)[^|]+\| [-+]([\d.]+) \| [-+]([\d.]+) ", report)
     (bound,) = re.findall(r"within (\S+)% of a packet capture", PAGE)
 
