@@ -1,7 +1,7 @@
 # Run with `make results-stragglers`.
-# Duration: 35 minutes
+# Duration: 38 minutes
 # Environment: torch
-# Needs: the Debian package dataset-fashion-mnist
+# Needs: Linux and the Debian package dataset-fashion-mnist
 set -eu
 here=$(dirname "$0")
 
@@ -13,7 +13,9 @@ comlad study --out "$here" \
   "$here/stragglers-fashion-iid.toml" \
   "$here/stragglers-fashion-classes.toml" \
   "$here/stragglers-fashion-single.toml" \
-  "$here/time-budget.toml"
+  "$here/time-budget.toml" \
+  "$here/streaming-diloco.toml"
 
-# Prints the table of late devices.
+# These print the tables of late devices and of overlap.
 python -m benchmarks.late_devices
+python -m benchmarks.overlap

@@ -96,7 +96,7 @@ def test_states_the_accuracy_under_the_tailored_attacks() -> None:
         ("frontier/tables.md", "Two-bit Adam, tuned", "{0} with {2} kB"),
         ("frontier/tables.md", "Fashion-MNIST, MLP", "reaches only {0},"),
         ("frontier/tables.md", "Preset, shuffled data", "coding it gives {0}."),
-        ("overlap/README.md", "with overlap", "{1} times as long"),
+        ("stragglers/README.md", "with overlap", "{1} times as long"),
         # A round's microseconds per device are its milliseconds for 1,000 devices.
         ("speed/README.md", "1,000 | 4 | 800", "takes {1:.0f} ms of server CPU"),
         ("speed/README.md", "1,000 | 1,000 | 800", "and {1:.0f} ms if each"),

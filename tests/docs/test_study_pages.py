@@ -28,10 +28,10 @@ STUDIES = ROOT / "studies"
         "load/methods",
         "load/methods-tailored",
         "load/methods-tuning",
-        "overlap/momentum",
         "presets/momentum",
         "presets/planned-drift",
         "robustness/suite",
+        "stragglers/streaming-diloco",
     ],
 )
 def test_shows_the_first_table_of_a_study(study: str) -> None:
