@@ -4,7 +4,7 @@ import re
 
 from support.document_text import read_page
 
-STUDY = read_page("studies/large-models/README.md")
+STUDY = read_page("studies/performance/README.md")
 ROWS = re.findall(r"^\| (.+) \| ([\d.]+) \| (\d+)% to (\d+)% \| (\d+) to (\d+) \|$", STUDY, re.M)
 # In ns per parameter and step.
 FAST_STEP = 0.62

@@ -98,9 +98,9 @@ def test_states_the_accuracy_under_the_tailored_attacks() -> None:
         ("frontier/tables.md", "Preset, shuffled data", "coding it gives {0}."),
         ("stragglers/README.md", "with overlap", "{1} times as long"),
         # A round's microseconds per device are its milliseconds for 1,000 devices.
-        ("speed/README.md", "1,000 | 4 | 800", "takes {1:.0f} ms of server CPU"),
-        ("speed/README.md", "1,000 | 1,000 | 800", "and {1:.0f} ms if each"),
-        ("speed/README.md", "CPU s per round", "{2:.1f} times the CPU time"),
+        ("performance/README.md", "1,000 | 4 | 800", "takes {1:.0f} ms of server CPU"),
+        ("performance/README.md", "1,000 | 1,000 | 800", "and {1:.0f} ms if each"),
+        ("performance/README.md", "CPU s per round", "{2:.1f} times the CPU time"),
         ("time-to-quality/tables.md", "validated weights", "they are {0:.1f} to"),
         ("time-to-quality/tables.md", "audits", "and {1:.1f}, depending"),
         ("time-to-quality/tables.md", "NNM + trimmed mean", "to {0:.1f} times as fast"),
@@ -130,7 +130,7 @@ def test_quotes_percentages_as_fractions(study: str, label: str, text: str) -> N
     ("topic", "pattern", "text"),
     [
         ("other-libraries", r"transfers (\d+%) as", "only {} of the bytes"),
-        ("large-models", r"The server needed (\S+ GB)", "the server needed {}"),
+        ("performance", r"The server needed (\S+ GB)", "the server needed {}"),
         ("non-iid", r"\| curvature \| yes \| – \| −(\S+)", "cost {} points"),
     ],
 )

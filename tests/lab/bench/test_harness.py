@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.harness import describe_machine, markdown, running, with_table
 
-PAGE = (Path(__file__).parents[3] / "studies/speed/README.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "studies/performance/README.md").read_text("utf-8")
 
 
 def test_a_table_has_rounded_numbers() -> None:
@@ -36,13 +36,14 @@ def test_replaces_one_table_and_keeps_the_descriptions_and_the_other_tables() ->
     assert with_table(page, "C", "| new |") == page + "\n## C\n\n| new |\n"
 
 
-def test_every_section_names_its_machine_and_commit() -> None:
+def test_every_section_names_its_commit() -> None:
     stamp = (
         r"Measured on [\d-]+ with \d+ cores of .+, at commit ([0-9a-f]{7,40}(-dirty)?|unknown)\."
     )
 
     assert re.fullmatch(stamp, describe_machine())
-    assert len(re.findall(stamp, PAGE)) == PAGE.count("\n## ")
+    for section in PAGE.split("\n## ")[1:]:
+        assert re.search(rf"{stamp}|added in commit [0-9a-f]{{9}}", section), section
 
 
 def test_a_failed_process_invalidates_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:

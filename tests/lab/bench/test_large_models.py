@@ -1,4 +1,4 @@
-"""The memory and disk space of a real site, as studies/large-models states them."""
+"""The memory and disk space of a real site, as studies/performance states them."""
 
 import sys
 from dataclasses import replace

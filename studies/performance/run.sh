@@ -1,10 +1,13 @@
-# Run with `make results-large-models`.
-# Duration: 30 minutes
-# Environment: torch
+# Run with `make results-performance`.
+# Duration: 45 minutes
+# Environment: bench
 # Needs: Linux, an idle machine, 24 GB of memory and 30 GB of disk space
 set -eu
 
-# Prints the numbers of README.md.
+# Updates the sections of README.md that end with a date.
+python -m benchmarks --out studies/performance/README.md
+
+# These print the numbers of the other sections.
 python -m benchmarks.memory
 python -m benchmarks.large_models --state momentum
 for preset in '"fedavg"' '"robust-fine-tuning"' '{kind = "diloco", bits = 4}'; do
