@@ -1,4 +1,4 @@
-"""Run every preset with its defaults, and print the table of studies/presets/README.md.
+"""Run every preset with its defaults, and print the table of studies/robustness/README.md.
 
 Each preset trains a linear regression, an MLP and a CNN with BatchNorm on four devices with IID
 data. It does so with little and with much local training, and with and without an attacker. The

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.document_text import read_page
 
-STUDY = Path(__file__).parents[2] / "studies/presets"
+STUDY = Path(__file__).parents[2] / "studies/robustness"
 
 
 def test_shows_the_tables_of_the_raw_results(monkeypatch: pytest.MonkeyPatch) -> None:

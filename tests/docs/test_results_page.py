@@ -75,7 +75,7 @@ def test_states_the_accuracy_under_the_tailored_attacks() -> None:
     combined = tailored(method="Byz-DM21 + LAD, load 3", attack="whitened ball")
     tuned = tailored(method="Com-LAD + momentum, load 3", attack="planned drift, bias 0.02")
     defense = "Com-LAD with momentum, one class per subset"
-    untuned = accuracy("presets/planned-drift", defense=defense)
+    untuned = accuracy("robustness/planned-drift", defense=defense)
 
     assert f"take Byz-DM21 + LAD to {combined:.0%}." in PAGE
     assert f"attack leaves {combined:.0%}." in read_page("examples/digits/byz-dm21-with-lad.toml")

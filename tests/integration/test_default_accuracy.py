@@ -1,4 +1,4 @@
-"""The accuracy that a user gets without tuning; studies/presets has the whole table."""
+"""The accuracy that a user gets without tuning; studies/robustness has the whole table."""
 
 import re
 import shutil
@@ -98,7 +98,7 @@ class TestScriptWithOneLargeSite:
         digits = load_digits()
         order = np.random.default_rng(0).permutation(len(digits.target))
         np.savez("digits.npz", images=digits.images[order] / 16, labels=digits.target[order])
-        shutil.copy(EXAMPLES.parent / "studies/presets/train.py", tmp_path)
+        shutil.copy(EXAMPLES.parent / "studies/robustness/train.py", tmp_path)
         main(["init", "train.py", "--", "digits.npz"])
 
     def attacked_accuracy(self, changes: dict[str, Any]) -> Any:

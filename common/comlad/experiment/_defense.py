@@ -8,7 +8,7 @@ has neither audits nor a gradient code that corrects errors:
 - A preset that stands for the mean is refused, until the user names an aggregator.
 - A mean that the user has named is allowed, with a warning.
 
-studies/presets/README.md has the measurements behind these defaults.
+studies/robustness/README.md has the measurements behind these defaults.
 """
 
 from typing import Any, cast

@@ -30,7 +30,7 @@ Table = dict[str, Any]
 Bits = Literal[1, 2, 4, 8, 16, 32]
 
 _FIXED_SUBSETS = {"kind": "cyclic", "load": 1, "tasks": "fixed"}
-# The highest default load of low-bandwidth; studies/presets/README.md compares the loads.
+# The highest default load of low-bandwidth; studies/robustness/README.md compares the loads.
 _MAX_VOTE_LOAD = 9
 
 
