@@ -2,8 +2,8 @@
 
 The costs are constants, so that estimates and simulated runs are the same on every machine. They
 are nanoseconds on `REFERENCE_MACHINE` for float32 models with 10 to 20 million parameters.
-`benchmarks.codec_costs` measures those of the compressors. The others are fitted to whole rounds, which
-`benchmarks.estimate rounds` compares with the predictions.
+`benchmarks.codec_costs` measures those of the compressors. The others are fitted to whole
+rounds, which `benchmarks.estimate rounds` compares with the predictions.
 """
 
 from typing import NamedTuple

@@ -23,7 +23,7 @@ from xxhash import xxh3_64
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import FLOAT16_SPACING, Array, to_numpy
 
-# `python -m benchmarks.frozen` measures the distances in these comments, on all-MiniLM-L6-v2.
+# The distances in these comments were measured on all-MiniLM-L6-v2.
 _WEIGHT_TOLERANCE = 5e-5  # a different SVD routine gives 1e-5, and one Adam step gives 9e-4
 _HALF_WEIGHT_TOLERANCE = 4e-4  # in bfloat16, they give 2e-4 and 2e-3
 _BUFFER_TOLERANCE = 2e-3  # the rounding error of a rotary table with 131,072 positions is 4e-4
