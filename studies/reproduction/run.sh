@@ -7,3 +7,4 @@ here=$(dirname "$0")
 # The studies of the two papers are built in.
 comlad reproduce all --out "$here"
 mv "$here/reproduction.md" "$here/README.md"
+printf '\n## Commits\n\nMeasured at commit %s.\n' "$(git rev-parse --short HEAD)" >>"$here/README.md"

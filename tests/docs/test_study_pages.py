@@ -42,6 +42,11 @@ def test_shows_the_first_table_of_a_study(study: str) -> None:
     assert table in (STUDIES / topic / "README.md").read_text("utf-8")
 
 
+def test_every_report_names_a_commit() -> None:
+    for report in STUDIES.glob("*/README.md"):
+        assert re.search(r"(?s)commit.* [0-9a-f]{8,9}\b", report.read_text("utf-8")), report
+
+
 def test_a_script_updates_each_picture() -> None:
     for report in STUDIES.glob("*/README.md"):
         scripts = [report.with_name("run.sh"), *report.parent.glob("*.py")]

@@ -152,8 +152,9 @@ class TestOverview:
 class TestPublishedResults:
     def test_the_overview_agrees_with_its_reports(self) -> None:
         page = (PUBLISHED / "README.md").read_text("utf-8")
+        generated, _ = page.split("\n## Commits\n")  # run.sh appends this section
 
-        assert page == overview_page(PUBLISHED, REPORTS)
+        assert generated == overview_page(PUBLISHED, REPORTS)
         assert len(rows_of(page, "Reports")) == len(DEFAULT_REPORTS)
 
     @pytest.mark.parametrize("paper", [THEORY, "Byz-DM21"])
