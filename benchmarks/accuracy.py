@@ -1,4 +1,4 @@
-"""Run byzfl.toml with comlad and with ByzFL, and print the table of studies/other-libraries/README.md.
+"""Run byzfl.toml with comlad and with ByzFL, and print the table of their accuracies.
 
 Aggregators and attacks are labeled with ByzFL's class names. ByzFL splits the samples and draws
 the minibatches itself, so the two libraries share only the test set.

@@ -1,7 +1,8 @@
 """Run one training script under Flower's deployment runtime and under comlad, and compare the cost.
 
-Run `make results-other-libraries`. Both systems use plain TCP on loopback, through a relay that counts the
-bytes between the sites and the server. The script itself logs its start, end and test accuracy.
+Run `make results-other-libraries`. Both systems use plain TCP on loopback, through a relay that
+counts the bytes between the sites and the server. The script itself logs its start, end and test
+accuracy.
 
 A second table shows how the bytes of a small model depend on its number of tensors.
 """
