@@ -12,7 +12,7 @@ from support.document_text import read_page
 from comlad.algorithms.attacks import standard_attacks
 from comlad_cli.study.file import read_study, study_file
 
-STUDIES = Path(__file__).parents[2] / "lab/studies"
+STUDIES = Path(__file__).parents[2] / "studies"
 PAGE = " ".join(read_page("docs/results.md").split())
 
 
@@ -29,7 +29,7 @@ def row(file: str, label: str, occurrence: int = 0) -> list[float]:
 
 
 def test_links_to_every_study() -> None:
-    linked = re.findall(r"lab/studies/([\w-]+)/README\.md", PAGE)
+    linked = re.findall(r"studies/([\w-]+)/README\.md", PAGE)
 
     assert set(linked) == {recipe.parent.name for recipe in STUDIES.glob("*/run.sh")}
 
@@ -75,7 +75,7 @@ def test_states_the_accuracy_under_the_tailored_attacks() -> None:
     combined = tailored(method="Byz-DM21 + LAD, load 3", attack="whitened ball")
     tuned = tailored(method="Com-LAD + momentum, load 3", attack="planned drift, bias 0.02")
     defense = "Com-LAD with momentum, one class per subset"
-    untuned = accuracy("presets/planned-drift", defense=defense)
+    untuned = accuracy("robustness/planned-drift", defense=defense)
 
     assert f"take Byz-DM21 + LAD to {combined:.0%}." in PAGE
     assert f"attack leaves {combined:.0%}." in read_page("examples/digits/byz-dm21-with-lad.toml")
@@ -96,11 +96,11 @@ def test_states_the_accuracy_under_the_tailored_attacks() -> None:
         ("frontier/tables.md", "Two-bit Adam, tuned", "{0} with {2} kB"),
         ("frontier/tables.md", "Fashion-MNIST, MLP", "reaches only {0},"),
         ("frontier/tables.md", "Preset, shuffled data", "coding it gives {0}."),
-        ("overlap/README.md", "with overlap", "{1} times as long"),
+        ("stragglers/README.md", "with overlap", "{1} times as long"),
         # A round's microseconds per device are its milliseconds for 1,000 devices.
-        ("speed/README.md", "1,000 | 4 | 800", "takes {1:.0f} ms of server CPU"),
-        ("speed/README.md", "1,000 | 1,000 | 800", "and {1:.0f} ms if each"),
-        ("speed/README.md", "CPU s per round", "{2:.1f} times the CPU time"),
+        ("performance/README.md", "1,000 | 4 | 800", "takes {1:.0f} ms of server CPU"),
+        ("performance/README.md", "1,000 | 1,000 | 800", "and {1:.0f} ms if each"),
+        ("performance/README.md", "CPU s per round", "{2:.1f} times the CPU time"),
         ("time-to-quality/tables.md", "validated weights", "they are {0:.1f} to"),
         ("time-to-quality/tables.md", "audits", "and {1:.1f}, depending"),
         ("time-to-quality/tables.md", "NNM + trimmed mean", "to {0:.1f} times as fast"),
@@ -129,8 +129,8 @@ def test_quotes_percentages_as_fractions(study: str, label: str, text: str) -> N
 @pytest.mark.parametrize(
     ("topic", "pattern", "text"),
     [
-        ("flower", r"transfers (\d+%) as", "only {} of the bytes"),
-        ("large-models", r"The server needed (\S+ GB)", "the server needed {}"),
+        ("other-libraries", r"transfers (\d+%) as", "only {} of the bytes"),
+        ("performance", r"The server needed (\S+ GB)", "the server needed {}"),
         ("non-iid", r"\| curvature \| yes \| – \| −(\S+)", "cost {} points"),
     ],
 )
@@ -150,7 +150,7 @@ def test_derives_the_savings_against_float16() -> None:
 
 
 def test_bounds_the_error_of_the_tcp_counts() -> None:
-    report = read_page(STUDIES / "packet-capture/README.md")
+    report = read_page(STUDIES / "bandwidth/README.md").split("## Accuracy of the byte counts")[1]
     rows = re.findall(r"(?m)^\| (?!Server killed)[^|]+\| [-+]([\d.]+) \| [-+]([\d.]+) ", report)
     (bound,) = re.findall(r"within (\S+)% of a packet capture", PAGE)
 

@@ -1,4 +1,4 @@
-"""The reports in lab/studies show the tables of their studies."""
+"""The reports in studies show the tables of their studies."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-STUDIES = ROOT / "lab/studies"
+STUDIES = ROOT / "studies"
 
 
 @pytest.mark.parametrize(
@@ -28,10 +28,10 @@ STUDIES = ROOT / "lab/studies"
         "load/methods",
         "load/methods-tailored",
         "load/methods-tuning",
-        "overlap/momentum",
-        "presets/momentum",
-        "presets/planned-drift",
+        "robustness/momentum",
+        "robustness/planned-drift",
         "robustness/suite",
+        "stragglers/streaming-diloco",
     ],
 )
 def test_shows_the_first_table_of_a_study(study: str) -> None:
@@ -40,6 +40,11 @@ def test_shows_the_first_table_of_a_study(study: str) -> None:
     table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / study / "table.md").read_text("utf-8"))
 
     assert table in (STUDIES / topic / "README.md").read_text("utf-8")
+
+
+def test_every_report_names_a_commit() -> None:
+    for report in STUDIES.glob("*/README.md"):
+        assert re.search(r"(?s)commit.* [0-9a-f]{8,9}\b", report.read_text("utf-8")), report
 
 
 def test_a_script_updates_each_picture() -> None:

@@ -16,7 +16,7 @@ from comlad_cli.study.file import read_study, study_file
 from comlad_cli.study.shipped.verdicts import PaperFinding, ReadingOutcome, Statement, calculated
 
 PNG = b"\x89PNG"
-PUBLISHED = Path(__file__).parents[3] / "lab/studies/reproduction"
+PUBLISHED = Path(__file__).parents[3] / "studies/reproduction"
 THEORY = "The theory and the other claims"  # a heading of the overview
 DEFAULT_REPORTS = select_reports(["all"], full=False)
 DEFAULT_STUDIES = [name for name in DEFAULT_REPORTS if study_file(name).exists()]
@@ -152,8 +152,9 @@ class TestOverview:
 class TestPublishedResults:
     def test_the_overview_agrees_with_its_reports(self) -> None:
         page = (PUBLISHED / "README.md").read_text("utf-8")
+        generated, _ = page.split("\n## Commits\n")  # run.sh appends this section
 
-        assert page == overview_page(PUBLISHED, REPORTS)
+        assert generated == overview_page(PUBLISHED, REPORTS)
         assert len(rows_of(page, "Reports")) == len(DEFAULT_REPORTS)
 
     @pytest.mark.parametrize("paper", [THEORY, "Byz-DM21"])

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
+from benchmarks.simulated_time import Outcome, Schedule, random_schedule, simulate
 from comlad.experiment.toml_tables import read_experiment
 from comlad_server.coordinator import inputs, outputs
 from comlad_server.network.connections.dispatch import Dispatcher

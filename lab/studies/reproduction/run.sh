@@ -1,9 +1,0 @@
-# Run with `make results-reproduction`.
-# Duration: 15 minutes
-# Environment: lab
-set -eu
-here=$(dirname "$0")
-
-# The studies of the two papers are built in.
-comlad reproduce all --out "$here"
-mv "$here/reproduction.md" "$here/README.md"
