@@ -20,7 +20,7 @@ ENTRY_POINT_GROUPS = {registry.group for registry in REGISTRIES.values()}
 # Dotted names that are not Python: a Grafana dashboard, and the package of the .proto files.
 OTHER_NAMES = ("comlad.json", "comlad.v1")
 
-_PACKAGE = r"comlad(?:_server|_device|_deploy|_lab)?"
+_PACKAGE = r"comlad(?:_server|_device|_deploy|_cli)?"
 # The imported names are in parentheses, or on the rest of the line.
 _FROM_IMPORT = re.compile(rf"from ({_PACKAGE}[\w.]*) import (\([^)]*\)|[\w, *]+)")
 _IMPORT = re.compile(rf"\bimport ({_PACKAGE})\b")

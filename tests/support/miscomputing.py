@@ -22,7 +22,7 @@ def miscompute(patch: pytest.MonkeyPatch, is_wrong: IsWrong, *modules: str) -> N
             assignment = replace(assignment, model=assignment.model + 1)
         return run_devices(group, assignment, states)
 
-    for module in modules or ("_verifier", "_history"):
+    for module in modules or ("verifier", "history"):
         patch.setattr(f"comlad_server.audit.{module}.run_devices", recompute)
 
 

@@ -1,7 +1,7 @@
 """Build errors for unknown keys, kinds and options that suggest the name that comlad uses.
 
 An *alias* is another library's name for a setting or component. Aliases are never accepted, but
-_aliases.toml lists them so that an error can give the equivalent settings, or name the difference.
+aliases.toml lists them so that an error can give the equivalent settings, or name the difference.
 """
 
 import re
@@ -17,7 +17,7 @@ from comlad.config.removed import REMOVED
 from comlad.config.toml import read_toml
 from comlad.errors import ConfigError, brief, shortened
 
-# A row of _aliases.toml, whose header describes the keys.
+# A row of aliases.toml, whose header describes the keys.
 _Alias = Mapping[str, Any]
 
 
@@ -196,7 +196,7 @@ def _key_advice(
 
 @cache
 def _read_aliases() -> dict[str, list[_Alias]]:
-    return read_toml(Path(__file__).with_name("_aliases.toml"))
+    return read_toml(Path(__file__).with_name("aliases.toml"))
 
 
 def _keys_for(table: str, dotted: Sequence[str]) -> list[str]:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from support.expected_errors import raises
 from support.samples import repeatable, texts
 
-from comlad import config
+from comlad.config import fields as config_fields
 from comlad.config.checks import require
 from comlad.config.fields import PositiveInt, Validated, _declared_ranges, read_fields, write_fields
 from comlad.errors import ErrorCode
@@ -186,7 +186,7 @@ class Redeclared(Counted):
     ],
 )
 def test_accepts_exactly_the_range(name: str, valid: list[float], invalid: list[float]) -> None:
-    annotations = {"x": getattr(config, name)}
+    annotations = {"x": getattr(config_fields, name)}
     cls: Any = dataclass(type("Ranged", (Validated,), {"__annotations__": annotations}))
 
     assert [cls(value).x for value in valid] == valid

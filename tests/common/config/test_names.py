@@ -26,7 +26,7 @@ from comlad.rounds.stages.local_steps import Local
 from comlad.rounds.stages.tasks import Sampling
 from comlad_cli.output.listing import REGISTRIES
 
-ALIASES = read_toml(Path(comlad.config.__file__).with_name("_aliases.toml"))
+ALIASES = read_toml(Path(comlad.config.__file__).with_name("aliases.toml"))
 BASE = {
     "rounds": 2,
     "devices": {"count": 9},

@@ -65,7 +65,7 @@ def test_a_short_fault_in_the_last_round_only_causes_a_warning(
 def test_frequent_miscomputations_stop_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    miscompute(monkeypatch, lambda _, round, __: round > 0, "_verifier")
+    miscompute(monkeypatch, lambda _, round, __: round > 0, "verifier")
 
     with raises("server-fault", error=RoundError):
         run_simulated(audited(), tmp_path)

@@ -50,9 +50,9 @@ def test_resumes_to_the_same_model_in_every_round_around_an_acquittal(
     prepared = audited(*settings, **with_estimator("rosdhb"))
 
     def start_with_fault() -> Simulation:
-        miscompute(monkeypatch, at_first(2, device=3, round=2), "_verifier")
+        miscompute(monkeypatch, at_first(2, device=3, round=2), "verifier")
         # A resumed search recomputes the accused reply twice, and must repeat the mistake.
-        miscompute(monkeypatch, at_first(2, device=3, round=2), "_history")
+        miscompute(monkeypatch, at_first(2, device=3, round=2), "history")
         return Simulation(prepared)
 
     whole = start_with_fault()
