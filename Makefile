@@ -30,7 +30,7 @@ QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)" -p support.p
 # The first three of the four parts of make test. All four should take about the same time.
 QUICK_common := tests/common
 QUICK_integration := tests/integration
-QUICK_lab := tests/lab tests/docs
+QUICK_lab := tests/cli tests/docs
 # The long tests of these paths run for every change. They cover the round, the byte counts, the
 # defenses, authorization, recovery and deployment.
 CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
@@ -39,8 +39,8 @@ CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
     operations parity plugin quorum resume revocation)
 # The exceptions, whose long tests need a second environment or a Slurm cluster, or set up new SSH
 # hosts for each variation of the runs in test_hosts_acceptance.py.
-NOT_CENTRAL := tests/server/audit/test_verifier.py tests/deploy/test_distribution.py \
-  tests/deploy/test_installation.py tests/deploy/test_slurm.py tests/deploy/hosts/
+NOT_CENTRAL := tests/server/audit/test_verifier.py tests/integration/installation/test_distribution.py \
+  tests/integration/installation/test_installation.py tests/integration/multi_host/test_slurm.py tests/deploy/hosts/
 TEST_FILES = $(sort $(shell find tests -name 'test_*.py'))
 OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRAL)
 
@@ -111,7 +111,7 @@ torch-long-test: $(VENV)/.examples
 	$(BIN)/pytest -m "torch and (long or examples)" -n 2 --dist worksteal
 
 examples-test: $(VENV)/.examples
-	$(BIN)/pytest -m examples tests/examples
+	$(BIN)/pytest -m examples tests/integration/examples
 
 # Flower's dependencies conflict with the versions in .venv.
 flower-test: $(VENV)-flower/.installed
@@ -124,24 +124,24 @@ nvflare-test: $(VENV)-flower/.nvflare
 install-dev: $(VENV)/.dev
 
 compose-test: $(VENV)/.dev
-	$(BIN)/pytest -m docker tests/deploy/test_cluster_demo.py
+	$(BIN)/pytest -m docker tests/integration/compose/test_cluster_demo.py
 
 cluster-test: $(VENV)/.torch
 	$(BIN)/pytest -m docker tests/deploy \
-	  --ignore=tests/deploy/test_cluster_demo.py --ignore=tests/deploy/test_kubernetes_cluster.py
+	  --ignore=tests/integration/compose/test_cluster_demo.py --ignore=tests/integration/multi_host/test_kubernetes_cluster.py
 
 # Needs a cluster and KUBERNETES_LOAD; see CONTRIBUTING.md.
 kubernetes-test: $(VENV)/.dev
-	$(BIN)/pytest -m docker tests/deploy/test_kubernetes_cluster.py
+	$(BIN)/pytest -m docker tests/integration/multi_host/test_kubernetes_cluster.py
 
 # The installers are not pinned, because users have their newest versions.
 install-test: $(VENV)/.dev
 	$(BIN)/python $(INSTALL) --group installers
-	$(BIN)/pytest -m installers tests/deploy/test_installers.py
+	$(BIN)/pytest -m installers tests/integration/installation/test_installers.py
 
 # Needs x86-64 Linux with micromamba, QEMU and Wine. Only one test can use Wine at a time.
 platforms-test: $(VENV)/.dev .venv-arm64/.installed .venv-windows/.installed
-	$(BIN)/pytest -m platforms tests/platforms
+	$(BIN)/pytest -m platforms tests/integration/platforms
 
 check: $(VENV)/.dev
 	$(BIN)/ruff format --check
@@ -295,8 +295,8 @@ $(VENV)-oldest/.torch: $(VENV)-oldest/.numpy
 	@touch $@
 
 .venv-arm64/.installed .venv-windows/.installed: .venv-%/.installed: \
-  $(SOURCES) tests/platforms/install.sh | $(VENV)/.lab
-	PATH="$(abspath $(BIN)):$$PATH" tests/platforms/install.sh $*
+  $(SOURCES) tests/integration/platforms/install.sh | $(VENV)/.lab
+	PATH="$(abspath $(BIN)):$$PATH" tests/integration/platforms/install.sh $*
 	@touch $@
 
 $(VENV)-docs/.installed: $(VENV)/.python pyproject.toml $(CONSTRAINTS)

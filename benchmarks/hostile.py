@@ -27,7 +27,7 @@ _CONTROLS = {
     "a process that only computes": "while True: pass",
     "a ninth device, honest": "from comlad_device.cli import main\nmain()",
 }
-# The attacks in tests/tools/hostile.py.
+# The attacks in tests/support/tools/hostile.py.
 _PEERS = {
     "empty messages, as fast as they are accepted": "burst",
     "messages larger than any reply": "too-large",
@@ -83,4 +83,12 @@ def _peer(label: str, address: str) -> list[str]:
         return ["-c", code, "--server", address, "--log-level", "error"]
     prepared = prepare(read_experiment(_TABLES))
     largest = transport_bound(prepared.method)
-    return ["-m", "tools.hostile", _PEERS[label], address, "--nice", "--largest", str(largest)]
+    return [
+        "-m",
+        "support.tools.hostile",
+        _PEERS[label],
+        address,
+        "--nice",
+        "--largest",
+        str(largest),
+    ]

@@ -73,4 +73,4 @@ jobs:
       - name: Run the quick tests
         run: python -m pytest -n auto --dist worksteal
       - name: Run the long portability tests
-        run: python -m pytest -m long tests/portability
+        run: python -m pytest -m long tests/integration/portability

@@ -1,8 +1,8 @@
 """The runs of results.csv, for `make check-results`."""
 
 from study import Run, all_runs, compute
+from support.tools.published_runs.reports import NotCheckableError
 from task import training_text
-from tools.published_runs.reports import NotCheckableError
 
 
 def runs():

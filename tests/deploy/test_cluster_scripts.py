@@ -1,12 +1,12 @@
 """The health checks of the Compose file use only options that exist."""
 
 import shlex
-from pathlib import Path
 
 import yaml
 from support.command_lines import commands_in, unknown_options
+from support.paths import ROOT
 
-DEPLOY = Path(__file__).parent.parent.parent / "deploy"
+DEPLOY = ROOT / "deploy"
 
 
 def test_health_checks_use_existing_options() -> None:

@@ -13,12 +13,13 @@ import yaml
 from support.example_copies import run_script
 from support.expected_errors import raises
 from support.notices import codes
+from support.paths import ROOT
 from support.systems import needs_posix
 
 from comlad_deploy.compose import AttackerServices, compose_file, write_compose
 from comlad_deploy.launch import DeviceLaunch
 
-DEPLOY = Path(__file__).parent.parent.parent / "deploy"
+DEPLOY = ROOT / "deploy"
 COMPOSE = DEPLOY / "compose"
 EXPERIMENT = "${EXPERIMENT_ROOT:-.}:/experiment:ro"
 

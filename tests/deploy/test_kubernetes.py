@@ -20,6 +20,7 @@ import yaml
 from support.command_lines import commands_in, unknown_options
 from support.expected_errors import raises
 from support.notices import codes
+from support.paths import ROOT
 from support.simulated_rounds import simulate
 from support.systems import needs_posix
 
@@ -33,7 +34,7 @@ from comlad_cli.main import main
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
 from comlad_server.setup.prepare import prepare
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/schedulers.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/schedulers.md").read_text("utf-8")
 EXPERIMENT = sized_experiment(None, 10, 2)
 ATTACKERS = sorted(byzantine_devices(EXPERIMENT.devices, EXPERIMENT.seed))
 IDS = {"comlad-devices": sorted({*range(10)} - {*ATTACKERS}), "comlad-byzantine": ATTACKERS}

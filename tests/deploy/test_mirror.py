@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.paths import ROOT
 from support.systems import needs_posix
 
 from comlad_deploy import mirror
@@ -16,7 +17,7 @@ from comlad_deploy.mirror import MODEL_BYTES, mirror_project
 pytestmark = needs_posix("symbolic links in a container")
 
 MEBIBYTE = 2**20
-START_SCRIPT = Path(__file__).parents[2] / "deploy/docker/bin/cluster-script"
+START_SCRIPT = ROOT / "deploy/docker/bin/cluster-script"
 
 
 @pytest.fixture

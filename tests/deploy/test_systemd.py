@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 from support.command_lines import commands_in, unknown_options
+from support.paths import ROOT
 
 from comlad_device import ATTACK_FAILED
 
-SYSTEMD = Path(__file__).parent.parent.parent / "deploy" / "systemd"
+SYSTEMD = ROOT / "deploy" / "systemd"
 UNITS = sorted(SYSTEMD.glob("*.service"))
 # /opt/comlad/bin of the units, in this environment.
 BIN = Path(sys.executable).parent

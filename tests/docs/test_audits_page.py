@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 from support.document_text import code_blocks, files_in
+from support.paths import ROOT
 
 from comlad_cli.main import main
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/audits.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/audits.md").read_text("utf-8")
 
 
 @pytest.mark.long

@@ -1,17 +1,16 @@
 """The defenses of studies/backdoors, compared with plain implementations."""
 
-from pathlib import Path
-
 import numpy as np
 import pytest
 from numpy.testing import assert_allclose
+from support.paths import ROOT
 from support.rule_samples import apply, random_vectors
 from support.samples import fresh_rng
 
 from comlad.algorithms.aggregation import Aggregation, Aggregator
 from comlad.plugins.files import load_references
 
-STUDIES = Path(__file__).parents[2] / "studies"
+STUDIES = ROOT / "studies"
 
 
 def defense(name: str, **keys: float) -> Aggregator:

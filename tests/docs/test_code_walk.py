@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from support.document_text import read_page
+from support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 PAGE = read_page("CONTRIBUTING.md")
 [ROUND] = (section for section in PAGE.split("\n## ") if section.startswith("A round in the code"))
 # A name and the path of its file, from "[`Class.method`](path)".

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from support.document_text import code_blocks, read_page
 from support.expected_errors import raises
+from support.paths import ROOT
 from support.simulated_rounds import simulate
 
 import comlad
@@ -72,7 +73,7 @@ def test_shows_the_cost_of_overlap_on_non_iid_data(overlap: bool, loss: float) -
 def test_shows_the_accuracy_of_a_compressed_downlink(settings: str) -> None:
     (percent,) = re.findall(rf"\| {settings} \| [\d,]+ \| ([\d.]+)%", COMPRESSION)
     downlink = tomllib.loads("\n".join(re.findall(r"`(.+?)`", settings)))
-    file = Path(__file__).parents[2] / "examples/digits/digits.toml"
+    file = ROOT / "examples/digits/digits.toml"
 
     runs = [comlad.run(file, {"downlink": downlink, "seed": seed}) for seed in range(5)]
 
@@ -84,7 +85,7 @@ def test_shows_the_accuracy_of_a_compressed_downlink(settings: str) -> None:
 def test_shows_a_valid_time_budget_and_study() -> None:
     (setting,) = re.findall(r"`(local\.budget_s = .+?)`", read_page("docs/guides/failures.md"))
     budget = tomllib.loads(setting)
-    file = Path(__file__).parents[2] / "studies/stragglers/time-budget.toml"
+    file = ROOT / "studies/stragglers/time-budget.toml"
 
     assert all(read_experiment(each.tables) for each in Changes([]).read(file).variants())
     assert written(local=PRESET["local"] | budget["local"])["local"]["budget_s"] == 60

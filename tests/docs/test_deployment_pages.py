@@ -8,12 +8,12 @@ import pytest
 from support.cluster import free_address, summary_in
 from support.document_text import code_blocks, read_page
 from support.page_hosts import complete, follow
+from support.paths import ROOT
 
 from comlad.errors import ConfigError
 from comlad_cli.main import main
 from comlad_deploy.namespaces import check_requirements
 
-ROOT = Path(__file__).parents[2]
 COMPOSE = ROOT / "deploy" / "compose"
 
 

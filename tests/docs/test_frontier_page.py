@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 from support.document_text import read_page
+from support.paths import ROOT
 
-STUDY = Path(__file__).parents[2] / "studies/frontier"
+STUDY = ROOT / "studies/frontier"
 
 
 def test_shows_the_main_tables_as_they_were_measured() -> None:

@@ -10,10 +10,11 @@ import kubernetes_validate
 import pytest
 import yaml
 from support.document_text import code_blocks, files_in, read_page
+from support.paths import ROOT
 
 from comlad_cli.main import main
 
-DEPLOY = Path(__file__).parents[2] / "deploy"
+DEPLOY = ROOT / "deploy"
 SCHEDULERS = read_page("docs/guides/schedulers.md")
 
 pytestmark = pytest.mark.long

@@ -1,13 +1,13 @@
 """docs/guides/monitoring.md names the metrics, events and options that exist."""
 
 import re
-from pathlib import Path
 
+from support.paths import ROOT
 from support.run_events import metric_labels
 
 from comlad_server.records.events.base import Event
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
 
 
 def test_has_all_metrics() -> None:

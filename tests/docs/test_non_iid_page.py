@@ -2,13 +2,13 @@
 
 import csv
 from collections import defaultdict
-from pathlib import Path
 from statistics import mean
 
 import pytest
 from support.document_text import read_page
+from support.paths import ROOT
 
-RESULTS = Path(__file__).parents[2] / "studies/non-iid/results.csv"
+RESULTS = ROOT / "studies/non-iid/results.csv"
 TASKS = ("mlp", "mlp-20", "linear", "cnn")
 LABELS = {
     "nnm": "NNM + trimmed mean",

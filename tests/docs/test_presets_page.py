@@ -3,12 +3,12 @@
 import re
 import runpy
 import sys
-from pathlib import Path
 
 import pytest
 from support.document_text import read_page
+from support.paths import ROOT
 
-STUDY = Path(__file__).parents[2] / "studies/robustness"
+STUDY = ROOT / "studies/robustness"
 
 
 def test_shows_the_tables_of_the_raw_results(monkeypatch: pytest.MonkeyPatch) -> None:

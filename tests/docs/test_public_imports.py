@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 from support.document_text import read_page
+from support.paths import ROOT
 
 import comlad
 from comlad_cli.output.listing import REGISTRIES
 
-ROOT = Path(__file__).parents[2]
 ENTRY_POINT_GROUPS = {registry.group for registry in REGISTRIES.values()}
 # Dotted names that are not Python: a Grafana dashboard, and the package of the .proto files.
 OTHER_NAMES = ("comlad.json", "comlad.v1")

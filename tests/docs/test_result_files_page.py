@@ -1,15 +1,13 @@
 """The reference page lists exactly the fields of summary.json and rounds.jsonl."""
 
 import re
-from pathlib import Path
 
 import pytest
 from msgspec import Struct
+from support.paths import ROOT
 
 from comlad_server.records.round_line import RoundLine
 from comlad_server.records.summary import Summary
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize(

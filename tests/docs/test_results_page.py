@@ -3,16 +3,16 @@
 import csv
 import re
 from functools import partial
-from pathlib import Path
 from statistics import mean
 
 import pytest
 from support.document_text import read_page
+from support.paths import ROOT
 
 from comlad.algorithms.attacks import standard_attacks
 from comlad_cli.study.file import read_study, study_file
 
-STUDIES = Path(__file__).parents[2] / "studies"
+STUDIES = ROOT / "studies"
 PAGE = " ".join(read_page("docs/results.md").split())
 
 

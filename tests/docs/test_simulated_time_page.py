@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 from support.cluster import summary_in
 from support.document_text import code_blocks, files_in
+from support.paths import ROOT
 
 from comlad_cli.main import main
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/measure-bandwidth.md").read_text("utf-8")
+PAGE = (ROOT / "docs/guides/measure-bandwidth.md").read_text("utf-8")
 
 
 def test_a_grace_period_takes_a_tenth_of_the_simulated_time(

@@ -1,11 +1,10 @@
 """The reports in studies show the tables of their studies."""
 
 import re
-from pathlib import Path
 
 import pytest
+from support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 STUDIES = ROOT / "studies"
 
 

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 from support.document_text import read_page
+from support.paths import ROOT
 
-STUDY = Path(__file__).parents[2] / "studies/time-to-quality"
+STUDY = ROOT / "studies/time-to-quality"
 
 
 def test_the_tables_follow_from_the_recorded_runs() -> None:

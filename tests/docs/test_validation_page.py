@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripts import scoring_script
 from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES
+from support.scripts import scoring_script
 
 import comlad
 from comlad.errors import Notice
@@ -28,7 +28,9 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     comlad.save_initial(scoring_script.new_model(), "initial.safetensors")
     script = Path(scoring_script.__file__).read_text("utf-8")
     Path("train.py").write_text(script)
-    Path("validation.py").write_text("from scripts.scoring_script import validation_error as loss")
+    Path("validation.py").write_text(
+        "from support.scripts.scoring_script import validation_error as loss"
+    )
 
 
 def warnings_of(tables: dict[str, Any]) -> list[Notice]:

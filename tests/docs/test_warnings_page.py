@@ -11,6 +11,7 @@ import pytest
 from docs.site import notices, reference, warnings_page
 from docs.site.notices import Entry
 from docs.site.schema import FAMILIES, PLAIN, table_schema
+from support.paths import ROOT
 
 from comlad.rounds.attacker import AttackOptions
 from comlad_cli.study.options import Tuning
@@ -157,7 +158,7 @@ def test_topics_name_only_modules_with_warnings(entries: list[Entry]) -> None:
 def test_no_published_code_disappears_unannounced(created: list[tuple[str, str]]) -> None:
     """Users match codes in their alerts. A new code need not be listed before it is released."""
     published = Path(__file__).with_name("published_codes.txt").read_text("utf-8").split()
-    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8")
+    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
 
     gone = set(published).difference(code for code, _ in created)
 

@@ -19,7 +19,7 @@ from typing import Any, cast
 from unittest.mock import patch
 
 import numpy as np
-from scripts.filter_program import filter_table
+from support.scripts.filter_program import filter_table
 
 from comlad.algorithms.attacks import ATTACKS, Attack, closing_attack
 from comlad.errors import ConfigError, RoundError

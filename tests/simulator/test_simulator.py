@@ -3,9 +3,9 @@
 import pickle
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
+from support.paths import TESTS
 
 from simulator.bugs import BUGS
 from simulator.simulation import simulate
@@ -75,7 +75,7 @@ def test_a_different_process_gives_the_same_traces() -> None:
         "import pickle, sys; from simulator.simulation import simulate; "
         f"pickle.dump([*map(simulate, {_SAMPLE})], sys.stdout.buffer)"
     )
-    output = subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[1])
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=TESTS)
 
     for seed, result in zip(_SAMPLE, pickle.loads(output), strict=True):
         assert result == simulate(seed)

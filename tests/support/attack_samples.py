@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from scripts.filter_program import filter_table
 
 from comlad.algorithms.attacks import ATTACKS, Attack, HonestVectors, StatefulAttack, View
 from comlad.algorithms.coding import Cyclic
 from comlad.algorithms.compression import Compressor, Identity, Payload
 from comlad.problems import LinearRegression, Objective
 from support.samples import draws, fresh_rng
+from support.scripts.filter_program import filter_table
 
 __all__ = [
     "ATTACKS_TO_TRY",

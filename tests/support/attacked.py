@@ -13,6 +13,7 @@ from comlad_server.records.reader import RunReader
 from comlad_server.setup.prepare import prepare
 from comlad_server.training.inbox import transport_bound
 from support.cluster import Server, devices, running, serving, wait_until
+from support.paths import TESTS
 
 __all__ = ["Attacked", "attacked", "done", "peer"]
 
@@ -57,10 +58,9 @@ def attacked(tables: dict[str, Any], directory: Path, *honest: object) -> Iterat
 def peer(target: Attacked, kind: str, device: int | None) -> Iterator[Path]:
     """A hostile process of `hostile.py`, and the file to which it writes its progress."""
     log = target.server.out.parent / f"{kind}.log"
-    command = [sys.executable, "-m", "tools.hostile", kind]
+    command = [sys.executable, "-m", "support.tools.hostile", kind]
     command += [target.server.address, "--device", str(device or 0), *target.options]
-    tests = Path(__file__).parents[1]
-    with log.open("w") as output, running(command, stdout=output, cwd=tests):
+    with log.open("w") as output, running(command, stdout=output, cwd=TESTS):
         yield log
 
 

@@ -13,7 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).parents[2]
+from support.paths import ROOT
+
 SETTINGS = {
     "COMPOSE_PROJECT_NAME": f"comlad-test-{os.getpid()}",
     "COMLAD_IMAGE": os.environ.get("COMLAD_IMAGE", "comlad:test"),

@@ -3,14 +3,14 @@
 import re
 from pathlib import Path
 
-__all__ = ["code_blocks", "files_in", "read_page"]
+from support.paths import ROOT
 
-_ROOT = Path(__file__).parents[2]
+__all__ = ["code_blocks", "files_in", "read_page"]
 
 
 def read_page(path: str | Path) -> str:
     """The text of a page; `path` starts at the repository."""
-    return (_ROOT / path).read_text("utf-8")
+    return (ROOT / path).read_text("utf-8")
 
 
 def code_blocks(page: str, language: str) -> list[str]:

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from support.paths import ROOT, SCRIPTS
+
 __all__ = ["EXAMPLES", "SCRIPTS", "copy_examples", "project_folders", "run_script"]
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
-SCRIPTS = Path(__file__).parents[1] / "scripts"
+EXAMPLES = ROOT / "examples"
 
 
 def project_folders() -> dict[str, Path]:

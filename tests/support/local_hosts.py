@@ -8,8 +8,9 @@ from subprocess import CompletedProcess
 from typing import Any
 
 from support.cluster import run_comlad, write_experiment_file
+from support.paths import SCRIPTS
 
-SCRIPT = Path(__file__).parents[1] / "scripts/local_host.py"
+SCRIPT = SCRIPTS / "local_host.py"
 
 
 @dataclass

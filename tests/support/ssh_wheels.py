@@ -10,7 +10,8 @@ from pathlib import Path
 
 from filelock import FileLock
 
-_ROOT = Path(__file__).parents[2]
+from support.paths import ROOT
+
 _PRINT_VERSION = "import platform; print(platform.python_version())"
 
 
@@ -20,13 +21,13 @@ def wheel_directory() -> Path:
 
     pip uses the index that it is configured for. The wheels are kept in out/ for later runs.
     """
-    project = tomllib.loads((_ROOT / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = [*project["dependencies"], *project["optional-dependencies"]["lab"]]
     installed = {each.name for each in distributions()} - {"comlad"}
     pins = "\n".join(f"{name}=={version(name)}" for name in sorted(installed))
     python = subprocess.check_output(["/usr/bin/python3", "-c", _PRINT_VERSION], text=True).strip()
 
-    directory = _ROOT / "out/test-wheels"
+    directory = ROOT / "out/test-wheels"
     directory.mkdir(parents=True, exist_ok=True)
     digest = hashlib.sha256(repr((requirements, pins, python)).encode()).hexdigest()
     marker = directory / f"{digest}.done"

@@ -1,11 +1,11 @@
-"""A Windows PC under Wine, as tests/platforms/install.sh creates it."""
+"""A Windows PC under Wine, as tests/integration/platforms/install.sh creates it."""
 
 import os
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from support.clones import ROOT
+from support.paths import ROOT
 
 
 @dataclass(frozen=True)

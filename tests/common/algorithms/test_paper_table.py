@@ -1,5 +1,5 @@
 import pytest
-from tools.paper_table import TABLE, measure
+from support.tools.paper_table import TABLE, measure
 
 
 @pytest.mark.long  # 3000 rounds

@@ -6,10 +6,10 @@ import warnings
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import pytest
+from support.paths import ROOT
 
 from comlad.arrays import torch_internals
 from comlad.errors import ConfigError
@@ -197,6 +197,6 @@ def test_names_the_missing_class_and_both_versions(
 
 
 def test_recommends_the_version_that_the_tests_install() -> None:
-    project = Path(__file__).parents[3] / "pyproject.toml"
+    project = ROOT / "pyproject.toml"
 
     assert f'"torch=={torch_internals.TESTED_VERSION}"' in project.read_text("utf-8")

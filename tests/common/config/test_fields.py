@@ -4,13 +4,13 @@ from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, fields
 from importlib import import_module
 from math import inf, nan
-from pathlib import Path
 from typing import Any, Literal, cast, get_type_hints
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.expected_errors import raises
+from support.paths import ROOT
 from support.samples import repeatable, texts
 
 from comlad.config import fields as config_fields
@@ -241,7 +241,7 @@ def skips_its_ranges(cls: type) -> bool:
 
 
 def test_no_class_of_the_product_skips_its_ranges() -> None:
-    root = Path(__file__).parents[3]
+    root = ROOT
     classes = list[type]()
     for top in ("common", "server", "device", "deploy", "cli"):
         for path in (root / top).glob("comlad*/**/*.py"):

@@ -39,7 +39,7 @@ def prepared(model: str, tables: dict[str, Any] | None = None) -> Any:
 
 def held_out_loss_of(directory: Path) -> float:
     import torch
-    from scripts import tiny_models
+    from support.scripts import tiny_models
     from transformers import AutoModelForCausalLM
 
     model = AutoModelForCausalLM.from_pretrained(directory).requires_grad_(False)

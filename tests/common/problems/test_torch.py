@@ -1,4 +1,4 @@
-"""Neural networks. The modules are in tests/scripts/torch_nets.py, which alone imports PyTorch."""
+"""Neural networks. The modules are in tests/support/scripts/torch_nets.py, which alone imports PyTorch."""
 
 from pathlib import Path
 from typing import Any, cast
@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from support.expected_errors import raises
+from support.paths import SCRIPTS
 from support.samples import fresh_rng
 
 from comlad.errors import ErrorCode
@@ -17,7 +18,7 @@ from comlad.rounds.stages.local_steps import Local, LocalTraining
 
 pytestmark = pytest.mark.torch
 
-FILE = Path(__file__).parents[2] / "scripts/torch_nets.py"
+FILE = SCRIPTS / "torch_nets.py"
 N = 4
 SIZES = np.array([7, 12, 5, 6])
 MODELS = ["tiny", "dropout", "tied", "frozen", "keeps_outputs"]
@@ -166,7 +167,7 @@ class TestModule:
     @pytest.mark.parametrize("model", [*MODELS, "lazy", "batch_norm", "spectral_norm"])
     def test_state_can_be_loaded(self, model: str) -> None:
         import torch
-        from scripts import torch_nets
+        from support.scripts import torch_nets
 
         network = objective(model)
         data = images()

@@ -9,6 +9,7 @@ from scipy.optimize import minimize
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
 from support.parity import compare_engines, run_simulated
+from support.paths import SCRIPTS
 from support.samples import fresh_rng
 
 from comlad.experiment.toml_tables import read_experiment
@@ -17,7 +18,7 @@ from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.torch
 
-FILE = Path(__file__).parents[2] / "scripts/user_code.py"
+FILE = SCRIPTS / "user_code.py"
 X = fresh_rng().normal(size=(300, 2))
 CLASSES = (X[:, 0] + fresh_rng(1).normal(size=300) > 0.5).astype(np.int64)
 TIMES = fresh_rng(2).exponential(np.exp(-X @ [1, -0.5]))

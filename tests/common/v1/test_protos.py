@@ -1,18 +1,18 @@
 import re
-from pathlib import Path
 
 import numpy as np
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.descriptor_pool import Default, DescriptorPool
 from grpc_tools import protoc  # type: ignore[import-untyped]
+from support.paths import ROOT
 
 import comlad.v1.dataset_pb2
 import comlad.v1.training_pb2
 import comlad.v1.watch_pb2  # noqa: F401
 from comlad.algorithms.compression import TopK
 
-PROTOS = Path(__file__).parents[3] / "proto"
+PROTOS = ROOT / "proto"
 NAMES = sorted(path.relative_to(PROTOS).as_posix() for path in PROTOS.rglob("*.proto"))
 
 

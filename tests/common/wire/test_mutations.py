@@ -1,6 +1,6 @@
 """Random and mutated messages are accepted or rejected, without exceptions.
 
-See tests/tools/fuzz.py.
+See tests/support/tools/fuzz.py.
 """
 
 import hashlib
@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from google.protobuf.message import DecodeError
 from support.samples import open_inbox, small
+from support.tools.fuzz import STREAMS, Fuzz, Server, setups
 from support.wire_trees import broken, parse, write
-from tools.fuzz import STREAMS, Fuzz, Server, setups
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb

@@ -2,7 +2,6 @@
 
 import shutil
 import sys
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,6 +13,7 @@ from support.cluster import (
     summary_in,
 )
 from support.example_copies import EXAMPLES
+from support.paths import SCRIPTS
 from support.ssh_hosts import Bed
 from support.ssh_runs import (
     ENDLESS,
@@ -28,8 +28,6 @@ from support.summaries import purpose_bytes
 import comlad
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
-
-SCRIPTS = Path(__file__).parents[2] / "scripts"
 
 
 def assert_gives_the_simulated_model(bed: Bed, tables: dict[str, Any]) -> None:

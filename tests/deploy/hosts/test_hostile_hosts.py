@@ -10,6 +10,7 @@ import psutil
 import pytest
 from support.cluster import SMALL
 from support.expected_errors import raises
+from support.paths import SCRIPTS
 from support.ssh_runs import SIX_DEVICES
 
 from comlad.experiment.toml_tables import read_experiment
@@ -28,7 +29,7 @@ from comlad_deploy.hosts.run import run_on_hosts
 from comlad_deploy.hosts.setup import HostSetup
 from comlad_server.setup.prepare import prepare
 
-SCRIPT = Path(__file__).parents[2] / "scripts/hostile_host.py"
+SCRIPT = SCRIPTS / "hostile_host.py"
 
 
 @pytest.fixture(autouse=True)

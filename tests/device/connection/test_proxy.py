@@ -1,4 +1,4 @@
-"""The choice of a proxy; tests/integration/test_proxies.py has real ones."""
+"""The choice of a proxy; tests/integration/multi_host/test_proxies.py has real ones."""
 
 import os
 from pathlib import Path

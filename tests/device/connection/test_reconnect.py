@@ -8,10 +8,10 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from scripts.stranger import Stranger
 from support.clients import new_client
 from support.cluster import PATIENCE_S, SMALL, free_address, wait_until
 from support.loopback import loopback_server
+from support.scripts.stranger import Stranger
 from support.viewing import watch
 
 from comlad_cli.commands.watch import WatchError

@@ -1,4 +1,4 @@
-"""Pickles whose arrays are not copied. tests/gpu has the tests of their devices."""
+"""Pickles whose arrays are not copied. tests/integration/gpu has the tests of their devices."""
 
 import pickle
 import tracemalloc

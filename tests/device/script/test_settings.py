@@ -5,10 +5,10 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from scripts.undo_script import Loader
 from support.expected_errors import raises
 from support.notices import codes
 from support.script_state import FACTS, Script
+from support.scripts.undo_script import Loader
 
 from comlad.errors import ComladError
 from comlad_device.script.run_info import FactReader, RunConfig, ScriptFacts

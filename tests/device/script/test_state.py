@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripts.stateful_script import Schedule
 from support.expected_errors import raises
+from support.scripts.stateful_script import Schedule
 
 from comlad.errors import ConfigError
 from comlad_device.script._serialization import to_bytes

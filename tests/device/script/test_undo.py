@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
-from scripts.undo_script import Loader
 from support.expected_errors import raises
 from support.script_state import Script
+from support.scripts.undo_script import Loader
 
 from comlad.errors import ComladError, ConfigError
 from comlad_device.script._anchors import is_data_loader

@@ -5,12 +5,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripts.marker_attack import MARKED, marked
 from support.arrival_samples import Timetable
 from support.audit_samples import finish, resume, with_lies
 from support.long_cases import long_except
 from support.overrides import with_assignments
 from support.samples import STATELESS_ESTIMATORS
+from support.scripts.marker_attack import MARKED, marked
 from support.summaries import session_summary
 
 from comlad.experiment.toml_tables import read_experiment

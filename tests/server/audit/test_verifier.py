@@ -13,7 +13,7 @@ import pytest
 from support.audit_samples import auditor_of, finish
 from support.expected_errors import raises
 from support.samples import FLOAT64, fresh_rng, small
-from tools.audit_trials import audit_different_host
+from support.tools.audit_trials import audit_different_host
 
 from comlad.algorithms.compression import encode_indices
 from comlad.algorithms.compression._intervals import ROUNDING_ULPS

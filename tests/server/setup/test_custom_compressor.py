@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from numpy.typing import NDArray
+from support.paths import ROOT
 from support.samples import dense_payload, small
 from support.simulated_rounds import simulate
 
@@ -53,7 +53,7 @@ def test_is_refused_if_its_bytes_are_wrong(fields: dict[str, Any], reason: str) 
 
 
 def test_a_second_stage_without_bounds_leaves_the_choice_to_the_first() -> None:
-    int8 = {"kind": f"{Path(__file__).parents[3]}/examples/plugins/int8.py:Int8"}
+    int8 = {"kind": f"{ROOT}/examples/plugins/int8.py:Int8"}
     top_k, scaled = ({"kind": kind, "keep": 3} for kind in ("top-k", "random-sparsification"))
 
     small(estimator={"kind": "ef21"}, compressor=[top_k, int8])

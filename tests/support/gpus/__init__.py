@@ -1,4 +1,4 @@
-"""Support for the tests in tests/gpu, which run on real GPUs or on a stand-in.
+"""Support for the tests in tests/integration/gpu, which run on real GPUs or on a stand-in.
 
     machine    starts commands and functions in processes that see the GPUs
     copies     counts the bytes that are copied to and from a GPU

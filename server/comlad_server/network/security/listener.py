@@ -1,6 +1,6 @@
 """The server's transport: mutual TLS, and limits on the resources that a peer can consume.
 
-Tested with gRPC 1.80 to 1.85 against tests/tools/hostile.py; gRPC ignores unknown options.
+Tested with gRPC 1.80 to 1.85 against tests/support/tools/hostile.py; gRPC ignores unknown options.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""The rules that hints suggest, against results of byzfl 0.0.11 (tests/tools/byzfl_values.py)."""
+"""The rules that hints suggest, against results of byzfl 0.0.11 (tests/support/tools/byzfl_values.py)."""
 
 import json
 from typing import Any
@@ -9,7 +9,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 from support.hints import suggested_table
 from support.samples import InOrder, context, fresh_rng
-from tools.byzfl_values import INPUTS, RECORDED, digest
+from support.tools.byzfl_values import INPUTS, RECORDED, digest
 
 from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS, Context
 from comlad.algorithms.aggregation._coordinate_wise import MeanAroundMedian

@@ -10,11 +10,11 @@ from unittest.mock import Mock
 import numpy as np
 import psutil
 import pytest
-from scripts.filter_program import filter_table
 from support.attack_samples import attack_of, regression_view, view_of
 from support.cluster import wait_until
 from support.expected_errors import raises
 from support.samples import fresh_rng, tables
+from support.scripts.filter_program import filter_table
 from support.systems import native, needs_posix
 
 from comlad.algorithms.attacks import Filter, attack, closing_attack

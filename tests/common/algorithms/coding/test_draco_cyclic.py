@@ -7,7 +7,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 from support.expected_errors import raises
 from support.samples import fresh_rng
-from tools.draco_trials import ALL, ATTACKS, CODES, N, Trial, framing, relative_error
+from support.tools.draco_trials import ALL, ATTACKS, CODES, N, Trial, framing, relative_error
 
 from comlad.algorithms.coding import DecodingResult, ReceivedVectors
 from comlad.algorithms.coding._draco import DracoCyclic

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from support.samples import fresh_rng
-from tools.draco_trials import relative_error
+from support.tools.draco_trials import relative_error
 
 from comlad.algorithms.coding import ReceivedVectors
 from comlad.algorithms.coding._draco import DracoCyclic, DracoRepetition

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from support.samples import dense, draws, fresh_rng
-from tools.audit_trials import COMPRESSOR_TABLES
+from support.tools.audit_trials import COMPRESSOR_TABLES
 
 from comlad.algorithms.compression import (
     COMPRESSORS,

@@ -7,13 +7,14 @@ from pathlib import Path
 from typing import get_args
 
 import numpy as np
+from support.paths import ROOT
 
 from comlad.experiment.toml_tables import read_experiment
 from comlad.problems.datasets._sources import NAMED
 from comlad.problems.datasets._splits import SplitKind
 from comlad_server.setup.prepare import prepare
 
-PAGE = (Path(__file__).parents[4] / "docs/reference/experiment.md").read_text("utf-8")
+PAGE = (ROOT / "docs/reference/experiment.md").read_text("utf-8")
 SECTION = PAGE.partition("## Data\n")[2].partition("\n## ")[0]
 LIBSVM, HOSPITALS = re.findall(r"```toml\n(.*?)```", SECTION, re.DOTALL)
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripts import custom_optimizers
 from support.samples import exchanging
+from support.scripts import custom_optimizers
 
 import comlad
 from comlad.errors import ConfigError

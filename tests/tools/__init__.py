@@ -1,4 +1,0 @@
-"""Programs for developers: fuzzers, long trials, and the recorders of expected results.
-
-Run one from the root of the repository: PYTHONPATH=tests python -m tools.NAME
-"""
