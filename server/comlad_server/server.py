@@ -19,7 +19,7 @@ from comlad_server.monitoring.advice.devices import with_device_advice
 from comlad_server.monitoring.advice.during import RunAdvisor
 from comlad_server.monitoring.console.log import EventLog
 from comlad_server.monitoring.dashboard.process import Dashboard
-from comlad_server.monitoring.services import Operations
+from comlad_server.monitoring.services import MonitoringServices
 from comlad_server.monitoring.tracker import StatusTracker
 from comlad_server.network.connections.ending import UnnotifiedDevices
 from comlad_server.network.finished_run import FinishedRunResponder
@@ -116,13 +116,15 @@ async def serve(
     experiment = prepared.experiment
     tracker = StatusTracker(experiment, checkpoint, annotate=with_device_advice)
     log = EventLog(experiment.devices.member_count)
-    # `observe` passes each event to `operations`, which forwards it to the log and to `observer`.
-    # The advisor sees the event last, and its warnings go to `operations` as new events.
-    operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
-    notices = RunNotices(lambda notice: operations.observe(WarningIssued(notice)))
+    # `observe` passes each event to `monitoring`, which forwards it to the log and to `observer`.
+    # The advisor sees the event last, and its warnings go to `monitoring` as new events.
+    monitoring = MonitoringServices(
+        options, tracker, peers, dashboard, observers=[log.observe, observer]
+    )
+    notices = RunNotices(lambda notice: monitoring.observe(WarningIssued(notice)))
     advisor = RunAdvisor(experiment, notices)
-    observe = fan_out([operations.observe, advisor.observe])
-    endpoint = _Endpoint(prepared, options, credentials, peers, operations)
+    observe = fan_out([monitoring.observe, advisor.observe])
+    endpoint = _Endpoint(prepared, options, credentials, peers, monitoring)
 
     async with endpoint.serving(), AsyncExitStack() as stack:
         if earlier_summary is not None:
@@ -160,7 +162,7 @@ async def serve(
             stack.push_async_callback(endpoint.stay_for, run.unnotified)
 
             await endpoint.start(run, stop)
-            async with operations.serving_dashboard():
+            async with monitoring.serving_dashboard():
                 summary = await run.run(transport, endpoint.max_connections)
                 observe(RunFinished(directory=str(options.out)))
     return summary
@@ -179,10 +181,10 @@ class _Endpoint:
         options: ServerOptions,
         credentials: grpc.ServerCredentials | None,
         peers: Peers,
-        operations: Operations,
+        monitoring: MonitoringServices,
     ) -> None:
         self._peers = peers
-        self._operations = operations
+        self._monitoring = monitoring
         self._stay_s = options.stay_s
         self._monitors: list[asyncio.Task[None]] = []
 
@@ -194,7 +196,7 @@ class _Endpoint:
             limit=self.max_connections,
             devices=prepared.experiment.devices.count,
             protected=peers.protected,
-            observe=operations.observe,
+            observe=monitoring.observe,
         )
 
     @asynccontextmanager
@@ -202,7 +204,7 @@ class _Endpoint:
         """Run the monitoring services during the block, and stop the server after it."""
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._server.stop, _GRACE_S)
-            await stack.enter_async_context(self._operations.serving(self._server))
+            await stack.enter_async_context(self._monitoring.serving(self._server))
             stack.callback(self._cancel_monitors)
             yield
 
@@ -212,18 +214,18 @@ class _Endpoint:
         """Accept connections, and pass calls, revocations and the stop signal to a run."""
         run.service.add_to(self._server)
         certificate_monitor = self._peers.monitor(
-            self._operations.observe, on_revoked=run.lifecycle.exclude_revoked
+            self._monitoring.observe, on_revoked=run.lifecycle.exclude_revoked
         )
         self._monitors.append(asyncio.create_task(certificate_monitor))
         self._monitors.append(asyncio.create_task(self._slots.monitor()))
         self._monitors.append(asyncio.create_task(run.clock.monitor()))
         stop.add_done_callback(lambda _: run.stop(stop.result()))
-        await self._operations.start(self._server, self._address)
+        await self._monitoring.start(self._server, self._address)
 
     async def stay_for(self, unnotified: UnnotifiedDevices) -> None:
         """Keep answering reconnecting devices after the final results are written."""
         if unnotified.finished is not None and self._stay_s != 0:
-            await self._operations.end()
+            await self._monitoring.end()
             await unnotified.wait(self._stay_s)
 
     def _cancel_monitors(self) -> None:

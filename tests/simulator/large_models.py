@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 from unittest.mock import patch
 
-from comlad_server.network.round_recorder import Backlog
+from comlad_server.network.round_recorder import RoundRecorder
 from comlad_server.records.metrics import Metrics
 from comlad_server.training.progress.progress import Progress
 
@@ -27,7 +27,7 @@ def sometimes_large(
 
     evaluation_s = rng.uniform(0.5, 8)
     initial_evaluation = Progress.initial_evaluation
-    finish_evaluation = Backlog._finish_evaluation
+    finish_evaluation = RoundRecorder._finish_evaluation
 
     def slow_evaluation(progress: Progress) -> Callable[[], Metrics]:
         evaluate = initial_evaluation(progress)
@@ -38,14 +38,14 @@ def sometimes_large(
 
         return sleep_and_evaluate
 
-    async def finish_as_own_work(queue: Backlog) -> None:
-        task = queue._evaluation_task
-        waits = queue._progress.lacks_initial_metrics and task is not None and not task.done()
+    async def finish_as_own_work(recorder: RoundRecorder) -> None:
+        task = recorder._evaluation_task
+        waits = recorder._progress.lacks_initial_metrics and task is not None and not task.done()
         with own_work() if waits else nullcontext():
-            await finish_evaluation(queue)
+            await finish_evaluation(recorder)
 
     with (
-        patch.object(Backlog, "_finish_evaluation", finish_as_own_work),
+        patch.object(RoundRecorder, "_finish_evaluation", finish_as_own_work),
         patch("comlad.arrays.memory.MAX_KEPT_BYTES", 16),
         patch("comlad.rounds.stages.running_sums._MAX_VALUES_AT_ONCE", 1),
         patch("comlad_device.storage.state_files._MAPPED_BYTES", 16),

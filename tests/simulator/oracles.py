@@ -35,7 +35,7 @@ from comlad_device.launcher.process import OutdatedScriptError, RunReplacedError
 from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, inputs
 from comlad_server.network.connections.lifecycle import StreamLifecycle
 from comlad_server.network.metering.traffic_counter import TrafficCounter
-from comlad_server.network.round_loop import Waiter
+from comlad_server.network.round_loop import RoundBarrier
 from comlad_server.network.security.limits import DownloadLimit
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.defense import AuditFailed, ReplyRejected
@@ -287,7 +287,7 @@ class Oracles:
             (Session, "open_round", self._opened),
             (Replies, "accept_all", self._received),
             (Coordinator, "handle", self._handled),
-            (Waiter, "may_proceed", self._reviewed),
+            (RoundBarrier, "may_proceed", self._reviewed),
             (Coordinator, "close", self._tallied),
             (Session, "finish_closing", self._closed),
             (StreamLifecycle, "join", self.traffic.admitted),
@@ -350,7 +350,7 @@ class Oracles:
         if problem := _broken_invariant(coordinator):
             self._violate("invariant", problem)
 
-    def _reviewed(self, may_proceed: bool, _: Waiter) -> None:
+    def _reviewed(self, may_proceed: bool, _: RoundBarrier) -> None:
         if not may_proceed:
             self._stalls.keeps_waiting(self.progress.attendance)
 

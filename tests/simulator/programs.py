@@ -36,7 +36,7 @@ from comlad_device.client.participation import keep_running
 from comlad_device.client.stream import Trainer
 from comlad_device.connection.diagnosis import Cause, ConnectionFailure
 from comlad_device.connection.downloads import FinalModelRequest
-from comlad_device.connection.pending_reply import Computed
+from comlad_device.connection.pending_reply import ComputedReply
 from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
 from comlad_device.launcher.launcher import ScriptLauncher
 from comlad_device.launcher.process import ScriptError, ScriptProcess
@@ -464,7 +464,7 @@ class _Trainer(Trainer):
         assignment: Assignment,
         before: DeviceStates,
         ahead: TrainedAhead | None = None,
-    ) -> Computed:
+    ) -> ComputedReply:
         self.device.log(f"computes round {assignment.round}")
         self.oracles.device_assigned(group, assignment)
         self.slowdown.current = Slowdown(

@@ -24,7 +24,7 @@ from comlad.wire.failures import encode_declined
 from comlad.wire.program_claim import ProgramClaim, Role
 from comlad_device.client.attempt import Attempt, read_data_digests
 from comlad_device.client.joined_run import Admission
-from comlad_device.connection.pending_reply import Computed
+from comlad_device.connection.pending_reply import ComputedReply
 from comlad_device.connection.reconnect import Connector
 from comlad_device.connection.rpc import (
     TrainStream,
@@ -169,8 +169,8 @@ class Stream:
         states = await self._states_before(group, assignment)
         ahead = await self._ahead.take()
         if states is None:
-            # `Computed()` is an empty reply, which asks the server for the next round.
-            self._pending.start(assignment, compute=Computed)
+            # `ComputedReply()` is an empty reply, which asks the server for the next round.
+            self._pending.start(assignment, compute=ComputedReply)
         else:
             if ahead is not None and not ahead.fits(assignment, states):
                 logger.info("discarding the training ahead for round %d", ahead.assignment.round)
@@ -262,7 +262,7 @@ class Trainer:
         assignment: Assignment,
         before: DeviceStates,
         ahead: TrainedAhead | None,
-    ) -> Computed:
+    ) -> ComputedReply:
         """Compute a reply, and add the report on the time spent computing if one is due."""
         started = time.monotonic()
         computed = self._compute(group, assignment, before, ahead)
@@ -273,7 +273,7 @@ class Trainer:
         return computed._replace(utilization=self._process.utilization.reply_computed(seconds))
 
     def train_ahead(
-        self, group: DeviceGroup, assignment: Assignment, rounds: int, reply: Computed
+        self, group: DeviceGroup, assignment: Assignment, rounds: int, reply: ComputedReply
     ) -> TrainedAhead | None:
         """Train the round after a reply if all devices of the process may."""
         slots = slots_ahead(group.method, assignment, reply.payloads, rounds)
@@ -298,7 +298,7 @@ class Trainer:
         assignment: Assignment,
         before: DeviceStates,
         ahead: TrainedAhead | None = None,
-    ) -> Computed:
+    ) -> ComputedReply:
         """Compute the devices' payloads and metrics, and save their states."""
         local = group.method.local
         if ahead is None:
@@ -320,13 +320,13 @@ class Trainer:
         self._process.states.add(assignment, group, before, after, payloads)
         diagnostics = encode_diagnostics(Diagnostics(self._process.states.is_unsaved))
         if not isinstance(local, ScriptUpdate):
-            return Computed(payloads, diagnostics=diagnostics)
+            return ComputedReply(payloads, diagnostics=diagnostics)
 
         (device,) = group.devices  # a process with a script has only one
         metrics = local.scripts[device].result().metrics
         report = encode_report(assignment.round, [metrics]) if metrics else b""
         declined = _declined(local, group.devices)
-        return Computed(payloads, report, declined=declined, diagnostics=diagnostics)
+        return ComputedReply(payloads, report, declined=declined, diagnostics=diagnostics)
 
 
 def _declined(local: ScriptUpdate, devices: Sequence[int]) -> bytes:

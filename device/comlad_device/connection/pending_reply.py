@@ -19,7 +19,7 @@ from comlad_device.connection.rpc import TrainStream, TransferLog
 _Payloads = Sequence[Payload | None]
 
 
-class Computed(NamedTuple):
+class ComputedReply(NamedTuple):
     """The result of a process's computation in one round.
 
     Attributes:
@@ -54,7 +54,7 @@ async def send_heartbeats_until_done(stream: TrainStream, computation: asyncio.F
 
 class _StartedReply(NamedTuple):
     assignment: Assignment
-    computation: asyncio.Future[Computed]
+    computation: asyncio.Future[ComputedReply]
 
 
 class PendingReply:
@@ -73,15 +73,15 @@ class PendingReply:
         return None if self._reply is None else self._reply.assignment.plan_id
 
     def start(
-        self, assignment: Assignment, compute: Callable[[], Computed]
-    ) -> asyncio.Future[Computed]:
+        self, assignment: Assignment, compute: Callable[[], ComputedReply]
+    ) -> asyncio.Future[ComputedReply]:
         """Begin to compute a reply. Any earlier reply must have been discarded.
 
         Any computation may turn out to be slow, so it runs in a thread. The process can then tell
         the server that it is working, and reconnect in the meantime.
         """
 
-        def compute_in_thread() -> Computed:
+        def compute_in_thread() -> ComputedReply:
             self._limit_threads()
             return compute()
 

@@ -9,7 +9,7 @@ from threadpoolctl import threadpool_limits
 from comlad.rounds.plan import Assignment
 from comlad.rounds.stages.local_update import LocalResult
 from comlad.rounds.states import NO_STATE, DeviceStates
-from comlad_device.connection.pending_reply import Computed, send_heartbeats_until_done
+from comlad_device.connection.pending_reply import ComputedReply, send_heartbeats_until_done
 from comlad_device.connection.rpc import TrainStream
 
 
@@ -54,7 +54,9 @@ class TrainingAhead:
         return self._task is not None
 
     def follow(
-        self, reply: asyncio.Future[Computed], train: Callable[[Computed], TrainedAhead | None]
+        self,
+        reply: asyncio.Future[ComputedReply],
+        train: Callable[[ComputedReply], TrainedAhead | None],
     ) -> None:
         """Call `train` in a thread as soon as the reply has been computed."""
 

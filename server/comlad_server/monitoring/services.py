@@ -43,7 +43,7 @@ _HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
 _HEALTH_CHECK_NAMES = ("", _TRAINING, _WATCH)  # the names that a health check may ask for
 
 
-class Operations:
+class MonitoringServices:
     """Runs the monitoring services of one run.
 
     The server reports each event to `observe`, which passes it to the status tracker, to the

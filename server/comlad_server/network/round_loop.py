@@ -4,7 +4,7 @@
 2. The loop waits until the coordinator lets the round close. Meanwhile, the tasks of the streams
    pass the replies to `Receiver.receive`, which puts them in the round's inbox.
 3. The session's step aggregates the replies and updates the model.
-4. `Backlog` evaluates and records the round, usually while the devices compute the next one.
+4. `RoundRecorder` evaluates and records the round, usually while the devices compute the next one.
 """
 
 import asyncio
@@ -22,8 +22,8 @@ from comlad_server.network.connections.device_claims import ClaimStore
 from comlad_server.network.connections.device_feedback import DeviceFeedback
 from comlad_server.network.connections.dispatch import MEASUREMENT_INTERVAL_S, Dispatcher
 from comlad_server.network.connections.streams import StreamTable
-from comlad_server.network.round_recorder import Backlog, TimedRound
-from comlad_server.network.step_executor import Worker
+from comlad_server.network.round_recorder import RoundRecorder, TimedRound
+from comlad_server.network.step_executor import StepExecutor
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.measurements import DelayMeasured, WaitContinues
 from comlad_server.records.events.shutdown import FinalModelPending
@@ -49,16 +49,16 @@ class RoundLoop:
     dispatcher: Dispatcher
     claims: ClaimStore
     feedback: DeviceFeedback
-    waiter: "Waiter"
-    worker: Worker
-    backlog: Backlog
+    barrier: "RoundBarrier"
+    executor: StepExecutor
+    recorder: RoundRecorder
 
     async def run(self) -> None:
         """Run and record all remaining rounds; raises RoundError if the run must stop."""
         while not self.session.progress.is_over:
             await self._run_round()
         self.dispatcher.drop_round()  # an evaluation may have ended the run during a round
-        await self.backlog.record_all()
+        await self.recorder.record_all()
 
     async def _run_round(self) -> None:
         """Run one round, unless the evaluation of an earlier round ends the run first."""
@@ -71,7 +71,7 @@ class RoundLoop:
         await asyncio.sleep(0)  # sends the broadcasts; from here on the devices compute
 
         # Recording the previous round earlier would have delayed the broadcast.
-        await self.backlog.record()
+        await self.recorder.record()
         if not await self._wait_to_close():
             return
 
@@ -80,7 +80,7 @@ class RoundLoop:
         reply_seconds = replied_at - opened_at
         close_seconds = time.perf_counter() - replied_at
 
-        self.backlog.add(TimedRound(closed, reply_seconds, close_seconds))
+        self.recorder.add(TimedRound(closed, reply_seconds, close_seconds))
         may_stop = self.session.progress.may_stop_after(closed)
         del opened, closed  # frees the round's model as soon as it is recorded
         await self._finish_urgent_work(may_stop=may_stop)
@@ -89,29 +89,29 @@ class RoundLoop:
 
     async def _wait_to_open(self) -> bool:
         """Wait until the next round may open; return False if the run ends first."""
-        if self.waiter.may_proceed():
+        if self.barrier.may_proceed():
             return True
-        await self.backlog.record_all()  # the wait may be long
+        await self.recorder.record_all()  # the wait may be long
         if self.session.progress.is_over:
             return False
-        return await self.waiter.wait()
+        return await self.barrier.wait()
 
     async def _wait_to_close(self) -> bool:
         """Wait until the open round may close; return False if an evaluation ends the run first."""
         if self.session.progress.is_over:
             return False
-        may_close = await self.waiter.wait()
+        may_close = await self.barrier.wait()
         if not may_close:
             return False
         # A step that evaluates models may share a module with the user's evaluation.
         if self.session.step_may_block or self.session.progress.blocks_closing:
-            await self.backlog.record_all()
-        await self.backlog.record_finished_evaluation()
+            await self.recorder.record_all()
+        await self.recorder.record_finished_evaluation()
         return not self.session.progress.is_over
 
     async def _close_round(self, opened: OpenRound) -> ClosedRound:
         """Stop accepting replies, aggregate them, and update the model."""
-        await self.worker.before_close()
+        await self.executor.before_close()
         self.dispatcher.count_traffic()
         claims = self.claims.take_for_round()
         silent = self.session.coordinator.silent
@@ -119,7 +119,7 @@ class RoundLoop:
 
         step = self.session.begin_closing(opened)
         self.dispatcher.stop_accepting()
-        stepped, outcome = await self.worker.step(step, may_block=self.session.step_may_block)
+        stepped, outcome = await self.executor.step(step, may_block=self.session.step_may_block)
         closed = self.session.finish_closing(opened, stepped, outcome, claims)
 
         self.feedback.announce_unused(closed)
@@ -131,13 +131,13 @@ class RoundLoop:
         `may_stop` is True if the evaluation of the closed round may end the run.
         """
         if self.session.progress.is_over:  # a hook may still add rounds
-            await self.backlog.finish_hook_work()
+            await self.recorder.finish_hook_work()
         elif may_stop:
-            await self.backlog.record_all()
+            await self.recorder.record_all()
         elif self._should_free_model_first:
             # A checkpoint in progress still reads the old model.
-            await self.backlog.finish_saving()
-            await self.backlog.record()
+            await self.recorder.finish_saving()
+            await self.recorder.record()
 
     @property
     def _should_free_model_first(self) -> bool:
@@ -146,7 +146,7 @@ class RoundLoop:
         The work of hooks can take long, and must overlap with the next round.
         """
         method = self.session.method
-        return is_large(method.width, method.dtype) and not self.worker.has_work_after_close
+        return is_large(method.width, method.dtype) and not self.executor.has_work_after_close
 
 
 class _StallSubject(NamedTuple):
@@ -157,20 +157,20 @@ class _StallSubject(NamedTuple):
     other_absent_devices: list[int]
 
 
-class Waiter:
+class RoundBarrier:
     """Waits for the coordinator, which learns from each `Tick` that time has passed.
 
     The methods raise RoundError if the run must stop.
     """
 
     def __init__(
-        self, session: Session, dispatcher: Dispatcher, backlog: Backlog, observe: Observer
+        self, session: Session, dispatcher: Dispatcher, recorder: RoundRecorder, observe: Observer
     ) -> None:
         self._coordinator = session.coordinator
         self._progress = session.progress
         self._dispatcher = dispatcher
         self._clock = dispatcher.clock
-        self._backlog = backlog
+        self._recorder = recorder
         self._observe = observe
         self._reported_stall: _StallSubject | None = None
 
@@ -191,11 +191,11 @@ class Waiter:
         next_measurement = self._clock() + MEASUREMENT_INTERVAL_S
         while not self.may_proceed():
             await self._wait_for_change(until=next_measurement)
-            await self._backlog.record_finished_evaluation()
+            await self._recorder.record_finished_evaluation()
             if self._progress.is_over:
                 return False
             if self._clock() >= next_measurement:
-                self._backlog.save_while_waiting()
+                self._recorder.save_while_waiting()
                 self._report_unanswered()
                 next_measurement = self._clock() + MEASUREMENT_INTERVAL_S
         return True
@@ -205,7 +205,7 @@ class Waiter:
         while not self.may_proceed():
             self._check_capacity(streams, max_connections)
             await self._wait_for_change()
-            await self._backlog.record_finished_evaluation()  # reports its error at once
+            await self._recorder.record_finished_evaluation()  # reports its error at once
 
     async def wait_for_final_model(self) -> None:
         """Wait for devices to confirm the final model. Stopping the server only ends this wait."""

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from comlad_server.network.connections.device_claims import ClaimStore
 from comlad_server.network.connections.device_feedback import DeviceFeedback
 from comlad_server.network.metering.traffic_counter import TrafficCounter
-from comlad_server.network.step_executor import Worker
+from comlad_server.network.step_executor import StepExecutor
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.training import (
     CheckpointFailed,
@@ -38,7 +38,7 @@ class TimedRound(NamedTuple):
     close_seconds: float  # for aggregating the replies and updating the model
 
 
-class Backlog:
+class RoundRecorder:
     """Audits, evaluates and writes closed rounds in order, and saves checkpoints in a thread.
 
     While a large model is evaluated in a thread, later rounds can close. Their records are held
@@ -50,7 +50,7 @@ class Backlog:
         session: Session,
         results: ResultFiles,
         *,
-        worker: Worker,
+        executor: StepExecutor,
         feedback: DeviceFeedback,
         claims: ClaimStore,
         traffic: TrafficCounter,
@@ -60,7 +60,7 @@ class Backlog:
         self._session = session
         self._progress = session.progress
         self._results = results
-        self._worker = worker
+        self._executor = executor
         self._feedback = feedback
         self._claims = claims
         self._traffic = traffic
@@ -91,7 +91,7 @@ class Backlog:
         self._has_hook_work = False
         timed_round = self._unrecorded
         self._unrecorded = None  # if a hook fails, the round is not recorded
-        await self._worker.after_close()
+        await self._executor.after_close()
         self._unrecorded = timed_round
 
     async def record(self) -> None:

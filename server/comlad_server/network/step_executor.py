@@ -25,7 +25,7 @@ def is_emulated() -> bool:
     return "COMLAD_EMULATED" in os.environ
 
 
-class Worker:
+class StepExecutor:
     """Runs the steps and the `Work` of hooks. One task makes all calls, so work never overlaps.
 
     Args:

@@ -18,10 +18,10 @@ from comlad_server.network.connections.attack_claims import ExpectedAttack
 from comlad_server.network.connections.join_log import JoinLog
 from comlad_server.network.metering.interfaces import LinkCounter
 from comlad_server.network.metering.traffic_counter import TrafficCounter
-from comlad_server.network.round_loop import RoundLoop, Waiter
-from comlad_server.network.round_recorder import Backlog
+from comlad_server.network.round_loop import RoundBarrier, RoundLoop
+from comlad_server.network.round_recorder import RoundRecorder
 from comlad_server.network.security.admission import Peers
-from comlad_server.network.step_executor import Worker
+from comlad_server.network.step_executor import StepExecutor
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.shutdown import (
     FinalModelUndelivered,
@@ -126,31 +126,31 @@ class TrainingRun:
         )
 
         dispatcher = connections.dispatcher
-        worker = Worker(
+        executor = StepExecutor(
             [*session.hooks, *hooks],
             prepared.fleet,
             raise_if_stopped=dispatcher.raise_if_stopped,
             observe=observe,
         )
-        self._backlog = Backlog(
+        self._recorder = RoundRecorder(
             session,
             results,
-            worker=worker,
+            executor=executor,
             feedback=connections.feedback,
             claims=connections.claims,
             traffic=traffic,
             wake=dispatcher.wake,
             observe=observe,
         )
-        self._waiter = Waiter(session, dispatcher, self._backlog, observe)
+        self._barrier = RoundBarrier(session, dispatcher, self._recorder, observe)
         self._loop = RoundLoop(
             session=session,
             dispatcher=dispatcher,
             claims=connections.claims,
             feedback=connections.feedback,
-            waiter=self._waiter,
-            worker=worker,
-            backlog=self._backlog,
+            barrier=self._barrier,
+            executor=executor,
+            recorder=self._recorder,
         )
 
     async def run(self, transport: str, max_connections: int) -> Summary:
@@ -165,19 +165,19 @@ class TrainingRun:
         """
         session = self._session
         self._announce_resumption()
-        self._backlog.start_initial_evaluation()
+        self._recorder.start_initial_evaluation()
         try:
             await self._train_or_evaluate(max_connections)
         except RoundError as error:
             session.progress.fail(error)
-            if self._backlog.has_initial_evaluation_failed:
+            if self._recorder.has_initial_evaluation_failed:
                 raise
         except BaseException as error:
             session.progress.fail(RoundError(f"failed: {error}"))
             self._interrupt()
             raise
         finally:
-            if self._backlog.has_initial_evaluation_failed:
+            if self._recorder.has_initial_evaluation_failed:
                 self._stop_rounds()  # without results, the corrected run needs no --overwrite
                 self._close_files()
             else:
@@ -202,7 +202,7 @@ class TrainingRun:
         self._connections.dispatcher.stop(reason)
         self.unnotified.stop()
         self._observe(StopRequested(reason=reason))
-        self._backlog.save_during_evaluation()
+        self._recorder.save_during_evaluation()
 
     def _announce_resumption(self) -> None:
         restart = self._results.restart
@@ -225,14 +225,14 @@ class TrainingRun:
 
     async def _start(self, max_connections: int) -> None:
         """Wait for the devices, and prepare the first round."""
-        await self._waiter.wait_for_start(self._connections.streams, max_connections)
+        await self._barrier.wait_for_start(self._connections.streams, max_connections)
 
         self._join_log.start()
         self._observe(RunStarted(round=self._session.state.round))
         self._connections.dispatcher.count_traffic()
         self._connections.traffic.save()
         self._results.totals.start_clock()
-        self._backlog.save_after_resume()
+        self._recorder.save_after_resume()
 
     async def _evaluate_on_devices(self) -> None:
         """Let the devices evaluate the initial model; raises RoundError if the server is stopped.
@@ -240,7 +240,7 @@ class TrainingRun:
         No result is written before the reports have arrived. A server that is killed in the
         meantime therefore repeats the evaluation when it resumes.
         """
-        await self._backlog.record_all()
+        await self._recorder.record_all()
         self._connections.dispatcher.end_rounds()
         self._publish_final_model()
         await self._deliver_final_model(needs_reports=True)
@@ -249,7 +249,7 @@ class TrainingRun:
         """Let the devices reconnect, because the verdict needs their metrics of the final model."""
         with suppress(TimeoutError, RoundError):  # all rounds are done, so nothing can fail the run
             async with self.clock.timeout(_FINAL_REPORT_WAIT_S):
-                await self._waiter.wait_for_start(self._connections.streams, max_connections)
+                await self._barrier.wait_for_start(self._connections.streams, max_connections)
 
     async def _write_results(self, transport: str) -> Summary:
         totals = self._results.totals
@@ -258,7 +258,7 @@ class TrainingRun:
         try:
             await self._record_last_rounds()
             seconds = totals.seconds
-            await self._backlog.save_last()
+            await self._recorder.save_last()
             is_delivered = self._prepared.needs_metric_reports  # by `_evaluate_on_devices`
             if not is_delivered and self._publish_final_model():
                 self._connections.traffic.save()
@@ -283,10 +283,10 @@ class TrainingRun:
     async def _record_last_rounds(self) -> None:
         """Record the closed rounds. If a hook stops the run now, the results are still written."""
         try:
-            await self._backlog.finish_hook_work()
+            await self._recorder.finish_hook_work()
         except RoundError as error:
             self._session.progress.fail(error)
-        await self._backlog.record_all()
+        await self._recorder.record_all()
 
     def _publish_final_model(self) -> bool:
         """Publish the model of a successful run; return True if any device has asked for it."""
@@ -313,7 +313,7 @@ class TrainingRun:
         for stream in self._connections.streams.ready:
             self._connections.final.offer(stream)
         self._connections.dispatcher.handle(inputs.Published(needs_reports))
-        await self._waiter.wait_for_final_model()
+        await self._barrier.wait_for_final_model()
         if needs_reports:
             self._connections.dispatcher.raise_if_stopped()
 

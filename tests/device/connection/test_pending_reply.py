@@ -20,10 +20,10 @@ def test_reports_a_slow_computation_after_quick_ones(monkeypatch: pytest.MonkeyP
     assignment = Session(small()).open_round().plan.assignment_for((0,))
     has_reported = threading.Event()
 
-    def compute_until_reported() -> pending_reply.Computed:
+    def compute_until_reported() -> pending_reply.ComputedReply:
         # On the event loop, this wait would keep the message from being sent.
         assert has_reported.wait(PATIENCE_S)
-        return pending_reply.Computed([None])
+        return pending_reply.ComputedReply([None])
 
     async def write(messages: list[bytes]) -> None:
         if messages == [WORKING]:
@@ -33,7 +33,7 @@ def test_reports_a_slow_computation_after_quick_ones(monkeypatch: pytest.MonkeyP
         stream = Mock(write=write, ended=asyncio.get_running_loop().create_future())
         pending = pending_reply.PendingReply()
         for _ in range(2):
-            pending.start(assignment, lambda: pending_reply.Computed([None]))
+            pending.start(assignment, lambda: pending_reply.ComputedReply([None]))
             await pending.discard()
         pending.start(assignment, compute_until_reported)
         await pending.send(stream)
@@ -54,7 +54,7 @@ def test_limits_the_threads_once_per_run(monkeypatch: pytest.MonkeyPatch) -> Non
         for _run in range(2):
             pending.begin_run()
             for _round in range(3):
-                pending.start(assignment, pending_reply.Computed)
+                pending.start(assignment, pending_reply.ComputedReply)
                 await pending.discard()
 
     asyncio.run(reply())

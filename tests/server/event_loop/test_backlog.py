@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from support.samples import small
 
-from comlad_server.network.round_recorder import Backlog
+from comlad_server.network.round_recorder import RoundRecorder
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.training import CheckpointWritten
 from comlad_server.records.restarts import Restart
@@ -17,16 +17,16 @@ from comlad_server.training.session import Session
 PREPARED = small("rounds=100")
 
 
-def backlog_of(
+def recorder_of(
     session: Session,
     files: ResultFiles,
     events: list[Event],
     announced: list[set[int]],
-) -> Backlog:
-    return Backlog(
+) -> RoundRecorder:
+    return RoundRecorder(
         session,
         files,
-        worker=Mock(),
+        executor=Mock(),
         feedback=Mock(announce_checkpoints=announced.append),
         claims=Mock(),
         traffic=Mock(),
@@ -42,17 +42,17 @@ async def run_rounds(
     announced: list[set[int]] = []
     session = Session(PREPARED)
     with ResultFiles(out, PREPARED, checkpoint_every=every) as results:
-        backlog = backlog_of(session, results, events, announced)
+        recorder = recorder_of(session, results, events, announced)
         for round in range(rounds):
             record = session.progress.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:
                 break
             results.add_round(record)
-            backlog._save_if_due()
-            while (task := backlog._save_task) and not task.done():
+            recorder._save_if_due()
+            while (task := recorder._save_task) and not task.done():
                 await asyncio.sleep(0)
         results.totals.strangers = 7
-        await backlog.save_last()
+        await recorder.save_last()
     return announced
 
 
@@ -104,14 +104,14 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
     events: list[Event] = []
 
     async def stop_during_an_evaluation(results: ResultFiles) -> None:
-        backlog = backlog_of(session, results, events, announced=[])
+        recorder = recorder_of(session, results, events, announced=[])
         results.add_round(session.progress.record(session.close_round(session.open_round())))
         for _ in range(unrecorded):
             session.close_round(session.open_round())
-        backlog._evaluation_task = Mock()
-        backlog.save_during_evaluation()
-        if backlog._save_task is not None:
-            await backlog._save_task
+        recorder._evaluation_task = Mock()
+        recorder.save_during_evaluation()
+        if recorder._save_task is not None:
+            await recorder._save_task
 
     with ResultFiles(tmp_path, prepared, checkpoint_every=50) as results:
         asyncio.run(stop_during_an_evaluation(results))

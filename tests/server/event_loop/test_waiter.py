@@ -12,7 +12,7 @@ from support.coordinator_driver import Driver
 
 from comlad.errors import RoundError
 from comlad_server.coordinator import inputs, outputs
-from comlad_server.network.round_loop import Waiter
+from comlad_server.network.round_loop import RoundBarrier
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.measurements import DelayMeasured, WaitContinues
 from comlad_server.records.events.shutdown import FinalModelPending
@@ -28,14 +28,14 @@ from comlad_server.records.events.training import (
 
 
 class Server:
-    """A waiter, for which this class plays the dispatcher, the backlog and the clock.
+    """A barrier, for which this class plays the dispatcher, the recorder and the clock.
 
     Attributes:
         changes: The changes that end a sleep, by their time.
         events: All events except `WaitContinues`.
         waits: The round and the unanswered devices of each `WaitContinues`.
         woke_at: The end of each sleep.
-        saved_at: The times at which the backlog was asked to save.
+        saved_at: The times at which the recorder was asked to save.
     """
 
     def __init__(self, count: int = 5, **keys: Any) -> None:
@@ -51,7 +51,7 @@ class Server:
 
         parts: Any = self
         session = Mock(coordinator=self.driver.coordinator, progress=parts)
-        self.waiter = Waiter(session, parts, parts, self.observe)
+        self.barrier = RoundBarrier(session, parts, parts, self.observe)
 
     def observe(self, event: Event) -> None:
         if isinstance(event, WaitContinues):
@@ -81,18 +81,18 @@ class Server:
         self.saved_at.append(self.driver.now)
 
     def wait(self) -> bool:
-        return asyncio.run(self.waiter.wait())
+        return asyncio.run(self.barrier.wait())
 
     def wait_for_start(self, peers: str = "", max_connections: int = 100) -> None:
         """Each letter of `peers` is a ready stream, and names its connection."""
         streams = Mock(ready=[Mock(peer=peer) for peer in peers])
-        asyncio.run(self.waiter.wait_for_start(streams, max_connections))
+        asyncio.run(self.barrier.wait_for_start(streams, max_connections))
 
     def wait_for_final_model(self) -> None:
         """Publish a model that only device 4 wants."""
         self.driver.handle(inputs.Joined((4,), wants_model=True))
         self.driver.handle(inputs.Published())
-        asyncio.run(self.waiter.wait_for_final_model())
+        asyncio.run(self.barrier.wait_for_final_model())
 
     def stop(self) -> None:
         self.is_stopped = True

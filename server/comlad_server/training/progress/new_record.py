@@ -24,7 +24,7 @@ def new_record(
 ) -> RoundRecord:
     """Create the record of the last closed round.
 
-    `Progress` and the server's `Backlog` add the fields that are known only later: `metrics`,
+    `Progress` and the server's `RoundRecorder` add the fields that are known only later: `metrics`,
     `stops_early`, `phases` and `mismatched_builds`.
 
     The hooks describe only that round, so call this before the next one closes.
