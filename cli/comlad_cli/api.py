@@ -48,7 +48,7 @@ from comlad_server.setup.description import describe_data
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.output_directory import resumed_experiment
-from comlad_server.storage.run_file import read_start_facts
+from comlad_server.storage.run_file import read_startup_report
 
 if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
     from pandas import DataFrame
@@ -287,7 +287,7 @@ class FinishedRun:
         self._outcome = read_outcome(self._summary, directory)
         self.verdict: Verdict = self._summary.verdict
         self.summary: dict[str, Any] = self._summary.to_json()
-        notices = (*read_start_facts(directory).notices, *self._summary.all_notices)
+        notices = (*read_startup_report(directory).notices, *self._summary.all_notices)
         self.notices: list[Notice] = list(dict.fromkeys(notices))  # the summary repeats some
 
         self.site_metrics: dict[int, dict[str, Any]] = {}

@@ -21,7 +21,7 @@ from comlad_deploy.gpus import gpu_variables, local_gpus
 from comlad_deploy.local import script_environment
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script.notes import ScriptNotes
-from comlad_device.script.run_info import ScriptFacts
+from comlad_device.script.run_description import RunDescription
 from comlad_server.records.events.script_versions import describe_versions
 from comlad_server.records.script_period import ScriptPeriod
 from comlad_server.setup.features.scripts import check_local_devices
@@ -108,7 +108,7 @@ def running_scripts(
 
     check_local_devices(prepared)
     run = run or RunInfo.new().continued(experiment, from_round=0)
-    facts = _facts_of(experiment, run.id, run.script_history[-1])
+    description = _description_of(experiment, run.id, run.script_history[-1])
     failures = ScriptFailures(experiment, strict=strict)
     scripts: dict[int, _Script] = {}
     with ExitStack() as stack:
@@ -131,7 +131,7 @@ def running_scripts(
                     stage,
                     device,
                     key,
-                    facts,
+                    description,
                     notes=ScriptNotes(state, run.id, device),
                     files_home=files_home,
                     evaluation_every=experiment.evaluation.every or 1,
@@ -156,13 +156,13 @@ def running_scripts(
 def begin_period(prepared: PreparedRun, run_id: str, period: ScriptPeriod) -> None:
     """Give the running scripts the facts that the recorded run received after a resume."""
     stage = cast("ScriptUpdate", prepared.method.local)
-    facts = _facts_of(prepared.experiment, run_id, period)
+    description = _description_of(prepared.experiment, run_id, period)
     for script in stage.scripts.values():
-        cast("ScriptProcess", script).update_facts(facts)
+        cast("ScriptProcess", script).update_description(description)
 
 
-def _facts_of(experiment: Experiment, run_id: str, period: ScriptPeriod) -> ScriptFacts:
-    return ScriptFacts(
+def _description_of(experiment: Experiment, run_id: str, period: ScriptPeriod) -> RunDescription:
+    return RunDescription(
         id=run_id,
         name=experiment.name,
         rounds=period.rounds,

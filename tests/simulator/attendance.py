@@ -15,7 +15,7 @@ from simulator.machine import running_time
 
 
 @dataclass
-class RoundFacts:
+class RoundObservations:
     """The observations of one round.
 
     Attributes:
@@ -75,13 +75,13 @@ class Attendance:
         self.joined: set[int] = set()
         self.ready: set[int] = set()
         self.banned: set[int] = set()
-        self.round: RoundFacts | None = None
+        self.round: RoundObservations | None = None
         self.is_delivering = False
         self.latest_reply_s: dict[int, float] = {}
         self._uses_krum = uses_krum
         self._coordinator: Coordinator | None = None
         self._sent_at: dict[int, float] = {}  # for the devices that owe a reply to any round
-        self._alive_at: dict[int, float] = {}  # unlike `RoundFacts.alive_at`, across rounds
+        self._alive_at: dict[int, float] = {}  # unlike `RoundObservations.alive_at`, across rounds
         self._unconfirmed: set[int] = set()
         self._confirmed: set[int] = set()
 
@@ -158,7 +158,7 @@ class Attendance:
     def opened(self, cohort: Cohort, *, is_calm: bool) -> None:
         available = self.ready | self.devices.indispensable
         absent = set(self.devices.members) - available - self.banned
-        self.round = RoundFacts(
+        self.round = RoundObservations(
             cohort,
             running_time(),
             is_calm,
@@ -221,7 +221,7 @@ class Attendance:
                 self.banned.discard(device)
 
 
-def _note_reply(round: RoundFacts, event: inputs.Input) -> None:
+def _note_reply(round: RoundObservations, event: inputs.Input) -> None:
     match event:
         case inputs.Accepted(devices):
             round.accepted.update(devices)

@@ -12,7 +12,7 @@ from comlad.rounds.stages.start import OverlappedStart
 from comlad.wire.control import parse_ready
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script.notes import ScriptNotes
-from comlad_device.script.run_info import FactReader
+from comlad_device.script.run_description import FactReader
 from comlad_server.audit.confirmation import Confirmation
 from comlad_server.audit.rollback import Rollback
 from comlad_server.coordinator import ReplyStatus, TallyPolicy, TooFew
@@ -213,7 +213,9 @@ def _never_undo_not_saved() -> _Patch:
 def _result_of_older_settings() -> _Patch:
     """A device resends its script's cached result, although [script] has changed."""
     return patch.object(
-        ScriptProcess, "update_facts", lambda script, facts: setattr(script, "_facts", facts)
+        ScriptProcess,
+        "update_description",
+        lambda script, description: setattr(script, "_description", description),
     )
 
 

@@ -5,7 +5,7 @@ Each `why_` method returns None if no limit applies. The outcome then violates a
 
 from collections.abc import Set
 
-from simulator.attendance import Attendance, RoundFacts
+from simulator.attendance import Attendance, RoundObservations
 from simulator.limits import PATIENCE_S, Reason, wait_for_needed_device_s, why_attackers_are_needed
 from simulator.machine import running_time
 from simulator.members import MemberOracle
@@ -40,7 +40,7 @@ class Excuses:
         self._attackers = attackers
         self._longest_reply_s = longest_reply_s
 
-    def why_skipped(self, round: RoundFacts) -> Reason | None:
+    def why_skipped(self, round: RoundObservations) -> Reason | None:
         devices = self._devices
         if not devices.skips_rounds and not round.declined:
             return None
@@ -100,7 +100,7 @@ class Excuses:
             skipping=set() if round is None else self._skipping(round),
         )
 
-    def left_out(self, round: RoundFacts) -> set[int]:
+    def left_out(self, round: RoundObservations) -> set[int]:
         """The honest devices that could have sent an update, but have none in the round."""
         unable = self._skipping(round) | round.banned | self._exited
         return (self.honest & round.drawn) - round.accepted - unable
@@ -113,14 +113,14 @@ class Excuses:
             return Reason.HIGH_QUORUM
         return None
 
-    def _why_slow_device_was_given_up(self, round: RoundFacts) -> Reason | None:
+    def _why_slow_device_was_given_up(self, round: RoundObservations) -> Reason | None:
         is_overdue = round.seconds >= wait_for_needed_device_s(self._devices) - SLACK_S
         # A script cannot finish its setup while it computes a round of an earlier server.
         is_in_setup = not self.honest <= self._attendance.ready
         may_give_up = is_overdue or is_in_setup
         return Reason.SLOW_DEVICE if may_give_up and self._has_slow_device(round) else None
 
-    def _has_slow_device(self, round: RoundFacts) -> bool:
+    def _has_slow_device(self, round: RoundObservations) -> bool:
         """Return True if an honest device may still be at work, perhaps on an earlier round."""
         missing = (self.honest & round.drawn) - round.accepted - self._skipping(round)
         return bool(missing) and round.seconds < self._longest_reply_s
@@ -131,12 +131,12 @@ class Excuses:
         pool = self.honest | self._attendance.banned
         return self._devices.per_round is not None and len(pool) <= 2 * self._devices.tolerated
 
-    def _skipping(self, round: RoundFacts) -> set[int]:
+    def _skipping(self, round: RoundObservations) -> set[int]:
         """The honest devices whose scripts skip this round."""
         return {device for device in self.honest if self._members.skips(device, round.number)}
 
 
-def _recently_alive(round: RoundFacts) -> set[int]:
+def _recently_alive(round: RoundObservations) -> set[int]:
     """The missing devices that show signs of life."""
     alive = {
         device for device, time in round.alive_at.items() if running_time() - time < PATIENCE_S

@@ -64,7 +64,7 @@ from simulator.members import MemberOracle
 from simulator.network import Listener
 from simulator.overlap import StartOracle
 from simulator.progress import ProgressOracle
-from simulator.run_changes import Facts, FactsOracle
+from simulator.run_changes import KnownRun, RunChangeOracle
 from simulator.scenario import Scenario, Site
 from simulator.script_tasks import TaskOracle
 from simulator.site_states import StateOracle
@@ -90,7 +90,7 @@ class Oracles:
         progress: Checks the time bound, the calm rounds, and that the run does not hang.
         states: Checks the states of the scripts.
         members: Checks who counts in a round, and with which weight.
-        facts: Checks what the scripts know about their run.
+        run_changes: Checks what the scripts know about their run.
         subsets: Checks the subsets and the seeds of the scripts.
         joins: Checks the records of who took part.
         traffic: Checks the byte counts and their medians.
@@ -104,7 +104,7 @@ class Oracles:
         self.scenario = scenario
         self.verdict: asyncio.Future[str | None] = asyncio.Future()
         self.states = StateOracle(partial(self._violate, "site state"))
-        self.facts = FactsOracle(partial(self._violate, "run facts"))
+        self.run_changes = RunChangeOracle(partial(self._violate, "run facts"))
         self.subsets = TaskOracle(partial(self._violate, "script tasks"))
         self.members = MemberOracle(scenario, partial(self._violate, "membership"))
         self.joins = JoinOracle(scenario, partial(self._violate, "join records"))
@@ -309,7 +309,7 @@ class Oracles:
         assert self._experiment is not None
         run_id = json.loads((self._directory / RUN_FILE).read_bytes())["run_id"]
         shift = self._experiment.script.to_table().get("shift", 0)
-        self.facts.server_listens(self._experiment.name, Facts(run_id, shift))
+        self.run_changes.server_listens(self._experiment.name, KnownRun(run_id, shift))
 
     # The observers get a method's result, followed by its positional arguments.
 
@@ -338,7 +338,7 @@ class Oracles:
         for position, (device, values, _) in enumerate(replies):
             if position not in errors and device in self._honest:
                 self._round.replies[device] = bytes(values)
-                self.facts.accepted(device, bytes(values))
+                self.run_changes.accepted(device, bytes(values))
                 self.subsets.accepted(device, bytes(values))
 
     def _handled(self, actions: Any, coordinator: Coordinator, event: Any, *_: Any) -> None:

@@ -43,7 +43,7 @@ from comlad_device.launcher.process import ScriptError, ScriptProcess
 from comlad_device.script.channel import Message
 from comlad_device.script.failures import FailureReports
 from comlad_device.script.notes import NEVER_UNDO
-from comlad_device.script.run_info import FactReader, RunConfig, ScriptFacts
+from comlad_device.script.run_description import FactReader, RunConfig, RunDescription
 from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.pacing import Slowdown
 from comlad_server.monitoring.advice.before import before_run
@@ -63,7 +63,7 @@ from simulator.joins import has_certificates, with_false_claims
 from simulator.machine import Process, is_alive, now
 from simulator.network import TIMEOUT_S, Call, Connection, KernelCounter, Link, Listener
 from simulator.oracles import Oracles
-from simulator.run_changes import Facts
+from simulator.run_changes import KnownRun
 from simulator.scenario import Site
 from simulator.script_tasks import Task
 from simulator.site_states import INITIAL_STATE, state_after
@@ -494,7 +494,7 @@ class _Trainer(Trainer):
             self.oracles.device_computed(device, payload, model)
             if not isinstance(script, _Script):
                 continue
-            self.oracles.facts.trained(device, update, script.known_facts)
+            self.oracles.run_changes.trained(device, update, script.known_run)
             self.oracles.subsets.trained(device, update, script.task)
             if self.device.site.keeps_state:
                 self.oracles.states.trained(device, update, script.state_before, script.state)
@@ -538,13 +538,13 @@ class _Script(ScriptProcess):
     def _send(self, event: str, *vectors: Any, **fields: Any) -> None:
         site = self._site
         if event == "welcome":
-            self._reader = FactReader(ScriptFacts(**fields["facts"]))
+            self._reader = FactReader(RunDescription(**fields["facts"]))
             shift = RunConfig(self._reader)["shift"] if site.reads_early else 0
-            self.known_facts = Facts(self._reader.facts.id, shift)
+            self.known_run = KnownRun(self._reader.description.id, shift)
             if site.is_honest:
                 # Only this part can stay the same, because `crash` renames the state directory.
                 _, folder = fields["directory"].rsplit("/files/", maxsplit=1)
-                self._oracles.subsets.joined(self._reader.facts.id, site.devices[0], folder)
+                self._oracles.subsets.joined(self._reader.description.id, site.devices[0], folder)
             self._spent_rounds = int(vectors[0].tobytes() or 0)
             signature = "digest" if site.keeps_state else ""
             ready = {"has_local_tensors": False, "evaluates": False, "state_signature": signature}
@@ -552,9 +552,9 @@ class _Script(ScriptProcess):
         elif event == "restore":
             self.state = INITIAL_STATE if fields["initial"] else vectors[0].tobytes()
         elif event == "round":
-            self._reader.update(ScriptFacts(**fields["facts"]))
+            self._reader.update(RunDescription(**fields["facts"]))
             if not site.reads_early:
-                self.known_facts = self.known_facts._replace(shift=RunConfig(self._reader)["shift"])
+                self.known_run = self.known_run._replace(shift=RunConfig(self._reader)["shift"])
             self.task = Task(fields["number"], tuple(fields["subsets"]), fields["seed"])
             self._train(fields["number"], model=vectors[0], buffers=vectors[1])
         elif event == "final":
@@ -577,7 +577,7 @@ class _Script(ScriptProcess):
             self._answers.append(Message("outdated", {"reason": reason}))
             return
 
-        drift = int.from_bytes(self.state[:4]) / 2**32 + self.known_facts.shift
+        drift = int.from_bytes(self.state[:4]) / 2**32 + self.known_run.shift
         drift += sum(self.task.subsets) - site.devices[0]
         optimum = np.cos(np.arange(len(model)) + site.devices[0] + round + drift)
         reply = {
@@ -596,7 +596,7 @@ class _Script(ScriptProcess):
         self.notes.save(NEVER_UNDO, np.frombuffer(b"%d" % self._spent_rounds, np.uint8))
         if self._site.is_honest and is_alive():
             device = self._site.devices[0]
-            self._oracles.states.spent(self.known_facts.run_id, device, self._spent_rounds)
+            self._oracles.states.spent(self.known_run.run_id, device, self._spent_rounds)
 
     def _metrics(self, round: int) -> dict[str, float]:
         return {"loss": reported_loss(self._oracles.scenario, self._site.devices[0], round)}

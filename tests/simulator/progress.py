@@ -12,7 +12,7 @@ from comlad.errors import RoundError
 from comlad.experiment.experiment import Experiment
 from comlad_server.coordinator import Cohort, Coordinator, inputs, outputs
 from comlad_server.records.summary import Summary
-from simulator.attendance import Attendance, RoundFacts
+from simulator.attendance import Attendance, RoundObservations
 from simulator.calm import Calm
 from simulator.coverage import Coverage
 from simulator.excuses import Excuses
@@ -204,7 +204,7 @@ class ProgressOracle:
 
     # Promise 6: the devices that a round must wait for.
 
-    def _check_awaited(self, round: RoundFacts) -> None:
+    def _check_awaited(self, round: RoundObservations) -> None:
         devices = self._devices
         awaited = set(devices.always_await)
         if self.time.budget is None and devices.deadline_s is None and devices.grace is None:
@@ -212,7 +212,7 @@ class ProgressOracle:
         if dropped := awaited & self._excuses.left_out(round):
             self._violate("promise 6", f"the round did not wait for devices {sorted(dropped)}")
 
-    def _check_affordable(self, round: RoundFacts) -> None:
+    def _check_affordable(self, round: RoundObservations) -> None:
         """A round may leave out at most f devices, and none that it can clearly pay for."""
         if self._devices.deadline_s is not None or self._devices.grace is not None:
             return
@@ -230,7 +230,7 @@ class ProgressOracle:
                 problem = f"device {device} needs {reply_s:.2f} s, but was left out"
                 self._violate("promise 6", f"{problem}; the account allows {affordable_s:.2f} s")
 
-    def _affordable_s(self, round: RoundFacts) -> float:
+    def _affordable_s(self, round: RoundObservations) -> float:
         """A duration of the round that the account can pay for, whatever attackers have spent."""
         owing = self._excuses.left_out(round) | (self._honest & round.accepted)
         times = [round.accepted_after_s.get(device, round.seconds) for device in owing]
@@ -243,7 +243,7 @@ class ProgressOracle:
         savings_s = max(FIRST_BALANCE_S - earlier_s, 0.0)
         return earning_s + earned_s + savings_s
 
-    def _note_cost(self, round: RoundFacts) -> None:
+    def _note_cost(self, round: RoundObservations) -> None:
         """Note the facts about a calm round that the run's warnings must mention."""
         missing = self._excuses.left_out(round)
         if self._devices.deadline_s is None and self._devices.grace is None:
@@ -254,7 +254,7 @@ class ProgressOracle:
             honest_s = max(round.accepted_after_s[device] for device in honest)
             self._attackers_delay_s += round.seconds - honest_s
 
-    def _check_waited_without_limit(self, round: RoundFacts, skipped: str | None) -> None:
+    def _check_waited_without_limit(self, round: RoundObservations, skipped: str | None) -> None:
         """With too_few = "wait", not even a fault costs a round or an indispensable update."""
         devices = self._devices
         if not devices.waits_without_limit:

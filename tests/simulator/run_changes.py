@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 
-class Facts(NamedTuple):
+class KnownRun(NamedTuple):
     run_id: str
     shift: int
 
 
-class FactsOracle:
+class RunChangeOracle:
     """Checks the facts with which honest scripts have computed their accepted updates.
 
     Args:
@@ -23,11 +23,11 @@ class FactsOracle:
 
     def __init__(self, violate: Callable[[str], None]) -> None:
         self._violate = violate
-        self._used = defaultdict[tuple[int, bytes], set[Facts]](set)  # by device id and update
-        self._current: Facts | None = None  # those of the running server
+        self._used = defaultdict[tuple[int, bytes], set[KnownRun]](set)  # by device id and update
+        self._current: KnownRun | None = None  # those of the running server
         self._ids: dict[str, str] = {}  # by the name of the experiment
 
-    def server_listens(self, name: str, facts: Facts) -> None:
+    def server_listens(self, name: str, facts: KnownRun) -> None:
         """Also check the id. The simulated operator gives each new run a new name."""
         self._current = facts
         if name not in self._ids and facts.run_id in self._ids.values():
@@ -35,7 +35,7 @@ class FactsOracle:
         if self._ids.setdefault(name, facts.run_id) != facts.run_id:
             self._violate(f"the run {name!r} has a different id after a resume")
 
-    def trained(self, device: int, update: bytes, facts: Facts) -> None:
+    def trained(self, device: int, update: bytes, facts: KnownRun) -> None:
         self._used[device, update].add(facts)
 
     def accepted(self, device: int, update: bytes) -> None:

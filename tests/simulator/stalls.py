@@ -5,7 +5,7 @@ from collections.abc import Callable
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.startup import RunStarted, ServerListening
 from comlad_server.records.events.training import TrainingContinued, TrainingStalled
-from simulator.attendance import Attendance, RoundFacts
+from simulator.attendance import Attendance, RoundObservations
 from simulator.machine import running_time
 
 # A working device shows a sign of life every 10 s, so it is silent after two or three intervals.
@@ -45,7 +45,7 @@ class StallOracle:
         else:
             self._check_is_stalled(attendance, round, self._reported)
 
-    def _check_can_step(self, attendance: Attendance, round: RoundFacts) -> None:
+    def _check_can_step(self, attendance: Attendance, round: RoundObservations) -> None:
         # Rejections lower f, which `Requirement` does not model.
         if round.rejected:
             return
@@ -58,7 +58,7 @@ class StallOracle:
             )
 
     def _check_is_stalled(
-        self, attendance: Attendance, round: RoundFacts, stall: TrainingStalled
+        self, attendance: Attendance, round: RoundObservations, stall: TrainingStalled
     ) -> None:
         working = attendance.working(within_s=_SURELY_ALIVE_S) & attendance.owing
         if unneeded := set(stall.devices) - (attendance.owing - working):

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from comlad.errors import Notice
-from comlad_server.monitoring.advice.after.model_facts import ModelFacts
+from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.monitoring.advice.after.verdict import advise_on_verdict
 from comlad_server.records.verdict import Verdict
 from comlad_server.training.progress.judgment import judge_run
@@ -21,9 +21,9 @@ class Judged(NamedTuple):
     warnings: list[Notice]
 
 
-def judged(facts: ModelFacts) -> Judged:
+def judged(inputs: GradeInputs) -> Judged:
     """The verdict and its warnings."""
-    verdict = judge_run(facts)
-    advice = advise_on_verdict(facts, verdict)
+    verdict = judge_run(inputs)
+    advice = advise_on_verdict(inputs, verdict)
     summary = replace(_EMPTY, verdict=verdict).with_advice(advice)
     return Judged(summary.verdict, list(summary.notices))

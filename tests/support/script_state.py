@@ -13,10 +13,10 @@ from comlad_device.script._communicator import Communicator
 from comlad_device.script._undo import StateKeeper
 from comlad_device.script.channel import Message
 from comlad_device.script.notes import NoteSender, ScriptNotes
-from comlad_device.script.run_info import Readings, ScriptFacts
+from comlad_device.script.run_description import Readings, RunDescription
 from comlad_device.script.snapshots import SnapshotVersions
 
-FACTS = ScriptFacts("0" * 32, "run", rounds=10, device_count=2, config={"rate": 1})
+FACTS = RunDescription("0" * 32, "run", rounds=10, device_count=2, config={"rate": 1})
 
 
 class Script(Communicator):
@@ -40,7 +40,7 @@ class Script(Communicator):
         earlier: "Script | None" = None,
         *,
         model: Any = None,
-        facts: ScriptFacts = FACTS,
+        facts: RunDescription = FACTS,
         seen: Readings | None = None,
         **options: Any,
     ) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 from comlad_server.ledger.accounts import Bytes
 from comlad_server.monitoring.advice.after import after_run
 from comlad_server.records.json_values import to_json_values
-from comlad_server.records.summary import EngineFacts, StorageFacts, Summary, Versions
+from comlad_server.records.summary import EngineSummary, StorageSummary, Summary, Versions
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.session import Session
 
@@ -35,7 +35,7 @@ def session_summary(session: Session) -> dict[str, Any]:
     """The contents of summary.json for a `Session` that has run in process."""
     prepared = session._job
     assert isinstance(prepared, PreparedRun)
-    result = session.result(EngineFacts("inprocess", 0.0), StorageFacts(VERSIONS))
+    result = session.result(EngineSummary("inprocess", 0.0), StorageSummary(VERSIONS))
     return result.summary.with_advice(after_run(prepared, result)).to_json()
 
 

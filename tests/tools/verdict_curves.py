@@ -13,7 +13,7 @@ from typing import Any
 
 import comlad
 from comlad.experiment.toml_tables import read_experiment
-from comlad_server.monitoring.advice.after.model_facts import class_sizes, starts_untrained
+from comlad_server.monitoring.advice.after.grade_inputs import class_sizes, starts_untrained
 from comlad_server.setup.prepare import prepare
 
 CURVES = Path(__file__).parents[1] / "recorded" / "verdict-curves.jsonl"

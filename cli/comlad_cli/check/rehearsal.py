@@ -28,7 +28,7 @@ from comlad_cli.check.tracer import Survival, Tracer
 from comlad_deploy.gpus import visible_gpus
 from comlad_device.script.inspection import LoggedWarning, TensorEntry
 from comlad_device.script.notes import ScriptNotes
-from comlad_device.script.run_info import ScriptFacts
+from comlad_device.script.run_description import RunDescription
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
@@ -113,7 +113,7 @@ class Rehearsal:
         self._scratch = scratch
         self._verbose = verbose
         experiment = setup.experiment
-        self._facts = ScriptFacts(
+        self._description = RunDescription(
             id=secrets.token_hex(RUN_ID_BYTES),
             name=experiment.name,
             rounds=experiment.rounds,
@@ -140,7 +140,7 @@ class Rehearsal:
         with started_script(self._setup, verbose=self._verbose) as script:
             script.describe_model(self._initial if self._setup.initial is None else None)
             prepared = self._prepare()
-            script.admit(prepared, self._facts, ScriptNotes(), self._scratch)
+            script.admit(prepared, self._description, ScriptNotes(), self._scratch)
             self._train_without_interruption(script, prepared)
         observations.tensors = script.tensors
         observations.ranks = script.ranks
@@ -263,7 +263,7 @@ class Rehearsal:
         state = self._saved_state
         with started_script(self._setup, verbose=self._verbose) as script:
             script.describe_model(None)
-            script.admit(prepared, self._facts, self._saved_notes.in_memory(), self._scratch)
+            script.admit(prepared, self._description, self._saved_notes.in_memory(), self._scratch)
             for task in self._repeated_inputs:
                 result = script.train(task, state, varied)
                 changes.append(result.change)

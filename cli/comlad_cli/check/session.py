@@ -19,7 +19,7 @@ from comlad_device.launcher.process import ScriptError
 from comlad_device.script.channel import Message
 from comlad_device.script.inspection import LoggedWarning, TensorEntry
 from comlad_device.script.notes import ScriptNotes
-from comlad_device.script.run_info import ScriptFacts
+from comlad_device.script.run_description import RunDescription
 from comlad_server.setup.prepared import PreparedRun
 
 Checksums = dict[str, int]  # of the global random generators of one rank, by name
@@ -63,7 +63,11 @@ class InspectedScript(StandaloneScript):
         self.ranks = inventory["ranks"]
 
     def admit(
-        self, prepared: PreparedRun, facts: ScriptFacts, notes: ScriptNotes, files_home: Path
+        self,
+        prepared: PreparedRun,
+        description: RunDescription,
+        notes: ScriptNotes,
+        files_home: Path,
     ) -> None:
         """Let `comlad.join` return; raises ScriptError if the model does not match."""
         device = self._setup.device
@@ -73,7 +77,7 @@ class InspectedScript(StandaloneScript):
             stage,
             device,
             key,
-            facts,
+            description,
             notes=notes,
             files_home=files_home,
             signs=prepared.script_signs,

@@ -53,7 +53,7 @@ from comlad_server.records.events.startup import (
 from comlad_server.records.events.training import RoundProgress
 from comlad_server.records.notices import RunNotices
 from comlad_server.records.round_record import Participation, RoundRecord
-from comlad_server.records.summary import EngineFacts, Summary
+from comlad_server.records.summary import EngineSummary, Summary
 from comlad_server.setup.checks import check_weights
 from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepared import PreparedRun
@@ -449,14 +449,14 @@ def run_inprocess(
             raise
         finally:
             save_checkpoint(at_the_end=True)
-            facts = EngineFacts(
+            engine_summary = EngineSummary(
                 engine="inprocess",
                 wall_seconds=time.perf_counter() - started,
                 idle_attack_updates=simulation.idle_attack_updates,
                 simulated_setup_seconds=setup_s,
                 warnings=aggregation_warnings(prepared, simulation),
             )
-            summary = results.finish(session, facts, after_run)
+            summary = results.finish(session, engine_summary, after_run)
 
     if session.progress.failure is not None and not summary.has_judged_model:
         raise session.progress.failure

@@ -48,7 +48,7 @@ from comlad_deploy.scripts import running_scripts
 from comlad_server.monitoring.advice.after import after_run
 from comlad_server.monitoring.advice.before import before_run, experiment_warnings
 from comlad_server.monitoring.advice.before.simulation import simulation_warnings
-from comlad_server.records.summary import EngineFacts, StorageFacts
+from comlad_server.records.summary import EngineSummary, StorageSummary
 from comlad_server.setup.checks import check_weights
 from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepare import prepare
@@ -210,10 +210,10 @@ def _simulate(prepared: PreparedRun) -> RunResult:
         simulation.finish()
     except RoundError as error:
         session.progress.fail(error)
-    engine = EngineFacts(
+    engine = EngineSummary(
         engine="inprocess", wall_seconds=0.0, idle_attack_updates=simulation.idle_attack_updates
     )
-    result = session.result(engine, StorageFacts(versions()))
+    result = session.result(engine, StorageSummary(versions()))
     summary = result.summary.with_advice(after_run(prepared, result))
     return evaluations.result(summary)
 

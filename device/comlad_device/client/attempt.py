@@ -26,7 +26,7 @@ from comlad_device.connection.round_decoder import RoundDecoder
 from comlad_device.connection.rpc import TrainStream
 from comlad_device.launcher.launcher import identity_variables
 from comlad_device.launcher.process import OutdatedScriptError, ScriptProcess
-from comlad_device.script.run_info import ScriptFacts
+from comlad_device.script.run_description import RunDescription
 
 logger = logging.getLogger(__name__)
 
@@ -192,7 +192,7 @@ class Attempt:
             identity = identity_variables(welcome.devices, welcome.device_count)
             self.script = self.process.start_script(identity)
 
-        facts = ScriptFacts(
+        description = RunDescription(
             id=welcome.run_id,
             name=welcome.run_name,
             rounds=welcome.rounds,
@@ -204,7 +204,7 @@ class Attempt:
             stage,
             device,
             welcome.keys[0],
-            facts,
+            description,
             notes=self.process.states.script_notes,
             files_home=self.process.states.files_home,
             evaluation_every=welcome.evaluation_every,

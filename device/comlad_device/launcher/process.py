@@ -31,7 +31,7 @@ from comlad.system.programs import OWN_GROUP, kill_family, kill_group, resolve_c
 from comlad_device.script.channel import INVITATION, Message, ScriptChannel, listen
 from comlad_device.script.failures import FailureReports, failure_in, failure_of_exit
 from comlad_device.script.notes import ScriptNotes
-from comlad_device.script.run_info import Readings, ScriptFacts
+from comlad_device.script.run_description import Readings, RunDescription
 from comlad_device.script.snapshots import SnapshotVersions
 
 logger = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ class ScriptProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._welcome: dict[str, Any] | None = None  # the fields that are fixed for a run
         self._key = b""  # the device's random key; known after `welcome`
-        self._facts: ScriptFacts | None = None
+        self._description: RunDescription | None = None
         self._seen_facts: Readings = {}  # the facts on which the latest result depends
         self._is_outdated = False
         # The number of the latest round, and the ids of the model and state that it began with.
@@ -149,7 +149,7 @@ class ScriptProcess:
         stage: ScriptUpdate,
         device: int,
         key: bytes,
-        facts: ScriptFacts,
+        description: RunDescription,
         *,
         notes: ScriptNotes,
         files_home: Path | None,
@@ -176,7 +176,7 @@ class ScriptProcess:
             "layout": objective.layout.to_json(),
             "weighs": weights_by_samples(objective.problem),
             "is_coded": stage.is_coded,
-            "run_id": facts.id,
+            "run_id": description.id,
             "seed": int.from_bytes(key[:4]),
         }
         if self._welcome is not None:  # the device has reconnected
@@ -185,18 +185,18 @@ class ScriptProcess:
                     "the server has started a different run; start the script again, or use "
                     "comlad-device --keep-running, which starts a fresh script for each run"
                 )
-            self.update_facts(facts)
+            self.update_description(description)
             return
 
         self._welcome = fields
         self._key = key
-        self._facts = facts
+        self._description = description
         if self._channel is not None and self._can_pass_files:
             with suppress(OSError):  # `_read` notices that the script has left
                 self._channel.share(objective.dimension, objective.layout.dtype)
         directory = None
         if files_home is not None:
-            directory = str(device_directory(files_home.absolute(), facts.id, device))
+            directory = str(device_directory(files_home.absolute(), description.id, device))
         self._send_with_facts(
             "welcome",
             *self.notes.vectors(),
@@ -219,10 +219,10 @@ class ScriptProcess:
         """Select the device's state with which the next round or the final model begins."""
         self.snapshots.select(state)
 
-    def update_facts(self, facts: ScriptFacts) -> None:
-        """Use these facts from the next round on."""
-        self._facts = facts
-        if facts.changes_since(self._seen_facts):
+    def update_description(self, description: RunDescription) -> None:
+        """Use this description of the run from the next round on."""
+        self._description = description
+        if description.changes_since(self._seen_facts):
             self._task = None  # if the server repeats the round, the script must train again
 
     def start(
@@ -446,8 +446,8 @@ class ScriptProcess:
             self._send("error", reason=reason)
 
     def _send_with_facts(self, event: str, *vectors: Array, **fields: Any) -> None:
-        assert self._facts is not None
-        self._send(event, *vectors, facts=asdict(self._facts), **fields)
+        assert self._description is not None
+        self._send(event, *vectors, facts=asdict(self._description), **fields)
 
     def _send(self, event: str, *vectors: Array, **fields: Any) -> None:
         if self._channel is not None:

@@ -36,7 +36,7 @@ from comlad_device.script.inspection import Inspection
 from comlad_device.script.model.accelerators import accelerators_of
 from comlad_device.script.model.tensors import ModelTensors
 from comlad_device.script.notes import NoteSender
-from comlad_device.script.run_info import FactReader, Readings, RunConfig, ScriptFacts
+from comlad_device.script.run_description import FactReader, Readings, RunConfig, RunDescription
 
 logger = logging.getLogger("comlad")
 
@@ -210,8 +210,8 @@ class Run:
             message = self._receive_welcome(tensors)
             welcome = message.fields
             self.device: int = welcome["device"]
-            self._facts = FactReader(ScriptFacts(**welcome["facts"]))
-            self.id: str = self._facts.facts.id
+            self._facts = FactReader(RunDescription(**welcome["facts"]))
+            self.id: str = self._facts.description.id
             self.config: Mapping[str, Any] = RunConfig(self._facts)
             self.seed: int = welcome["seed"]
             self._directory: str | None = welcome["directory"]
@@ -242,7 +242,7 @@ class Run:
     @property
     def name(self) -> str:
         """The experiment's name. The server chooses it, so use `directory` for paths instead."""
-        return self._facts.facts.name
+        return self._facts.description.name
 
     @property
     def directory(self) -> Path:
@@ -320,7 +320,7 @@ class Run:
         if self._round is None:
             self._late_weights.begin_loop(self._tensors())
         self._state.begin_loop(self._facts.seen_before_loop)
-        earlier_facts = self._facts.facts
+        earlier_description = self._facts.description
         message = self._state.next_task()
         while message.event == "score":
             self._score(message)
@@ -328,7 +328,7 @@ class Run:
         if message.event == "evaluate":
             self._evaluate_global_model(message)
             message = self._communicator.receive()
-        self._facts.update(ScriptFacts(**message.fields["facts"]))
+        self._facts.update(RunDescription(**message.fields["facts"]))
         if message.event == "no-final":
             self._warn(_no_final_model_warning())
             self._scores.loaded(is_global=False)
@@ -336,13 +336,13 @@ class Run:
 
         is_restored = False
         if message.event == "round":
-            if self._facts.facts != earlier_facts:
+            if self._facts.description != earlier_description:
                 self._require_current_setup()
-            is_restored = self._state.begin_round(message.fields["number"], self._facts.facts)
+            is_restored = self._state.begin_round(message.fields["number"], self._facts.description)
 
         weights, buffers = message.vectors
         if self._round is None:
-            is_initial = message.fields.get("number") == 0 or self._facts.facts.rounds == 0
+            is_initial = message.fields.get("number") == 0 or self._facts.description.rounds == 0
             self._late_weights.require_none_lost(weights, buffers, is_initial=is_initial)
 
         is_global = message.fields["is_global"]
@@ -383,7 +383,7 @@ class Run:
 
     def _evaluate_global_model(self, message: Message) -> None:
         """Evaluate the global model, before a round that starts from a different model."""
-        self._facts.update(ScriptFacts(**message.fields["facts"]))
+        self._facts.update(RunDescription(**message.fields["facts"]))
         self._load(*message.vectors)
         self._communicator.send("loaded")
         self._scores.evaluate(is_leader=self._communicator.is_leader)

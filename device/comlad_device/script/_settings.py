@@ -22,7 +22,7 @@ from comlad_device.script._anchors import (
     is_data_loader,
     is_object,
 )
-from comlad_device.script.run_info import Readings, ScriptFacts, is_experiment_key
+from comlad_device.script.run_description import Readings, RunDescription, is_experiment_key
 
 
 class Origin(NamedTuple):
@@ -49,18 +49,18 @@ class AcceptedChanges:
                 raise ConfigError(message, key="accept_changes", code="unknown-name")
         self._keys = keys
 
-    def continued(self, saved: Origin, own: Origin, facts: ScriptFacts) -> Origin:
+    def continued(self, saved: Origin, own: Origin, description: RunDescription) -> Origin:
         """Return the origin with which a restored state continues.
 
         Args:
             saved: The origin of the restored state.
             own: The origin of this process's initial state.
-            facts: The current facts.
+            description: The current facts about the run.
 
         Raises:
             ComladError: A fact has changed since `saved`, and the script has not accepted that.
         """
-        changes = facts.changes_by_experiment_key(saved.facts)
+        changes = description.changes_by_experiment_key(saved.facts)
         refused = {key: text for key, text in changes.items() if key not in self._keys}
         if refused:
             message = (
@@ -72,7 +72,7 @@ class AcceptedChanges:
             )
             raise ComladError(message, code="mismatch")
 
-        outdated = facts.changes_since(saved.facts)
+        outdated = description.changes_since(saved.facts)
         unchanged = {name: value for name, value in saved.facts.items() if name not in outdated}
         return Origin(unchanged | own.facts, own.settings if changes else saved.settings)
 

@@ -22,7 +22,7 @@ from comlad_device.script._serialization import Placement, to_bytes
 from comlad_device.script._settings import Origin, find_settings
 from comlad_device.script.model.sharded import is_sharded
 from comlad_device.script.model.tensors import ModelTensors
-from comlad_device.script.run_info import Readings
+from comlad_device.script.run_description import Readings
 
 
 class _Snapshot(NamedTuple):

@@ -22,7 +22,7 @@ from comlad_device.script._settings import AcceptedChanges, replaced_setting_war
 from comlad_device.script._state import ScriptState
 from comlad_device.script.channel import Message
 from comlad_device.script.notes import NEVER_UNDO, NoteSender
-from comlad_device.script.run_info import Readings, ScriptFacts
+from comlad_device.script.run_description import Readings, RunDescription
 
 
 class StateKeeper:
@@ -121,14 +121,14 @@ class StateKeeper:
         self._restore(snapshot)
         return self._communicator.receive()
 
-    def begin_round(self, round: int, facts: ScriptFacts) -> bool:
+    def begin_round(self, round: int, description: RunDescription) -> bool:
         """Return True if the state has been restored for this round.
 
         Raises:
             ComladError: The script must not train from this state.
         """
         if self._is_restored:
-            self._check_origin(facts)
+            self._check_origin(description)
         if positions := self._failures.begin_round(round):
             self._move_to(self._state.anchors.unpickled(positions))
         self._failures.require_progress(self._undone_counters)
@@ -196,10 +196,10 @@ class StateKeeper:
             self._state.anchors.restore(positions, paths=positions)
             self._is_restored = True
 
-    def _check_origin(self, facts: ScriptFacts) -> None:
+    def _check_origin(self, description: RunDescription) -> None:
         saved = self._state.origin
         own = self._state.own_origin
-        self._state.origin = self._accepted.continued(saved, own, facts)
+        self._state.origin = self._accepted.continued(saved, own, description)
         if not self._has_compared_settings:
             self._has_compared_settings = True
             for warning in replaced_setting_warnings(saved, own):

@@ -30,7 +30,7 @@ round. If the script is to evaluate it, the device then sends "score" with that 
 script answers with a "reply" that has all metrics of the round, and with a new "snapshot".
 
 Each round and the final model carry the current facts. A script that has trained with outdated
-facts sends "outdated" with a reason instead of its reply; see `run_info.py`.
+facts sends "outdated" with a reason instead of its reply; see `run_description.py`.
 
 `comlad check` adds three messages, which `inspection.py` describes.
 

@@ -37,7 +37,7 @@ from comlad_server.coordinator import Cohort, Coordinator
 from comlad_server.records.findings import Finding, standing_bans
 from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.round_record import AuditRecord, Participation
-from comlad_server.training.hooks import Compute, Entropy, HookFacts, HookState, RoundHook, Work
+from comlad_server.training.hooks import Compute, Entropy, HookFindings, HookState, RoundHook, Work
 from comlad_server.training.stages.method import Method
 
 
@@ -225,11 +225,11 @@ class Auditor(RoundHook):
         }
         return HookState(values, queue.arrays)
 
-    def add_facts(self, facts: HookFacts) -> HookFacts:
+    def add_findings(self, findings: HookFindings) -> HookFindings:
         bans = standing_bans(self.sanctions.findings)
         caught = sorted(ban.device for ban in bans if ban.kind != "key")
         miscomputations = self.confirmation.miscomputations
-        return replace(facts, caught=tuple(caught), miscomputations=miscomputations)
+        return replace(findings, caught=tuple(caught), miscomputations=miscomputations)
 
     def inherit_mismatch(self, case: Case, scale: float, *, has_tolerance: bool) -> None:
         """Make a ban provisional again, because an earlier server may not have confirmed it."""

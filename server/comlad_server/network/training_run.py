@@ -33,7 +33,7 @@ from comlad_server.records.events.shutdown import (
 from comlad_server.records.events.startup import RunResumed, RunStarted
 from comlad_server.records.events.training import TrafficCounted
 from comlad_server.records.notices import RunNotices
-from comlad_server.records.summary import EngineFacts, Summary
+from comlad_server.records.summary import EngineSummary, Summary
 from comlad_server.records.unrecorded import read_hosts, with_host_traffic
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.join_file import JoinFile
@@ -378,7 +378,7 @@ class TrainingRun:
     def _summarize(self, transport: str, seconds: float, *, is_provisional: bool) -> Summary:
         """Write the models and summary.json."""
         totals = self._results.totals
-        facts = EngineFacts(
+        engine_summary = EngineSummary(
             engine="processes",
             wall_seconds=seconds,
             transport=transport,
@@ -389,4 +389,4 @@ class TrainingRun:
             strangers=totals.strangers,
             warnings=self._congestion.warnings,
         )
-        return self._results.finish(self._session, facts, self._after_run)
+        return self._results.finish(self._session, engine_summary, self._after_run)

@@ -354,7 +354,7 @@ class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
         return from_json_values(table, cls)
 
 
-class EngineFacts(Struct, frozen=True):
+class EngineSummary(Struct, frozen=True):
     """The inputs of a summary that only the engine knows; see `Summary` for most fields."""
 
     engine: str
@@ -370,7 +370,7 @@ class EngineFacts(Struct, frozen=True):
     warnings: Sequence[Notice] = ()  # about the connections, or about the simulation
 
 
-class StorageFacts(Struct, frozen=True):
+class StorageSummary(Struct, frozen=True):
     """The inputs of a summary that `ResultFiles` knows; see `Summary` for the fields."""
 
     versions: Versions

@@ -89,8 +89,8 @@ class RunInfo:
         return table
 
 
-class StartFacts(Struct, frozen=True):
-    """The facts that a run finds when it starts, as keys of run.json.
+class StartupReport(Struct, frozen=True):
+    """The model's size and the warnings that a run finds when it starts, as keys of run.json.
 
     Attributes:
         parameters: Q, the number of model parameters; None if the run has not written it.
@@ -106,12 +106,12 @@ class StartFacts(Struct, frozen=True):
         align_warnings(self, self.notices)
 
 
-def read_start_facts(directory: Path) -> StartFacts:
-    """The facts in run.json; empty if the file is unreadable or lacks them."""
+def read_startup_report(directory: Path) -> StartupReport:
+    """The report in run.json; empty if the file is unreadable or lacks it."""
     with suppress(OSError, ValueError, LookupError, TypeError):
         table = json.loads((directory / RUN_FILE).read_bytes())
-        return from_json_values(table, StartFacts)
-    return StartFacts()
+        return from_json_values(table, StartupReport)
+    return StartupReport()
 
 
 def read_run_file(directory: Path, experiment: Experiment) -> RunInfo | None:
@@ -137,14 +137,14 @@ def write_run_file(
     run: RunInfo,
     experiment: Experiment,
     restarts: Sequence[Mapping[str, int]],
-    facts: StartFacts | None = None,
+    startup: StartupReport | None = None,
 ) -> None:
     """Write run.json, so that the run keeps its id even if it crashes before any checkpoint."""
     table = run.to_table() | {"fixed_settings_sha256": _settings_digest(experiment)}
     if restarts:
         table["resumed"] = restarts
-    if facts is not None:
-        table |= to_json_values(facts)
+    if startup is not None:
+        table |= to_json_values(startup)
     write_record(directory / RUN_FILE, json.dumps(table, indent=2).encode() + b"\n")
 
 

@@ -87,7 +87,7 @@ class HookContext:
 
 
 @dataclass(frozen=True, kw_only=True)
-class HookFacts:
+class HookFindings:
     """The findings of all hooks at the end of a run.
 
     Attributes:
@@ -165,9 +165,9 @@ class RoundHook:
         """The state from which the hook can resume after the last closed round."""
         return HookState({}, {})
 
-    def add_facts(self, facts: HookFacts) -> HookFacts:
-        """Return a copy of `facts` with the hook's own fields set, for the run's result."""
-        return facts
+    def add_findings(self, findings: HookFindings) -> HookFindings:
+        """Return a copy of `findings` with the hook's own fields set, for the run's result."""
+        return findings
 
     # A hook with its own fields in `Participation` lets a replay repeat its decisions.
 

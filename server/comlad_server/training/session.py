@@ -25,15 +25,15 @@ from comlad.rounds.plan import RoundPlan, ServerState
 from comlad.rounds.stages.failure import Failure, FailureReason
 from comlad_server.ledger.downloads import DownloadPurposes
 from comlad_server.records.device_review import DeviceReview
-from comlad_server.records.summary import EngineFacts, StorageFacts
+from comlad_server.records.summary import EngineSummary, StorageSummary
 from comlad_server.records.totals import Totals
 from comlad_server.training.broadcast import Broadcast
 from comlad_server.training.device_notes import DeviceNotes
-from comlad_server.training.hooks import Entropy, HookFacts
+from comlad_server.training.hooks import Entropy, HookFindings
 from comlad_server.training.influence_sampling import InfluenceSampling
 from comlad_server.training.job import Job
 from comlad_server.training.progress.device_evaluations import departed_devices, round_evaluation
-from comlad_server.training.progress.judgment import RunFacts, judge_run
+from comlad_server.training.progress.judgment import VerdictInputs, judge_run
 from comlad_server.training.progress.progress import Progress
 from comlad_server.training.progress.result import SessionResult, build_summary
 from comlad_server.training.progress.starting_point import new_run, resumed_run
@@ -212,7 +212,7 @@ class Session:
         self.totals.by_device.add_lost_states(devices)
         self.device_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
 
-    def result(self, engine: EngineFacts, storage: StorageFacts) -> SessionResult:
+    def result(self, engine: EngineSummary, storage: StorageSummary) -> SessionResult:
         """Summarize and judge the recorded rounds. Later rounds do not change the summary."""
         progress = self.progress
         recorded = progress.last
@@ -226,10 +226,10 @@ class Session:
             recorded.state, recorded.samples, progress.initial_metrics, totals
         )
         review = DeviceReview(totals, self.coordinator.devices, self.method.seed, job.experiment)
-        facts = self._facts(totals, is_complete=is_complete)
+        verdict_inputs = self._verdict_inputs(totals, is_complete=is_complete)
         summary = build_summary(
             job=job,
-            verdict=judge_run(facts),
+            verdict=judge_run(verdict_inputs),
             totals=totals,
             review=review,
             progress=progress,
@@ -238,7 +238,7 @@ class Session:
         )
         return SessionResult(
             summary=summary,
-            facts=facts,
+            verdict_inputs=verdict_inputs,
             totals=totals,
             review=review,
             selection=recorded.selection,
@@ -247,20 +247,20 @@ class Session:
             samples=recorded.samples,
             delay=self.coordinator.delays(ignored=totals.by_device.disconnected),
             with_local_tensors=progress.with_local_tensors,
-            hook_facts=self._hook_facts(),
+            hook_findings=self._hook_findings(),
             engine=engine,
         )
 
-    def _hook_facts(self) -> HookFacts:
-        facts = HookFacts()
+    def _hook_findings(self) -> HookFindings:
+        findings = HookFindings()
         for hook in self.hooks:
-            facts = hook.add_facts(facts)
-        return facts
+            findings = hook.add_findings(findings)
+        return findings
 
-    def _facts(self, totals: Totals, *, is_complete: bool) -> RunFacts:
+    def _verdict_inputs(self, totals: Totals, *, is_complete: bool) -> VerdictInputs:
         progress = self.progress
         recorded = progress.last
-        return RunFacts(
+        return VerdictInputs(
             devices=self.coordinator.devices,
             rounds=totals.rounds,
             evidence=recorded.evidence,

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
-from comlad_device.script.run_info import FactReader, RunConfig, ScriptFacts
+from comlad_device.script.run_description import FactReader, RunConfig, RunDescription
 
-FIRST = ScriptFacts("0" * 32, "first", rounds=4, device_count=2, config={"lr": 1, "sizes": [1, 2]})
+FIRST = RunDescription(
+    "0" * 32, "first", rounds=4, device_count=2, config={"lr": 1, "sizes": [1, 2]}
+)
 
 
 def after_change(read: Callable[[RunConfig], object], config: dict[str, Any]) -> FactReader:

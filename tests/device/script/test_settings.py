@@ -11,7 +11,7 @@ from support.notices import codes
 from support.script_state import FACTS, Script
 
 from comlad.errors import ComladError
-from comlad_device.script.run_info import FactReader, RunConfig, ScriptFacts
+from comlad_device.script.run_description import FactReader, RunConfig, RunDescription
 
 Read = Callable[[FactReader], object]
 CHANGES: list[tuple[Read, dict[str, Any], str]] = [
@@ -23,7 +23,7 @@ CHANGES: list[tuple[Read, dict[str, Any], str]] = [
 
 
 def started(
-    read: Read, facts: ScriptFacts, earlier: Script | None = None, **options: Any
+    read: Read, facts: RunDescription, earlier: Script | None = None, **options: Any
 ) -> Script:
     reader = FactReader(facts)
     read(reader)

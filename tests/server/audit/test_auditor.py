@@ -18,7 +18,7 @@ from comlad_server.monitoring.advice.before import before_run
 from comlad_server.records.findings import Finding
 from comlad_server.records.round_record import AuditRecord, Participation, RoundRecord
 from comlad_server.setup.prepared import PreparedRun
-from comlad_server.training.hooks import Compute, HookFacts
+from comlad_server.training.hooks import Compute, HookFindings
 
 FIXED = {"tasks": "fixed"}
 
@@ -151,7 +151,7 @@ def test_a_restart_keeps_the_tolerances_and_the_mistakes_of_the_server() -> None
     auditor = auditor_of(resume(first, prepared))
 
     assert auditor.heterogeneous_ids == {1, 3}
-    assert auditor.add_facts(HookFacts()).miscomputations == 1
+    assert auditor.add_findings(HookFindings()).miscomputations == 1
 
 
 def test_a_device_that_shares_a_certificate_does_not_count_as_caught() -> None:
@@ -159,7 +159,7 @@ def test_a_device_that_shares_a_certificate_does_not_count_as_caught() -> None:
 
     auditor.sanctions.apply_findings([Finding(3, 0, "earlier", ""), Finding(1, 0, "key", "")])
 
-    assert auditor.add_facts(HookFacts()).caught == (3,)
+    assert auditor.add_findings(HookFindings()).caught == (3,)
 
 
 @pytest.mark.parametrize("downlink", [None, {"bits": 4}])

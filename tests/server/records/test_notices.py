@@ -13,7 +13,7 @@ from comlad_server.records.events.devices import StateLost
 from comlad_server.records.events.training import WarningIssued
 from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.notices import RunNotices
-from comlad_server.storage.run_file import StartFacts
+from comlad_server.storage.run_file import StartupReport
 
 SLOW = Notice("slow", "device 3 is slow: 100% of {rounds}", devices=(3,))
 FULL = Notice("full", "the disk is full")
@@ -40,10 +40,10 @@ def test_repeats_incidents_but_not_conditions() -> None:
 
 
 def test_a_result_file_has_the_sentences_and_the_codes() -> None:
-    table = json.loads(json.dumps(to_json_values(StartFacts(1, notices=(SLOW, FULL)))))
+    table = json.loads(json.dumps(to_json_values(StartupReport(1, notices=(SLOW, FULL)))))
 
     assert table["warnings"] == [SLOW.text, FULL.text]
-    assert from_json_values(table, StartFacts).notices == (SLOW, FULL)
+    assert from_json_values(table, StartupReport).notices == (SLOW, FULL)
 
 
 def test_the_json_log_has_the_code_and_the_devices(caplog: pytest.LogCaptureFixture) -> None:

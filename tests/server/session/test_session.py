@@ -16,7 +16,7 @@ from comlad.rounds.roles import process_groups
 from comlad.rounds.states import DeviceStates
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.records.round_record import RoundRecord
-from comlad_server.records.summary import EngineFacts, StorageFacts
+from comlad_server.records.summary import EngineSummary, StorageSummary
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.session import Session
@@ -175,8 +175,8 @@ def test_summarizes_a_run_that_was_stopped_early() -> None:
     session = Session(small())
     session.progress.fail(RoundError("stopped by hand", code="stopped"))
 
-    engine = EngineFacts("processes", 2.5, strangers=1)
-    summary = session.result(engine, StorageFacts(VERSIONS)).summary.to_json()
+    engine = EngineSummary("processes", 2.5, strangers=1)
+    summary = session.result(engine, StorageSummary(VERSIONS)).summary.to_json()
 
     assert session.progress.is_over
     assert summary["stopped"] == "stopped by hand"

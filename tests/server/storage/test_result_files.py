@@ -14,7 +14,7 @@ from comlad_server.ledger.accounts import Accounts, Layer, Purpose
 from comlad_server.ledger.byte_count import ByteCount
 from comlad_server.monitoring.advice.after import after_run
 from comlad_server.records.round_record import Participation, RoundRecord
-from comlad_server.records.summary import EngineFacts, SshHost
+from comlad_server.records.summary import EngineSummary, SshHost
 from comlad_server.records.unrecorded import read_hosts, read_traffic_file, with_host_traffic
 from comlad_server.storage.checkpoints import find_checkpoint
 from comlad_server.storage.result_files import ResultFiles, record_host
@@ -50,8 +50,8 @@ def resume(out: Path, path: Path | None = None) -> ResultFiles:
 
 
 def finish(results: ResultFiles) -> None:
-    facts = EngineFacts("inprocess", 0.0)
-    results.finish(Session(PREPARED), facts, lambda _, result: after_run(PREPARED, result))
+    engine_summary = EngineSummary("inprocess", 0.0)
+    results.finish(Session(PREPARED), engine_summary, lambda _, result: after_run(PREPARED, result))
 
 
 def lines(out: Path) -> list[dict[str, Any]]:

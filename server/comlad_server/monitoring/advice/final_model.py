@@ -2,10 +2,10 @@
 
 from comlad.errors import Notice
 from comlad_server.records.events.text import format_devices
-from comlad_server.records.summary import EngineFacts
+from comlad_server.records.summary import EngineSummary
 
 
-def delivery_warnings(engine: EngineFacts) -> list[Notice]:
+def delivery_warnings(engine: EngineSummary) -> list[Notice]:
     """Name the devices whose download or evaluation was unfinished when the wait ended.
 
     Warns:

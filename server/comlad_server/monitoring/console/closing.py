@@ -25,7 +25,7 @@ from comlad_server.records.metrics import Metrics, site_metrics
 from comlad_server.records.outcome import Outcome, Saving, describe_attackers
 from comlad_server.records.reader import parse_summary
 from comlad_server.records.summary import Summary
-from comlad_server.storage.run_file import read_start_facts
+from comlad_server.storage.run_file import read_startup_report
 
 _MAX_TEXT_LENGTH = 1000
 
@@ -100,7 +100,7 @@ def saved_summary(directory: Path) -> Summary | None:
 
 def read_outcome(summary: Summary, directory: Path) -> Outcome:
     """The outcome of the run in a directory."""
-    return Outcome.of(summary, read_start_facts(directory).parameters)
+    return Outcome.of(summary, read_startup_report(directory).parameters)
 
 
 def outcome_lines(summary: Summary, outcome: Outcome) -> list[str]:

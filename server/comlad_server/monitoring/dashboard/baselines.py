@@ -23,7 +23,7 @@ from comlad_server.records.outcome import Saving
 from comlad_server.records.reader import RunReader, read_summary
 from comlad_server.records.status import RunState, RunStatus
 from comlad_server.records.verdict import Verdict
-from comlad_server.storage.run_file import read_start_facts
+from comlad_server.storage.run_file import read_startup_report
 
 BASELINES_FILE = "baselines.json"
 
@@ -96,7 +96,7 @@ def compare_with_baselines(run: RunReader, status: RunStatus) -> Comparison | No
     label = f"this run: {baselines.own_label or method_name(run.directory, run.experiment)}"
     if status.state not in (RunState.FINISHED, RunState.FAILED):
         label += ", so far"
-    saving = Saving.of(run.totals.ledger.summary(), read_start_facts(run.directory).parameters)
+    saving = Saving.of(run.totals.ledger.summary(), read_startup_report(run.directory).parameters)
     own_row = _result(Baseline(label, "."), metric, status.metrics, status.verdict, saving)
     return Comparison(metric, [own_row, *rows], note=f"{baselines.note} {_BYTES_NOTE}")
 
@@ -115,7 +115,7 @@ def _read_result(baseline: Baseline, run: RunReader, metric: str) -> MethodResul
     if _conditions(summary.experiment) != _conditions(run.experiment):
         return None  # one of the runs has been extended or overwritten
 
-    saving = Saving.of(summary.traffic, read_start_facts(directory).parameters)
+    saving = Saving.of(summary.traffic, read_startup_report(directory).parameters)
     return _result(baseline, metric, summary.final_metrics(), summary.verdict, saving)
 
 

@@ -37,7 +37,7 @@ from comlad_server.records.round_line import ReplyMeasures
 from comlad_server.records.round_record import RoundRecord
 from comlad_server.records.status import RunStatus
 from comlad_server.records.summary import Summary
-from comlad_server.storage.run_file import read_start_facts
+from comlad_server.storage.run_file import read_startup_report
 
 # The distance and the duration of a device's replies are averaged over this many rounds.
 _MEAN_ROUNDS = 10
@@ -178,7 +178,7 @@ class RunContents:
             typed_status = RunStatus.from_json(status) if status else self.status()
             status = status or typed_status.to_json()
             means = _means(replies)
-            facts = read_start_facts(run.directory)
+            startup = read_startup_report(run.directory)
             method = method_name(run.directory, run.experiment)
             attackers = devices.byzantine_count if byzantine is None else byzantine
             influence = self._influence(typed_status, attackers)
@@ -192,8 +192,8 @@ class RunContents:
                 "seed_digest": hmac.digest(_SEED_KEY, str(seed).encode(), "sha256").hex(),
                 "byzantine": byzantine,
                 "status": status,
-                "warnings": self._warnings(facts.notices, typed_status),
-                "traffic": traffic_view(facts.parameters, run),
+                "warnings": self._warnings(startup.notices, typed_status),
+                "traffic": traffic_view(startup.parameters, run),
                 "coding": self._coding(),
                 "curve": self._evaluated.columns(),
                 "site_curve": self._site_metric_curve.columns(),

@@ -135,7 +135,7 @@ class TrainingEvidence(Struct, frozen=True):
         return dict(sorted(by_metric.items()))
 
 
-class RunFacts(Struct, frozen=True, kw_only=True):
+class VerdictInputs(Struct, frozen=True, kw_only=True):
     """Everything on which the exit status depends.
 
     Attributes:
@@ -216,7 +216,7 @@ class DivergenceError(RoundError):
         self.reason = reason
 
 
-def judge_run(run: RunFacts) -> Verdict:
+def judge_run(run: VerdictInputs) -> Verdict:
     """Return the verdict on a run that has ended."""
     if run.failure is not None:
         return _judge_failure(run.failure, is_resumable=run.is_resumable)
@@ -232,7 +232,7 @@ def judge_run(run: RunFacts) -> Verdict:
     return _judge_training(run)
 
 
-def _judge_training(run: RunFacts) -> Verdict:
+def _judge_training(run: VerdictInputs) -> Verdict:
     """Judge a complete run whose model is finite."""
     if reason := _describe_too_many_skips(run):
         return Verdict.of("skipped", reason)
@@ -297,7 +297,7 @@ def _describe_divergence(finiteness: Mapping[str, bool], *, is_model_finite: boo
     return None
 
 
-def _describe_too_many_skips(run: RunFacts) -> str | None:
+def _describe_too_many_skips(run: VerdictInputs) -> str | None:
     """Describe a run that skipped all rounds, or more than [devices] max_skipped."""
     if run.skipped is None:
         return None
@@ -316,7 +316,7 @@ def _describe_too_many_skips(run: RunFacts) -> str | None:
     )
 
 
-def _describe_zero_updates(run: RunFacts) -> str | None:
+def _describe_zero_updates(run: VerdictInputs) -> str | None:
     """Describe a run in which no honest device has trained; None if any has.
 
     A changed model proves nothing by itself: weight decay or an attacker may have changed it.

@@ -1,4 +1,4 @@
-"""The facts with which a session ends, including the contents of summary.json."""
+"""The result with which a session ends, including the contents of summary.json."""
 
 from collections.abc import Mapping
 from copy import deepcopy
@@ -8,12 +8,12 @@ from msgspec import structs
 
 from comlad_server.coordinator.outputs import Delayed
 from comlad_server.records.device_review import DeviceReview
-from comlad_server.records.summary import EngineFacts, JobSummary, StorageFacts, Summary
+from comlad_server.records.summary import EngineSummary, JobSummary, StorageSummary, Summary
 from comlad_server.records.totals import Totals
 from comlad_server.records.verdict import Verdict
-from comlad_server.training.hooks import HookFacts
+from comlad_server.training.hooks import HookFindings
 from comlad_server.training.progress.best_model import Selection
-from comlad_server.training.progress.judgment import RunFacts
+from comlad_server.training.progress.judgment import VerdictInputs
 from comlad_server.training.progress.progress import Progress
 
 
@@ -23,7 +23,7 @@ class SessionResult:
 
     Attributes:
         summary: The summary without any advice. Its exit status is final.
-        facts: The inputs of the verdict.
+        verdict_inputs: The inputs of the verdict.
         selection: The selection after the reports on the final model.
         has_scored_rounds: Whether there was a best model before these reports.
         reported_names: The names of the last combined site metrics before these reports.
@@ -34,7 +34,7 @@ class SessionResult:
     """
 
     summary: Summary
-    facts: RunFacts
+    verdict_inputs: VerdictInputs
     totals: Totals
     review: DeviceReview
     selection: Selection
@@ -43,8 +43,8 @@ class SessionResult:
     samples: Mapping[int, int]
     delay: Delayed | None
     with_local_tensors: frozenset[int]
-    hook_facts: HookFacts
-    engine: EngineFacts
+    hook_findings: HookFindings
+    engine: EngineSummary
 
 
 def build_summary(
@@ -54,8 +54,8 @@ def build_summary(
     totals: Totals,
     review: DeviceReview,
     progress: Progress,
-    engine: EngineFacts,
-    storage: StorageFacts,
+    engine: EngineSummary,
+    storage: StorageSummary,
 ) -> Summary:
     """The summary without any advice. It shares values with `totals`, which must be a copy."""
     in_records = totals.ledger.recorded()

@@ -7,7 +7,7 @@ from comlad.rounds.device_settings import Devices
 from comlad_server.audit.auditor import Auditor
 from comlad_server.monitoring.advice.after.audits import _excess_ban_warnings
 from comlad_server.records.findings import Finding
-from comlad_server.training.hooks import HookFacts
+from comlad_server.training.hooks import HookFindings
 from comlad_server.training.session import Session
 
 
@@ -19,6 +19,6 @@ def test_warns_beyond_f_bans_without_counting_shared_keys(caught: int, warns: bo
     (auditor,) = (hook for hook in session.hooks if isinstance(hook, Auditor))
     auditor.sanctions.apply_findings(bans)
 
-    facts = auditor.add_facts(HookFacts())
+    findings = auditor.add_findings(HookFindings())
 
-    assert bool(_excess_ban_warnings(facts.caught, Devices(count=8, tolerate=2))) == warns
+    assert bool(_excess_ban_warnings(findings.caught, Devices(count=8, tolerate=2))) == warns

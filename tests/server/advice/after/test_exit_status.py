@@ -14,7 +14,7 @@ import comlad
 from comlad.errors import Notice, RoundError
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.monitoring.advice.after import after_run
-from comlad_server.records.summary import EngineFacts, RunAdvice, StorageFacts
+from comlad_server.records.summary import EngineSummary, RunAdvice, StorageSummary
 from comlad_server.records.verdict import Grade, Verdict, VerdictKind
 
 
@@ -45,7 +45,7 @@ def test_keeps_the_verdict_on_a_divergence_that_the_session_has_found(dtype: str
             simulation.record(simulation.run_round())
     except RoundError as error:
         session.progress.fail(error)
-    result = session.result(EngineFacts("inprocess", 0.0), StorageFacts(VERSIONS))
+    result = session.result(EngineSummary("inprocess", 0.0), StorageSummary(VERSIONS))
 
     advice = after_run(prepared, result)
     advised = result.summary.with_advice(advice)

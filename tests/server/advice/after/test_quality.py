@@ -13,7 +13,7 @@ from tools.verdict_curves import CURVES
 
 from comlad.rounds.device_settings import Devices
 from comlad.rounds.evaluation import Evaluation, MetricReport
-from comlad_server.monitoring.advice.after.model_facts import ModelFacts
+from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.training.progress.judgment import TrainingEvidence
 
@@ -27,7 +27,7 @@ GUESSING = {"accuracy": [0.1, 0.11, 0.12], "loss": [2.31, 2.3, 2.28]}
 
 
 def judge(rounds: int, *, f: int = 0, count: int = 9, **changes: Any) -> Judged:
-    facts = ModelFacts(
+    facts = GradeInputs(
         devices=Devices(count=count, tolerate=f),
         evaluation=Evaluation(),
         rounds=rounds,

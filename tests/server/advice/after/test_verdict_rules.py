@@ -13,8 +13,8 @@ from support.judgments import Judged, judged
 from comlad.errors import RoundError
 from comlad.rounds.device_settings import Devices
 from comlad.rounds.evaluation import Evaluation, MetricReport
+from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.monitoring.advice.after.metric_changes import reported_changes
-from comlad_server.monitoring.advice.after.model_facts import ModelFacts
 from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.metric_names import format_score
 from comlad_server.records.summary import BestModel, SkippedRounds
@@ -28,7 +28,7 @@ Ends = tuple[float | None, float | None]
 
 
 def judge(*, f: int = 0, count: int = 9, max_skipped: float = 0.25, **changes: Any) -> Judged:
-    facts = ModelFacts(
+    facts = GradeInputs(
         devices=Devices(count=count, tolerate=f, max_skipped=max_skipped),
         evaluation=Evaluation(),
         rounds=ROUNDS,

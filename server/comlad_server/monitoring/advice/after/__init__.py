@@ -13,8 +13,8 @@ from comlad_server.monitoring.advice.after.evaluation import (
     local_tensor_warnings,
     untested_class_warnings,
 )
+from comlad_server.monitoring.advice.after.grade_inputs import grade_inputs
 from comlad_server.monitoring.advice.after.lost_states import lost_state_warnings
-from comlad_server.monitoring.advice.after.model_facts import model_facts
 from comlad_server.monitoring.advice.after.unused_updates import (
     attack_warnings,
     idle_attack_warnings,
@@ -58,7 +58,7 @@ def after_run(
 
 
 def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | None) -> RunAdvice:
-    on_verdict = advise_on_verdict(model_facts(prepared, result), result.summary.verdict)
+    on_verdict = advise_on_verdict(grade_inputs(prepared, result), result.summary.verdict)
     on_devices = check_devices(result.review)
     on_connections = [] if advisor is None else advisor.connection_warnings(result)
 
@@ -77,7 +77,7 @@ def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | 
     ]
     notices += audit_warnings(result)
     notices += idle_attack_warnings(result.engine.idle_attack_updates)
-    if result.facts.failure is None:
+    if result.verdict_inputs.failure is None:
         notices += best_model_warnings(result)
     return replace(
         on_verdict,

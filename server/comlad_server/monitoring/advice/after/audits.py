@@ -11,10 +11,10 @@ from comlad_server.training.progress.result import SessionResult
 
 def audit_warnings(result: SessionResult) -> Iterator[Notice]:
     """The warnings of an audited run, including the incidents that its log has already shown."""
-    facts = result.hook_facts
-    if facts.miscomputations:
-        yield describe_miscomputations(facts.miscomputations)
-    yield from _excess_ban_warnings(facts.caught, result.review.devices)
+    findings = result.hook_findings
+    if findings.miscomputations:
+        yield describe_miscomputations(findings.miscomputations)
+    yield from _excess_ban_warnings(findings.caught, result.review.devices)
 
 
 def _excess_ban_warnings(caught: tuple[int, ...], devices: Devices) -> list[Notice]:

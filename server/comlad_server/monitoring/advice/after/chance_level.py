@@ -14,8 +14,8 @@ from typing import NamedTuple
 from comlad.errors import Notice
 from comlad.rounds.evaluation import SITE_PREFIX
 from comlad.system.printable import printable
+from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.monitoring.advice.after.metric_changes import MetricChange
-from comlad_server.monitoring.advice.after.model_facts import ModelFacts
 from comlad_server.records.metric_names import full_score, is_loss, standard_name
 from comlad_server.training.progress.judgment import needed_witnesses
 
@@ -42,7 +42,7 @@ class _Ends(NamedTuple):
     last: float
 
 
-def warn_of_chance_level(run: ModelFacts, changes: Sequence[MetricChange]) -> Notice | None:
+def warn_of_chance_level(run: GradeInputs, changes: Sequence[MetricChange]) -> Notice | None:
     """Return a warning if the model is no better than guessing.
 
     `changes` describe recent evaluations of the global model, the most important one first.
@@ -68,7 +68,9 @@ def warn_of_chance_level(run: ModelFacts, changes: Sequence[MetricChange]) -> No
     return Notice("near-chance-level", text)
 
 
-def _find_sign_of_guessing(run: ModelFacts, changes: Sequence[MetricChange]) -> MetricChange | None:
+def _find_sign_of_guessing(
+    run: GradeInputs, changes: Sequence[MetricChange]
+) -> MetricChange | None:
     """Examine the most important metric of each kind. The server's overrule the devices'."""
     tasks = [change for change in changes if not is_loss(change.name)]
     on_server = [change for change in tasks if change.name in run.final]
@@ -89,7 +91,7 @@ def _luck(chance: float, sample_count: int) -> float:
     return max(on_large_test_set, min(2 * standard_error, _MAX_LUCK))
 
 
-def _shows_guessing(run: ModelFacts, name: str, changes: Sequence[MetricChange]) -> bool:
+def _shows_guessing(run: GradeInputs, name: str, changes: Sequence[MetricChange]) -> bool:
     """Return True if a metric fits a guessing model on the server, or on enough devices."""
     losses = [each.name for each in changes if standard_name(each.name) in ("loss", "perplexity")]
     if name in run.final:
@@ -103,7 +105,7 @@ def _shows_guessing(run: ModelFacts, name: str, changes: Sequence[MetricChange])
     return sum(votes) >= needed and sum(votes) > len(votes) / 2
 
 
-def _ends_by_device(run: ModelFacts) -> list[dict[str, _Ends]]:
+def _ends_by_device(run: GradeInputs) -> list[dict[str, _Ends]]:
     """The metrics for which each remaining device has two finite values, by name."""
     return [
         {

@@ -37,8 +37,8 @@ def local_tensor_warnings(run: PreparedRun, result: SessionResult) -> Iterator[N
             Fix: Let each script load its own trained tensors before it calls `comlad.join`.
     """
     personalized = result.with_local_tensors
-    if run.needs_metric_reports and personalized and result.facts.failure is None:
-        names = name_devices(personalized, result.facts.devices)
+    if run.needs_metric_reports and personalized and result.verdict_inputs.failure is None:
+        names = name_devices(personalized, result.verdict_inputs.devices)
         yield Notice(
             "evaluated-without-local-tensors",
             f"the evaluated model lacks the keep_local tensors of {names}; the "

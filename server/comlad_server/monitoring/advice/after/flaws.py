@@ -9,8 +9,8 @@ from statistics import fmean
 from comlad.errors import Notice, inflected, join_names
 from comlad.rounds.evaluation import is_local_metric
 from comlad.system.printable import printable
+from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.monitoring.advice.after.metric_changes import MetricChange, trimmed_mean
-from comlad_server.monitoring.advice.after.model_facts import ModelFacts
 from comlad_server.records.metric_names import as_fraction, standard_name
 from comlad_server.training.progress.judgment import needed_witnesses
 
@@ -32,7 +32,7 @@ _MAX_LOSS_PEAK = 3
 _MAX_LOSS_REBOUND = 0.25
 
 
-def describe_flaws(run: ModelFacts) -> str:
+def describe_flaws(run: GradeInputs) -> str:
     """The lost classes and the backdoor, for the verdict's line; empty if there are none."""
     flaws = []
     if lost := lost_classes(run):
@@ -42,7 +42,7 @@ def describe_flaws(run: ModelFacts) -> str:
     return ", and ".join(flaws)
 
 
-def warn_of_lost_classes(run: ModelFacts) -> Notice | None:
+def warn_of_lost_classes(run: GradeInputs) -> Notice | None:
     """Name the classes that the model has not learned.
 
     Warns:
@@ -57,7 +57,7 @@ def warn_of_lost_classes(run: ModelFacts) -> Notice | None:
     return Notice("classes-missed", f"recall is at most {highest:.0%} for {_name_classes(lost)}")
 
 
-def warn_of_imbalance(run: ModelFacts) -> Notice | None:
+def warn_of_imbalance(run: GradeInputs) -> Notice | None:
     """Warn if the model's accuracy hides a low recall of the rare classes.
 
     Warns:
@@ -77,7 +77,7 @@ def warn_of_imbalance(run: ModelFacts) -> Notice | None:
     )
 
 
-def warn_of_backdoor(run: ModelFacts) -> Notice | None:
+def warn_of_backdoor(run: GradeInputs) -> Notice | None:
     """Warn if the model has learned a backdoor.
 
     Warns:
@@ -93,7 +93,7 @@ def warn_of_backdoor(run: ModelFacts) -> Notice | None:
     return Notice("backdoor-succeeded", text)
 
 
-def warn_of_unstable_loss(run: ModelFacts, changes: Sequence[MetricChange]) -> Notice | None:
+def warn_of_unstable_loss(run: GradeInputs, changes: Sequence[MetricChange]) -> Notice | None:
     """Warn if a loss has risen, or if the server's loss has exploded or rebounded on the way.
 
     Warns:
@@ -116,7 +116,7 @@ def warn_of_unstable_loss(run: ModelFacts, changes: Sequence[MetricChange]) -> N
     return None
 
 
-def _describe_detour(run: ModelFacts, loss: MetricChange) -> str:
+def _describe_detour(run: GradeInputs, loss: MetricChange) -> str:
     """Describe a loss that exploded or rebounded during the run; empty if it did neither."""
     lowest, highest = run.ranges.get(loss.name, (loss.last, loss.last))
     if lowest < 0:  # the thresholds are multiples of the loss, so they require a positive loss
@@ -133,13 +133,13 @@ def _describe_detour(run: ModelFacts, loss: MetricChange) -> str:
     return ""
 
 
-def misses_half_of_classes(run: ModelFacts) -> bool:
+def misses_half_of_classes(run: GradeInputs) -> bool:
     """Return True if the model has lost at least half of the classes that can be judged."""
     judged_count = sum(size >= _MIN_CLASS_SIZE for size in run.class_sizes.values())
     return judged_count > 0 and len(lost_classes(run)) >= judged_count / 2
 
 
-def lost_classes(run: ModelFacts) -> list[str]:
+def lost_classes(run: GradeInputs) -> list[str]:
     """The classes that the model almost never recognizes."""
     return [
         name
@@ -152,7 +152,7 @@ def _name_classes(names: Sequence[str]) -> str:
     return f"{inflected('class', len(names))} {join_names(names)}"
 
 
-def _backdoor_rate(run: ModelFacts) -> float | None:
+def _backdoor_rate(run: GradeInputs) -> float | None:
     """The attack success rate between 0 and 1 if the backdoor works; otherwise None."""
     # The server cannot lie, so its measurement replaces those of the devices.
     f = 0

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from comlad.rounds.evaluation import LOCAL_PREFIX, SITE_PREFIX, Evaluation, is_local_metric
-from comlad_server.monitoring.advice.after.model_facts import ModelFacts
+from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.records.metric_names import (
     compared_names,
     full_score,
@@ -72,14 +72,14 @@ class _Margins(NamedTuple):
     collapsed: float
 
 
-def metric_changes(run: ModelFacts) -> list[MetricChange]:
+def metric_changes(run: GradeInputs) -> list[MetricChange]:
     """The changes of all comparable metrics by importance. In a tie, the server's come first."""
     on_devices = reported_changes(run.reported_metrics(), run.evaluation, run.devices.tolerated)
     changes = [*_server_changes(run), *on_devices]
     return sorted(changes, key=lambda change: importance(change.name, run.evaluation))
 
 
-def _server_changes(run: ModelFacts) -> Iterator[MetricChange]:
+def _server_changes(run: GradeInputs) -> Iterator[MetricChange]:
     """Compare the server's metrics of the final model with its earlier ones."""
     for name in compared_names(run.final, run.evaluation):
         first = run.initial.get(name)

@@ -30,8 +30,8 @@ from comlad_server.monitoring.advice.after.flaws import (
     warn_of_lost_classes,
     warn_of_unstable_loss,
 )
+from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.monitoring.advice.after.metric_changes import MetricChange, metric_changes
-from comlad_server.monitoring.advice.after.model_facts import ModelFacts
 from comlad_server.records.metric_names import (
     HIGHER_IS_BETTER,
     format_score,
@@ -60,7 +60,7 @@ class _Decline(NamedTuple):
     warning: Notice
 
 
-def grade_model(run: ModelFacts) -> RunAdvice:
+def grade_model(run: GradeInputs) -> RunAdvice:
     """Grade a model by the changes of its metrics."""
     changes = metric_changes(run)
     # Local metrics can reveal a divergence, but not that the global model is good.
@@ -88,7 +88,7 @@ def grade_model(run: ModelFacts) -> RunAdvice:
 
 
 def _find_decline(
-    run: ModelFacts,
+    run: GradeInputs,
     changes: Sequence[MetricChange],
     recent: Sequence[MetricChange],
     *,
@@ -141,7 +141,7 @@ def _find_decline(
 
 
 def _is_confidently_wrong(
-    run: ModelFacts, score: MetricChange, losses: Sequence[MetricChange]
+    run: GradeInputs, score: MetricChange, losses: Sequence[MetricChange]
 ) -> bool:
     """Return True if the loss has risen, and the model is too poor to be merely overconfident."""
     risen = [loss for loss in losses if loss.is_clearly_worse]
@@ -159,7 +159,7 @@ def _is_confidently_wrong(
     return share <= _MIN_SCORE_FOR_HIGHER_LOSS
 
 
-def _grade_gain(run: ModelFacts, changes: Sequence[MetricChange]) -> Grade:
+def _grade_gain(run: GradeInputs, changes: Sequence[MetricChange]) -> Grade:
     """Grade a model that is neither worse nor guessing."""
     main, *others = changes
     reason = _describe_changes(main, changes, run.rounds)
@@ -181,7 +181,7 @@ def _grade_gain(run: ModelFacts, changes: Sequence[MetricChange]) -> Grade:
 
 
 def _warnings(
-    run: ModelFacts,
+    run: GradeInputs,
     changes: Sequence[MetricChange],
     decline: _Decline | None,
     guessing: Notice | None,
@@ -256,7 +256,7 @@ def _describe_best(best: BestModel) -> str:
     return f"the model in best/ has {score}, after {best.rounds} rounds"
 
 
-def _describe_missing_score(run: ModelFacts, scores: Sequence[MetricChange]) -> str:
+def _describe_missing_score(run: GradeInputs, scores: Sequence[MetricChange]) -> str:
     global_names = [name for name in run.finiteness() if not is_local_metric(name)]
     if scores:
         cause = f"its last evaluation came after {scores[0].rounds} of {run.rounds} rounds"

@@ -6,14 +6,14 @@ from msgspec.structs import replace
 
 from comlad.errors import Notice
 from comlad.system.printable import printable
-from comlad_server.monitoring.advice.after.model_facts import ModelFacts
+from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.monitoring.advice.after.quality import grade_model
 from comlad_server.records.device_review import name_devices_briefly
 from comlad_server.records.summary import RunAdvice
 from comlad_server.records.verdict import Verdict
 
 
-def advise_on_verdict(run: ModelFacts, verdict: Verdict) -> RunAdvice:
+def advise_on_verdict(run: GradeInputs, verdict: Verdict) -> RunAdvice:
     """The grade of a successful run, and the warnings about its metrics."""
     warnings = []
     if verdict.is_about_the_model and verdict.kind != "diverged":
@@ -32,7 +32,7 @@ def _warn_of_other_metrics(finiteness: Mapping[str, bool]) -> Iterator[Notice]:
         yield _not_finite_notice(f"the final value of {', '.join(names)}")
 
 
-def _warn_of_devices_without_loss(run: ModelFacts) -> Iterator[Notice]:
+def _warn_of_devices_without_loss(run: GradeInputs) -> Iterator[Notice]:
     """Name the devices whose latest loss is not finite, if they are too few for a bad verdict."""
     from_round = min(run.rounds, 1)
     named = []

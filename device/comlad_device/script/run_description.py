@@ -26,7 +26,7 @@ _EXPERIMENT_KEYS = {"run.rounds": "rounds", "run.device_count": "devices.count"}
 
 
 @dataclass(frozen=True, slots=True)
-class ScriptFacts:
+class RunDescription:
     """The server's description of its run. Only the id is the same after every resume."""
 
     id: str
@@ -71,40 +71,40 @@ class FactReader:
     """Gives a script the current facts, and records the values that it has seen.
 
     Attributes:
-        facts: The current facts. Reading them directly is not recorded.
+        description: The current facts. Reading them directly is not recorded.
         seen: The value that the script saw when it last read each fact.
         seen_before_loop: The values that it saw before its first round.
     """
 
-    def __init__(self, facts: ScriptFacts) -> None:
-        self.facts = facts
+    def __init__(self, description: RunDescription) -> None:
+        self.description = description
         self.seen: Readings = {}
         self.seen_before_loop: Readings = {}
-        self._current = facts.readings()
+        self._current = description.readings()
         self._is_in_loop = False
 
-    def read(self, name: str) -> ScriptFacts:
+    def read(self, name: str) -> RunDescription:
         """Record that the script reads a fact, and return the current facts."""
         self.seen[name] = self._current.get(name, _UNSET)
         if not self._is_in_loop:
             self.seen_before_loop[name] = self.seen[name]
-        return self.facts
+        return self.description
 
-    def update(self, facts: ScriptFacts) -> None:
+    def update(self, description: RunDescription) -> None:
         """Begin a round with these facts."""
         self._is_in_loop = True
-        self.facts = facts
-        self._current = facts.readings()
+        self.description = description
+        self._current = description.readings()
 
     @property
     def needs_fresh_script(self) -> bool:
         """True if a fact that the script read before its loop has changed."""
-        return bool(self.facts.changes_since(self.seen_before_loop))
+        return bool(self.description.changes_since(self.seen_before_loop))
 
     def outdated_reason(self) -> str | None:
         """Explain why the script must not send its update; None if it may."""
-        changes = self.facts.changes_since(self.seen)
-        changes |= self.facts.changes_since(self.seen_before_loop)
+        changes = self.description.changes_since(self.seen)
+        changes |= self.description.changes_since(self.seen_before_loop)
         if not changes:
             return None
         return (
@@ -135,7 +135,7 @@ class RunConfig(Mapping[str, Any]):
         return len(self._reader.read(_CONFIG_KEYS).config)
 
     def __repr__(self) -> str:
-        return repr(self._reader.facts.config)  # printing the settings is not a read
+        return repr(self._reader.description.config)  # printing the settings is not a read
 
 
 def _setting_name(key: str) -> str:

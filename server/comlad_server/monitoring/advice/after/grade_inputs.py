@@ -1,4 +1,4 @@
-"""The facts from which a model is graded."""
+"""The inputs from which a model is graded."""
 
 from collections.abc import Mapping
 
@@ -10,15 +10,15 @@ from comlad.rounds.evaluation import Evaluation
 from comlad_server.records.metrics import Metrics
 from comlad_server.records.summary import BestModel
 from comlad_server.setup.prepared import PreparedRun
-from comlad_server.training.progress.judgment import RunFacts
+from comlad_server.training.progress.judgment import VerdictInputs
 from comlad_server.training.progress.result import SessionResult
 
 # A score describes the final model only if its model has at least this share of the run's rounds.
 _MIN_EVALUATED_SHARE = 0.5
 
 
-class ModelFacts(RunFacts, frozen=True, kw_only=True):
-    """The facts of a run, together with those that matter only for the quality of its model.
+class GradeInputs(VerdictInputs, frozen=True, kw_only=True):
+    """The inputs of the verdict, and those that matter only for the quality of the model.
 
     Attributes:
         evaluation: The [evaluation] table.
@@ -45,10 +45,10 @@ class ModelFacts(RunFacts, frozen=True, kw_only=True):
         return rounds >= _MIN_EVALUATED_SHARE * self.rounds
 
 
-def model_facts(run: PreparedRun, result: SessionResult) -> ModelFacts:
-    """Combine the session's facts with those of the experiment and its data."""
-    return ModelFacts(
-        **asdict(result.facts),
+def grade_inputs(run: PreparedRun, result: SessionResult) -> GradeInputs:
+    """Collect the inputs from the session's result, the experiment and its data."""
+    return GradeInputs(
+        **asdict(result.verdict_inputs),
         evaluation=run.experiment.evaluation,
         initial=result.summary.initial.by_name(),
         ranges=result.totals.metric_ranges,
