@@ -17,7 +17,7 @@ from comlad_server.records.events.defense import SearchStarted
 from comlad_server.records.events.shutdown import FinalModelPending
 from comlad_server.records.events.startup import DatasetDownloading, DevicesAwaited, RunStarted
 from comlad_server.records.events.training import (
-    RepliesLate,
+    DeadlineMissed,
     RoundExtended,
     RoundPaused,
     RoundProgress,
@@ -144,7 +144,7 @@ def _server_notice(event: Event) -> Notice | None:
         case WarningIssued(notice) if notice.code in _WAIT_CODES:
             return notice
         # A configured deadline needs no explanation.
-        case RepliesLate() if event.waited_s is not None:
+        case DeadlineMissed() if event.waited_s is not None:
             return event.message()
         case RoundExtended() | RoundPaused() | TrainingStalled() | SearchStarted():
             return event.message()

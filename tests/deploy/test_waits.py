@@ -11,7 +11,7 @@ from comlad_server.records.events.defense import SearchStarted
 from comlad_server.records.events.shutdown import FinalModelPending
 from comlad_server.records.events.startup import DevicesAwaited
 from comlad_server.records.events.training import (
-    RepliesLate,
+    DeadlineMissed,
     RoundExtended,
     RoundPaused,
     RoundProgress,
@@ -24,7 +24,7 @@ REASON = "round 2: 2 updates are too few"
 
 
 def extended(round: int = 2, device: int = 3) -> Event:
-    return RoundExtended(round=round, devices=[device], reason=REASON, left=1)
+    return RoundExtended(round=round, devices=[device], reason=REASON, extensions_left=1)
 
 
 def long_round(round: int, seconds: float, devices: tuple[int, ...] = (3,)) -> Event:
@@ -49,7 +49,7 @@ def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFix
         (TrainingStalled(devices=[3], needed=1, reason=REASON), "round-paused", REASON),
         (DevicesAwaited(devices=[3]), "waiting-for-devices", "to connect"),
         (long_round(2, 30), "waiting-for-devices", "30 s"),
-        (RepliesLate(round=2, devices=[3], waited_s=61), "deadline-missed", "always_await"),
+        (DeadlineMissed(round=2, devices=[3], waited_s=61), "deadline-missed", "always_await"),
         (SearchStarted(devices=[3]), "rollback", "recomputing"),
         (
             WarningIssued(Notice("devices-delay-run", "x", (3,))),
@@ -71,7 +71,7 @@ def test_explains_each_kind_of_wait(
 @pytest.mark.parametrize(
     "event",
     [
-        RepliesLate(round=2, devices=[3]),  # the configured deadline has ended the wait
+        DeadlineMissed(round=2, devices=[3]),  # the configured deadline has ended the wait
         WarningIssued(Notice("devices-ignored", "the summary repeats this")),
         long_round(2, 30, devices=(0, 1, 2, 3)),
     ],

@@ -190,21 +190,21 @@ class Attendance:
 
     def _note_connection(self, event: inputs.Input) -> None:
         match event:
-            case inputs.Joined(process):
+            case inputs.DevicesJoined(process):
                 self.joined.update(process)
                 self.ready.difference_update(process)
                 self._unconfirmed.difference_update(process)
                 if event.wants_model:
                     self._unconfirmed.update(set(process) - self._confirmed)
-            case inputs.Ready(processes):
+            case inputs.DevicesReady(processes):
                 self.ready.update(*processes)
                 self._alive_at |= dict.fromkeys(chain(*processes), running_time())
             case inputs.Active(devices):
                 self._alive_at |= dict.fromkeys(devices, running_time())
-            case inputs.Left(devices) | inputs.Dismissed(devices):
+            case inputs.DevicesDisconnected(devices) | inputs.Dismissed(devices):
                 self.joined.difference_update(devices)
                 self.ready.difference_update(devices)
-            case inputs.Replied(processes):
+            case inputs.ReplyEnded(processes):
                 for device in self._sent_at.keys() & chain(*processes):
                     self.latest_reply_s[device] = running_time() - self._sent_at.pop(device)
             case inputs.Published():
@@ -223,19 +223,19 @@ class Attendance:
 
 def _note_reply(round: RoundObservations, event: inputs.Input) -> None:
     match event:
-        case inputs.Accepted(devices):
+        case inputs.ReplyAccepted(devices):
             round.accepted.update(devices)
             round.accepted_after_s |= dict.fromkeys(devices, round.seconds)
-        case inputs.Rejected(device) | inputs.Excluded(device):
+        case inputs.ReplyRejected(device) | inputs.Excluded(device):
             round.rejected.add(device)
             round.accepted.discard(device)
         case inputs.Banned(device):
             round.banned.add(device)
         case inputs.Declined(devices):
             round.declined.update(round.sent.intersection(devices))
-        case inputs.Replied(processes):
+        case inputs.ReplyEnded(processes):
             round.answered.update(round.sent & set(chain(*processes)))
         case inputs.Active(devices):
             round.alive_at |= dict.fromkeys(devices, running_time())
-        case inputs.Ready(processes):
+        case inputs.DevicesReady(processes):
             round.alive_at |= dict.fromkeys(chain(*processes), running_time())

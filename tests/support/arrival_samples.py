@@ -23,7 +23,7 @@ class Timetable(ArrivalSource):
     def begin(self, round: int, coordinator: Coordinator) -> Participation:
         if not coordinator.connected:
             processes = [(device,) for device in range(coordinator.devices.count)]
-            coordinator.handle(inputs.Ready(processes, resumes="reply"), self.now)
+            coordinator.handle(inputs.DevicesReady(processes, resumes="reply"), self.now)
         assert may_proceed(coordinator, self.now)
         return Participation()
 

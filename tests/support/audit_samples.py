@@ -153,8 +153,8 @@ class ScriptedAudits:
         for device in cohort.devices:
             replies.add(device, b"values", b"")
         for device in rejected:
-            self.coordinator.handle(inputs.Rejected(device, "invalid"))
-        self.coordinator.handle(inputs.Accepted(sorted(cohort.missing)))
+            self.coordinator.handle(inputs.ReplyRejected(device, "invalid"))
+        self.coordinator.handle(inputs.ReplyAccepted(sorted(cohort.missing)))
         self.coordinator.close()
 
         audit = RoundAudit(

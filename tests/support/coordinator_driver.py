@@ -101,7 +101,7 @@ class Driver:
         state = json.loads(json.dumps(self.coordinator.state()))
         connected = list(self.coordinator.connected.values())
         self.coordinator = self._prepared.coordinator()
-        self.coordinator.handle(inputs.Ready(connected), self.now)
+        self.coordinator.handle(inputs.DevicesReady(connected), self.now)
         self.coordinator.restore(state)
 
     # The devices.
@@ -110,34 +110,34 @@ class Driver:
         """Connect a new process for each device."""
         actions: list[Action] = []
         for device in devices:
-            actions += self.handle(inputs.Joined((device,)))
-            actions += self.handle(inputs.Ready([(device,)]))
+            actions += self.handle(inputs.DevicesJoined((device,)))
+            actions += self.handle(inputs.DevicesReady([(device,)]))
         return actions
 
     def rejoin(self, *devices: int) -> None:
         """Reconnect processes that continue their replies."""
         for device in devices:
-            self.handle(inputs.Joined((device,), is_returning=True))
-            self.handle(inputs.Ready([(device,)], resumes="reply"))
+            self.handle(inputs.DevicesJoined((device,), is_returning=True))
+            self.handle(inputs.DevicesReady([(device,)], resumes="reply"))
 
     def leave(self, *devices: int) -> None:
         for device in devices:
-            self.handle(inputs.Left((device,)))
+            self.handle(inputs.DevicesDisconnected((device,)))
 
     def reply(self, *devices: int) -> list[Action]:
         """Send valid replies. Like a server, accept only those that have not expired."""
         actions: list[Action] = []
         for device in devices:
             if not self.coordinator.owed[(device,)].is_expired:
-                self.handle(inputs.Accepted([device]))
-            actions += self.handle(inputs.Replied([(device,)]))
+                self.handle(inputs.ReplyAccepted([device]))
+            actions += self.handle(inputs.ReplyEnded([(device,)]))
         return actions
 
     def reject(self, *devices: int, code: ErrorCode = "invalid-value") -> None:
         """Send invalid replies."""
         for device in devices:
-            self.handle(inputs.Rejected(device, f"fault of {device}", code))
-            self.handle(inputs.Replied([(device,)]))
+            self.handle(inputs.ReplyRejected(device, f"fault of {device}", code))
+            self.handle(inputs.ReplyEnded([(device,)]))
 
     def decline(self, *devices: int) -> None:
         self.handle(inputs.Declined(devices))

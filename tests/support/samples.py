@@ -286,7 +286,7 @@ def close_with(
     for device, payload in payloads.items():
         replies.accept(device, payload.value_bytes, payload.index_bytes)
     for device in sorted(replies.cohort.missing)[:rejected]:
-        replies.coordinator.handle(inputs.Rejected(device, "malformed"))
+        replies.coordinator.handle(inputs.ReplyRejected(device, "malformed"))
     replies.coordinator.handle(inputs.Claimed(samples or {}))
     return aggregate_and_step(
         state, replies, replies.coordinator.close(), measure_distances=measure

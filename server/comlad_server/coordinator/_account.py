@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Set
 from typing import Any
 
-from comlad_server.coordinator.outputs import Delayed
+from comlad_server.coordinator.outputs import DelayMeasured
 
 INITIAL_BALANCE_S = 60.0
 # Rounds leave this share of the earnings for the end of the run. A device can catch up after it has
@@ -127,7 +127,7 @@ class WaitAccount:
             return math.inf
         return self.balance_s - _RESERVED_SHARE * self.earned_s
 
-    def new_delays(self) -> Delayed | None:
+    def new_delays(self) -> DelayMeasured | None:
         """Return a notice about the devices whose delay exceeds the necessary wait, or None.
 
         A device is reported again only once its delay has doubled.
@@ -141,7 +141,7 @@ class WaitAccount:
         self._unreviewed = set()
         return self._report(reported)
 
-    def all_delays(self, ignored: Set[int] = frozenset()) -> Delayed | None:
+    def all_delays(self, ignored: Set[int] = frozenset()) -> DelayMeasured | None:
         """Return a notice about all devices whose delay exceeds the necessary wait, or None."""
         delays = self._delay_by_device
         devices = delays.keys() - ignored
@@ -166,8 +166,8 @@ class WaitAccount:
     def _notable_s(self) -> float:
         return max(_NOTABLE_DELAY_S, self._necessary_s)
 
-    def _report(self, devices: list[int]) -> Delayed | None:
+    def _report(self, devices: list[int]) -> DelayMeasured | None:
         if not devices:
             return None
         longest_s = max(self._delay_by_device[device] for device in devices)
-        return Delayed(sorted(devices), longest_s, self._necessary_s)
+        return DelayMeasured(sorted(devices), longest_s, self._necessary_s)

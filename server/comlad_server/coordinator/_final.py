@@ -19,7 +19,7 @@ from comlad_server.coordinator._account import WaitAccount
 from comlad_server.coordinator._exchanges import LONGEST_SILENCE_S, SILENCE_S, Exchanges
 from comlad_server.coordinator._timers import Timers
 from comlad_server.coordinator.inputs import Process
-from comlad_server.coordinator.outputs import Action, Delivering, MayFinish
+from comlad_server.coordinator.outputs import Action, FinalModelPending, MayFinish
 
 # The shortest time for which a disconnected device is awaited.
 _RECONNECT_WAIT_S = 5.0
@@ -89,7 +89,7 @@ class FinalWait:
 
         actions: list[Action] = []
         if now >= self._next_notice:
-            actions.append(Delivering(sorted(awaited)))
+            actions.append(FinalModelPending(sorted(awaited)))
             self._next_notice = now + _NOTICE_S
         self.wakeup = min(end, self._next_notice, self._timeouts.earliest())
         return actions

@@ -8,7 +8,7 @@ devices always passes, so the latest notice is never out of date for long.
 import math
 from collections.abc import Iterable
 
-from comlad_server.coordinator.outputs import Action, Delivering, Paused, Waiting
+from comlad_server.coordinator.outputs import Action, DevicesAwaited, FinalModelPending, RoundPaused
 
 _FIRST_INTERVAL_S = 60.0
 _LONGEST_INTERVAL_S = 3600.0
@@ -27,7 +27,7 @@ class Reminders:
         return [action for action in actions if self._passes(action, now)]
 
     def _passes(self, action: Action, now: float) -> bool:
-        if not isinstance(action, Waiting | Paused | Delivering):
+        if not isinstance(action, DevicesAwaited | RoundPaused | FinalModelPending):
             return True
 
         subject = (type(action), action.devices)

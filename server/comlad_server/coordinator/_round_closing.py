@@ -36,10 +36,10 @@ from comlad_server.coordinator.inputs import Process
 from comlad_server.coordinator.outputs import (
     Action,
     DeadlineMissed,
-    Extended,
     MayClose,
-    Paused,
-    StillWaiting,
+    RoundExtended,
+    RoundPaused,
+    RoundStillOpen,
     Stop,
 )
 
@@ -89,7 +89,7 @@ class RoundWait:
         self._had_enough = False  # whether the round had enough updates during that wait
 
         self.wakeup = now
-        self.pause: Paused | None = None
+        self.pause: RoundPaused | None = None
         # The deadline runs from the first review, because until then the driver may be too busy
         # with the previous round to read replies.
         self.is_paused = True
@@ -348,18 +348,18 @@ class RoundWait:
         self._next_extension = now + period_s
 
         if self._settings.waits_without_limit:
-            self._next_notice = math.inf  # `Paused` replaces `StillWaiting`
+            self._next_notice = math.inf  # `RoundPaused` replaces `RoundStillOpen`
             waited_s = now - self._opened_at
-            self.pause = Paused(cohort.round, sorted(cohort.missing), too_few.reason, waited_s)
+            self.pause = RoundPaused(cohort.round, sorted(cohort.missing), too_few.reason, waited_s)
             return [self.pause]
 
         self._next_notice = now + _NOTICE_S
-        repeats_left = math.ceil((give_up_at - now) / period_s) - 1
-        extended = Extended(
+        extensions_left = math.ceil((give_up_at - now) / period_s) - 1
+        extended = RoundExtended(
             round=cohort.round,
             devices=sorted(cohort.unanswered),
             reason=f"round {cohort.round}: {too_few.reason}",
-            repeats_left=repeats_left,
+            extensions_left=extensions_left,
             may_be_skipped=self._may_be_skipped,
         )
         return [*self._report_missing(now), extended]
@@ -410,7 +410,7 @@ class RoundWait:
         actions: list[Action] = []
         if now >= self._next_notice:
             if unanswered := sorted(self._cohort.unanswered):
-                actions = [StillWaiting(self._cohort.round, unanswered, now - self._opened_at)]
+                actions = [RoundStillOpen(self._cohort.round, unanswered, now - self._opened_at)]
             self._next_notice = now + _NOTICE_S
         self.wakeup = min(until, self._next_notice, self._awaited.next_change)
         return actions

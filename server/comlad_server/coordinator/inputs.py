@@ -18,7 +18,7 @@ Process = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class DevicesJoined:
     """A process has opened a stream, which replaces any earlier stream of its devices.
 
     Attributes:
@@ -32,7 +32,7 @@ class Joined:
 
 
 @dataclass(frozen=True, slots=True)
-class Ready:
+class DevicesReady:
     """Processes have finished their setup, and can be sent rounds.
 
     `resumes` is the transfer that a process wants to continue after an `OfferResume`.
@@ -43,7 +43,7 @@ class Ready:
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
+class DevicesDisconnected:
     """The connection of a process has broken. The process may return and continue its round."""
 
     process: Process
@@ -71,10 +71,10 @@ class Declined:
 
 
 @dataclass(frozen=True, slots=True)
-class Replied:
+class ReplyEnded:
     """Processes have sent the last message of their reply, which may be empty or too late.
 
-    The driver must first pass the `Accepted` and `Rejected` inputs for the updates in the reply.
+    The driver must first pass `ReplyAccepted` or `ReplyRejected` for the updates in the reply.
 
     Attributes:
         has_parts: The message was not empty, so a further one may follow even if it was refused.
@@ -95,14 +95,14 @@ class Confirmed:
 
 
 @dataclass(frozen=True, slots=True)
-class Accepted:
+class ReplyAccepted:
     """The updates of these devices are valid."""
 
     devices: Collection[int]
 
 
 @dataclass(frozen=True, slots=True)
-class Rejected:
+class ReplyRejected:
     """A device has sent an invalid update, which proves that it is faulty."""
 
     device: int
@@ -176,7 +176,7 @@ class RollbackPending:
 
 
 @dataclass(frozen=True, slots=True)
-class Revoked:
+class CertificateRevoked:
     """A device is excluded from the next round on, until it joins with a valid certificate."""
 
     device: int
@@ -214,16 +214,16 @@ class Tick:
 
 
 Input = (
-    Joined
-    | Ready
-    | Left
+    DevicesJoined
+    | DevicesReady
+    | DevicesDisconnected
     | Dismissed
     | Active
     | Declined
-    | Replied
+    | ReplyEnded
     | Confirmed
-    | Accepted
-    | Rejected
+    | ReplyAccepted
+    | ReplyRejected
     | Shortened
     | Recovered
     | Claimed
@@ -231,7 +231,7 @@ Input = (
     | Banned
     | Cleared
     | RollbackPending
-    | Revoked
+    | CertificateRevoked
     | MembershipChanged
     | Planned
     | Published

@@ -28,7 +28,7 @@ class OfferResume:
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """Continue the transfer that a process has asked for in `Ready`."""
+    """Continue the transfer that a process has asked for in `DevicesReady`."""
 
     process: Process
 
@@ -65,11 +65,11 @@ class Stop:
     error: RoundError
 
 
-# Notices for the log.
+# Notices for the log. The server reports each as the event of the same name.
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
+class DevicesAwaited:
     """The run cannot start or continue until more of these devices connect."""
 
     devices: list[int]
@@ -77,7 +77,7 @@ class Waiting:
 
 
 @dataclass(frozen=True, slots=True)
-class StillWaiting:
+class RoundStillOpen:
     """A round has been open for `seconds`, and these devices have not replied."""
 
     round: int
@@ -87,26 +87,26 @@ class StillWaiting:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineMissed:
-    """These devices have missed the deadline or fallen silent, `seconds` after the broadcast."""
+    """These devices have missed the deadline or fallen silent, `waited_s` after the broadcast."""
 
     round: int
     devices: list[int]
-    seconds: float
+    waited_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class Extended:
+class RoundExtended:
     """A round has too few replies at its deadline, and stays open for the missing `devices`."""
 
     round: int
     devices: list[int]
     reason: str
-    repeats_left: int  # the number of further such notices before the round is given up
+    extensions_left: int  # the number of further such notices before the round is given up
     may_be_skipped: bool  # whether the round is then skipped; otherwise the run stops
 
 
 @dataclass(frozen=True, slots=True)
-class Paused:
+class RoundPaused:
     """A round has had too few replies for `seconds`, and waits for `devices` without limit."""
 
     round: int
@@ -116,7 +116,7 @@ class Paused:
 
 
 @dataclass(frozen=True, slots=True)
-class Delayed:
+class DelayMeasured:
     """Waiting for these devices has cost `seconds` so far, and the others needed `others_s`."""
 
     devices: list[int]
@@ -125,12 +125,20 @@ class Delayed:
 
 
 @dataclass(frozen=True, slots=True)
-class Delivering:
+class FinalModelPending:
     """The run waits for these devices to confirm the final model."""
 
     devices: list[int]
 
 
-Notice = Waiting | StillWaiting | DeadlineMissed | Extended | Paused | Delayed | Delivering
+Notice = (
+    DevicesAwaited
+    | RoundStillOpen
+    | DeadlineMissed
+    | RoundExtended
+    | RoundPaused
+    | DelayMeasured
+    | FinalModelPending
+)
 Decision = MayOpen | MayClose | MayFinish | Stop
 Action = Send | OfferResume | Resume | Abandon | Decision | Notice

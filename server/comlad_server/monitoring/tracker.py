@@ -41,7 +41,7 @@ from comlad_server.records.events.startup import RunResumed, RunStarted
 from comlad_server.records.events.text import MAX_WARNING_LENGTH, format_devices
 from comlad_server.records.events.training import (
     CheckpointWritten,
-    RepliesLate,
+    DeadlineMissed,
     RoundExtended,
     RoundPaused,
     RoundRecorded,
@@ -263,7 +263,7 @@ class StatusTracker:
                 record = event.record
                 # A device with a failure, such as a script that has skipped, is not late.
                 self._set_late(record.participation.missing.difference(record.failures))
-            case RepliesLate():
+            case DeadlineMissed():
                 self._set_late(set(event.devices))
             case DevicesReady():
                 for device in self._records_of(event.devices):

@@ -30,7 +30,7 @@ from comlad_server.records.events.shutdown import FinalModelPending
 from comlad_server.records.events.startup import DevicesAwaited
 from comlad_server.records.events.text import format_devices
 from comlad_server.records.events.training import (
-    RepliesLate,
+    DeadlineMissed,
     RoundExtended,
     RoundPaused,
     RoundStillOpen,
@@ -265,33 +265,33 @@ class RoundBarrier:
 
     def _report_wait(self, action: Action) -> None:
         match action:
-            case outputs.Waiting(devices, advice):
+            case outputs.DevicesAwaited(devices, advice):
                 self._observe(DevicesAwaited(devices=devices, advice=advice))
-            case outputs.StillWaiting(round, devices, seconds):
+            case outputs.RoundStillOpen(round, devices, seconds):
                 self._observe(RoundStillOpen(round=round, seconds=seconds, devices=devices))
             case outputs.DeadlineMissed():
                 self._report_missed_deadline(action)
-            case outputs.Extended():
+            case outputs.RoundExtended():
                 self._observe(
                     RoundExtended(
                         round=action.round,
                         devices=action.devices,
                         reason=action.reason,
-                        left=action.repeats_left,
+                        extensions_left=action.extensions_left,
                         may_be_skipped=action.may_be_skipped,
                     )
                 )
-            case outputs.Paused(round, devices, reason, seconds):
+            case outputs.RoundPaused(round, devices, reason, seconds):
                 self._observe(
                     RoundPaused(round=round, devices=devices, reason=reason, seconds=seconds)
                 )
-            case outputs.Delivering(devices):
+            case outputs.FinalModelPending(devices):
                 self._observe(FinalModelPending(devices=devices))
-            case outputs.Delayed():
+            case outputs.DelayMeasured():
                 self._observe(DelayMeasured(action))
 
     def _report_missed_deadline(self, missed: outputs.DeadlineMissed) -> None:
-        waited_s = None if self._coordinator.devices.deadline_s else missed.seconds
+        waited_s = None if self._coordinator.devices.deadline_s else missed.waited_s
         if waited_s is not None and self._reported_stall is not None:
             return  # the user has set no deadline, and the stall explains the wait
-        self._observe(RepliesLate(round=missed.round, devices=missed.devices, waited_s=waited_s))
+        self._observe(DeadlineMissed(round=missed.round, devices=missed.devices, waited_s=waited_s))

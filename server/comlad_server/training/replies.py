@@ -127,7 +127,7 @@ class Replies:
         if device not in self.cohort.missing:
             self.stray.append((device, str(error)))
         else:
-            self.coordinator.handle(inputs.Rejected(device, str(error), error.code))
+            self.coordinator.handle(inputs.ReplyRejected(device, str(error), error.code))
 
     def unexpected_reply_error(self, device: int) -> MessageError:
         """The error for a device that has already replied, or does not participate."""
@@ -188,7 +188,7 @@ class Replies:
                 if _has_nonzero(payload.values):
                     self.nonzero.add(device)
         self.updates.collector.add(devices, payloads)
-        self.coordinator.handle(inputs.Accepted(devices))
+        self.coordinator.handle(inputs.ReplyAccepted(devices))
         if self.method.state.is_identified_by_reply:
             for device, value_bytes in zip(devices, values, strict=True):
                 self.updates.checksums[device] = zlib.crc32(value_bytes)

@@ -33,7 +33,11 @@ def in_setup(states: str) -> list[HostStatus]:
 
 def extended(*devices: int, may_be_skipped: bool = False) -> Event:
     return RoundExtended(
-        round=0, devices=list(devices), reason="too few", left=1, may_be_skipped=may_be_skipped
+        round=0,
+        devices=list(devices),
+        reason="too few",
+        extensions_left=1,
+        may_be_skipped=may_be_skipped,
     )
 
 

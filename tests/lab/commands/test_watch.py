@@ -83,7 +83,7 @@ def test_shows_the_faulty_of_many_devices_in_a_table_that_fits() -> None:
         ready(*range(n - 1)),
         DevicesAwaited(devices=[n - 1]),
         round_event(0, n, missing=[150, n - 1], rejected={"77": "[b]too many[/b] bytes"}),
-        RoundExtended(round=1, devices=[1], reason="too few", left=3),
+        RoundExtended(round=1, devices=[1], reason="too few", extensions_left=3),
     )
     console = Console(file=StringIO(), width=110, height=height, force_terminal=True)
 

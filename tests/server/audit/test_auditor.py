@@ -242,7 +242,7 @@ def test_a_replay_repeats_the_recorded_audits_and_makes_no_finding_of_its_own() 
 class TestAnExcludedDevice:
     def tally(self, coordinator: Coordinator, candidates: tuple[int, ...] | None = None) -> Tally:
         cohort = coordinator.open(0, candidates=candidates)
-        coordinator.handle(inputs.Accepted(cohort.devices))
+        coordinator.handle(inputs.ReplyAccepted(cohort.devices))
         coordinator.handle(inputs.Excluded(1, "banned"))
         tally = coordinator.close()
         assert isinstance(tally, Tally)

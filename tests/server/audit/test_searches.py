@@ -197,7 +197,7 @@ def test_a_ban_that_a_restarted_server_restores_announces_its_rollback() -> None
     session = run.simulation.session
 
     opened = session.open_round()
-    session.coordinator.handle(inputs.Rejected(0, "its gradient has overflowed"))
+    session.coordinator.handle(inputs.ReplyRejected(0, "its gradient has overflowed"))
 
     assert opened.cohort.may_be_poisoned
 
@@ -305,7 +305,7 @@ class TestAFullHistory:
     def test_remembers_an_unstored_reply_while_its_device_is_absent(self) -> None:
         run = self.run({1: 2})
         coordinator = run.simulation.session.coordinator
-        coordinator.handle(inputs.Revoked(1, "so that it misses the next round"))
+        coordinator.handle(inputs.CertificateRevoked(1, "so that it misses the next round"))
         run.play()
 
         assert run.history.lacks_replies_of([1])

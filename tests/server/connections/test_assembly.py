@@ -182,7 +182,7 @@ def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.Mo
     for stream in (one, both, one):  # a reply in two chunks, and one between them
         now += 1
         connections.receiver.receive(stream, b"")
-    connections.coordinator.handle(inputs.Rejected(1, "too long"))
+    connections.coordinator.handle(inputs.ReplyRejected(1, "too long"))
     connections.receiver.receive(one, b"")
 
     assert opened.reply_seconds == {(1,): 3, (0, 2): 2}

@@ -90,11 +90,11 @@ class Server:
     def reply(self, *devices: int) -> None:
         for device in devices:
             if self.owed_by(device).exchange.round == self.opened.plan.round:
-                self.dispatcher.handle(inputs.Accepted([device]))
+                self.dispatcher.handle(inputs.ReplyAccepted([device]))
             self.dispatcher.replied((device,))
 
     def leave(self, device: int) -> None:
-        self.dispatcher.handle(inputs.Left((device,)))
+        self.dispatcher.handle(inputs.DevicesDisconnected((device,)))
         self._table.remove(self.streams.pop(device))
 
     def join(self, device: int, key: bytes = KEY) -> pb.Resume | None:

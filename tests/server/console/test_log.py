@@ -27,7 +27,7 @@ from comlad_server.records.events.devices import (
 from comlad_server.records.events.measurements import WaitContinues
 from comlad_server.records.events.startup import DevicesAwaited, RunStarted
 from comlad_server.records.events.training import (
-    RepliesLate,
+    DeadlineMissed,
     RoundExtended,
     TrainingContinued,
     TrainingStalled,
@@ -80,14 +80,18 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
         (DevicesDisconnected(devices=[1]), "WARNING", "device 1 "),
         (StateRestored(round=3, device=1), "INFO", "device 1"),
         (StateLost(round=3, device=1), "WARNING", "device 1"),
-        (RepliesLate(round=2, devices=list(range(12))), "WARNING", "8, 9 and 2 more"),
-        (RepliesLate(round=2, devices=[1], waited_s=61), "WARNING", "no sign of life"),
+        (DeadlineMissed(round=2, devices=list(range(12))), "WARNING", "8, 9 and 2 more"),
+        (DeadlineMissed(round=2, devices=[1], waited_s=61), "WARNING", "no sign of life"),
         (DevicesAwaited(devices=[1]), "WARNING", "device 1"),
         (DevicesAwaited(devices=[0, 1]), "WARNING", "waiting for devices 0, 1"),
         (DevicesCutOff(devices=[1], reason="{x}\x1b[1m"), "WARNING", "{x}�[1m"),
         (ReplyRejected(round=0, device=1, reason="NaN"), "WARNING", "device 1: NaN"),
         (stray(0, 1), "WARNING", "device 1: too many bytes"),
-        (RoundExtended(round=4, devices=[1], reason="too few", left=9), "WARNING", "too few"),
+        (
+            RoundExtended(round=4, devices=[1], reason="too few", extensions_left=9),
+            "WARNING",
+            "too few",
+        ),
     ],
 )
 def test_writes_a_line_for_an_event(

@@ -88,7 +88,7 @@ def test_blames_a_device_only_until_the_wait_ends() -> None:
 
     account.rest(20)
 
-    assert account.new_delays() == outputs.Delayed([3], seconds=15, others_s=0)
+    assert account.new_delays() == outputs.DelayMeasured([3], seconds=15, others_s=0)
 
 
 def test_starts_with_a_minute() -> None:
@@ -231,18 +231,18 @@ def test_pays_for_the_rest_of_a_split_reply_that_is_later_than_expected() -> Non
     driver.open().reply(1, 2, 3, 4)
     driver.work(0, 65)  # its allowance would end after 10 + 60 s
 
-    driver.handle(inputs.Replied([(0,)], has_parts=True))
+    driver.handle(inputs.ReplyEnded([(0,)], has_parts=True))
 
     assert driver.proceeds_at() == 10 + 65 + 10
 
 
 def test_pays_for_the_rest_of_a_split_reply() -> None:
     driver = Driver(tolerate=1, wait_budget=1.0, connected=range(3))
-    driver.handle(inputs.Ready([(3, 4)]))
+    driver.handle(inputs.DevicesReady([(3, 4)]))
     driver.open().reply(0, 1, 2)
 
-    driver.handle(inputs.Accepted([3]))
-    driver.handle(inputs.Replied([(3, 4)]))
+    driver.handle(inputs.ReplyAccepted([3]))
+    driver.handle(inputs.ReplyEnded([(3, 4)]))
 
     # The remaining parts of a reply get 10 s.
     assert driver.proceeds_at() == 10
@@ -256,7 +256,7 @@ def test_blames_a_straggler_only_until_its_own_timeout() -> None:
     driver.work([0, 1], 1000)
 
     # Each gets its expected time plus 60 s. Device 0's 61 s are less than the necessary 80 s.
-    assert driver.coordinator.delays() == outputs.Delayed([1], 80 + 60, 80)
+    assert driver.coordinator.delays() == outputs.DelayMeasured([1], 80 + 60, 80)
 
 
 def test_does_not_blame_a_silent_device_for_a_round_with_too_few_updates() -> None:
@@ -269,7 +269,7 @@ def test_does_not_blame_a_silent_device_for_a_round_with_too_few_updates() -> No
     driver.proceeds_at()
 
     # The wait is necessary until device 4 falls silent, and then free for ten minutes.
-    assert driver.coordinator.delays() == outputs.Delayed([3], 1000 - 60 - 600, 60)
+    assert driver.coordinator.delays() == outputs.DelayMeasured([3], 1000 - 60 - 600, 60)
 
 
 def test_reports_a_silent_device_as_late_instead_of_as_left_out() -> None:
@@ -296,7 +296,7 @@ def test_is_charged_for_a_device_that_joins_at_the_last_moment() -> None:
 
     # The others need 20 s. The rounds may spend nine tenths of that again, plus the initial 60 s.
     assert driver.now == pytest.approx(20 + 18 + 60)
-    assert driver.actions(outputs.Delayed)[0].devices == [4]
+    assert driver.actions(outputs.DelayMeasured)[0].devices == [4]
 
 
 def test_earns_nothing_while_a_busy_server_could_have_closed_the_round() -> None:
@@ -387,19 +387,19 @@ class TestTotals:
 
     def test_do_not_end_with_an_input_whose_time_is_unknown(self) -> None:
         driver = Driver(tolerate=1, wait_budget=1.0).open()
-        driver.coordinator.handle(inputs.Accepted([1, 2, 3, 4]))
+        driver.coordinator.handle(inputs.ReplyAccepted([1, 2, 3, 4]))
 
         driver.now = 10
-        driver.handle(inputs.Replied([(1,), (2,), (3,), (4,)]))
+        driver.handle(inputs.ReplyEnded([(1,), (2,), (3,), (4,)]))
 
         assert driver.waited_s() == (10, 0)
 
     def test_switch_whenever_a_second_awaited_device_comes_or_goes(self) -> None:
         driver = Driver(6, tolerate=1, wait_budget=1.0, connected=range(5)).open()
         driver.reply(1, 2, 3, 4)
-        driver.handle(inputs.Joined((5,)))
+        driver.handle(inputs.DevicesJoined((5,)))
         driver.wait(10)
-        driver.handle(inputs.Ready([(5,)]))
+        driver.handle(inputs.DevicesReady([(5,)]))
         driver.wait(5)
         driver.reply(5)
         driver.wait(20)
@@ -407,7 +407,7 @@ class TestTotals:
 
         driver.proceeds_at()
 
-        assert driver.coordinator.delays() == outputs.Delayed([0], 10 + 20, others_s=5)
+        assert driver.coordinator.delays() == outputs.DelayMeasured([0], 10 + 20, others_s=5)
 
     def test_omit_the_time_in_which_a_needed_device_is_silent(self) -> None:
         driver = self.waiting_for_device_0(quorum=5)
@@ -442,7 +442,7 @@ class TestTotals:
 
     def test_omit_the_pause_between_an_abandoned_round_and_the_final_wait(self) -> None:
         driver = Driver(tolerate=1).open()
-        driver.handle(inputs.Joined((0,), wants_model=True))
+        driver.handle(inputs.DevicesJoined((0,), wants_model=True))
         driver.wait(3)
         driver.handle(inputs.Published())
 
@@ -526,7 +526,7 @@ class TestCrash:
     def test_earns_nothing_after_the_last_round(self) -> None:
         driver = Driver(6, tolerate=1, wait_budget=9.0)
         for device in (0, 1):
-            driver.handle(inputs.Joined((device,), wants_model=True))
+            driver.handle(inputs.DevicesJoined((device,), wants_model=True))
         driver.leave(1)
 
         driver.handle(inputs.Published())

@@ -44,7 +44,7 @@ class TestParticipants:
     def test_share_the_round_of_their_process(self) -> None:
         driver = Driver(per_round=2, connected=())
         everyone = (0, 1, 2, 3, 4)
-        driver.handle(inputs.Ready([everyone]))
+        driver.handle(inputs.DevicesReady([everyone]))
 
         driver.open()
 
@@ -58,8 +58,8 @@ class TestParticipants:
             ({}, 1, None, True),
             ({"per_round": 4}, 2, None, False),
             ({"per_round": 4}, 3, None, True),
-            ({"per_round": 4}, 3, inputs.Revoked(0, "revoked"), False),
-            ({"per_round": 4}, 3, inputs.Revoked(4, "revoked"), True),
+            ({"per_round": 4}, 3, inputs.CertificateRevoked(0, "revoked"), False),
+            ({"per_round": 4}, 3, inputs.CertificateRevoked(4, "revoked"), True),
         ],
     )
     def test_must_be_enough_to_open_a_round(
@@ -73,7 +73,7 @@ class TestParticipants:
 
         assert driver.proceeds_at(100) == (1 if opens else math.inf)
         # The first round ends at 1 s, and the notice is repeated after a minute.
-        assert driver.times(outputs.Waiting) == ([] if opens else [1, 61])
+        assert driver.times(outputs.DevicesAwaited) == ([] if opens else [1, 61])
 
     def test_stop_the_run_if_bans_have_left_too_few(self) -> None:
         driver = Driver(tolerate=1, per_round=4, aggregator=TRIM_ONE)
@@ -140,7 +140,7 @@ class TestBusyProcess:
     def test_may_reply_between_rounds(self) -> None:
         driver = without_device_4()
 
-        assert driver.handle(inputs.Replied([(0,), (4,)])) == []
+        assert driver.handle(inputs.ReplyEnded([(0,), (4,)])) == []
         assert driver.open().cohort.sent == {0, 1, 2, 3, 4}
 
     @pytest.mark.parametrize("keys", [{}, {"grace": 2.0}])
@@ -158,15 +158,19 @@ class TestReturningProcess:
     def returning(self, **keys: Any) -> Driver:
         driver = Driver(tolerate=1, **keys).open()
         driver.leave(0)
-        assert driver.handle(inputs.Joined((0,), is_returning=True)) == [outputs.OfferResume((0,))]
+        assert driver.handle(inputs.DevicesJoined((0,), is_returning=True)) == [
+            outputs.OfferResume((0,))
+        ]
         return driver
 
     @pytest.mark.parametrize("transfer", ["download", "reply"])
     def test_continues_its_transfer(self, transfer: Any) -> None:
-        assert self.returning().handle(inputs.Ready([(0,)], transfer)) == [outputs.Resume((0,))]
+        assert self.returning().handle(inputs.DevicesReady([(0,)], transfer)) == [
+            outputs.Resume((0,))
+        ]
 
     def test_begins_again_if_it_refuses_the_offer(self) -> None:
-        actions = self.returning().handle(inputs.Ready([(0,)]))
+        actions = self.returning().handle(inputs.DevicesReady([(0,)]))
 
         assert actions == [outputs.Abandon((0,)), outputs.Send([(0,)])]
 
@@ -184,7 +188,7 @@ class TestReturningProcess:
         driver.close()
         driver.open()
 
-        assert driver.handle(inputs.Ready([(0,)], transfer)) == actions
+        assert driver.handle(inputs.DevicesReady([(0,)], transfer)) == actions
 
     @pytest.mark.parametrize("is_open", [False, True])
     def test_is_offered_no_round_that_has_closed(self, is_open: bool) -> None:
@@ -192,20 +196,24 @@ class TestReturningProcess:
         if is_open:
             driver.open()
 
-        assert driver.handle(inputs.Joined((4,), is_returning=True)) == [outputs.Abandon((4,))]
+        assert driver.handle(inputs.DevicesJoined((4,), is_returning=True)) == [
+            outputs.Abandon((4,))
+        ]
         assert driver.coordinator.absent() == [4]  # until it is ready
 
     def test_is_offered_nothing_without_proof_that_it_has_the_round(self) -> None:
         driver = Driver().open()
 
-        assert driver.handle(inputs.Joined((0,))) == [outputs.Abandon((0,))]
+        assert driver.handle(inputs.DevicesJoined((0,))) == [outputs.Abandon((0,))]
         assert driver.cohort.status(0) is ReplyStatus.UNSENT
 
     def test_is_offered_nothing_after_an_empty_reply(self) -> None:
         driver = Driver().open()
-        driver.handle(inputs.Replied([(0,)]))
+        driver.handle(inputs.ReplyEnded([(0,)]))
 
-        assert driver.handle(inputs.Joined((0,), is_returning=True)) == [outputs.Abandon((0,))]
+        assert driver.handle(inputs.DevicesJoined((0,), is_returning=True)) == [
+            outputs.Abandon((0,))
+        ]
 
     def test_has_nothing_to_abandon_if_it_has_finished_an_earlier_round(self) -> None:
         driver = Driver()
@@ -217,21 +225,25 @@ class TestReturningProcess:
     def test_is_offered_nothing_if_it_has_different_devices(self) -> None:
         driver = Driver().open()
 
-        actions = driver.handle(inputs.Joined((0, 1), is_returning=True))
+        actions = driver.handle(inputs.DevicesJoined((0, 1), is_returning=True))
 
         assert actions == [outputs.Abandon((0,)), outputs.Abandon((1,))]
 
-    @pytest.mark.parametrize("verdict", [inputs.Accepted([0]), inputs.Rejected(0, "invalid")])
+    @pytest.mark.parametrize(
+        "verdict", [inputs.ReplyAccepted([0]), inputs.ReplyRejected(0, "invalid")]
+    )
     def test_gets_no_second_attempt(self, verdict: inputs.Input) -> None:
         driver = Driver().open()
         driver.handle(verdict)
 
-        assert driver.handle(inputs.Joined((0,), is_returning=True)) == [outputs.Abandon((0,))]
-        assert driver.handle(inputs.Ready([(0,)])) == []
+        assert driver.handle(inputs.DevicesJoined((0,), is_returning=True)) == [
+            outputs.Abandon((0,))
+        ]
+        assert driver.handle(inputs.DevicesReady([(0,)])) == []
 
     def test_is_sent_the_round_again_after_an_empty_reply(self) -> None:
         driver = Driver().open()
-        driver.handle(inputs.Replied([(0,)]))
+        driver.handle(inputs.ReplyEnded([(0,)]))
 
         assert driver.join(0)[-1] == outputs.Send([(0,)])
         assert driver.cohort.status(0) is ReplyStatus.BUSY
@@ -243,8 +255,8 @@ class TestVerdicts:
         driver.reply(0)
         driver.reject(1)
 
-        driver.handle(inputs.Rejected(0, "a duplicate"))
-        driver.handle(inputs.Accepted([1]))
+        driver.handle(inputs.ReplyRejected(0, "a duplicate"))
+        driver.handle(inputs.ReplyAccepted([1]))
         driver.decline(0, 1)
 
         assert (driver.cohort.accepted, driver.cohort.rejected) == ({0}, {1: "fault of 1"})
@@ -329,7 +341,7 @@ def test_reports_every_outage_between_rounds_at_once(too_few: str) -> None:
         driver.open().reply(0, 1)
         driver.close()
 
-    assert driver.times(outputs.Waiting) == [0, 5]
+    assert driver.times(outputs.DevicesAwaited) == [0, 5]
 
 
 def test_has_a_cohort_only_while_a_round_is_open() -> None:

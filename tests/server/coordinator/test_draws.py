@@ -105,8 +105,8 @@ def short_draw() -> Driver:
 
 
 def connect(driver: Driver, process: Process) -> list[Action]:
-    driver.handle(inputs.Joined(process))
-    return driver.handle(inputs.Ready([process]))
+    driver.handle(inputs.DevicesJoined(process))
+    return driver.handle(inputs.DevicesReady([process]))
 
 
 class TestAShortDraw:
@@ -144,10 +144,10 @@ class TestAShortDraw:
         driver = Driver(4, tolerate=1, per_round=4).open()
         driver.reply(0, 1, 2)
         driver.leave(3)
-        driver.handle(inputs.Joined((3,), is_returning=True))
+        driver.handle(inputs.DevicesJoined((3,), is_returning=True))
         driver.close()
 
-        driver.open().handle(inputs.Ready([(3,)], resumes="reply"))
+        driver.open().handle(inputs.DevicesReady([(3,)], resumes="reply"))
 
         assert driver.cohort.participants == (0, 1, 2, 3)
 

@@ -31,7 +31,7 @@ class Delivery:
         self.coordinator = prepare(read_experiment(tables)).coordinator()
         self.actions: list[Action] = []
         for device in wanting:
-            self.coordinator.handle(inputs.Joined((device,), wants_model=True), 0.0)
+            self.coordinator.handle(inputs.DevicesJoined((device,), wants_model=True), 0.0)
         self.coordinator.handle(inputs.Published(needs_reports), 0.0)
 
     def seconds(self, *behaviors: Behavior) -> int:
@@ -75,7 +75,7 @@ def test_names_a_silent_device_and_gives_it_a_minute(tolerate: int) -> None:
     delivery = Delivery(tolerate=tolerate)
 
     assert delivery.seconds(OTHERS) == 60
-    assert outputs.Delivering([4]) in delivery.actions
+    assert outputs.FinalModelPending([4]) in delivery.actions
     assert delivery.coordinator.final_missing == {4}
 
 
@@ -93,7 +93,7 @@ def test_neither_awaits_nor_names_a_device_once_its_ban_is_final(
 def test_does_not_expect_a_banned_device_whose_process_rejoins() -> None:
     delivery = Delivery()
     ban = inputs.Banned(4, "a wrong update", first_round=0, is_provisional=False)
-    rejoins = at(1, inputs.Joined((3, 4), wants_model=True))
+    rejoins = at(1, inputs.DevicesJoined((3, 4), wants_model=True))
 
     assert delivery.seconds(at(0, ban), rejoins, OTHERS) == 2
     assert not delivery.coordinator.final_missing
@@ -102,7 +102,7 @@ def test_does_not_expect_a_banned_device_whose_process_rejoins() -> None:
 def test_expects_a_rejoining_device_that_may_still_be_acquitted() -> None:
     delivery = Delivery(wanting=range(4))
     ban = inputs.Banned(4, "a wrong update", first_round=0, is_provisional=True)
-    rejoins = at(1, inputs.Joined((4,), wants_model=True))
+    rejoins = at(1, inputs.DevicesJoined((4,), wants_model=True))
 
     assert delivery.seconds(at(0, ban), rejoins, OTHERS, confirm(9, 4)) == 9
 
@@ -116,7 +116,9 @@ def test_a_long_download_survives_a_disconnect() -> None:
         return work(4)(now) if now <= 100 else ()
 
     # After a download of 100 s, only the limit of 60 s of silence ends the wait.
-    assert Delivery().seconds(OTHERS, until_100, at(100, inputs.Left((4,)))) == 100 + 60
+    assert (
+        Delivery().seconds(OTHERS, until_100, at(100, inputs.DevicesDisconnected((4,)))) == 100 + 60
+    )
 
 
 def test_attackers_earn_nothing_if_only_they_want_the_model() -> None:
@@ -170,12 +172,12 @@ def test_spends_the_account_once_only_f_devices_remain() -> None:
 
 def test_awaits_a_disconnected_device_briefly() -> None:
     # A device has 5 s to reconnect.
-    assert Delivery().seconds(OTHERS, at(10, inputs.Left((4,)))) == 15
+    assert Delivery().seconds(OTHERS, at(10, inputs.DevicesDisconnected((4,)))) == 15
 
 
 def test_joining_again_gives_no_more_time() -> None:
     def rejoin(_: int) -> list[inputs.Input]:
-        return [inputs.Left((4,)), inputs.Joined((4,), wants_model=True)]
+        return [inputs.DevicesDisconnected((4,)), inputs.DevicesJoined((4,), wants_model=True)]
 
     # The 60 s of silence count from the start of the wait. The other devices confirm at 2 s.
     assert Delivery().seconds(OTHERS, rejoin) == 60
@@ -183,7 +185,7 @@ def test_joining_again_gives_no_more_time() -> None:
 
 
 def test_attackers_cannot_take_turns() -> None:
-    late = at(59, inputs.Joined((4,), wants_model=True))
+    late = at(59, inputs.DevicesJoined((4,), wants_model=True))
 
     assert Delivery(wanting=[3], tolerate=2).seconds(late) == 60
 
@@ -191,8 +193,8 @@ def test_attackers_cannot_take_turns() -> None:
 @pytest.mark.parametrize(
     "event",
     [
-        inputs.Joined((0,), wants_model=True),
-        inputs.Left((0,)),
+        inputs.DevicesJoined((0,), wants_model=True),
+        inputs.DevicesDisconnected((0,)),
         inputs.Confirmed((0,)),
         inputs.Banned(0, "a wrong update", first_round=0),
     ],
@@ -220,7 +222,7 @@ def test_names_the_awaited_devices_every_30_seconds() -> None:
 
     delivery.seconds(OTHERS)
 
-    notices = [outputs.Delivering([0, 1, 2, 3, 4]), outputs.Delivering([4])]
+    notices = [outputs.FinalModelPending([0, 1, 2, 3, 4]), outputs.FinalModelPending([4])]
     assert delivery.actions == [*notices, outputs.MayFinish()]
 
 
@@ -231,17 +233,17 @@ def test_awaits_a_dismissed_device_briefly() -> None:
 
 @pytest.mark.parametrize(("wants_model", "seconds"), [(True, 60), (False, 12)])
 def test_the_latest_stream_of_a_device_decides(wants_model: bool, seconds: int) -> None:
-    returns = at(12, inputs.Joined((4,), wants_model=wants_model))
+    returns = at(12, inputs.DevicesJoined((4,), wants_model=wants_model))
 
-    assert Delivery().seconds(OTHERS, at(10, inputs.Left((4,))), returns) == seconds
+    assert Delivery().seconds(OTHERS, at(10, inputs.DevicesDisconnected((4,))), returns) == seconds
 
 
 def after_a_round(seconds: float, **devices: Any) -> Driver:
     """A run in which all five devices want the model, after one round of this duration."""
     driver = Driver(tolerate=1, **devices)
     for device in range(5):
-        driver.handle(inputs.Joined((device,), wants_model=True))
-        driver.handle(inputs.Ready([(device,)]))
+        driver.handle(inputs.DevicesJoined((device,), wants_model=True))
+        driver.handle(inputs.DevicesReady([(device,)]))
     driver.play([seconds] * 5)
     return driver
 
@@ -322,7 +324,7 @@ def test_an_evaluation_awaits_a_required_device_that_has_left(
     devices: dict[str, Any], seconds: int
 ) -> None:
     others = [inputs.Confirmed((device,)) for device in range(4)]
-    leaves = at(0, *others, inputs.Left((4,)))
-    returns = at(200, inputs.Joined((4,), wants_model=True), inputs.Confirmed((4,)))
+    leaves = at(0, *others, inputs.DevicesDisconnected((4,)))
+    returns = at(200, inputs.DevicesJoined((4,), wants_model=True), inputs.Confirmed((4,)))
 
     assert Delivery(needs_reports=True, **devices).seconds(leaves, returns) == seconds

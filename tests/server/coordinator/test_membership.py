@@ -42,7 +42,7 @@ def test_retiring_does_not_lower_f(devices: dict[str, Any]) -> None:
 
 def test_revoking_the_certificate_of_a_retired_device_does_not_lower_f() -> None:
     driver = without_device_2()
-    driver.handle(inputs.Revoked(2, "its certificate was revoked"))
+    driver.handle(inputs.CertificateRevoked(2, "its certificate was revoked"))
 
     driver.open().reply(*MEMBERS)
 

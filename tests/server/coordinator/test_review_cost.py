@@ -133,7 +133,7 @@ class TestEventsCostTheSameAmongTenTimesAsManyDevices:
         def prepare(count: int) -> Driver:
             driver = new_driver(policy, count, connected=())
             for device in range(count):
-                driver.handle(inputs.Joined((device,), wants_model=True))
+                driver.handle(inputs.DevicesJoined((device,), wants_model=True))
             driver.handle(inputs.Published())
             return driver
 
@@ -155,22 +155,22 @@ def random_inputs(driver: Driver, rng: random.Random) -> list[inputs.Input]:
     process = rng.choice(PROCESSES)
     device = rng.choice(process)
     if device not in driver.coordinator.connected:
-        joined = inputs.Joined(process, is_returning=rng.random() < 0.5, wants_model=True)
-        return [joined, inputs.Ready([process], rng.choice([None, "reply"]))]
+        joined = inputs.DevicesJoined(process, is_returning=rng.random() < 0.5, wants_model=True)
+        return [joined, inputs.DevicesReady([process], rng.choice([None, "reply"]))]
 
-    replied = inputs.Replied([process], has_parts=rng.random() < 0.5)
+    replied = inputs.ReplyEnded([process], has_parts=rng.random() < 0.5)
     weighted_events: list[tuple[float, list[inputs.Input]]] = [
-        (8, [inputs.Accepted(process), replied]),
-        (1, [inputs.Accepted([device])]),
+        (8, [inputs.ReplyAccepted(process), replied]),
+        (1, [inputs.ReplyAccepted([device])]),
         (1, [replied]),
         (8, [inputs.Active(process)]),
-        (3, [inputs.Left(process)]),
-        (1, [inputs.Joined(process, is_returning=True, wants_model=True)]),
+        (3, [inputs.DevicesDisconnected(process)]),
+        (1, [inputs.DevicesJoined(process, is_returning=True, wants_model=True)]),
         (1, [inputs.Dismissed(process)]),
         (1, [inputs.Declined(process)]),
         (1, [inputs.Claimed({device: rng.randint(1, 9)})]),
-        (0.5, [inputs.Rejected(device, "invalid"), replied]),
-        (0.2, [inputs.Revoked(device, "revoked")]),
+        (0.5, [inputs.ReplyRejected(device, "invalid"), replied]),
+        (0.2, [inputs.CertificateRevoked(device, "revoked")]),
         (0.1, [inputs.Banned(device, "banned", driver.round)]),
     ]
     weights, events = zip(*weighted_events, strict=True)
@@ -194,8 +194,8 @@ def random_run(policy: str) -> Iterator[object]:
     driver = new_driver(policy, COUNT, connected=())
     coordinator = driver.coordinator
     for process in PROCESSES:
-        driver.handle(inputs.Joined(process, wants_model=True))
-    driver.handle(inputs.Ready(PROCESSES))
+        driver.handle(inputs.DevicesJoined(process, wants_model=True))
+    driver.handle(inputs.DevicesReady(PROCESSES))
     driver.open()
 
     paces = [(0, 1, 3), (0, 1, 7, 25), (0, 0, 1, 45, 200)]
@@ -237,7 +237,7 @@ class TestAnEventThatAffectsOtherDevices:
     def published(self, *, needs_reports: bool = False, **keys: Any) -> Driver:
         driver = Driver(connected=(), **keys)
         for device in range(5):
-            driver.handle(inputs.Joined((device,), wants_model=True))
+            driver.handle(inputs.DevicesJoined((device,), wants_model=True))
         driver.handle(inputs.Published(needs_reports))
         tick(driver)
         return driver
@@ -252,7 +252,7 @@ class TestAnEventThatAffectsOtherDevices:
     def test_a_revocation_ends_the_wait_for_an_indispensable_device(self) -> None:
         driver = self.published(too_few="wait", always_await=[0])
 
-        driver.handle(inputs.Revoked(0, "revoked"))
+        driver.handle(inputs.CertificateRevoked(0, "revoked"))
 
         assert driver.proceeds_at() == SILENCE_S
 

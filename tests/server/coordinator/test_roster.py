@@ -48,10 +48,10 @@ class TestBan:
 
     def test_outlasts_revocation_and_readmission(self) -> None:
         driver = Driver(tolerate=1)
-        driver.handle(inputs.Revoked(1, "revoked"))
+        driver.handle(inputs.CertificateRevoked(1, "revoked"))
         for device in (1, 2):
             driver.handle(ban(device))
-            driver.handle(inputs.Revoked(device, "revoked"))
+            driver.handle(inputs.CertificateRevoked(device, "revoked"))
         driver.join(2)
 
         assert driver.open().cohort.rejected == dict.fromkeys((1, 2), "failed an audit")
@@ -72,7 +72,7 @@ class TestBan:
 
     def test_ends_the_rounds_of_a_process_once_it_covers_all_of_its_devices(self) -> None:
         driver = Driver(7, tolerate=3, connected=range(3))
-        driver.handle(inputs.Ready([(3, 4), (5, 6)]))
+        driver.handle(inputs.DevicesReady([(3, 4), (5, 6)]))
         for device in (4, 5, 6):
             driver.handle(ban(device))
         driver.round = 1
@@ -132,7 +132,7 @@ class TestRevocation:
         driver = Driver(tolerate=1).open()
         driver.reply(0, 1, 2, 3, 4)
 
-        driver.handle(inputs.Revoked(2, "revoked"))
+        driver.handle(inputs.CertificateRevoked(2, "revoked"))
 
         assert driver.close() == Tally((0, 1, 2, 3, 4), 1)
         driver.open().reply(0, 1, 2, 3, 4)
@@ -145,7 +145,7 @@ class TestRevocation:
         driver = Driver(tolerate=1, connected=[0, 1, 3])
         roster = driver.coordinator.roster
 
-        driver.handle(inputs.Revoked(2, "revoked"))
+        driver.handle(inputs.CertificateRevoked(2, "revoked"))
 
         assert ([*roster.excluded], roster.banned, roster.departed(9)) == ([2], {}, set())
         assert driver.coordinator.absent() == [4]

@@ -68,7 +68,7 @@ class TestFixedDeadline:
         driver = Driver(tolerate=1, deadline_s=5.0)
         driver.now = 100
         driver.open().reply(1, 2, 3, 4)
-        driver.handle(inputs.Replied([(0,)], has_parts=True))
+        driver.handle(inputs.ReplyEnded([(0,)], has_parts=True))
 
         driver.proceeds_at()
 
@@ -145,14 +145,14 @@ class TestWithoutDeadlineOrBudget:
         driver = waiting_for_device_0()
         driver.wait(5)
 
-        driver.handle(inputs.Replied([(0,)]))
+        driver.handle(inputs.ReplyEnded([(0,)]))
 
         assert driver.proceeds_at() == 5
 
     def test_waits_ten_seconds_after_a_misaddressed_reply(self) -> None:
         driver = waiting_for_device_0()
 
-        driver.handle(inputs.Replied([(0,)], has_parts=True))
+        driver.handle(inputs.ReplyEnded([(0,)], has_parts=True))
 
         assert driver.proceeds_at() == 10
 
@@ -166,22 +166,22 @@ class TestWithoutDeadlineOrBudget:
 
     def test_does_not_await_a_process_that_joins_again_after_a_part_of_its_reply(self) -> None:
         driver = Driver(tolerate=1, connected=range(3))
-        driver.handle(inputs.Ready([(3, 4)]))
-        driver.open().handle(inputs.Accepted([3]))
+        driver.handle(inputs.DevicesReady([(3, 4)]))
+        driver.open().handle(inputs.ReplyAccepted([3]))
         driver.handle(inputs.Dismissed([3, 4]))
 
-        driver.handle(inputs.Ready([(3, 4)]))
+        driver.handle(inputs.DevicesReady([(3, 4)]))
 
         assert driver.coordinator.awaited == {0, 1, 2}
 
     def test_gives_the_rest_of_a_split_reply_ten_seconds(self) -> None:
         driver = Driver(tolerate=1, connected=range(3))
-        driver.handle(inputs.Ready([(3, 4)]))
+        driver.handle(inputs.DevicesReady([(3, 4)]))
         driver.open().reply(0, 1, 2)
         driver.wait(5)
 
-        driver.handle(inputs.Accepted([3]))
-        driver.handle(inputs.Replied([(3, 4)]))
+        driver.handle(inputs.ReplyAccepted([3]))
+        driver.handle(inputs.ReplyEnded([(3, 4)]))
 
         assert driver.cohort.status(4) is ReplyStatus.SILENT
         assert driver.proceeds_at() == 15
@@ -194,11 +194,11 @@ class TestWithoutToleratedAttackers:
 
         assert driver.play([1000, 1, 1, 1, 1]) == 1000
         # A long round is reported every 30 s. Device 0 needs 999 s more than the others' 1 s.
-        assert driver.actions(outputs.StillWaiting)[:2] == [
-            outputs.StillWaiting(0, [0], 30),
-            outputs.StillWaiting(0, [0], 60),
+        assert driver.actions(outputs.RoundStillOpen)[:2] == [
+            outputs.RoundStillOpen(0, [0], 30),
+            outputs.RoundStillOpen(0, [0], 60),
         ]
-        assert driver.actions(outputs.Delayed) == [outputs.Delayed([0], 999, 1)]
+        assert driver.actions(outputs.DelayMeasured) == [outputs.DelayMeasured([0], 999, 1)]
         assert len(driver.cohort.accepted) == 5
 
     def test_does_not_apply_before_a_grace_period_is_known(self) -> None:
@@ -213,7 +213,7 @@ class TestWithoutToleratedAttackers:
 
     def test_gives_up_a_needed_device_after_its_empty_reply(self) -> None:
         driver = waiting_for_device_0(tolerate=0, quorum=5)
-        driver.handle(inputs.Replied([(0,)]))
+        driver.handle(inputs.ReplyEnded([(0,)]))
 
         driver.error()
 
@@ -277,7 +277,9 @@ class TestAlwaysAwait:
 
         assert driver.proceeds_at() == max(leaves_at, 5)
 
-    @pytest.mark.parametrize("answer", [inputs.Accepted([0]), inputs.Replied([(0,)])], ids=str)
+    @pytest.mark.parametrize(
+        "answer", [inputs.ReplyAccepted([0]), inputs.ReplyEnded([(0,)])], ids=str
+    )
     def test_suspends_the_deadline_only_until_the_device_answers(
         self, answer: inputs.Input
     ) -> None:
@@ -293,7 +295,7 @@ class TestAlwaysAwait:
     def test_accepts_an_empty_reply_of_the_device(self) -> None:
         driver = waiting_for_device_0(always_await=[0])
 
-        driver.handle(inputs.Replied([(0,)]))
+        driver.handle(inputs.ReplyEnded([(0,)]))
 
         assert driver.proceeds_at() == 0
 
@@ -338,7 +340,7 @@ class TestDisconnectedDevice:
     def test_is_not_awaited_for_the_rest_of_a_split_reply(self) -> None:
         driver = waiting_for_device_0()
         driver.wait(5)
-        driver.handle(inputs.Replied([(0,)], has_parts=True))
+        driver.handle(inputs.ReplyEnded([(0,)], has_parts=True))
 
         driver.leave(0)
 
@@ -391,7 +393,7 @@ class TestDisconnectedDevice:
     def test_is_not_awaited_after_an_empty_reply(self) -> None:
         driver = waiting_for_device_0()
         driver.wait(5)
-        driver.handle(inputs.Replied([(0,)]))
+        driver.handle(inputs.ReplyEnded([(0,)]))
 
         driver.leave(0)
 
@@ -440,8 +442,8 @@ class TestTooFewReplies:
         assert driver.error().error.code == "too-few-replies"
         # The log names the devices at the deadline, or once they are silent, and then every minute.
         assert driver.times(outputs.DeadlineMissed) == [*range(first_s, 600, 60), 600]
-        extensions = driver.actions(outputs.Extended)
-        assert [each.repeats_left for each in extensions[-3:]] == [2, 1, 0]
+        extensions = driver.actions(outputs.RoundExtended)
+        assert [each.extensions_left for each in extensions[-3:]] == [2, 1, 0]
         assert extensions[0].devices == [2, 3, 4]
 
     def test_are_explained_once_per_long_deadline(self) -> None:
@@ -449,16 +451,16 @@ class TestTooFewReplies:
 
         driver.error()
 
-        assert driver.times(outputs.Extended) == [250, 500]
+        assert driver.times(outputs.RoundExtended) == [250, 500]
         # An explanation postpones the next of the shorter notices.
-        assert driver.times(outputs.StillWaiting)[7:9] == [240, 250 + 30]
+        assert driver.times(outputs.RoundStillOpen)[7:9] == [240, 250 + 30]
 
     def test_are_explained_after_ten_seconds_if_no_missing_device_is_connected(self) -> None:
         driver = self.opened(connected=range(2))
 
         driver.wait(20)
 
-        assert driver.times(outputs.Extended) == [10]
+        assert driver.times(outputs.RoundExtended) == [10]
 
     def test_stop_the_run_no_earlier_than_a_deadline_above_ten_minutes(self) -> None:
         driver = self.opened(deadline_s=700.0)
@@ -473,7 +475,7 @@ class TestTooFewReplies:
         driver.leave(2)
 
         assert driver.proceeds_at() == SILENCE_S
-        assert not driver.actions(outputs.Extended)
+        assert not driver.actions(outputs.RoundExtended)
 
     def test_close_the_round_with_a_reply_right_after_the_deadline(self) -> None:
         driver = self.opened(deadline_s=5.0)
@@ -538,7 +540,7 @@ class TestTooFewReplies:
 
     def test_stop_the_run_even_if_a_device_is_active_after_its_empty_reply(self) -> None:
         driver = self.opened()
-        driver.handle(inputs.Replied([(2,)]))
+        driver.handle(inputs.ReplyEnded([(2,)]))
 
         driver.work(2, 1000)
 
@@ -636,7 +638,7 @@ class TestTooFewReplies:
 
         # The balance is 60 s plus nine tenths of the 9,000 s that the first round has earned.
         assert stalls_s == [600 + 60 + 8100, 600]
-        assert driver.coordinator.delays() == outputs.Delayed([3], 60 + 8100, others_s=1000)
+        assert driver.coordinator.delays() == outputs.DelayMeasured([3], 60 + 8100, others_s=1000)
 
     @pytest.mark.parametrize(("per_round", "attackers"), [(1, 1), (2, 2), (3, 2)])
     def test_skip_a_draw_that_may_have_more_attackers_than_its_f(
@@ -672,8 +674,8 @@ class TestTooFewReplies:
         driver.leave(*range(5))
 
         assert driver.wait(1000) is None
-        assert driver.times(outputs.Waiting)[:3] == [0, 60, 120]
-        assert driver.actions(outputs.Waiting)[0] == outputs.Waiting([0, 1, 2, 3, 4])
+        assert driver.times(outputs.DevicesAwaited)[:3] == [0, 60, 120]
+        assert driver.actions(outputs.DevicesAwaited)[0] == outputs.DevicesAwaited([0, 1, 2, 3, 4])
 
         driver.rejoin(2)
         assert driver.wait(4) is None
@@ -689,7 +691,7 @@ class TestTooFewReplies:
             driver.join(0, 1)
             driver.wait(5)
 
-        assert driver.times(outputs.Waiting) == [0, 10]
+        assert driver.times(outputs.DevicesAwaited) == [0, 10]
 
     def test_restart_the_deadline_with_the_first_device_that_returns(self) -> None:
         driver = self.opened(deadline_s=5.0, too_few="stop")
@@ -713,7 +715,7 @@ WITHHOLDING: dict[str, Callable[[Driver], object]] = {
     "declines": lambda driver: driver.decline(3),
     "is silent": lambda driver: None,
     "leaves": lambda driver: driver.leave(3),
-    "replies without an update": lambda driver: driver.handle(inputs.Replied([(3,)])),
+    "replies without an update": lambda driver: driver.handle(inputs.ReplyEnded([(3,)])),
 }
 
 
@@ -827,7 +829,7 @@ class TestNeededSlowDevice:
         driver = self.opened()
         driver.decline(3)
         driver.wait(100)
-        notice = driver.actions(outputs.Extended)[-1]
+        notice = driver.actions(outputs.RoundExtended)[-1]
         assert notice.devices == [2]
 
     def test_is_not_awaited_if_rounds_may_be_skipped(self) -> None:
@@ -904,7 +906,7 @@ def test_attackers_cannot_train_alone_while_the_honest_host_is_offline() -> None
     driver.open().reply(0, 1, 2)
 
     assert driver.wait(300) is None
-    assert driver.actions(outputs.Extended)[-1].devices == [*range(3, 10)]
+    assert driver.actions(outputs.RoundExtended)[-1].devices == [*range(3, 10)]
 
     driver.join(*range(3, 10))
     driver.reply(*range(3, 10))

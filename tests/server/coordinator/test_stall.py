@@ -156,4 +156,4 @@ def test_a_resumed_run_names_its_absent_devices_long_before_a_deadline() -> None
 
     driver.wait(10)
 
-    assert [notice.devices for notice in driver.actions(outputs.Waiting)] == [[6]]
+    assert [notice.devices for notice in driver.actions(outputs.DevicesAwaited)] == [[6]]

@@ -10,7 +10,7 @@ from comlad_server.coordinator import inputs, outputs
 
 
 def advice(driver: Driver) -> str:
-    return driver.actions(outputs.Waiting)[-1].advice
+    return driver.actions(outputs.DevicesAwaited)[-1].advice
 
 
 class TestFirstStart:
@@ -21,14 +21,14 @@ class TestFirstStart:
         driver.join(4)
 
         assert driver.proceeds_at() == 3
-        assert not driver.actions(outputs.Waiting)
+        assert not driver.actions(outputs.DevicesAwaited)
 
     def test_waits_for_all_devices_and_says_so(self) -> None:
         driver = Driver(tolerate=1, connected=range(4))
 
         assert driver.wait(1000) is None
-        assert driver.times(outputs.Waiting)[:3] == [10, 20, 30]
-        assert driver.actions(outputs.Waiting)[0].devices == [4]
+        assert driver.times(outputs.DevicesAwaited)[:3] == [10, 20, 30]
+        assert driver.actions(outputs.DevicesAwaited)[0].devices == [4]
         assert "[devices] quorum and always_await" in advice(driver)
 
     @pytest.mark.parametrize("budget", [0.0, 9.0])
@@ -89,7 +89,7 @@ class TestFirstStart:
     def test_does_not_count_an_excluded_device_toward_a_round(self) -> None:
         driver = Driver(tolerate=1, quorum=4, connected=range(4))
 
-        driver.handle(inputs.Revoked(0, "revoked"))
+        driver.handle(inputs.CertificateRevoked(0, "revoked"))
 
         assert driver.wait(100) is None
 
@@ -113,10 +113,10 @@ class TestFirstStart:
 
     def test_does_not_wait_for_an_excluded_device(self) -> None:
         driver = Driver(tolerate=2, connected=range(4))
-        driver.handle(inputs.Revoked(3, "revoked"))
+        driver.handle(inputs.CertificateRevoked(3, "revoked"))
         assert driver.wait(5) is None
 
-        driver.handle(inputs.Revoked(4, "revoked"))
+        driver.handle(inputs.CertificateRevoked(4, "revoked"))
 
         assert driver.proceeds_at() == 5
 
@@ -124,7 +124,7 @@ class TestFirstStart:
     def test_follows_a_quorum_after_one_deadline(self, keys: dict[str, Any], seconds: int) -> None:
         driver = Driver(quorum=3, connected=range(2), **keys)
         assert driver.wait(25) is None
-        assert driver.times(outputs.Waiting)[0] == seconds
+        assert driver.times(outputs.DevicesAwaited)[0] == seconds
 
         driver.join(2)
 
@@ -190,7 +190,7 @@ class TestResume:
 
     def test_counts_an_absent_and_excluded_device_once(self) -> None:
         driver = Driver(7, tolerate=2, connected=range(5), was_absent={6})
-        driver.handle(inputs.Revoked(6, "revoked"))
+        driver.handle(inputs.CertificateRevoked(6, "revoked"))
 
         # Device 5 is still missing, so the resumed run waits for 60 s.
         assert driver.proceeds_at() == 60

@@ -102,7 +102,9 @@ class TestDelayReports:
         driver.proceeds_at()
 
         # Device 6 is awaited until its 60 s of silence are over.
-        assert driver.actions(outputs.Delayed) == [outputs.Delayed([6], seconds=60, others_s=0)]
+        assert driver.actions(outputs.DelayMeasured) == [
+            outputs.DelayMeasured([6], seconds=60, others_s=0)
+        ]
 
     def test_name_a_slow_device_whenever_its_delay_has_doubled(self) -> None:
         driver = Driver(tolerate=1)
@@ -110,19 +112,19 @@ class TestDelayReports:
             driver.play([1, 1, 6, 1, 1])
 
         # Each round adds a delay of 5 s to the others' 1 s. Reports start at a delay of 10 s.
-        assert driver.actions(outputs.Delayed) == [
-            outputs.Delayed([2], seconds=10, others_s=2),
-            outputs.Delayed([2], seconds=20, others_s=4),
-            outputs.Delayed([2], seconds=40, others_s=8),
+        assert driver.actions(outputs.DelayMeasured) == [
+            outputs.DelayMeasured([2], seconds=10, others_s=2),
+            outputs.DelayMeasured([2], seconds=20, others_s=4),
+            outputs.DelayMeasured([2], seconds=40, others_s=8),
         ]
-        assert driver.coordinator.delays() == outputs.Delayed([2], seconds=45, others_s=9)
+        assert driver.coordinator.delays() == outputs.DelayMeasured([2], seconds=45, others_s=9)
 
     def test_charge_each_device_until_its_own_reply(self) -> None:
         driver = Driver(7, tolerate=2)
 
         driver.play([3, 31, 1, 1, 1, 1, 1])
 
-        assert driver.coordinator.delays() == outputs.Delayed([1], seconds=30, others_s=1)
+        assert driver.coordinator.delays() == outputs.DelayMeasured([1], seconds=30, others_s=1)
 
     def test_charge_a_silent_device_until_the_round_closes(self) -> None:
         driver = Driver(tolerate=1)
@@ -130,7 +132,9 @@ class TestDelayReports:
         driver.play([math.inf, 1, 1, 1, 1])
 
         # The round closes after 60 s of silence, of which the others needed 1 s.
-        assert driver.actions(outputs.Delayed) == [outputs.Delayed([0], seconds=59, others_s=1)]
+        assert driver.actions(outputs.DelayMeasured) == [
+            outputs.DelayMeasured([0], seconds=59, others_s=1)
+        ]
 
     @pytest.mark.parametrize(("slow_s", "others_s"), [(10.5, 1), (39, 20)])
     def test_omit_a_short_delay(self, slow_s: float, others_s: float) -> None:
@@ -138,7 +142,7 @@ class TestDelayReports:
 
         driver.play([slow_s, *[others_s] * 4])
 
-        assert not driver.actions(outputs.Delayed)
+        assert not driver.actions(outputs.DelayMeasured)
         assert driver.coordinator.delays() is None
 
     def test_charge_a_round_once_even_if_the_driver_ticks_again(self) -> None:
@@ -147,7 +151,10 @@ class TestDelayReports:
         driver.wait(20)
         driver.reply(0)
 
-        assert driver.handle(inputs.Tick()) == [outputs.Delayed([0], 20, 0), outputs.MayClose()]
+        assert driver.handle(inputs.Tick()) == [
+            outputs.DelayMeasured([0], 20, 0),
+            outputs.MayClose(),
+        ]
         assert driver.handle(inputs.Tick()) == [outputs.MayClose()]
 
     def test_state_the_longest_delay_of_several_devices(self) -> None:
@@ -155,14 +162,14 @@ class TestDelayReports:
 
         driver.play([0, 0, 0, 25, 0, 10, 0])
 
-        assert driver.actions(outputs.Delayed) == [outputs.Delayed([3, 5], 25, 0)]
-        assert driver.coordinator.delays() == outputs.Delayed([3, 5], 25, 0)
+        assert driver.actions(outputs.DelayMeasured) == [outputs.DelayMeasured([3, 5], 25, 0)]
+        assert driver.coordinator.delays() == outputs.DelayMeasured([3, 5], 25, 0)
 
 
 def test_repeated_replies_do_not_move_the_median_that_sets_the_number_of_audits() -> None:
     driver = Driver(tolerate=1).open()
     for _ in range(5):  # after an empty reply, a device that rejoins gets the round again
-        driver.handle(inputs.Replied([(4,)], has_parts=False))
+        driver.handle(inputs.ReplyEnded([(4,)], has_parts=False))
         driver.rejoin(4)
     driver.wait(3)
 

@@ -74,8 +74,8 @@ class TestF:
     def test_is_lowered_once_by_every_excluded_device(self) -> None:
         driver = ten()
         driver.handle(inputs.Banned(0, "failed an audit", 0))
-        driver.handle(inputs.Revoked(0, "revoked"))
-        driver.handle(inputs.Revoked(1, "revoked"))
+        driver.handle(inputs.CertificateRevoked(0, "revoked"))
+        driver.handle(inputs.CertificateRevoked(1, "revoked"))
 
         # f = 3, minus devices 0 and 1.
         assert replied(driver, 8).close() == Tally(tuple(range(2, 10)), 1)
@@ -169,7 +169,7 @@ class TestShortfall:
 
     def test_includes_the_first_rejection_but_no_exclusion(self) -> None:
         driver = five()
-        driver.handle(inputs.Revoked(0, "revoked"))
+        driver.handle(inputs.CertificateRevoked(0, "revoked"))
 
         reason = str(shortfall(replied(driver, 0, 4)))
 
@@ -403,7 +403,7 @@ class TestWeights:
 
     def test_forget_the_false_count_of_a_revoked_device(self) -> None:
         driver = weighted((20, 20, 20, 20, 1000))
-        driver.handle(inputs.Revoked(4, "revoked"))
+        driver.handle(inputs.CertificateRevoked(4, "revoked"))
 
         assert f_and_weights(replied(driver, 4)) == (0, [20] * 4)
 

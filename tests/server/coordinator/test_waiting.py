@@ -46,9 +46,19 @@ def test_reminders_double_their_interval_up_to_an_hour() -> None:
     def passing_minutes(notice: outputs.Notice, minutes: range) -> list[int]:
         return [minute for minute in minutes if reminders.filter([notice], 60 * minute)]
 
-    assert passing_minutes(outputs.Waiting([1]), range(200)) == [0, 1, 3, 7, 15, 31, 63, 123, 183]
-    assert passing_minutes(outputs.Waiting([2]), range(200, 205)) == [200, 201, 203]
-    assert passing_minutes(outputs.Delivering([2]), range(205, 207)) == [205, 206]
+    assert passing_minutes(outputs.DevicesAwaited([1]), range(200)) == [
+        0,
+        1,
+        3,
+        7,
+        15,
+        31,
+        63,
+        123,
+        183,
+    ]
+    assert passing_minutes(outputs.DevicesAwaited([2]), range(200, 205)) == [200, 201, 203]
+    assert passing_minutes(outputs.FinalModelPending([2]), range(205, 207)) == [205, 206]
 
 
 def test_a_round_is_paused_until_it_has_enough_updates() -> None:
@@ -66,7 +76,7 @@ def test_a_round_is_paused_until_it_has_enough_updates() -> None:
     pauses.append(driver.coordinator.pause)
 
     reason = "2 of 3 devices replied, but the quorum is 3"
-    assert pauses == [None, outputs.Paused(0, [2], reason, seconds=10), None]
+    assert pauses == [None, outputs.RoundPaused(0, [2], reason, seconds=10), None]
 
 
 @pytest.mark.parametrize("absent", [(), (0, 1)], ids=["others stay", "all leave"])
@@ -94,7 +104,7 @@ def test_a_notice_follows_a_change_of_the_missing_devices() -> None:
     driver.reply(1)
     driver.wait(60)
 
-    assert [notice.devices for notice in driver.actions(outputs.Paused)][-2:] == [[1, 2], [2]]
+    assert [notice.devices for notice in driver.actions(outputs.RoundPaused)][-2:] == [[1, 2], [2]]
 
 
 def test_a_skip_at_one_device_does_not_use_up_the_round_of_an_absent_device() -> None:
@@ -114,7 +124,7 @@ def test_a_skip_at_one_device_does_not_use_up_the_round_of_an_absent_device() ->
 def test_waits_for_the_restart_of_a_script_whose_device_has_sent_an_empty_reply() -> None:
     driver = Driver(3, too_few="wait", always_await=[2]).open()
     driver.reply(0, 1)
-    driver.handle(inputs.Replied([(2,)]))
+    driver.handle(inputs.ReplyEnded([(2,)]))
     driver.leave(2)
 
     assert driver.wait(_HOUR_S) is None
@@ -151,7 +161,7 @@ def test_a_first_start_waits_for_the_device(settings: dict[str, Any]) -> None:
     driver = Driver(3, connected=[0, 1], too_few="wait", **settings)
 
     assert driver.wait(_HOUR_S) is None
-    assert 0 < len(driver.actions(outputs.Waiting)) < 10
+    assert 0 < len(driver.actions(outputs.DevicesAwaited)) < 10
     driver.join(2)
 
     assert driver.proceeds_at(0) == _HOUR_S
@@ -165,7 +175,7 @@ def test_a_first_start_says_what_it_waits_for(settings: dict[str, Any]) -> None:
 
     driver.wait(10)
 
-    assert driver.actions(outputs.Waiting)[0].devices == [1, 2]
+    assert driver.actions(outputs.DevicesAwaited)[0].devices == [1, 2]
 
 
 def test_a_first_start_needs_the_device_for_ten_seconds_without_interruption() -> None:
@@ -196,7 +206,7 @@ def test_the_devices_of_a_resumed_run_need_not_be_connected_together() -> None:
 def final_wait(**settings: Any) -> Driver:
     """The wait for the final model, which device 2 has asked for before it left."""
     driver = Driver(3, too_few="wait", **settings)
-    driver.handle(inputs.Joined((2,), wants_model=True))
+    driver.handle(inputs.DevicesJoined((2,), wants_model=True))
     driver.leave(2)
     driver.handle(inputs.Published())
     return driver
@@ -207,7 +217,7 @@ def test_the_final_model_waits_for_the_device(settings: dict[str, Any]) -> None:
     driver = final_wait(**settings)
 
     assert driver.proceeds_at(_HOUR_S) == math.inf
-    assert len(driver.actions(outputs.Delivering)) < 10
+    assert len(driver.actions(outputs.FinalModelPending)) < 10
     driver.handle(inputs.Confirmed((2,)))
 
     assert driver.proceeds_at(0) == _HOUR_S
@@ -216,7 +226,7 @@ def test_the_final_model_waits_for_the_device(settings: dict[str, Any]) -> None:
 def test_the_final_model_does_not_wait_for_a_revoked_device() -> None:
     driver = final_wait(quorum=3)
 
-    driver.handle(inputs.Revoked(2, "stolen"))
+    driver.handle(inputs.CertificateRevoked(2, "stolen"))
 
     # Only the 5 s that any device has to reconnect remain.
     assert driver.proceeds_at() == 5

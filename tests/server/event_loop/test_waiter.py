@@ -18,7 +18,7 @@ from comlad_server.records.events.measurements import DelayMeasured, WaitContinu
 from comlad_server.records.events.shutdown import FinalModelPending
 from comlad_server.records.events.startup import DevicesAwaited
 from comlad_server.records.events.training import (
-    RepliesLate,
+    DeadlineMissed,
     RoundExtended,
     RoundPaused,
     RoundStillOpen,
@@ -90,7 +90,7 @@ class Server:
 
     def wait_for_final_model(self) -> None:
         """Publish a model that only device 4 wants."""
-        self.driver.handle(inputs.Joined((4,), wants_model=True))
+        self.driver.handle(inputs.DevicesJoined((4,), wants_model=True))
         self.driver.handle(inputs.Published())
         asyncio.run(self.barrier.wait_for_final_model())
 
@@ -135,7 +135,7 @@ class TestRound:
             server.wait()
 
         assert isinstance(server.events[0], TrainingStalled)
-        assert RepliesLate(round=0, devices=[4]) in server.events
+        assert DeadlineMissed(round=0, devices=[4]) in server.events
 
     def test_is_abandoned_if_an_evaluation_ends_the_run(self) -> None:
         server = Server()
@@ -152,7 +152,7 @@ class TestRound:
         server.wait()
 
         assert server.events == [
-            RepliesLate(round=0, devices=[5, 6]),
+            DeadlineMissed(round=0, devices=[5, 6]),
         ]
 
     def test_reports_the_wait_for_a_silent_device(self) -> None:
@@ -163,8 +163,8 @@ class TestRound:
 
         assert server.events == [
             RoundStillOpen(round=0, seconds=30, devices=[4]),
-            DelayMeasured(outputs.Delayed([4], seconds=60, others_s=0)),
-            RepliesLate(round=0, devices=[4], waited_s=60),
+            DelayMeasured(outputs.DelayMeasured([4], seconds=60, others_s=0)),
+            DeadlineMissed(round=0, devices=[4], waited_s=60),
         ]
 
     def test_reports_its_extensions_and_then_stops_the_run(self) -> None:
@@ -176,7 +176,9 @@ class TestRound:
 
         # The notices are due every minute from 10 s to 550 s.
         reason = "round 0: 4 of 5 devices replied, but the quorum is 5"
-        extended = RoundExtended(round=0, devices=[4], reason=reason, left=9, may_be_skipped=False)
+        extended = RoundExtended(
+            round=0, devices=[4], reason=reason, extensions_left=9, may_be_skipped=False
+        )
         assert server.events[1] == extended  # after the stall
         assert server.driver.now == 600
 
@@ -229,7 +231,7 @@ class TestRound:
         assert (first.devices, second.devices) == ([4], [4])
         assert second.reason == f"{first.reason}; also disconnected: device 0"
         # The user has set no deadline, and training does not continue without the device.
-        assert not any(isinstance(event, RepliesLate) for event in server.events)
+        assert not any(isinstance(event, DeadlineMissed) for event in server.events)
 
 
 class TestStart:

@@ -102,7 +102,7 @@ def test_an_uncompressed_first_update_is_setup(tmp_path: Path) -> None:
 
 def open_round(dimension: int) -> OpenRound:
     session = Session(linear(dimension, compressor={"dtype": "float64"}))
-    session.coordinator.handle(inputs.Ready([(0,), (1, 2)]))
+    session.coordinator.handle(inputs.DevicesReady([(0,), (1, 2)]))
     opened = session.open_round()
     session.coordinator.handle(inputs.Planned())
     return opened

@@ -85,7 +85,7 @@ def test_refuses_a_reply_to_a_round_that_a_busy_process_was_not_sent() -> None:
     prepared = shared_run()
     plan = replace(first_plan(prepared), round=1)
     coordinator = prepared.coordinator()
-    coordinator.handle(inputs.Ready([(3,)]))
+    coordinator.handle(inputs.DevicesReady([(3,)]))
     for round in range(2):
         coordinator.open(round)
         coordinator.handle(inputs.Planned())
@@ -110,7 +110,7 @@ def test_a_late_reply_is_not_a_fault_if_sanctions_have_ended_the_wait(
     prepared = shared_run()
     plan = first_plan(prepared)
     coordinator = prepared.coordinator()
-    coordinator.handle(inputs.Ready([(3, 4)]))
+    coordinator.handle(inputs.DevicesReady([(3, 4)]))
     coordinator.open(0)
     coordinator.handle(inputs.Planned())
     for sanction in sanctions:
@@ -137,12 +137,12 @@ def test_late_replies_are_not_faults_until_a_rejoined_process_has_caught_up(
     coordinator = prepared.coordinator()
     coordinator.open(0)
     coordinator.handle(inputs.Planned())
-    coordinator.handle(inputs.Ready([(3, 4)]))
+    coordinator.handle(inputs.DevicesReady([(3, 4)]))
     coordinator.open(1)
     coordinator.handle(inputs.Planned())
-    coordinator.handle(inputs.Replied([(3, 4)], has_parts=True))  # too late for round 0
+    coordinator.handle(inputs.ReplyEnded([(3, 4)], has_parts=True))  # too late for round 0
     if has_caught_up:
-        coordinator.handle(inputs.Replied([(3, 4)], has_parts=True))  # in time for round 1
+        coordinator.handle(inputs.ReplyEnded([(3, 4)], has_parts=True))  # in time for round 1
     for round in (2, 3):
         coordinator.open(round)
         coordinator.handle(inputs.Planned())
@@ -158,7 +158,7 @@ def test_late_replies_are_not_faults_until_a_rejoined_process_has_caught_up(
 def test_a_process_that_joins_during_a_round_is_judged_on_its_reply_to_that_round() -> None:
     inbox, plan, _ = open_inbox(shared_run())
     inbox.replies.coordinator.handle(inputs.Planned())
-    inbox.replies.coordinator.handle(inputs.Ready([(3, 4)]))
+    inbox.replies.coordinator.handle(inputs.DevicesReady([(3, 4)]))
 
     reject(inbox, (3, 4), reply_to(plan, [GOOD, dense_payload(np.ones(1))]))
 

@@ -12,7 +12,7 @@ from comlad_server.records.events.measurements import WaitContinues
 from comlad_server.records.events.shutdown import RunFinished, RunStopped
 from comlad_server.records.events.startup import RunStarted
 from comlad_server.records.events.training import (
-    RepliesLate,
+    DeadlineMissed,
     RoundExtended,
     RoundStillOpen,
     TrainingContinued,
@@ -48,7 +48,7 @@ def test_knows_the_state_of_the_run(events: list[Event], state: RunState) -> Non
 
 
 def test_has_a_reason_while_a_round_stays_open() -> None:
-    repeated = RoundExtended(round=4, devices=[1], reason="round 4: 2 replies", left=9)
+    repeated = RoundExtended(round=4, devices=[1], reason="round 4: 2 replies", extensions_left=9)
     tracker = tracker_after(STARTED, repeated, round_event(3, 3))
     tracker.observe(WaitContinues(round=4, unanswered={1}))
 
@@ -61,7 +61,9 @@ def test_has_a_reason_while_a_round_stays_open() -> None:
 
 
 def test_stops_naming_a_device_that_has_replied_after_the_deadline() -> None:
-    extended = RoundExtended(round=4, devices=[1, 2], reason="round 4: 1 of 3 replied", left=9)
+    extended = RoundExtended(
+        round=4, devices=[1, 2], reason="round 4: 1 of 3 replied", extensions_left=9
+    )
 
     status = tracker_after(STARTED, extended, WaitContinues(round=4, unanswered={2})).status()
 
@@ -98,7 +100,7 @@ def test_names_only_the_devices_that_are_still_computing(computing: list[int]) -
     "wait",
     [
         RoundStillOpen(round=1, seconds=30, devices=[2]),
-        RoundExtended(round=1, devices=[2], reason="too few", left=9),
+        RoundExtended(round=1, devices=[2], reason="too few", extensions_left=9),
     ],
 )
 @pytest.mark.parametrize("later", [WaitContinues(), WaitContinues(round=2, unanswered={2})])
@@ -111,7 +113,7 @@ def test_forgets_the_wait_of_a_closed_round_before_it_is_recorded(
 
 
 def test_a_round_stays_overdue_after_a_different_device_has_rejoined() -> None:
-    extended = RoundExtended(round=4, devices=[1], reason="too few", left=9)
+    extended = RoundExtended(round=4, devices=[1], reason="too few", extensions_left=9)
 
     status = tracker_after(STARTED, extended, STALLED, TrainingContinued()).status()
 
@@ -164,7 +166,7 @@ def test_says_which_devices_have_a_revoked_key() -> None:
 
 
 def test_knows_which_devices_are_connected_or_late() -> None:
-    late = RepliesLate(round=1, devices=[0, 2])
+    late = DeadlineMissed(round=1, devices=[0, 2])
 
     tracker = tracker_after(ready(0, 1), round_event(0, 3, missing=[2]), late)
 

@@ -50,8 +50,8 @@ class ArrivalSource:
         if not coordinator.connected:
             # All devices act in unison, so one exchange suffices.
             everyone = tuple(coordinator.devices.members)
-            coordinator.handle(inputs.Joined(everyone))
-            coordinator.handle(inputs.Ready([everyone]))
+            coordinator.handle(inputs.DevicesJoined(everyone))
+            coordinator.handle(inputs.DevicesReady([everyone]))
         if not may_proceed(coordinator):
             reason = f"round {round}: too few devices are left for [devices] per_round"
             raise RoundError(reason, code="too-few-replies")
@@ -65,7 +65,7 @@ class ArrivalSource:
         """Deliver replies until the round may close. `sent` lists the recipients of its plan."""
         coordinator = network.coordinator
         network.receive(sent)
-        coordinator.handle(inputs.Replied(sent))
+        coordinator.handle(inputs.ReplyEnded(sent))
 
         now = None
         while not may_proceed(coordinator, now):
@@ -124,7 +124,7 @@ class RecordedArrivals(ArrivalSource):
 
         everyone = set(coordinator.devices.members)
         coordinator.handle(inputs.Dismissed(everyone))
-        coordinator.handle(inputs.Ready([(device,) for device in sorted(everyone)]))
+        coordinator.handle(inputs.DevicesReady([(device,) for device in sorted(everyone)]))
         return recorded
 
     def broadcast(self, opened: OpenRound, coordinator: Coordinator) -> list[Action]:
@@ -134,7 +134,7 @@ class RecordedArrivals(ArrivalSource):
         for device in recorded.excluded:
             coordinator.handle(inputs.Excluded(device, recorded.rejected.get(device, "")))
         for device, reason in recorded.rejected.items():
-            coordinator.handle(inputs.Rejected(device, reason))
+            coordinator.handle(inputs.ReplyRejected(device, reason))
         coordinator.handle(inputs.Declined(recorded.declined))
         return actions
 
@@ -158,6 +158,6 @@ class RecordedArrivals(ArrivalSource):
         recorded = self._rounds[cohort.round]
         arrived = recorded.accepted(coordinator.devices.count)
         senders = [process for process in coordinator.owed if not arrived.isdisjoint(process)]
-        coordinator.handle(inputs.Replied(senders))
+        coordinator.handle(inputs.ReplyEnded(senders))
         abandoned = set(cohort.with_status(ReplyStatus.BUSY))
         coordinator.handle(inputs.Dismissed(abandoned))

@@ -85,7 +85,7 @@ class SimulatedClock(ArrivalSource):
         if self._withholding and coordinator.devices.wait_budget is not None:
             self._deliver_withheld(network)
         # Attackers that are still withholding have missed the round, and send empty replies.
-        coordinator.handle(inputs.Replied(self._withholding), self.now)
+        coordinator.handle(inputs.ReplyEnded(self._withholding), self.now)
         self._withholding = []
 
     def charge_gradients(self, count: float, workload: Workload) -> None:
@@ -146,7 +146,7 @@ class SimulatedClock(ArrivalSource):
                 self._disconnect(process, coordinator)
 
         present = [process for process in self._processes if process not in self._absent]
-        coordinator.handle(inputs.Ready(present, resumes="reply"), self.now)
+        coordinator.handle(inputs.DevicesReady(present, resumes="reply"), self.now)
         # Let the coordinator see the start of the run before any scheduled absence begins.
         may_proceed(coordinator, self.now)
 
@@ -164,7 +164,7 @@ class SimulatedClock(ArrivalSource):
             self._banned.remove(process)
             self._processes.append(process)
             if process not in self._absent:
-                coordinator.handle(inputs.Ready([process]), self.now)
+                coordinator.handle(inputs.DevicesReady([process]), self.now)
 
     def _disconnect(self, process: Process, coordinator: Coordinator) -> None:
         self._timeline.cancel(process, self.now)
@@ -320,7 +320,7 @@ class SimulatedClock(ArrivalSource):
         for process, activity in self._timeline.activities(self.now).items():
             if activity.remaining_bytes == math.inf:  # its link has failed for good
                 self._timeline.cancel(process, self.now)
-                coordinator.handle(inputs.Left(process), self.now)
+                coordinator.handle(inputs.DevicesDisconnected(process), self.now)
                 continue
             # The first measurement of an exchange cannot show that its link carries data.
             previous_bytes = self._remaining_bytes.get(process, activity.remaining_bytes)
@@ -351,9 +351,9 @@ class SimulatedClock(ArrivalSource):
                 self._absent.add(process)
                 self._timeline.cancel(process, self.now)
                 self._withholding = [other for other in self._withholding if other != process]
-                coordinator.handle(inputs.Left(process), self.now)
+                coordinator.handle(inputs.DevicesDisconnected(process), self.now)
             elif not is_absent and process in self._absent:
                 self._absent.remove(process)
-                coordinator.handle(inputs.Joined(process), self.now)
-                actions += coordinator.handle(inputs.Ready([process]), self.now)
+                coordinator.handle(inputs.DevicesJoined(process), self.now)
+                actions += coordinator.handle(inputs.DevicesReady([process]), self.now)
         return actions

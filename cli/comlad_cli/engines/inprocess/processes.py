@@ -81,7 +81,7 @@ class SimulatedProcesses:
     def receive(self, groups: Iterable[Process]) -> None:
         """Pass the updates of these groups to the server, unless they have expired.
 
-        The caller must then tell the coordinator that the groups have `Replied`.
+        The caller must then pass `ReplyEnded` for these groups to the coordinator.
         """
         owed = self.coordinator.owed
         devices = self._owing_devices([group for group in groups if not owed[group].is_expired])
@@ -94,7 +94,7 @@ class SimulatedProcesses:
         self.receive(arrivals)
         actions: list[Action] = []
         for group, time in arrivals.items():
-            actions += self.coordinator.handle(inputs.Replied([group]), time)
+            actions += self.coordinator.handle(inputs.ReplyEnded([group]), time)
         return self.send(actions)
 
     def count_expired(self, process: Process, size: int) -> None:

@@ -208,11 +208,11 @@ class Dispatcher:
         self._purposes.joined(process)
         traffic = self._owed.get(process)
         if traffic is None or self.opened is None:
-            self.handle(inputs.Joined(process, wants_model=stream.wants_model))
+            self.handle(inputs.DevicesJoined(process, wants_model=stream.wants_model))
             return None
 
         is_returning = stream.has_process_key(traffic.process_key)
-        actions = self.handle(inputs.Joined(process, is_returning, stream.wants_model))
+        actions = self.handle(inputs.DevicesJoined(process, is_returning, stream.wants_model))
         if outputs.OfferResume(process) not in actions:
             return None
         return pb.Resume(plan_id=traffic.plan_id, offset=self._uploads.received(process))
@@ -222,10 +222,10 @@ class Dispatcher:
         process = stream.devices
         traffic = self._owed.get(process)
         if traffic is None or resume is None:
-            self.handle(inputs.Ready([process]))
+            self.handle(inputs.DevicesReady([process]))
             return
 
-        actions = self.handle(inputs.Ready([process], _resumed_transfer(traffic, resume)))
+        actions = self.handle(inputs.DevicesReady([process], _resumed_transfer(traffic, resume)))
         if outputs.Resume(process) not in actions:
             return
         if resume.has_round:
@@ -247,7 +247,7 @@ class Dispatcher:
         """Announce the last message of a reply."""
         traffic = self._owed.pop(process)
         traffic.broadcast = None  # frees the model at once
-        self.handle(inputs.Replied([process], has_parts))
+        self.handle(inputs.ReplyEnded([process], has_parts))
 
     def _measure_activity(self) -> None:
         """Tell the coordinator which devices have transferred data since the last measurement."""

@@ -81,7 +81,7 @@ class StreamLifecycle:
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended; the open round waits only briefly for its return."""
         if stream in self.streams:  # otherwise the server has already removed it
-            self.dispatcher.handle(inputs.Left(stream.devices))
+            self.dispatcher.handle(inputs.DevicesDisconnected(stream.devices))
             self._remove(stream)
         stream.outbox.discard_unsent()
 
@@ -98,7 +98,7 @@ class StreamLifecycle:
 
     def exclude_revoked(self, device: int, reason: str) -> None:
         """Exclude a device whose certificate was revoked, whether or not it is connected."""
-        self.dispatcher.handle(inputs.Revoked(device, reason))
+        self.dispatcher.handle(inputs.CertificateRevoked(device, reason))
 
     def drop_if_banned(self, device: int) -> None:
         """End the stream of a device if all devices on it have a final ban."""

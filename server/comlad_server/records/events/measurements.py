@@ -7,7 +7,7 @@ from collections.abc import Mapping, Set
 
 from comlad.algorithms.aggregation import Weighting
 from comlad.rounds.device_settings import Devices
-from comlad_server.coordinator.outputs import Delayed
+from comlad_server.coordinator import outputs
 from comlad_server.records.device_record import DeviceRecords
 from comlad_server.records.events.base import Event
 from comlad_server.records.joins import JoinRecord
@@ -73,4 +73,4 @@ class WaitContinues(Event, frozen=True):
 class DelayMeasured(Event, frozen=True):
     """The time that rounds have waited for some devices has grown considerably."""
 
-    delay: Delayed
+    delay: outputs.DelayMeasured

@@ -124,7 +124,7 @@ class RoundStillOpen(Event, frozen=True, tag="long_round"):
         )
 
 
-class RepliesLate(Event, frozen=True, tag="late"):
+class DeadlineMissed(Event, frozen=True, tag="late"):
     """Devices have not replied by a round's deadline.
 
     Warns:
@@ -159,7 +159,7 @@ class RoundExtended(Event, frozen=True, tag="repeated"):
     round: int
     devices: list[int]
     reason: str
-    left: int  # the number of remaining extensions
+    extensions_left: int = field(name="left")
     may_be_skipped: bool = False  # otherwise the run stops after the last extension
 
     in_json_output = True

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from msgspec import structs
 
-from comlad_server.coordinator.outputs import Delayed
+from comlad_server.coordinator.outputs import DelayMeasured
 from comlad_server.records.device_review import DeviceReview
 from comlad_server.records.summary import EngineSummary, JobSummary, StorageSummary, Summary
 from comlad_server.records.totals import Totals
@@ -41,7 +41,7 @@ class SessionResult:
     has_scored_rounds: bool
     reported_names: frozenset[str]
     samples: Mapping[int, int]
-    delay: Delayed | None
+    delay: DelayMeasured | None
     with_local_tensors: frozenset[int]
     hook_findings: HookFindings
     engine: EngineSummary

@@ -169,7 +169,7 @@ def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
         *(Process(prepared, group, byzantine=False) for group in honest),
         *(Process(prepared, group, byzantine=True) for group in byzantine),
     ]
-    session.coordinator.handle(inputs.Ready([process.devices for process in processes]))
+    session.coordinator.handle(inputs.DevicesReady([process.devices for process in processes]))
 
     for away in participation:
         simulated = simulation.run_round()

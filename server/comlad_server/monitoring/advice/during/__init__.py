@@ -7,7 +7,7 @@ from comlad.errors import Notice, log_notice
 from comlad.experiment.experiment import Experiment
 from comlad.rounds.device_settings import Devices
 from comlad.rounds.roles import fixed_attackers
-from comlad_server.coordinator.outputs import Delayed
+from comlad_server.coordinator import outputs
 from comlad_server.monitoring.advice.best_model import selection_warnings
 from comlad_server.monitoring.advice.during.joins import JoinReview, unsaved_joins_warning
 from comlad_server.monitoring.advice.during.weights import WeightReview
@@ -70,7 +70,7 @@ class RunAdvisor:
         return warnings
 
 
-def _delay_warning(delayed: Delayed) -> Notice:
+def _delay_warning(delayed: outputs.DelayMeasured) -> Notice:
     """Name the devices that make the run slow.
 
     Warns:
