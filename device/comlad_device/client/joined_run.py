@@ -58,12 +58,18 @@ class JoinedRun:
         self, welcome: Welcome, arrays: Arrays, local: LocalUpdate, script: ScriptProcess | None
     ) -> ReadyClaims:
         """The claims of the Ready message, about the devices' data and about this process."""
-        claims = ReadyClaims()
+        samples: tuple[int, ...] = ()
         if states_samples_at_join(welcome.problem):
-            claims = ReadyClaims(samples=tuple(arrays["sizes"][list(welcome.devices)].tolist()))
+            samples = tuple(arrays["sizes"][list(welcome.devices)].tolist())
         if self._arithmetic is None:
             self._arithmetic = welcome.arithmetic(local)
-        claims = claims._replace(
+        if self.model is None and welcome.downlink_bits is not None:
+            script_weights = None if script is None else script.initial
+            self.model = ModelCopy(welcome, local.objective, script_weights)
+
+        return ReadyClaims(
+            samples=samples,
+            model_id=None if welcome.downlink_bits is None else self.model_id,
             arithmetic=self._arithmetic,
             audited=welcome.audited,
             script_version="" if script is None else script.version,
@@ -71,13 +77,6 @@ class JoinedRun:
             has_local_tensors=script is not None and script.has_local_tensors,
             buffers_id=self.buffers.id if len(local.objective.initial_buffers()) else None,
         )
-        if welcome.downlink_bits is None:
-            return claims
-
-        if self.model is None:
-            script_weights = None if script is None else script.initial
-            self.model = ModelCopy(welcome, local.objective, script_weights)
-        return claims._replace(model_id=self.model.id)
 
 
 @dataclass

@@ -112,9 +112,8 @@ class Stream:
             resume=resume,
             script_version=self._attempt.script_version,
             data_digests=await read_data_digests(admission.welcome, admission.group),
+            buffers_id=None if admission.claims.buffers_id is None else admission.run.buffers.id,
         )
-        if claims.buffers_id is not None:
-            claims = claims._replace(buffers_id=admission.run.buffers.id)
         await self._call.write([encode_ready(claims)])
 
         self._connector.admitted()

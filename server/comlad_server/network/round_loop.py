@@ -17,7 +17,7 @@ from typing import NamedTuple
 from comlad.arrays.memory import is_large
 from comlad.errors import RoundError
 from comlad.rounds.stages.failure import Failure, FailureReason
-from comlad_server.coordinator import Action, outputs
+from comlad_server.coordinator import Action, Coordinator, outputs
 from comlad_server.network.connections.device_claims import ClaimStore
 from comlad_server.network.connections.device_feedback import DeviceFeedback
 from comlad_server.network.connections.dispatch import MEASUREMENT_INTERVAL_S, Dispatcher
@@ -37,6 +37,7 @@ from comlad_server.records.events.training import (
     TrainingContinued,
     TrainingStalled,
 )
+from comlad_server.training.progress.progress import Progress
 from comlad_server.training.round_phases import ClosedRound, OpenRound
 from comlad_server.training.session import Session
 
@@ -164,10 +165,15 @@ class RoundBarrier:
     """
 
     def __init__(
-        self, session: Session, dispatcher: Dispatcher, recorder: RoundRecorder, observe: Observer
+        self,
+        coordinator: Coordinator,
+        progress: Progress,
+        dispatcher: Dispatcher,
+        recorder: RoundRecorder,
+        observe: Observer,
     ) -> None:
-        self._coordinator = session.coordinator
-        self._progress = session.progress
+        self._coordinator = coordinator
+        self._progress = progress
         self._dispatcher = dispatcher
         self._clock = dispatcher.clock
         self._recorder = recorder

@@ -142,7 +142,9 @@ class TrainingRun:
             wake=dispatcher.wake,
             observe=observe,
         )
-        self._barrier = RoundBarrier(session, dispatcher, self._recorder, observe)
+        self._barrier = RoundBarrier(
+            session.coordinator, session.progress, dispatcher, self._recorder, observe
+        )
         self._loop = RoundLoop(
             session=session,
             dispatcher=dispatcher,

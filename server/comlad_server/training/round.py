@@ -112,14 +112,17 @@ def aggregate_and_step(
 
     # The new estimator states become valid only if the round makes a step.
     vectors, state_if_stepped = replies.updates.take(state, tally.devices)
-    inputs = _aggregator_input(state, replies, tally, measure_distances=measure_distances)
-    if influence_seed is not None:  # the aggregator appends its coefficients to `reports`
-        context = replace(inputs.context, reports=[], influence_seed=influence_seed)
-        inputs = inputs._replace(context=context, needs_distances=True)
-    buffers = _new_buffers(state, replies, tally)
-    if validation_loss is not None:
-        loss = _candidate_loss(validation_loss, state, replies, buffers)
-        inputs = inputs._replace(context=replace(inputs.context, validation_loss=loss))
+    buffers = _new_buffers(state.buffers, replies, tally)
+    inputs = _aggregator_input(
+        method,
+        plan,
+        state,
+        tally,
+        buffers,
+        measure_distances=measure_distances,
+        influence_seed=influence_seed,
+        validation_loss=validation_loss,
+    )
     result = method.aggregator(vectors, inputs)
     del vectors  # free them before the step allocates a model
 
@@ -178,10 +181,18 @@ def _by_device(devices: Sequence[int], numbers: Sequence[float]) -> dict[int, fl
 
 
 def _aggregator_input(
-    state: ServerState, replies: Replies, tally: Tally, *, measure_distances: bool
+    method: Method,
+    plan: RoundPlan,
+    state: ServerState,
+    tally: Tally,
+    buffers: Vector,
+    *,
+    measure_distances: bool,
+    influence_seed: int | None,
+    validation_loss: ValidationLoss | None,
 ) -> AggregatorInput:
-    method = replies.method
-    plan = replies.plan
+    """Everything that the aggregator needs besides the vectors. `buffers` are the new ones."""
+    measure_influence = influence_seed is not None
     # The generator is created on demand: most aggregators draw only to break ties, if at all.
     generator = cache(partial(server_generator, method.seed, RandomStream.AGGREGATION, plan.round))
     context = Context(
@@ -192,39 +203,44 @@ def _aggregator_input(
         weights=tally.weights,
         states=states_from_arrays(state.aggregator_state),
         load_tensors=lambda: method.tensors,
+        reports=[] if measure_influence else None,  # the aggregator appends its coefficients
+        influence_seed=influence_seed or 0,
     )
+    if validation_loss is not None:
+        loss = _candidate_loss(validation_loss, method, state, buffers, round=plan.round)
+        context = replace(context, validation_loss=loss)
+
     return AggregatorInput(
         context=method.aggregator.aggregation.drop_equal_weights(context, len(tally.devices)),
         seed=method.seed,
         round=plan.round,
         tasks=plan.tasks,
         state=state.aggregator_state,
-        needs_distances=measure_distances,
+        needs_distances=measure_distances or measure_influence,
     )
 
 
 def _candidate_loss(
-    loss: ValidationLoss, state: ServerState, replies: Replies, buffers: Vector
+    loss: ValidationLoss, method: Method, state: ServerState, buffers: Vector, *, round: int
 ) -> CandidateLoss:
     """The loss of the model that this round would produce from an aggregate."""
-    method = replies.method
-    round = replies.plan.round - state.discarded
+    kept_rounds = round - state.discarded
 
     def preview(aggregate: Vector, columns: Columns | None) -> Vector | None:
         with temporary_copy(method.optimizer) as optimizer:
             return optimizer.preview(
-                state.model, aggregate, columns, round=round, state=state.step_state
+                state.model, aggregate, columns, round=kept_rounds, state=state.step_state
             )
 
     return CandidateLoss(loss, preview, buffers, width=method.width)
 
 
-def _new_buffers(state: ServerState, replies: Replies, tally: Tally) -> Vector:
+def _new_buffers(current: Vector, replies: Replies, tally: Tally) -> Vector:
     """Aggregate the buffers that came with the round's updates."""
-    if not len(state.buffers):
-        return state.buffers
+    if not len(current):
+        return current
     rows = replies.updates.buffers_of(tally.devices)
-    return next_buffers(state.buffers, rows, tally.weights, robust=replies.method.robust_buffers)
+    return next_buffers(current, rows, tally.weights, robust=replies.method.robust_buffers)
 
 
 def next_buffers(

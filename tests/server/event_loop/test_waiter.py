@@ -51,7 +51,9 @@ class Server:
 
         parts: Any = self
         session = Mock(coordinator=self.driver.coordinator, progress=parts)
-        self.barrier = RoundBarrier(session, parts, parts, self.observe)
+        self.barrier = RoundBarrier(
+            session.coordinator, session.progress, parts, parts, self.observe
+        )
 
     def observe(self, event: Event) -> None:
         if isinstance(event, WaitContinues):

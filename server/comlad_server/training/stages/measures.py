@@ -79,8 +79,9 @@ def measure_matrix(
         return Measures(np.sqrt(squared_distances_to(vectors, aggregate)).tolist())
 
     row_norms, distances = norms_and_distances_to(vectors, aggregate)
-    measures = _measure_sample(aggregation, vectors, aggregate.take, row_norms, context)
-    return measures._replace(distances=distances.tolist())
+    return _measure_all(
+        aggregation, vectors, aggregate.take, row_norms, distances.tolist(), context
+    )
 
 
 def measure_rows(
@@ -91,8 +92,7 @@ def measure_rows(
     if context.reports is None:
         return Measures(distances.tolist())
 
-    measures = _measure_sample(aggregation, rows, aggregate.take, row_norms, context)
-    return measures._replace(distances=distances.tolist())
+    return _measure_all(aggregation, rows, aggregate.take, row_norms, distances.tolist(), context)
 
 
 def measure_sparse(
@@ -110,14 +110,14 @@ def measure_sparse(
         return Measures(distances)
 
     row_norms = np.concatenate([norms(vector.values[None]) for vector in vectors])
-    measures = _measure_sample(
+    return _measure_all(
         aggregation,
         Rows(vectors, width, np.dtype(np.float64)),
         lambda indices: sparse.values_at(indices, aggregate, columns),
         row_norms,
+        distances,
         context,
     )
-    return measures._replace(distances=distances)
 
 
 def _measure_votes(
@@ -133,21 +133,21 @@ def _measure_votes(
         return Measures(distances)
 
     row_norms = np.sqrt(np.count_nonzero(votes, axis=1) / fraction)
-    measures = _measure_sample(aggregation, vectors, aggregate.take, row_norms, context)
-    return measures._replace(distances=distances)
+    return _measure_all(aggregation, vectors, aggregate.take, row_norms, distances, context)
 
 
-def _measure_sample(
+def _measure_all(
     aggregation: Aggregation,
     vectors: Matrix,
     aggregate_at: Callable[[NDArray[np.intp]], Vector],
     row_norms: Vector,
+    distances: Sequence[float],
     context: Context,
 ) -> Measures:
-    """Measure everything except the distances. `aggregate_at` returns some columns of g."""
+    """Add the influences to the norms and distances. `aggregate_at` returns some columns of g."""
     row_norms = np.minimum(row_norms, _MAX_NORM)
     shares = _measure_influences(aggregation, vectors, aggregate_at, row_norms, context)
-    return Measures(norms=row_norms.tolist(), influences=shares)
+    return Measures(distances=distances, norms=row_norms.tolist(), influences=shares)
 
 
 def _measure_influences(
