@@ -262,14 +262,18 @@ class Trainer:
         before: DeviceStates,
         ahead: TrainedAhead | None,
     ) -> ComputedReply:
-        """Compute a reply, and add the report on the time spent computing if one is due."""
+        """Compute a reply, and add the status messages that are due."""
         started = time.monotonic()
         computed = self._compute(group, assignment, before, ahead)
         seconds = time.monotonic() - started
         if ahead is not None:
             seconds += ahead.seconds
 
-        return computed._replace(utilization=self._process.utilization.reply_computed(seconds))
+        status = [
+            self._process.utilization.reply_computed(seconds),
+            encode_diagnostics(Diagnostics(self._process.states.is_unsaved)),
+        ]
+        return computed._replace(status=[message for message in status if message])
 
     def train_ahead(
         self, group: DeviceGroup, assignment: Assignment, rounds: int, reply: ComputedReply
@@ -317,15 +321,14 @@ class Trainer:
                 payloads, after = device_messages(group, limited, before)
 
         self._process.states.add(assignment, group, before, after, payloads)
-        diagnostics = encode_diagnostics(Diagnostics(self._process.states.is_unsaved))
         if not isinstance(local, ScriptUpdate):
-            return ComputedReply(payloads, diagnostics=diagnostics)
+            return ComputedReply(payloads)
 
         (device,) = group.devices  # a process with a script has only one
         metrics = local.scripts[device].result().metrics
         report = encode_report(assignment.round, [metrics]) if metrics else b""
         declined = _declined(local, group.devices)
-        return ComputedReply(payloads, report, declined=declined, diagnostics=diagnostics)
+        return ComputedReply(payloads, report, declined=declined)
 
 
 def _declined(local: ScriptUpdate, devices: Sequence[int]) -> bytes:

@@ -18,6 +18,8 @@ from comlad_device.connection.rpc import TrainStream, TransferLog
 
 _Payloads = Sequence[Payload | None]
 
+_WORKING_INTERVAL_S = 10.0  # the interval between Working messages
+
 
 class ComputedReply(NamedTuple):
     """The result of a process's computation in one round.
@@ -26,18 +28,13 @@ class ComputedReply(NamedTuple):
         payloads: The payload of each participating device.
         report: The encoded Report that is sent before the payloads, or empty.
         declined: The encoded Declined if the server should not wait for an update, or empty.
-        utilization: The encoded Utilization, if one is due.
-        diagnostics: The encoded Diagnostics, or empty.
+        status: Encoded status messages, such as Utilization, which may be sent only once.
     """
 
     payloads: _Payloads = ()
     report: bytes = b""
     declined: bytes = b""
-    utilization: bytes = b""
-    diagnostics: bytes = b""
-
-
-_WORKING_INTERVAL_S = 10.0  # the interval between Working messages
+    status: Sequence[bytes] = ()
 
 
 async def send_heartbeats_until_done(stream: TrainStream, computation: asyncio.Future[Any]) -> bool:
@@ -64,7 +61,7 @@ class PendingReply:
         self._reply: _StartedReply | None = None
         self._stream: TrainStream | None = None  # on which the latest reply was sent
         self._sending = asyncio.Lock()
-        self._has_sent_status = False  # the utilization and the diagnostics of the latest reply
+        self._has_sent_status = False  # of the latest reply
         self._limited_threads: set[threading.Thread] = set()  # that have set their thread limits
 
     @property
@@ -127,7 +124,7 @@ class PendingReply:
 
         if not self._has_sent_status:
             self._has_sent_status = True
-            await stream.write(filter(None, [computed.utilization, computed.diagnostics]))
+            await stream.write(computed.status)
         if computed.report and offset == 0:  # otherwise the server already has it
             await stream.write([computed.report])
         if computed.declined:

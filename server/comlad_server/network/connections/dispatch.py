@@ -8,7 +8,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from comlad.errors import MessageError, RoundError, Status
@@ -45,8 +45,8 @@ class ExchangeTraffic:
     purpose: Purpose = Purpose.ROUNDS  # of the Round
     sent_bytes: int = 0  # the furthest position in the Round that any stream was sent
     working_messages: int = 0
-    has_utilization: bool = False  # a process may report it once per exchange
-    has_diagnostics: bool = False  # likewise
+    # The kinds of status message that have arrived, of those that may come once per exchange.
+    received_status: set[type] = field(default_factory=set)
 
 
 class Dispatcher:

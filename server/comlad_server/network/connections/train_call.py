@@ -16,6 +16,8 @@ from comlad.system.tcp_backoff import keep_backoff_limited
 from comlad.wire.chunks import counted_size
 from comlad.wire.control import WORKING, parse_report
 from comlad.wire.diagnostics import (
+    Diagnostics,
+    Utilization,
     is_diagnostics,
     is_utilization,
     parse_diagnostics,
@@ -201,11 +203,6 @@ class Receiver:
         if not may_reply_to_older_rounds and opened.inbox.is_flooding(devices):
             raise protocol_error("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
 
-    def _belongs_to_open_round(self, owed: ExchangeTraffic) -> bool:
-        """Return True if an exchange belongs to the open round."""
-        opened = self._dispatcher.opened
-        return opened is not None and owed.exchange.round == opened.plan.round
-
     def _announce_faults(self, opened: OpenRound) -> None:
         """Emit an event for each rejected or stray reply since the last call."""
         round = opened.plan.round
@@ -230,11 +227,11 @@ class Receiver:
         """
         if data == WORKING:
             self._dispatcher.working(owed)
-        elif is_utilization(data) and not owed.has_utilization:
-            owed.has_utilization = True
+        elif is_utilization(data) and Utilization not in owed.received_status:
+            owed.received_status.add(Utilization)
             self._claims.notes.add_utilization(stream.devices, parse_utilization(data))
-        elif is_diagnostics(data) and not owed.has_diagnostics:
-            owed.has_diagnostics = True
+        elif is_diagnostics(data) and Diagnostics not in owed.received_status:
+            owed.received_status.add(Diagnostics)
             self._claims.notes.add_diagnostics(stream.devices, parse_diagnostics(data))
         elif starts_with_event(data, "declined"):
             self._call_limit.count(stream.token, "Declined")
@@ -246,7 +243,7 @@ class Receiver:
     def _decline(self, owed: ExchangeTraffic, failure: Failure) -> None:
         """Stop waiting for a process that has no update. It still owes an empty reply."""
         opened = self._dispatcher.opened
-        if opened is None or not self._belongs_to_open_round(owed):
+        if opened is None or owed.exchange.round != opened.plan.round:
             return
         # Otherwise an attacker could use up the rounds of any run with a quorum.
         if not isinstance(opened.replies.method.local, ScriptUpdate):
