@@ -193,7 +193,7 @@ class RunContents:
                 "byzantine": byzantine,
                 "status": status,
                 "warnings": self._warnings(startup.notices, typed_status),
-                "traffic": traffic_view(startup.parameters, run),
+                "traffic": to_json_values(traffic_view(startup.parameters, run)),
                 "coding": self._coding(),
                 "curve": self._evaluated.columns(),
                 "site_curve": self._site_metric_curve.columns(),

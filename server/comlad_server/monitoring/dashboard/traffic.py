@@ -4,7 +4,7 @@ The comparison is the "two-way saving" in the tables of studies: the median devi
 directions, against one float32 model and one float32 update per round.
 """
 
-from typing import Any
+from msgspec import Struct
 
 from comlad_server.ledger.accounts import DIRECTIONS, Purpose
 from comlad_server.ledger.figures import Figures, two_way_saving
@@ -14,15 +14,27 @@ from comlad_server.records.outcome import Saving
 from comlad_server.records.reader import RunReader
 
 
-def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | None:
-    """Return the JSON data of the panel, in bytes of the median device; None if it is unknown.
+class TrafficView(Struct, frozen=True, kw_only=True):
+    """The traffic of the median device so far, in bytes."""
 
-    "up", "down" and "float32" are the payloads of all rounds so far. "overhead" is the rest of
-    their traffic, up to the protocol layer "layer". "setup" is counted at "setup_layer". It
-    includes the first model, which the rounds of the baseline already contain, so that
-    "float32_setup" omits it. These two and "saving_with_setup" are None if no setup was measured.
-    "has_tunnel" is true if the TCP bytes of a finished run omit the overhead of an SSH tunnel.
-    """
+    parameters: int | None
+    up: int  # the payload of all rounds
+    down: int
+    float32: float  # the payload of the same rounds in both directions, without compression
+    overhead: int  # the rest of their traffic, up to `layer`
+    layer: str
+    has_tunnel: bool  # the TCP bytes of a finished run omit the overhead of an SSH tunnel
+    setup: float | None  # at `setup_layer`, including the first model; None if not measured
+    setup_layer: str
+    float32_setup: float | None  # without the first model, which `float32` contains
+    saving: float | None
+    saving_with_setup: float | None  # None if `setup` is
+    has_shared_downloads: bool
+    includes_setup: bool
+
+
+def traffic_view(parameters: int | None, run: RunReader) -> TrafficView | None:
+    """Return the data of the traffic panel; None if it is unknown."""
     ledger = run.totals.ledger
     traffic = ledger.summary()
     per_round = traffic.per_round
@@ -48,22 +60,22 @@ def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | Non
         float32_setup += _buffers_sent_once(setup_figures, per_round)
         saving_with_setup = finite(two_way_saving(float32 + float32_setup, up + down + setup))
 
-    return {
-        "parameters": parameters,
-        "up": round(up),
-        "down": round(down),
-        "float32": float32,
-        "overhead": round(rounds * (_two_way(per_round, layer) - round_payload)),
-        "layer": layer,
-        "has_tunnel": run.summary is not None and bool(run.summary.tunneled_hosts),
-        "setup": setup,
-        "setup_layer": setup_layer,
-        "float32_setup": float32_setup,
-        "saving": finite(saving.factor),
-        "saving_with_setup": saving_with_setup,
-        "has_shared_downloads": saving.has_shared_downloads,
-        "includes_setup": saving.includes_setup,
-    }
+    return TrafficView(
+        parameters=parameters,
+        up=round(up),
+        down=round(down),
+        float32=float32,
+        overhead=round(rounds * (_two_way(per_round, layer) - round_payload)),
+        layer=layer,
+        has_tunnel=run.summary is not None and bool(run.summary.tunneled_hosts),
+        setup=setup,
+        setup_layer=setup_layer,
+        float32_setup=float32_setup,
+        saving=finite(saving.factor),
+        saving_with_setup=saving_with_setup,
+        has_shared_downloads=saving.has_shared_downloads,
+        includes_setup=saving.includes_setup,
+    )
 
 
 def _payload_of_rounds(traffic: TrafficSummary, direction: str, rounds: float) -> float:
