@@ -1,4 +1,7 @@
-"""One Train stream: join or resume, and then reply to the server's messages."""
+"""The device's loop on one Train stream: join or resume, and then reply to each round.
+
+`Stream` talks to the server on the event loop. `Trainer` computes the replies in a thread.
+"""
 
 import logging
 import time
@@ -239,14 +242,6 @@ class Stream:
         return finished.rounds
 
 
-def _warn_of_lost_script_state(device: int, round: int) -> None:
-    warn_of_lost_state(
-        f"device {device} has lost its state after round {round}, so its script continues from a "
-        "fresh state",
-        devices=(device,),
-    )
-
-
 class Trainer:
     """Trains the devices of one attempt, at the pace that the options and the run allow."""
 
@@ -329,6 +324,14 @@ class Trainer:
         report = encode_report(assignment.round, [metrics]) if metrics else b""
         declined = _declined(local, group.devices)
         return ComputedReply(payloads, report, declined=declined)
+
+
+def _warn_of_lost_script_state(device: int, round: int) -> None:
+    warn_of_lost_state(
+        f"device {device} has lost its state after round {round}, so its script continues from a "
+        "fresh state",
+        devices=(device,),
+    )
 
 
 def _declined(local: ScriptUpdate, devices: Sequence[int]) -> bytes:

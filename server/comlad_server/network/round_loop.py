@@ -1,9 +1,9 @@
-"""The rounds of a networked run, each in four phases.
+"""The rounds of a networked run. `RoundLoop` takes each through four phases.
 
 1. `Session.open_round` plans the round, and `Dispatcher.open_round` broadcasts it.
-2. The loop waits until the coordinator lets the round close. Meanwhile, the tasks of the streams
-   pass the replies to `Receiver.receive`, which puts them in the round's inbox.
-3. The session's step aggregates the replies and updates the model.
+2. `RoundBarrier` waits until the coordinator lets the round close. Meanwhile, the tasks of the
+   streams pass the replies to `Receiver.receive`, which puts them in the round's inbox.
+3. `StepExecutor` runs the session's step, which aggregates the replies and updates the model.
 4. `RoundRecorder` evaluates and records the round, usually while the devices compute the next one.
 """
 
@@ -150,18 +150,11 @@ class RoundLoop:
         return is_large(method.width, method.dtype) and not self.executor.has_work_after_close
 
 
-class _StallSubject(NamedTuple):
-    """The facts about a stall whose change is worth a new report."""
-
-    devices: list[int]
-    needed: int
-    other_absent_devices: list[int]
-
-
 class RoundBarrier:
-    """Waits for the coordinator, which learns from each `Tick` that time has passed.
+    """Waits until the coordinator lets a round open or close, and reports the reasons for a wait.
 
-    The methods raise RoundError if the run must stop.
+    The coordinator learns from each `Tick` that time has passed. The methods raise RoundError if
+    the run must stop.
     """
 
     def __init__(
@@ -301,3 +294,11 @@ class RoundBarrier:
         if waited_s is not None and self._reported_stall is not None:
             return  # the user has set no deadline, and the stall explains the wait
         self._observe(DeadlineMissed(round=missed.round, devices=missed.devices, waited_s=waited_s))
+
+
+class _StallSubject(NamedTuple):
+    """The facts about a stall whose change is worth a new report."""
+
+    devices: list[int]
+    needed: int
+    other_absent_devices: list[int]

@@ -1,4 +1,9 @@
-"""The contents of summary.json; see docs/reference/result-files.md."""
+"""The contents of summary.json; see docs/reference/result-files.md.
+
+`Summary`, at the end, is the whole file. The session assembles it from a `JobSummary`, an
+`EngineSummary` and a `StorageSummary`, and the program then adds the `RunAdvice`. The classes
+before these are the values of single keys.
+"""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -215,6 +220,34 @@ class JobSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
     membership_changes: list[MembershipChange] = []  # in the order of their rounds
 
 
+class EngineSummary(Struct, frozen=True):
+    """The inputs of a summary that only the engine knows; see `Summary` for most fields."""
+
+    engine: str
+    wall_seconds: float
+    transport: str | None = None
+    final_model: FinalModelDelivery | None = None
+    provisional: bool = False
+    joined: Sequence[JoinedDevices] = ()
+    absent_at_end: Sequence[int] = ()
+    strangers: int = 0  # the connections that were rejected before a device joined
+    idle_attack_updates: int = 0  # the updates of a simulated attack that never changed one
+    simulated_setup_seconds: float | None = None
+    warnings: Sequence[Notice] = ()  # about the connections, or about the simulation
+
+
+class StorageSummary(Struct, frozen=True):
+    """The inputs of a summary that `ResultFiles` knows; see `Summary` for the fields."""
+
+    versions: Versions
+    run_id: str | None = None
+    script_history: Sequence[ScriptPeriod] = ()
+    resumed: Sequence[Restart] = ()
+    hosts: Sequence[SshHost] = ()
+    unrecorded: Accounts = {}  # the bytes that are in no round record
+    checkpoint_interval_s: int = 0
+
+
 class RunAdvice(Struct, frozen=True, kw_only=True):
     """Everything that advice may add to a summary. None of it affects the exit status."""
 
@@ -352,31 +385,3 @@ class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
     def from_json(cls, table: Mapping[str, Any]) -> Self:
         """The inverse of `to_json`; raises ValueError if a key is missing or has a wrong type."""
         return from_json_values(table, cls)
-
-
-class EngineSummary(Struct, frozen=True):
-    """The inputs of a summary that only the engine knows; see `Summary` for most fields."""
-
-    engine: str
-    wall_seconds: float
-    transport: str | None = None
-    final_model: FinalModelDelivery | None = None
-    provisional: bool = False
-    joined: Sequence[JoinedDevices] = ()
-    absent_at_end: Sequence[int] = ()
-    strangers: int = 0  # the connections that were rejected before a device joined
-    idle_attack_updates: int = 0  # the updates of a simulated attack that never changed one
-    simulated_setup_seconds: float | None = None
-    warnings: Sequence[Notice] = ()  # about the connections, or about the simulation
-
-
-class StorageSummary(Struct, frozen=True):
-    """The inputs of a summary that `ResultFiles` knows; see `Summary` for the fields."""
-
-    versions: Versions
-    run_id: str | None = None
-    script_history: Sequence[ScriptPeriod] = ()
-    resumed: Sequence[Restart] = ()
-    hosts: Sequence[SshHost] = ()
-    unrecorded: Accounts = {}  # the bytes that are in no round record
-    checkpoint_interval_s: int = 0

@@ -1,6 +1,7 @@
-"""Validate the replies of a round, and pass their vectors to the `Updates` stage.
+"""Validate the replies of a round, and hold their updates until they are aggregated.
 
-Both engines, networked and in-process, deliver every reply here as bytes.
+Both engines, networked and in-process, deliver every reply to `Replies` as bytes. It decodes them,
+tells the coordinator which are valid, and stores those in `Updates`.
 """
 
 import zlib
@@ -223,28 +224,6 @@ class Replies:
         return payloads
 
 
-def _has_nonzero(values: Vector) -> bool:
-    has_nonzero = any(values[block].any() for block in blocks(len(values)))
-    release(values)
-    return has_nonzero
-
-
-@np.errstate(over="ignore", invalid="ignore")
-def _require_finite(values: Vector, dtype: np.dtype[np.floating]) -> None:
-    """Raise MessageError unless all values are finite in the type that the aggregator uses."""
-    for block in blocks_to_check(values):
-        received = values[block]
-        rounded = received.astype(dtype) if received.itemsize > dtype.itemsize else received
-        if not is_finite(rounded):
-            offset = int(np.isfinite(rounded).argmin())  # the first non-finite value
-            position = block.start + offset
-            value = received[offset]
-            problem = f"overflows {dtype}" if np.isfinite(value) else "is not finite"
-            reason = f"value {position} of the reply {problem} ({value})"
-            raise MessageError(reason, key="values", code="not-finite")
-        release(values)  # keeps resident memory low if the values are mapped from a file
-
-
 class Updates:
     """Holds a round's accepted updates until they are aggregated.
 
@@ -313,3 +292,25 @@ class Updates:
             checksum = self.checksums.get(device, state_checksum)
             accepted[device] = LastAccepted(next_round=self._plan.round + 1, checksum=checksum)
         return replace(state, estimator_states=states, last_accepted=accepted)
+
+
+def _has_nonzero(values: Vector) -> bool:
+    has_nonzero = any(values[block].any() for block in blocks(len(values)))
+    release(values)
+    return has_nonzero
+
+
+@np.errstate(over="ignore", invalid="ignore")
+def _require_finite(values: Vector, dtype: np.dtype[np.floating]) -> None:
+    """Raise MessageError unless all values are finite in the type that the aggregator uses."""
+    for block in blocks_to_check(values):
+        received = values[block]
+        rounded = received.astype(dtype) if received.itemsize > dtype.itemsize else received
+        if not is_finite(rounded):
+            offset = int(np.isfinite(rounded).argmin())  # the first non-finite value
+            position = block.start + offset
+            value = received[offset]
+            problem = f"overflows {dtype}" if np.isfinite(value) else "is not finite"
+            reason = f"value {position} of the reply {problem} ({value})"
+            raise MessageError(reason, key="values", code="not-finite")
+        release(values)  # keeps resident memory low if the values are mapped from a file

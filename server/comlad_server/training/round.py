@@ -1,4 +1,8 @@
-"""One round on the server: plan it, aggregate its replies, and update the model."""
+"""One round on the server: plan it, aggregate its replies, and update the model.
+
+`plan_round` makes the round's random draws. Once `Replies` has validated the updates,
+`aggregate_and_step` turns them into the next `ServerState`. Neither function does any I/O.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -71,7 +75,7 @@ class RoundOutcome:
 
     `distances` maps each device id to the Euclidean distance of its update from the aggregate,
     which is infinite or NaN on overflow. It is empty if distances were not measured, the round was
-    skipped, or a gradient code was decoded. The same holds for the four mappings after it, which
+    skipped, or a gradient code was decoded. The same holds for the two mappings after it, which
     `Measures` describes.
     """
 
@@ -176,10 +180,6 @@ def aggregate_and_step(
     return new_state, outcome
 
 
-def _by_device(devices: Sequence[int], numbers: Sequence[float]) -> dict[int, float]:
-    return dict(zip(devices, numbers, strict=True)) if numbers else {}
-
-
 def _aggregator_input(
     method: Method,
     plan: RoundPlan,
@@ -274,3 +274,7 @@ def next_buffers(
     buffers = current.copy()
     buffers[positions] = with_unanimous(aggregate_buffers(rows, weights, robust=robust), rows)
     return buffers
+
+
+def _by_device(devices: Sequence[int], numbers: Sequence[float]) -> dict[int, float]:
+    return dict(zip(devices, numbers, strict=True)) if numbers else {}

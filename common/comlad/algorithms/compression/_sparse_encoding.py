@@ -1,10 +1,14 @@
-"""The base class and wire format of the built-in sparsifiers, and the top-k sparsifier.
+"""The sparse wire encoding, and the base class of the sparsifiers that use it.
 
-A sparsifier C keeps k of the Q coordinates of a vector g. Its contraction factor α satisfies
-E‖C(g) − g‖² ≤ (1 − α)‖g‖².
+A sparsifier keeps k of the Q coordinates of a vector. Its payload has two byte strings:
 
-Sparsifiers Rice-code the indices of many devices as one batch. Each single-vector method calls its
-batch method with a batch of one, and subclasses can override either.
+    values   the k kept values in the order of their indices, as floats of type `dtype`
+    indices  the Rice code of the k ascending indices (see `_rice.py`); empty if the server has
+             chosen the coordinates
+
+Both sides know k and Q, so neither is sent. `BaseSparsifier.compress_batch` writes these bytes, and
+`read_batch` checks and decodes them. The indices of many devices are coded as one batch. Each
+single-vector method calls its batch method with a batch of one, and subclasses can override either.
 """
 
 from abc import ABC, abstractmethod
@@ -133,7 +137,7 @@ class BaseSparsifier(Validated, ABC):
 
         sends_indices = self.mask_scope == "none"
         if sends_indices:
-            index_rows = _as_matrix([payload.indices for payload in payloads])
+            index_rows = as_matrix([payload.indices for payload in payloads])
             for payload, code in zip(payloads, encode_rows(index_rows, dimension), strict=True):
                 payload.index_bytes = code
         return payloads
@@ -188,11 +192,6 @@ class BaseSparsifier(Validated, ABC):
         return subset_bits(dimension, self.kept_count(dimension))
 
 
-def _as_matrix(rows: Sequence[Any]) -> NDArray[Any]:
-    """Stack rows of equal length. A single row, which may be very long, is not copied."""
-    return np.asarray(rows[0])[None] if len(rows) == 1 else np.array(rows)
-
-
 def read_all_indices(
     sparsifier: Sparsifier, codes: Sequence[bytes], dimension: int, masks: Masks
 ) -> list[Indices]:
@@ -211,3 +210,8 @@ def subset_bits(dimension: int, kept: int) -> float:
     """Return the entropy in bits of a uniformly random subset of `kept` coordinates."""
     log_subsets = lgamma(dimension + 1) - lgamma(kept + 1) - lgamma(dimension - kept + 1)
     return log_subsets / log(2)
+
+
+def as_matrix(rows: Sequence[Any]) -> NDArray[Any]:
+    """Stack rows of equal length. A single row, which may be very long, is not copied."""
+    return np.asarray(rows[0])[None] if len(rows) == 1 else np.array(rows)

@@ -1,4 +1,7 @@
-"""The top-k sparsifier."""
+"""The top-k sparsifier, over the whole vector or in chunks.
+
+This module selects the coordinates, and `_sparse_encoding.py` turns them into bytes.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -18,7 +21,7 @@ from comlad.algorithms.compression._interface import (
     scaled_floor,
 )
 from comlad.algorithms.compression._intervals import Intervals, magnitude_intervals
-from comlad.algorithms.compression._sparse_encoding import BaseSparsifier, Vectors, _as_matrix
+from comlad.algorithms.compression._sparse_encoding import BaseSparsifier, Vectors, as_matrix
 from comlad.config.checks import require
 from comlad.config.fields import PositiveInt
 from comlad.errors import MessageError
@@ -74,7 +77,7 @@ class TopK(BaseSparsifier):
             return [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
 
         counts = np.full(n, self.kept_count(dimension))
-        flat_indices = _largest_of_rows(_as_matrix(vectors), counts)
+        flat_indices = _largest_of_rows(as_matrix(vectors), counts)
         row_starts = dimension * np.arange(n)
         indices = flat_indices.reshape(n, -1) - row_starts[:, None]  # shape (n, k)
         return list(indices)

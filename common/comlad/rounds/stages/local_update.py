@@ -1,5 +1,11 @@
 """The local update stage: the vector that a device computes from its data in a round.
 
+    LocalUpdate      the gradient at x_t
+    GradientPairs    also the gradient at the previous model, for variance reduction
+    PseudoGradients  the sum of the gradients of K plain SGD steps
+    ModelChanges     the change of the model after K steps with an optimizer
+    ScriptUpdate     the change that a training script makes; in `scripts.py`
+
 Every stage computes the updates of M devices at once. The result of a device is bit-identical
 regardless of the other devices in the batch. x_t is the global model in round t, N is the number of
 devices and of data subsets, and K is the number of local steps.
@@ -280,11 +286,6 @@ class ModelChanges(PseudoGradients):
         return list(updates), optimizer_states
 
 
-def _no_states(count: int) -> Sequence[StateVectors]:
-    """The optimizer states of this many devices that have no optimizer."""
-    return [{}] * count
-
-
 class _LazyGradients(LocalUpdate):
     """Defers each gradient until the sparsifier has chosen the coordinates that it sends.
 
@@ -335,3 +336,8 @@ class _LazyVector:
         task = self.batch.tasks[[self.row]]
         values: Vector = stage.coding.encode(gradients, rows, task, stage.device_count)[0]
         return values if self.factor == 1 else self.factor * values
+
+
+def _no_states(count: int) -> Sequence[StateVectors]:
+    """The optimizer states of this many devices that have no optimizer."""
+    return [{}] * count

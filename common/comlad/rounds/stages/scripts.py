@@ -1,4 +1,9 @@
-"""The local update of a device that runs a training script."""
+"""The local update of a device that runs a training script.
+
+`ScriptUpdate` is the stage. It sees a script only through the `Script` protocol, which
+`comlad_device.launcher` implements, so that a round stays free of processes and I/O. x_t is the
+global model in round t.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,4 +1,9 @@
-"""The Train call: one task per device process, which reads and forwards its messages."""
+"""The Train call: one task per device process, which reads and forwards its messages.
+
+`TrainCall` takes a stream from the handshake to its end. `Receiver` sorts the messages in between:
+replies go to the open round's inbox, and reports and status messages to the `ClaimStore` or the
+`Dispatcher`.
+"""
 
 import asyncio
 from collections.abc import Iterator

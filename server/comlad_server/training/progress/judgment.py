@@ -1,4 +1,9 @@
-"""The rules that set a run's exit status, and their evidence."""
+"""The verdict on a run, which sets its exit status, and the evidence on which it rests.
+
+`TrainingEvidence` grows with each round, and is saved in checkpoints. `judge_run` gives the verdict
+once the run has ended, and `diverged_reported_loss` can end it early. Up to f devices may be
+Byzantine, so a finding that rests on the devices' reports needs more than f of them.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Self
@@ -17,6 +22,8 @@ from comlad_server.training.round_phases import ClosedRound
 
 # An attacker can invent new names in every report, so only this many are kept for each device.
 _MAX_NAMES = 64
+
+_DIVERGENCE_FIX = "lower the learning rate, or choose a stronger defense if devices attack"
 
 
 class MetricEnds(NamedTuple):
@@ -182,32 +189,6 @@ class VerdictInputs(Struct, frozen=True, kw_only=True):
         return finiteness
 
 
-def needed_witnesses(device_count: int, f: int) -> int:
-    """The number of devices, out of `device_count`, that must agree on a bad finding."""
-    return max(min(2 * f + 1, device_count - f), f + 1)
-
-
-def is_mostly_not_finite(
-    values: Collection[MetricEnds], devices: Devices, departed: Collection[int], *, from_round: int
-) -> bool:
-    """Return True if enough devices, and a majority of the reporters, end with NaN or infinity."""
-    not_finite = sum(ends.last is None and ends.last_round >= from_round for ends in values)
-    finite = sum(ends.last is not None for ends in values)
-    remaining_count = len(set(devices.members).difference(departed))
-    needed = needed_witnesses(remaining_count, devices.tolerated)
-    return not_finite >= needed and not_finite > finite
-
-
-def _most_recent(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
-    """Drop the devices that stopped reporting early, but keep enough for an honest majority."""
-    newest_first = sorted((ends.last_round for ends in values), reverse=True)
-    oldest_kept = newest_first[: 2 * f + 1][-1]
-    return [ends for ends in values if ends.last_round >= oldest_kept]
-
-
-_DIVERGENCE_FIX = "lower the learning rate, or choose a stronger defense if devices attack"
-
-
 class DivergenceError(RoundError):
     """The failure with which the session ends a run whose loss or metrics are not finite."""
 
@@ -230,19 +211,6 @@ def judge_run(run: VerdictInputs) -> Verdict:
     if run.rounds == 0:
         return Verdict.of("evaluated", "the run has no rounds, so the model is unchanged")
     return _judge_training(run)
-
-
-def _judge_training(run: VerdictInputs) -> Verdict:
-    """Judge a complete run whose model is finite."""
-    if reason := _describe_too_many_skips(run):
-        return Verdict.of("skipped", reason)
-    if reason := _describe_zero_updates(run):
-        return Verdict.of("untrained", reason)
-    if run.evidence.first_change is None:
-        reason = "the devices sent updates, but no step changed the parameters"
-        fix = "check step.learning_rate, and whether the aggregator keeps any honest update"
-        return Verdict.of("untrained", f"{reason}; {fix}")
-    return Verdict.of("unchecked", "the model's quality was not checked")
 
 
 def diverged_reported_loss(
@@ -272,6 +240,35 @@ def diverged_reported_loss(
     if is_mostly_not_finite(values, devices, departed, from_round=1):
         return SITE_PREFIX + name
     return None
+
+
+def needed_witnesses(device_count: int, f: int) -> int:
+    """The number of devices, out of `device_count`, that must agree on a bad finding."""
+    return max(min(2 * f + 1, device_count - f), f + 1)
+
+
+def is_mostly_not_finite(
+    values: Collection[MetricEnds], devices: Devices, departed: Collection[int], *, from_round: int
+) -> bool:
+    """Return True if enough devices, and a majority of the reporters, end with NaN or infinity."""
+    not_finite = sum(ends.last is None and ends.last_round >= from_round for ends in values)
+    finite = sum(ends.last is not None for ends in values)
+    remaining_count = len(set(devices.members).difference(departed))
+    needed = needed_witnesses(remaining_count, devices.tolerated)
+    return not_finite >= needed and not_finite > finite
+
+
+def _judge_training(run: VerdictInputs) -> Verdict:
+    """Judge a complete run whose model is finite."""
+    if reason := _describe_too_many_skips(run):
+        return Verdict.of("skipped", reason)
+    if reason := _describe_zero_updates(run):
+        return Verdict.of("untrained", reason)
+    if run.evidence.first_change is None:
+        reason = "the devices sent updates, but no step changed the parameters"
+        fix = "check step.learning_rate, and whether the aggregator keeps any honest update"
+        return Verdict.of("untrained", f"{reason}; {fix}")
+    return Verdict.of("unchecked", "the model's quality was not checked")
 
 
 def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Verdict:
@@ -332,3 +329,10 @@ def _describe_zero_updates(run: VerdictInputs) -> str | None:
             "rate above 0"
         )
     return None
+
+
+def _most_recent(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
+    """Drop the devices that stopped reporting early, but keep enough for an honest majority."""
+    newest_first = sorted((ends.last_round for ends in values), reverse=True)
+    oldest_kept = newest_first[: 2 * f + 1][-1]
+    return [ends for ends in values if ends.last_round >= oldest_kept]

@@ -1,4 +1,8 @@
-"""The server optimizer stage: update the model, allocating as few large arrays as possible."""
+"""The server optimizer stage: update the model, allocating as few large arrays as possible.
+
+`ServerOptimizer` applies the experiment's [step]. `StreamingOptimizer` is its variant for runs in
+which each round trains only one fragment of the model.
+"""
 
 from dataclasses import dataclass
 from math import inf, isfinite, sqrt
@@ -122,26 +126,6 @@ class ServerOptimizer:
         return stepped.model
 
 
-def is_finite(array: Vector) -> bool:
-    """Return True if an array contains neither infinity nor NaN."""
-    # A finite sum of squares proves this quickly. An infinite sum may be only an overflow.
-    return isfinite(np.vdot(array, array)) or bool(np.isfinite(array).all())
-
-
-def _distance(model: Vector, new_model: Vector) -> float:
-    """‖new_model − model‖₂, computed in blocks to avoid a temporary array of the model's size."""
-    total = 0.0
-    for block in blocks(len(model)):
-        change = new_model[block] - model[block]
-        is_whole_model = len(change) == len(model)
-        square = float(np.square(change).sum() if is_whole_model else change @ change)
-        if _MIN_EXACT_SQUARE < square < inf:
-            total += square
-        else:  # float32 squares may have underflowed or overflowed
-            total += np.square(change, dtype=np.float64).sum()
-    return sqrt(total)
-
-
 @dataclass(frozen=True, slots=True)
 class StreamingOptimizer(ServerOptimizer):
     """Applies the step, and advances its state, only in the coordinates that devices have sent."""
@@ -179,3 +163,23 @@ class StreamingOptimizer(ServerOptimizer):
             earlier = state[name] if name in state else np.zeros_like(model)
             new_state[name] = patched(earlier, columns, values)
         return stepped._replace(state=new_state)
+
+
+def is_finite(array: Vector) -> bool:
+    """Return True if an array contains neither infinity nor NaN."""
+    # A finite sum of squares proves this quickly. An infinite sum may be only an overflow.
+    return isfinite(np.vdot(array, array)) or bool(np.isfinite(array).all())
+
+
+def _distance(model: Vector, new_model: Vector) -> float:
+    """‖new_model − model‖₂, computed in blocks to avoid a temporary array of the model's size."""
+    total = 0.0
+    for block in blocks(len(model)):
+        change = new_model[block] - model[block]
+        is_whole_model = len(change) == len(model)
+        square = float(np.square(change).sum() if is_whole_model else change @ change)
+        if _MIN_EXACT_SQUARE < square < inf:
+            total += square
+        else:  # float32 squares may have underflowed or overflowed
+            total += np.square(change, dtype=np.float64).sum()
+    return sqrt(total)
