@@ -1,9 +1,8 @@
 """Byzantine-robust, communication-efficient distributed training.
 
-This package is the library that the server and the devices share. To read the source, start with
-`algorithms/com_lad.py` and `algorithms/byz_dm21.py`, which show each paper's algorithm on one page.
-Then read `comlad.experiment`, which describes a run, and `comlad.rounds`, which is the devices'
-half of a round. `comlad_server` has the other half.
+This package is the library that the server and the devices share. `algorithms/com_lad.py` and
+`algorithms/byz_dm21.py` show each paper's algorithm on one page. `comlad.experiment` describes a
+run. `comlad.rounds` is the devices' half of a round, and `comlad_server` has the other half.
 
 docs/guides/python-api.md lists the public imports. Everything else is internal.
 

@@ -1,13 +1,11 @@
 """The programs comlad-device and comlad-byzantine: gRPC clients that compute and send updates.
 
-    client      joins a run, replies to its rounds, and reconnects
-    connection  connects to the server, downloads from it, and decodes its rounds
-    training    paces and schedules the device's work; `comlad.rounds` does the arithmetic
-    storage     the devices' states, in memory and on disk
-    launcher    starts and supervises a user's training script
-    script      `comlad.join`: the code that runs inside that script
-
-Read `client` first. `cli.py` builds a client from the command line.
+client      joins a run, replies to its rounds, and reconnects
+connection  connects to the server, downloads from it, and decodes its rounds
+training    paces and schedules the device's work; `comlad.rounds` does the arithmetic
+storage     the devices' states, in memory and on disk
+launcher    starts and supervises a user's training script
+script      `comlad.join`: the code that runs inside that script
 """
 
 ATTACK_FAILED = 3  # the exit status after an AttackError

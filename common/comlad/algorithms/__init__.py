@@ -9,7 +9,7 @@
 
 Each package defines a protocol, and a registry that maps the `kind` of a TOML table to a class.
 
-Read `com_lad.py` and `byz_dm21.py` first. Each is a plain reference implementation of one paper,
-which shows a whole round on one page. They share no code with the packages, and no run uses them.
-Tests check that both engines compute the same models as they do.
+`com_lad.py` and `byz_dm21.py` are plain reference implementations, each of which shows a whole
+round of one paper on one page. They share no code with the packages, and no run uses them. Tests
+check that both engines compute the same models as they do.
 """

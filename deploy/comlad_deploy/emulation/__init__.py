@@ -8,6 +8,4 @@
 Every process has its own network namespace. Each link consists of two pairs of virtual Ethernet
 (veth) interfaces. A relay process forwards packets between the pairs, and delays or drops them.
 The emulator therefore needs neither the kernel's netem module nor /dev/net/tun.
-
-Read `emulator.py` first, then `relay.py`.
 """

@@ -9,10 +9,8 @@ Values with the same lifetime share an object, and a new lifetime is a new objec
     Admission      until the server cannot resume a round; the device group and the decoder
     Stream         one connection
 
-No object outlasts those above it. Read `stream.py` first: it replies to the server's messages.
-For each round, `RoundDecoder` returns an assignment, `Trainer` computes the reply in a thread, and
-`PendingReply` sends it. `attempt.py` joins the run, `client.py` reconnects, and
-`participation.py` implements --keep-running.
+No object outlasts those above it. For each round, `RoundDecoder` returns an assignment, `Trainer`
+computes the reply in a thread, and `PendingReply` sends it.
 
 This package imports gRPC, so import it only after `configure_grpc`.
 """

@@ -1,4 +1,4 @@
 """The device's side of a training script: start it, give it rounds, and forward signals to it.
 
-Read `process.py` first: it is the device's end of the channel to `comlad_device.script`.
+`ScriptProcess` is the device's end of the channel to `comlad_device.script`.
 """

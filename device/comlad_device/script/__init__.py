@@ -4,7 +4,7 @@ A script never imports gRPC. A comlad-device process holds the connection to the
 models and updates to the script over a local channel. The script can therefore block, fork and
 install signal handlers without affecting the connection. Either process can start the other.
 
-Read `_run.py` first: it is the API that a script uses. `channel.py` describes the messages, and
+`Run` is the API that a script uses. `channel.py` describes the messages, and
 `comlad_device.launcher` is the device's end of the channel.
 """
 

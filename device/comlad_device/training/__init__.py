@@ -1,4 +1,4 @@
 """When and how fast a device process trains.
 
-The arithmetic of an update is in `comlad.rounds`. Each module here is imported directly.
+The arithmetic of an update is in `comlad.rounds`.
 """

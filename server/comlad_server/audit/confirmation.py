@@ -6,7 +6,7 @@ mismatch must survive these checks:
 1. The server recomputes a *reference gradient* of each of the reply's subsets, and compares it with
    its own result from the start of this process.
 2. The server recomputes the reply three more times, and repeats the first check after each failure.
-   One match acquits the device. Training usually continues meanwhile (see `_provisional_bans`).
+   One match acquits the device. Training usually continues meanwhile (see `provisional_bans.py`).
    A run without rollback must wait for these repetitions, and makes only two.
 
 The run stops if a reference gradient has changed, or if the server has contradicted itself three

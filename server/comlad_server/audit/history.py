@@ -7,7 +7,7 @@ is the index of an entry.
 An entry holds the state before its round, and a digest of each accepted reply. A search recomputes
 a device's replies from the first round on, and stops at the first one whose bytes differ. It skips
 the replies that audits have settled. A mismatch is recomputed again, because the server may have
-made the mistake (see `_confirmation`).
+made the mistake (see `confirmation.py`).
 """
 
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Set

@@ -2,7 +2,7 @@
 
 A provisional ban excludes the device from all rounds, and starts the rollback. However, the device
 keeps its connection and its certificate. The server repeats the failed audit during the following
-rounds (see `_confirmation`). If every repetition fails too, the ban becomes final. Otherwise, the
+rounds (see `confirmation.py`). If every repetition fails too, the ban becomes final. Otherwise, the
 device is *acquitted*, and `Rollback` discards the rounds that have counted it as an attacker.
 """
 

@@ -3,7 +3,7 @@
 When an audit excludes a device, the server recomputes that device's accepted replies from the first
 round on, and restores the model from before the first one whose bytes differ. A reply that it
 cannot check counts as wrong, so a short history or different rounding costs rounds, but never
-leaves a wrong update in the model. `_history` has the searches.
+leaves a wrong update in the model. `history.py` has the searches.
 
 An acquittal causes a rollback too. The rounds since the mistaken ban have counted an honest device
 as one of the f attackers, so their aggregator expected too few.

@@ -2,7 +2,7 @@
 
 Each failed audit is recorded as a `Finding`. A wrong reply bans the device.
 
-A ban is provisional until `Confirmation` confirms its mismatch (see `_provisional_bans`). If most
+A ban is provisional until `Confirmation` confirms its mismatch (see `provisional_bans.py`). If most
 devices fail nevertheless, the auditor suspects the server: it bans nobody, *clears* the banned
 devices, and stops the run.
 """

@@ -1,7 +1,7 @@
 """Recompute one reply, and decide whether an honest device could have sent it.
 
 A reply from a host with the server's arithmetic must pass the first of three tests. A reply from a
-host that may round differently (see `_comparison`) must pass any one of them:
+host that may round differently (see `comparison.py`) must pass any one of them:
 
 1. It has exactly the bytes that the server computes.
 2. It comes from a vector whose coordinates are within 2τ of the server's. τ is the problem's

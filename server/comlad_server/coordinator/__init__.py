@@ -17,11 +17,8 @@ Other code may read the `Cohort` (the devices of one round) and the `Roster` (th
 a round), but can change them only by sending an input. Throughout this package, f is the number of
 Byzantine devices to tolerate, and a process is the tuple of the ids of the devices that it runs.
 
-Read `inputs.py` and `outputs.py`, then `_coordinator.py`. `_tally.py` decides if updates suffice.
-`_account.py` has the rule that limits the three waits in `_start.py`, `_round_closing.py` and
-`_final.py`. They keep the promises in docs/concepts/threat-model.md.
-`_latecomers.py` lets devices into a round that is already open, and `_stall.py` names the devices
-that a run is waiting for.
+The rule in `_account.py` limits the three waits: for the start, for a round to close, and for the
+final model. They keep the promises in docs/concepts/threat-model.md.
 """
 
 from comlad_server.coordinator._cohort import Cohort, ReplyStatus

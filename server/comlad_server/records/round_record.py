@@ -5,7 +5,7 @@ To add a key:
 1. Add a field to `RoundRecord`, and to `RoundLine` in `round_line.py`. A line omits default
    values, so make None the default if 0 is a result.
 2. Copy it in `_to_line` and `_from_line`.
-3. Fill it in `session/_new_record.py`, where `RoundOutcome` provides the results of the step.
+3. Fill it in `training/progress/new_record.py`, where `RoundOutcome` has the step's results.
 4. Describe it on that page, and give it a value in the round-trip test in test_round_record.py.
 """
 

@@ -1,8 +1,7 @@
 """Robust aggregators, and the pre-aggregators that transform the vectors before them.
 
-An aggregator combines n vectors of dimension Q, up to f of which may be Byzantine, into one. Read
-`_interface.py` first for the interfaces, then `_pipeline.py`, which chains pre-aggregators and an
-aggregator. `aggregate` is the entry point for a custom training loop.
+An aggregator combines n vectors of dimension Q, up to f of which may be Byzantine, into one.
+`aggregate` is the entry point for a custom training loop.
 
 The modules of this package use the following notation. x_i is the vector of device i, and a matrix
 holds one vector per row. x̄ is the mean of the honest vectors. If the vectors are weighted by

@@ -4,8 +4,6 @@ With a gradient code, several devices compute the gradient of each subset. This 
 uses. In LAD (Li, Allouah, Guerraoui, Skoglund and Xiao, arXiv 2603.28780), it makes the honest
 vectors more similar, which helps a robust aggregator. In DRACO (Chen, Wang, Charles and
 Papailiopoulos, ICML 2018), it lets the server decode the exact mean despite Byzantine devices.
-
-Read `_interface.py` first for the interfaces, then `_cyclic.py` for the simplest code.
 """
 
 from comlad.algorithms.coding._cyclic import (

@@ -1,8 +1,8 @@
 """Compressors C(·) for the updates that devices send, and their wire formats.
 
-Read `_interface.py` first: a `Compressor` turns a vector into a `Payload`, and checks and decodes
-the bytes of a payload on the server. Quantizers shorten every value, sparsifiers drop coordinates,
-and `_chain.py` combines the two. The built-in compressors are selected by kind from `COMPRESSORS`.
+A `Compressor` turns a vector into a `Payload`, and checks and decodes the bytes of a payload on the
+server. Quantizers shorten every value, sparsifiers drop coordinates, and a chain combines the two.
+The built-in compressors are selected by kind from `COMPRESSORS`.
 
 The modules of this package write g for the vector to compress, Q for its dimension, and g_q for its
 coordinate q. Two constants bound the error of a compressor:

@@ -1,7 +1,7 @@
 """Gradient estimators: the vector that a device compresses, and how the server reconstructs it.
 
-Estimators add momentum, error feedback or variance reduction around a compressor. Read `Estimator`
-in `_interface.py` first: it describes one round on the device and on the server.
+Estimators add momentum, error feedback or variance reduction around a compressor. The `Estimator`
+protocol describes one round on the device and on the server.
 """
 
 from comlad.algorithms.estimators._blockwise import (

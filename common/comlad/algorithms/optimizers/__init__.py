@@ -1,8 +1,6 @@
 """Optimizers: the server's steps, and the optimizers of a device's local steps.
 
-A server step turns the aggregate into the next model. Read `_interface.py` first for its interface,
-then `_server_optimizers.py` for SGD, Adam and the learning rate schedules. `_fedopt.py` adds
-FedAdam and FedYogi.
+A server step turns the aggregate into the next model.
 """
 
 from comlad.algorithms.optimizers._fedopt import FedAdam, FedYogi

@@ -2,5 +2,4 @@
 
 A problem imports them on first use, so that other runs start quickly and without PyTorch. Only
 `settings.py` needs no PyTorch.
-Start with `objective.py`, which computes gradients on the module replicas of `network.py`.
 """

@@ -1,7 +1,6 @@
 """Datasets: read samples from files, packages and functions, and split them into subsets.
 
-Start with `SampleData.load` in `_sample_data.py`. It reads `Samples` (`_sources.py`), splits them
-(`_splits.py`), encodes them for the model (`_encoding.py`), and returns `Data` (`_data.py`).
+`SampleData.load` reads `Samples`, splits them, encodes them for the model, and returns `Data`.
 """
 
 from comlad.problems.datasets._array_files import read_arrays

@@ -5,6 +5,4 @@
 A round calls the stages and never asks which implementation it has. To add one, write a class in
 the stage's module and select it in `device_method`. New settings go into the stage's table, and
 into `comlad.wire.welcome.Welcome`. The remaining stages are in `comlad_server.training.stages`.
-
-Read `method.py` first.
 """

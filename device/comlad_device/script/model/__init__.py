@@ -1,4 +1,1 @@
-"""A user's model: find its tensors, and copy them to and from the flat vectors of a run.
-
-Read `tensors.py` first.
-"""
+"""A user's model: find its tensors, and copy them to and from the flat vectors of a run."""

@@ -10,7 +10,6 @@ one, write its class in the module of its topic, and pass an instance to `observ
     shutdown      the final model, the verdict, and the end of the run
     measurements  facts that only advice uses
 
-`script_versions` has the text of one event, which simulations and the summary also show.
-
-Events only report. `coordinator.inputs` has the facts that decide a round.
+Events only report. `coordinator.inputs` has the facts that decide a round. An input or a notice of
+the coordinator has the same name as the event that reports it.
 """

@@ -5,6 +5,4 @@
 A stage applies a component of `comlad.algorithms` in the way that needs the least time and memory.
 A round calls the stages and never asks which implementation it has. To add one, write a class in
 the stage's module and select it there, for example in `round_aggregator`.
-
-Read `method.py` first, then `vectors.py` and `aggregator.py`.
 """

@@ -1,7 +1,4 @@
-"""Advice after a run: the model's grade, and the summary's warnings.
-
-`verdict.py` completes the session's verdict, and `quality.py` has the rules of the grade.
-"""
+"""Advice after a run: the model's grade, and the summary's warnings."""
 
 import logging
 

@@ -1,5 +1,5 @@
 'use strict';
-// The run next to its baselines, with a row per method; see dashboard/_baselines.py.
+// The run next to its baselines, with a row per method; see dashboard/baselines.py.
 
 /** A row has the colour of its curve, if `drawn` contains its run. */
 function renderBaselines({ id, comparison }, drawn) {

@@ -1,6 +1,6 @@
 'use strict';
 // One round of gradient coding: a row per device, a column per data subset, and a mark wherever a
-// device was assigned a subset. The server has computed the marks; see dashboard/_coding.py.
+// device was assigned a subset. The server has computed the marks; see dashboard/coding.py.
 
 const LABELLED_ROWS = 32; // with more devices, the rows are too thin for text
 const HEADER_HEIGHT = 40;
