@@ -50,10 +50,7 @@ class Server:
         self.finish_evaluation: Callable[[], object] = lambda: None
 
         parts: Any = self
-        session = Mock(coordinator=self.driver.coordinator, progress=parts)
-        self.barrier = RoundBarrier(
-            session.coordinator, session.progress, parts, parts, self.observe
-        )
+        self.barrier = RoundBarrier(self.driver.coordinator, parts, parts, parts, self.observe)
 
     def observe(self, event: Event) -> None:
         if isinstance(event, WaitContinues):

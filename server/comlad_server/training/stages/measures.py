@@ -80,7 +80,7 @@ def measure_matrix(
 
     row_norms, distances = norms_and_distances_to(vectors, aggregate)
     return _measure_all(
-        aggregation, vectors, aggregate.take, row_norms, distances.tolist(), context
+        aggregation, vectors, aggregate.take, row_norms, context, distances=distances.tolist()
     )
 
 
@@ -92,7 +92,9 @@ def measure_rows(
     if context.reports is None:
         return Measures(distances.tolist())
 
-    return _measure_all(aggregation, rows, aggregate.take, row_norms, distances.tolist(), context)
+    return _measure_all(
+        aggregation, rows, aggregate.take, row_norms, context, distances=distances.tolist()
+    )
 
 
 def measure_sparse(
@@ -115,8 +117,8 @@ def measure_sparse(
         Rows(vectors, width, np.dtype(np.float64)),
         lambda indices: sparse.values_at(indices, aggregate, columns),
         row_norms,
-        distances,
         context,
+        distances=distances,
     )
 
 
@@ -133,7 +135,9 @@ def _measure_votes(
         return Measures(distances)
 
     row_norms = np.sqrt(np.count_nonzero(votes, axis=1) / fraction)
-    return _measure_all(aggregation, vectors, aggregate.take, row_norms, distances, context)
+    return _measure_all(
+        aggregation, vectors, aggregate.take, row_norms, context, distances=distances
+    )
 
 
 def _measure_all(
@@ -141,8 +145,9 @@ def _measure_all(
     vectors: Matrix,
     aggregate_at: Callable[[NDArray[np.intp]], Vector],
     row_norms: Vector,
-    distances: Sequence[float],
     context: Context,
+    *,
+    distances: Sequence[float],
 ) -> Measures:
     """Add the influences to the norms and distances. `aggregate_at` returns some columns of g."""
     row_norms = np.minimum(row_norms, _MAX_NORM)
