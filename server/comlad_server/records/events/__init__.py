@@ -10,6 +10,6 @@ one, write its class in the module of its topic, and pass an instance to `observ
     shutdown      the final model, the verdict, and the end of the run
     measurements  facts that only advice uses
 
-Events only report. `coordinator.inputs` has the facts that decide a round. An input or a notice of
-the coordinator has the same name as the event that reports it.
+Events only report. `coordinator.inputs` has the facts that decide a round. If an input or a notice
+of the coordinator states the same fact as an event, both have the same name.
 """

@@ -1,7 +1,7 @@
 """The server optimizer stage: update the model, allocating as few large arrays as possible.
 
 `ServerOptimizer` applies the experiment's [step]. `StreamingOptimizer` is its variant for runs in
-which each round trains only one fragment of the model.
+which the devices send only one fragment of the model in each round.
 """
 
 from dataclasses import dataclass

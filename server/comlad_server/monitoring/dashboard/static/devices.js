@@ -1,5 +1,5 @@
 'use strict';
-// The table of devices. The server sends its columns, which records/_device_columns.py lists. Rows
+// The table of devices. The server sends its columns, which records/device_columns.py lists. Rows
 // are reused when the order changes, so that the table stays fast with a thousand devices.
 
 const FEW_ROWS = 50;
