@@ -21,8 +21,8 @@ def lost_state_warnings(result: SessionResult) -> list[Notice]:
         return []
     text = (
         f"{name_devices(lost, result.verdict_inputs.devices)} continued without the saved state, "
-        "so the results may differ from those of an uninterrupted run, and a script's never_undo=, such "
-        "as its privacy spending, may be incomplete; run each device in one process, and restart "
-        "it with the same --state directory, state= and keep_local"
+        "so the results may differ from those of an uninterrupted run, and a script's "
+        "never_undo=, such as its privacy spending, may be incomplete; run each device in one "
+        "process, and restart it with the same --state directory, state= and keep_local"
     )
     return [Notice("run-has-lost-state", text, devices=tuple(sorted(lost)))]
