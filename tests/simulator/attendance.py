@@ -15,7 +15,7 @@ from simulator.machine import running_time
 
 
 @dataclass
-class RoundFacts:
+class RoundObservations:
     """The observations of one round.
 
     Attributes:
@@ -75,13 +75,13 @@ class Attendance:
         self.joined: set[int] = set()
         self.ready: set[int] = set()
         self.banned: set[int] = set()
-        self.round: RoundFacts | None = None
+        self.round: RoundObservations | None = None
         self.is_delivering = False
         self.latest_reply_s: dict[int, float] = {}
         self._uses_krum = uses_krum
         self._coordinator: Coordinator | None = None
         self._sent_at: dict[int, float] = {}  # for the devices that owe a reply to any round
-        self._alive_at: dict[int, float] = {}  # unlike `RoundFacts.alive_at`, across rounds
+        self._alive_at: dict[int, float] = {}  # unlike `RoundObservations.alive_at`, across rounds
         self._unconfirmed: set[int] = set()
         self._confirmed: set[int] = set()
 
@@ -158,7 +158,7 @@ class Attendance:
     def opened(self, cohort: Cohort, *, is_calm: bool) -> None:
         available = self.ready | self.devices.indispensable
         absent = set(self.devices.members) - available - self.banned
-        self.round = RoundFacts(
+        self.round = RoundObservations(
             cohort,
             running_time(),
             is_calm,
@@ -190,21 +190,21 @@ class Attendance:
 
     def _note_connection(self, event: inputs.Input) -> None:
         match event:
-            case inputs.Joined(process):
+            case inputs.DevicesJoined(process):
                 self.joined.update(process)
                 self.ready.difference_update(process)
                 self._unconfirmed.difference_update(process)
                 if event.wants_model:
                     self._unconfirmed.update(set(process) - self._confirmed)
-            case inputs.Ready(processes):
+            case inputs.DevicesReady(processes):
                 self.ready.update(*processes)
                 self._alive_at |= dict.fromkeys(chain(*processes), running_time())
             case inputs.Active(devices):
                 self._alive_at |= dict.fromkeys(devices, running_time())
-            case inputs.Left(devices) | inputs.Dismissed(devices):
+            case inputs.DevicesDisconnected(devices) | inputs.Dismissed(devices):
                 self.joined.difference_update(devices)
                 self.ready.difference_update(devices)
-            case inputs.Replied(processes):
+            case inputs.ReplyEnded(processes):
                 for device in self._sent_at.keys() & chain(*processes):
                     self.latest_reply_s[device] = running_time() - self._sent_at.pop(device)
             case inputs.Published():
@@ -221,21 +221,21 @@ class Attendance:
                 self.banned.discard(device)
 
 
-def _note_reply(round: RoundFacts, event: inputs.Input) -> None:
+def _note_reply(round: RoundObservations, event: inputs.Input) -> None:
     match event:
-        case inputs.Accepted(devices):
+        case inputs.ReplyAccepted(devices):
             round.accepted.update(devices)
             round.accepted_after_s |= dict.fromkeys(devices, round.seconds)
-        case inputs.Rejected(device) | inputs.Excluded(device):
+        case inputs.ReplyRejected(device) | inputs.Excluded(device):
             round.rejected.add(device)
             round.accepted.discard(device)
         case inputs.Banned(device):
             round.banned.add(device)
         case inputs.Declined(devices):
             round.declined.update(round.sent.intersection(devices))
-        case inputs.Replied(processes):
+        case inputs.ReplyEnded(processes):
             round.answered.update(round.sent & set(chain(*processes)))
         case inputs.Active(devices):
             round.alive_at |= dict.fromkeys(devices, running_time())
-        case inputs.Ready(processes):
+        case inputs.DevicesReady(processes):
             round.alive_at |= dict.fromkeys(chain(*processes), running_time())

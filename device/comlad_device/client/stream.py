@@ -1,4 +1,7 @@
-"""One Train stream: join or resume, and then reply to the server's messages."""
+"""The device's loop on one Train stream: join or resume, and then reply to each round.
+
+`Stream` talks to the server on the event loop. `Trainer` computes the replies in a thread.
+"""
 
 import logging
 import time
@@ -24,7 +27,7 @@ from comlad.wire.failures import encode_declined
 from comlad.wire.program_claim import ProgramClaim, Role
 from comlad_device.client.attempt import Attempt, read_data_digests
 from comlad_device.client.joined_run import Admission
-from comlad_device.connection.pending_reply import Computed
+from comlad_device.connection.pending_reply import ComputedReply
 from comlad_device.connection.reconnect import Connector
 from comlad_device.connection.rpc import (
     TrainStream,
@@ -112,9 +115,8 @@ class Stream:
             resume=resume,
             script_version=self._attempt.script_version,
             data_digests=await read_data_digests(admission.welcome, admission.group),
+            buffers_id=None if admission.claims.buffers_id is None else admission.run.buffers.id,
         )
-        if claims.buffers_id is not None:
-            claims = claims._replace(buffers_id=admission.run.buffers.id)
         await self._call.write([encode_ready(claims)])
 
         self._connector.admitted()
@@ -169,8 +171,8 @@ class Stream:
         states = await self._states_before(group, assignment)
         ahead = await self._ahead.take()
         if states is None:
-            # `Computed()` is an empty reply, which asks the server for the next round.
-            self._pending.start(assignment, compute=Computed)
+            # `ComputedReply()` is an empty reply, which asks the server for the next round.
+            self._pending.start(assignment, compute=ComputedReply)
         else:
             if ahead is not None and not ahead.fits(assignment, states):
                 logger.info("discarding the training ahead for round %d", ahead.assignment.round)
@@ -240,14 +242,6 @@ class Stream:
         return finished.rounds
 
 
-def _warn_of_lost_script_state(device: int, round: int) -> None:
-    warn_of_lost_state(
-        f"device {device} has lost its state after round {round}, so its script continues from a "
-        "fresh state",
-        devices=(device,),
-    )
-
-
 class Trainer:
     """Trains the devices of one attempt, at the pace that the options and the run allow."""
 
@@ -262,18 +256,22 @@ class Trainer:
         assignment: Assignment,
         before: DeviceStates,
         ahead: TrainedAhead | None,
-    ) -> Computed:
-        """Compute a reply, and add the report on the time spent computing if one is due."""
+    ) -> ComputedReply:
+        """Compute a reply, and add the status messages that are due."""
         started = time.monotonic()
         computed = self._compute(group, assignment, before, ahead)
         seconds = time.monotonic() - started
         if ahead is not None:
             seconds += ahead.seconds
 
-        return computed._replace(utilization=self._process.utilization.reply_computed(seconds))
+        status = [
+            self._process.utilization.reply_computed(seconds),
+            encode_diagnostics(Diagnostics(self._process.states.is_unsaved)),
+        ]
+        return computed._replace(status=[message for message in status if message])
 
     def train_ahead(
-        self, group: DeviceGroup, assignment: Assignment, rounds: int, reply: Computed
+        self, group: DeviceGroup, assignment: Assignment, rounds: int, reply: ComputedReply
     ) -> TrainedAhead | None:
         """Train the round after a reply if all devices of the process may."""
         slots = slots_ahead(group.method, assignment, reply.payloads, rounds)
@@ -298,7 +296,7 @@ class Trainer:
         assignment: Assignment,
         before: DeviceStates,
         ahead: TrainedAhead | None = None,
-    ) -> Computed:
+    ) -> ComputedReply:
         """Compute the devices' payloads and metrics, and save their states."""
         local = group.method.local
         if ahead is None:
@@ -318,15 +316,22 @@ class Trainer:
                 payloads, after = device_messages(group, limited, before)
 
         self._process.states.add(assignment, group, before, after, payloads)
-        diagnostics = encode_diagnostics(Diagnostics(self._process.states.is_unsaved))
         if not isinstance(local, ScriptUpdate):
-            return Computed(payloads, diagnostics=diagnostics)
+            return ComputedReply(payloads)
 
         (device,) = group.devices  # a process with a script has only one
         metrics = local.scripts[device].result().metrics
         report = encode_report(assignment.round, [metrics]) if metrics else b""
         declined = _declined(local, group.devices)
-        return Computed(payloads, report, declined=declined, diagnostics=diagnostics)
+        return ComputedReply(payloads, report, declined=declined)
+
+
+def _warn_of_lost_script_state(device: int, round: int) -> None:
+    warn_of_lost_state(
+        f"device {device} has lost its state after round {round}, so its script continues from a "
+        "fresh state",
+        devices=(device,),
+    )
 
 
 def _declined(local: ScriptUpdate, devices: Sequence[int]) -> bytes:

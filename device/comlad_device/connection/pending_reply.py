@@ -18,26 +18,23 @@ from comlad_device.connection.rpc import TrainStream, TransferLog
 
 _Payloads = Sequence[Payload | None]
 
+_WORKING_INTERVAL_S = 10.0  # the interval between Working messages
 
-class Computed(NamedTuple):
+
+class ComputedReply(NamedTuple):
     """The result of a process's computation in one round.
 
     Attributes:
         payloads: The payload of each participating device.
         report: The encoded Report that is sent before the payloads, or empty.
         declined: The encoded Declined if the server should not wait for an update, or empty.
-        utilization: The encoded Utilization, if one is due.
-        diagnostics: The encoded Diagnostics, or empty.
+        status: Encoded status messages, such as Utilization, which may be sent only once.
     """
 
     payloads: _Payloads = ()
     report: bytes = b""
     declined: bytes = b""
-    utilization: bytes = b""
-    diagnostics: bytes = b""
-
-
-_WORKING_INTERVAL_S = 10.0  # the interval between Working messages
+    status: Sequence[bytes] = ()
 
 
 async def send_heartbeats_until_done(stream: TrainStream, computation: asyncio.Future[Any]) -> bool:
@@ -54,7 +51,7 @@ async def send_heartbeats_until_done(stream: TrainStream, computation: asyncio.F
 
 class _StartedReply(NamedTuple):
     assignment: Assignment
-    computation: asyncio.Future[Computed]
+    computation: asyncio.Future[ComputedReply]
 
 
 class PendingReply:
@@ -64,7 +61,7 @@ class PendingReply:
         self._reply: _StartedReply | None = None
         self._stream: TrainStream | None = None  # on which the latest reply was sent
         self._sending = asyncio.Lock()
-        self._has_sent_status = False  # the utilization and the diagnostics of the latest reply
+        self._has_sent_status = False  # of the latest reply
         self._limited_threads: set[threading.Thread] = set()  # that have set their thread limits
 
     @property
@@ -73,15 +70,15 @@ class PendingReply:
         return None if self._reply is None else self._reply.assignment.plan_id
 
     def start(
-        self, assignment: Assignment, compute: Callable[[], Computed]
-    ) -> asyncio.Future[Computed]:
+        self, assignment: Assignment, compute: Callable[[], ComputedReply]
+    ) -> asyncio.Future[ComputedReply]:
         """Begin to compute a reply. Any earlier reply must have been discarded.
 
         Any computation may turn out to be slow, so it runs in a thread. The process can then tell
         the server that it is working, and reconnect in the meantime.
         """
 
-        def compute_in_thread() -> Computed:
+        def compute_in_thread() -> ComputedReply:
             self._limit_threads()
             return compute()
 
@@ -127,7 +124,7 @@ class PendingReply:
 
         if not self._has_sent_status:
             self._has_sent_status = True
-            await stream.write(filter(None, [computed.utilization, computed.diagnostics]))
+            await stream.write(computed.status)
         if computed.report and offset == 0:  # otherwise the server already has it
             await stream.write([computed.report])
         if computed.declined:

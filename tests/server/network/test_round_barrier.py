@@ -12,13 +12,13 @@ from support.coordinator_driver import Driver
 
 from comlad.errors import RoundError
 from comlad_server.coordinator import inputs, outputs
-from comlad_server.network.round_loop import Waiter
+from comlad_server.network.round_loop import RoundBarrier
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.measurements import DelayMeasured, WaitContinues
 from comlad_server.records.events.shutdown import FinalModelPending
 from comlad_server.records.events.startup import DevicesAwaited
 from comlad_server.records.events.training import (
-    RepliesLate,
+    DeadlineMissed,
     RoundExtended,
     RoundPaused,
     RoundStillOpen,
@@ -28,14 +28,14 @@ from comlad_server.records.events.training import (
 
 
 class Server:
-    """A waiter, for which this class plays the dispatcher, the backlog and the clock.
+    """A barrier, for which this class plays the dispatcher, the recorder and the clock.
 
     Attributes:
         changes: The changes that end a sleep, by their time.
         events: All events except `WaitContinues`.
         waits: The round and the unanswered devices of each `WaitContinues`.
         woke_at: The end of each sleep.
-        saved_at: The times at which the backlog was asked to save.
+        saved_at: The times at which the recorder was asked to save.
     """
 
     def __init__(self, count: int = 5, **keys: Any) -> None:
@@ -50,8 +50,7 @@ class Server:
         self.finish_evaluation: Callable[[], object] = lambda: None
 
         parts: Any = self
-        session = Mock(coordinator=self.driver.coordinator, progress=parts)
-        self.waiter = Waiter(session, parts, parts, self.observe)
+        self.barrier = RoundBarrier(self.driver.coordinator, parts, parts, parts, self.observe)
 
     def observe(self, event: Event) -> None:
         if isinstance(event, WaitContinues):
@@ -81,18 +80,18 @@ class Server:
         self.saved_at.append(self.driver.now)
 
     def wait(self) -> bool:
-        return asyncio.run(self.waiter.wait())
+        return asyncio.run(self.barrier.wait())
 
     def wait_for_start(self, peers: str = "", max_connections: int = 100) -> None:
         """Each letter of `peers` is a ready stream, and names its connection."""
         streams = Mock(ready=[Mock(peer=peer) for peer in peers])
-        asyncio.run(self.waiter.wait_for_start(streams, max_connections))
+        asyncio.run(self.barrier.wait_for_start(streams, max_connections))
 
     def wait_for_final_model(self) -> None:
         """Publish a model that only device 4 wants."""
-        self.driver.handle(inputs.Joined((4,), wants_model=True))
+        self.driver.handle(inputs.DevicesJoined((4,), wants_model=True))
         self.driver.handle(inputs.Published())
-        asyncio.run(self.waiter.wait_for_final_model())
+        asyncio.run(self.barrier.wait_for_final_model())
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -135,7 +134,7 @@ class TestRound:
             server.wait()
 
         assert isinstance(server.events[0], TrainingStalled)
-        assert RepliesLate(round=0, devices=[4]) in server.events
+        assert DeadlineMissed(round=0, devices=[4]) in server.events
 
     def test_is_abandoned_if_an_evaluation_ends_the_run(self) -> None:
         server = Server()
@@ -152,7 +151,7 @@ class TestRound:
         server.wait()
 
         assert server.events == [
-            RepliesLate(round=0, devices=[5, 6]),
+            DeadlineMissed(round=0, devices=[5, 6]),
         ]
 
     def test_reports_the_wait_for_a_silent_device(self) -> None:
@@ -163,8 +162,8 @@ class TestRound:
 
         assert server.events == [
             RoundStillOpen(round=0, seconds=30, devices=[4]),
-            DelayMeasured(outputs.Delayed([4], seconds=60, others_s=0)),
-            RepliesLate(round=0, devices=[4], waited_s=60),
+            DelayMeasured(outputs.DelayMeasured([4], seconds=60, others_s=0)),
+            DeadlineMissed(round=0, devices=[4], waited_s=60),
         ]
 
     def test_reports_its_extensions_and_then_stops_the_run(self) -> None:
@@ -176,7 +175,9 @@ class TestRound:
 
         # The notices are due every minute from 10 s to 550 s.
         reason = "round 0: 4 of 5 devices replied, but the quorum is 5"
-        extended = RoundExtended(round=0, devices=[4], reason=reason, left=9, may_be_skipped=False)
+        extended = RoundExtended(
+            round=0, devices=[4], reason=reason, extensions_left=9, may_be_skipped=False
+        )
         assert server.events[1] == extended  # after the stall
         assert server.driver.now == 600
 
@@ -229,7 +230,7 @@ class TestRound:
         assert (first.devices, second.devices) == ([4], [4])
         assert second.reason == f"{first.reason}; also disconnected: device 0"
         # The user has set no deadline, and training does not continue without the device.
-        assert not any(isinstance(event, RepliesLate) for event in server.events)
+        assert not any(isinstance(event, DeadlineMissed) for event in server.events)
 
 
 class TestStart:
