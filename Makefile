@@ -18,36 +18,16 @@ INSTALL := -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
 TESTS ?= tests
 SEEDS ?= 20000
 COMMIT ?= HEAD
-# Many long tests wait for other processes, so they use more workers than CI has cores.
-LONG_WORKERS ?= 4
 # Buf publishes its program on npm. Pass BUF=buf if you have installed it another way.
 BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
-# The markers of the tests that have their own targets.
-ORDINARY := not (torch or docker or examples or flower or nvflare or installers or platforms)
-QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)" -p support.progress
-# The first three of the four parts of make test. All four should take about the same time.
-QUICK_common := tests/common
-QUICK_integration := tests/integration
-QUICK_lab := tests/cli tests/docs
-# The long tests of these paths run for every change. They cover the round, the byte counts, the
-# defenses, authorization, recovery and deployment.
-CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
-  $(patsubst %,tests/integration/test_%.py,bytes bytes_in_faults compression default_defense \
-    default_accuracy faults filter_attacks five_hosts hostile_peers identity invitations multi_host \
-    operations parity plugin quorum resume revocation)
-# The exceptions, whose long tests need a second environment or a Slurm cluster, or set up new SSH
-# hosts for each variation of the runs in test_hosts_acceptance.py.
-NOT_CENTRAL := tests/server/audit/test_verifier.py tests/integration/installation/test_distribution.py \
-  tests/integration/installation/test_installation.py tests/integration/multi_host/test_slurm.py tests/deploy/hosts/
-TEST_FILES = $(sort $(shell find tests -name 'test_*.py'))
-OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRAL)
+# Every folder of tests/ is one part of make test.
+TEST_PARTS := $(filter-out %/__pycache__/,$(wildcard tests/*/))
+QUICK := not (long or torch or docker or examples or flower or nvflare or installers or platforms)
 
-.PHONY: help demo cluster-demo docs clean test check format hooks coverage simulate same-results \
-  central-test long-test torch-test torch-long-test examples-test flower-test \
-  nvflare-test compose-test cluster-test kubernetes-test install-test platforms-test \
-  audit-trials check-results proto proto-baseline reference constraints dist install-dev
+.PHONY: help demo cluster-demo docs check-results test torch-test simulate same-results coverage \
+  check format hooks reference proto proto-baseline constraints dist clean
 
 help:
 	@echo "Try comlad"
@@ -65,14 +45,12 @@ help:
 	@echo "  make proto         regenerate the protobuf code"
 	@echo "  make clean         delete the virtual environments and out/"
 	@echo
-	@echo "Run the slower tests"
-	@echo "  make central-test  parity, byte counts, faults and TLS with real processes"
-	@echo "  make long-test     all other tests with many processes or rounds"
-	@echo "  make torch-test    neural networks (installs PyTorch)"
-	@echo "  make compose-test  the cluster demo (needs Docker)"
-	@echo "  make simulate      random faults on a virtual network"
+	@echo "Check a change further"
+	@echo "  make torch-test    run the fast tests of neural networks (installs PyTorch)"
+	@echo "  make simulate      inject random faults on a virtual network"
+	@echo "  make same-results  compare models and bytes with those of a commit"
 	@echo
-	@echo "CONTRIBUTING.md describes the other tests and the maintenance targets."
+	@echo ".ci/run runs the slower tests. CONTRIBUTING.md describes it, and the other targets."
 
 demo: $(VENV)/.lab
 	$(BIN)/comlad demo --out "$(OUT:~/%=$(HOME)/%)" --rounds $(ROUNDS)
@@ -84,64 +62,13 @@ cluster-demo:
 # Each part is a separate pytest run. With thousands of short tests, pytest-xdist would spend about a
 # fifth of the time on messages and on collecting all tests in every worker.
 test: $(VENV)/.dev
-	@echo "Running the quick tests in four parts."
-	@$(MAKE) --no-print-directory --keep-going --jobs 4 \
-	  quick-common quick-integration quick-lab quick-others
+	@echo "Running the quick tests, four folders at a time."
+	@printf '%s\n' $(TEST_PARTS) | \
+	  xargs -n 1 -P 4 $(BIN)/pytest --quiet -p support.progress -m "$(QUICK)"
 	@echo "All parts passed. CONTRIBUTING.md lists the slower tests, which were not run."
-
-quick-common quick-integration quick-lab: quick-%:
-	@$(QUICK_PYTEST) --part=$* $(QUICK_$*)
-
-quick-others:
-	@$(QUICK_PYTEST) --part=others \
-	  $(addprefix --ignore=,$(QUICK_common) $(QUICK_integration) $(QUICK_lab))
-
-central-test: $(VENV)/.dev
-	$(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal \
-	  $(CENTRAL) $(addprefix --ignore=,$(NOT_CENTRAL))
-
-long-test: $(VENV)/.dev $(VENV)-oldest/.numpy
-	@OLDEST_PYTHON=$(abspath $(VENV)-oldest/bin/python) \
-	  $(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal $(OTHER_FILES)
 
 torch-test: $(VENV)/.torch
 	$(BIN)/pytest -m "torch and not (long or examples)" -n 2 --dist worksteal
-
-torch-long-test: $(VENV)/.examples
-	$(BIN)/pytest -m "torch and (long or examples)" -n 2 --dist worksteal
-
-examples-test: $(VENV)/.examples
-	$(BIN)/pytest -m examples tests/integration/examples
-
-# Flower's dependencies conflict with the versions in .venv.
-flower-test: $(VENV)-flower/.installed
-	$(VENV)-flower/bin/pytest -m flower tests/common/adapters/flower
-
-nvflare-test: $(VENV)-flower/.nvflare
-	$(VENV)-flower/bin/pytest -m nvflare tests/common/adapters/nvflare
-
-# .ci/run installs this first, so that concurrent stages do not run pip in the same environment.
-install-dev: $(VENV)/.dev
-
-compose-test: $(VENV)/.dev
-	$(BIN)/pytest -m docker tests/integration/compose/test_cluster_demo.py
-
-cluster-test: $(VENV)/.torch
-	$(BIN)/pytest -m docker tests/deploy \
-	  --ignore=tests/integration/compose/test_cluster_demo.py --ignore=tests/integration/multi_host/test_kubernetes_cluster.py
-
-# Needs a cluster and KUBERNETES_LOAD; see CONTRIBUTING.md.
-kubernetes-test: $(VENV)/.dev
-	$(BIN)/pytest -m docker tests/integration/multi_host/test_kubernetes_cluster.py
-
-# The installers are not pinned, because users have their newest versions.
-install-test: $(VENV)/.dev
-	$(BIN)/python $(INSTALL) --group installers
-	$(BIN)/pytest -m installers tests/integration/installation/test_installers.py
-
-# Needs x86-64 Linux with micromamba, QEMU and Wine. Only one test can use Wine at a time.
-platforms-test: $(VENV)/.dev .venv-arm64/.installed .venv-windows/.installed
-	$(BIN)/pytest -m platforms tests/integration/platforms
 
 check: $(VENV)/.dev
 	$(BIN)/ruff format --check
@@ -188,25 +115,20 @@ dist: $(VENV)/.python
 # A broken link fails the build. griffe finds the library in PYTHONPATH, without importing it.
 docs: $(VENV)/.lab $(VENV)-docs/.installed
 	$(BIN)/python docs/site/pages.py out/site
-	PYTHONPATH=common:server:lab $(VENV)-docs/bin/zensical build --strict --clean --config-file out/site/zensical.toml
+	PYTHONPATH=common:server:cli $(VENV)-docs/bin/zensical build --strict --clean --config-file out/site/zensical.toml
 	@! grep -rhoE '<(script|link|img)[^>]*(src|href)="?(https?:)?//[^ >]*' --include='*.html' out/site/html || \
 	  { echo "pages must not load external resources"; exit 1; }
 	@echo "open out/site/html/index.html"
 
 same-results: $(VENV)/.dev
-	PYTHONPATH=tests $(BIN)/python -m tools.same_results $(COMMIT)
+	PYTHONPATH=tests $(BIN)/python -m support.tools.same_results $(COMMIT)
 
 simulate: $(VENV)/.dev
 	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) \
 	  $(addprefix --bug ,$(BUG))
 
-audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
-	for trial in "130 --suite pairs" "12 --suite networks" "120 --suite images" \
-	  "13 --suite pairs --cpu own" "13 --suite pairs --cpu without-avx2"; do \
-	  PYTHONPATH=tests $(BIN)/python -m tools.audit_trials $$trial --python $(VENV)-oldest/bin/python || exit 1; done
-
 check-results: $(VENV)/.torch
-	PYTHONPATH=tests $(BIN)/python -m tools.published_runs $(TOPICS) $(addprefix --runs ,$(RUNS)) \
+	PYTHONPATH=tests $(BIN)/python -m support.tools.published_runs $(TOPICS) $(addprefix --runs ,$(RUNS)) \
 	  $(addprefix --seed ,$(SEED)) $(addprefix --max-seconds ,$(MAX_SECONDS))
 
 # Each study's run.sh names its environment in a comment; see studies/README.md.
@@ -232,6 +154,8 @@ proto: $(VENV)/.dev
 
 clean:
 	rm -rf $(VENV) $(VENV)-docs $(VENV)-flower $(VENV)-oldest .venv-arm64 .venv-windows out
+
+# The rules below install the environments, and mark each step with a file.
 
 # An environment from uv has no pip, and its Python may differ from $(PYTHON).
 $(BIN)/pip:
@@ -267,10 +191,16 @@ $(VENV)/.torch: $(VENV)/.dev $(BIN)/torchrun
 	$(BIN)/python $(INSTALL) --group pretrained torch==$(TORCH) $(FROM_TORCH_INDEX)
 	@touch $@
 
+# The installers are not pinned, because users have their newest versions.
+$(VENV)/.installers: $(VENV)/.dev
+	$(BIN)/python $(INSTALL) --group installers
+	@touch $@
+
 $(VENV)/.examples: $(VENV)/.torch
 	$(BIN)/python $(INSTALL) --group examples
 	@touch $@
 
+# Flower's dependencies conflict with the versions in .venv.
 $(VENV)-flower/.installed: $(SOURCES)
 	$(PYTHON) -m venv $(VENV)-flower
 	$(VENV)-flower/bin/python -m pip install --quiet --editable ".[flower]" \

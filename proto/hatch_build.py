@@ -58,7 +58,7 @@ def allow_oldest_protobuf(module: Path) -> None:
     """Lower the protobuf version that a generated module requires when it is imported.
 
     Python 3.15 has wheels only for a newer protoc, whose output differs in nothing but this version
-    (make install-test compares the outputs). A wheel must work with every allowed runtime,
+    (a test compares the outputs). A wheel must work with every allowed runtime,
     whichever Python built it. For example, Flower needs protobuf 6.
     """
     required_version = r"(Domain\.PUBLIC,\s+)\d+,\s+\d+,\s+\d+"

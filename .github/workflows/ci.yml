@@ -21,11 +21,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", stages: check docs }
+          - { python: "3.11", stages: check }
           - { python: "3.11", stages: test }
           - { python: "3.15", stages: test }
           - { python: "3.12", stages: central }
-          - { python: "3.12", stages: torch }
           - { python: "3.12", stages: compose }
     uses: ./.github/workflows/stages.yml
     with:

@@ -24,12 +24,9 @@ jobs:
           - { python: "3.13", stages: test }
           - { python: "3.14", stages: test }
           - { python: "3.12", stages: long }
-          - { python: "3.12", stages: torch-long examples }
-          - { python: "3.12", stages: flower nvflare }
-          - { python: "3.12", stages: installers }
+          - { python: "3.12", stages: frameworks }
           - { python: "3.12", stages: cluster }
-          - { python: "3.12", stages: kubernetes }
-          - { python: "3.12", stages: platforms }
+          - { python: "3.12", stages: release }
     uses: ./.github/workflows/stages.yml
     with:
       python: ${{ matrix.python }}

@@ -32,7 +32,7 @@ jobs:
       - name: Allow the user namespaces that link emulation needs
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - name: Start a Kubernetes cluster
-        if: inputs.stages == 'kubernetes'
+        if: inputs.stages == 'cluster'
         run: |
           kind create cluster --wait 5m
           echo "KUBERNETES_LOAD=kind load docker-image" >> "$GITHUB_ENV"

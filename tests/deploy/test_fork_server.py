@@ -35,6 +35,7 @@ from comlad_deploy.processes import run_processes
 from comlad_server.setup.prepare import prepare
 
 pytestmark = [
+    pytest.mark.central,
     pytest.mark.integration,
     pytest.mark.skipif(sys.platform != "linux", reason="processes are forked on Linux only"),
 ]

@@ -1,4 +1,4 @@
-"""Dealing a machine's GPUs out among its devices. tests/integration/gpu/test_placement.py has whole runs."""
+"""Dealing a machine's GPUs out among its devices. tests/integration/gpu has whole runs."""
 
 import subprocess
 from collections import Counter

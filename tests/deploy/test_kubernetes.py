@@ -34,6 +34,8 @@ from comlad_cli.main import main
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
 from comlad_server.setup.prepare import prepare
 
+pytestmark = pytest.mark.central
+
 PAGE = (ROOT / "docs/guides/schedulers.md").read_text("utf-8")
 EXPERIMENT = sized_experiment(None, 10, 2)
 ATTACKERS = sorted(byzantine_devices(EXPERIMENT.devices, EXPERIMENT.seed))

@@ -28,7 +28,7 @@ from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_deploy.launch import Placement, device_launch, device_processes
 from comlad_deploy.local import LocalDevices, module_command, script_environment, server_command
 
-pytestmark = needs_posix("runs the shell scripts of containers and of Slurm")
+pytestmark = [pytest.mark.central, needs_posix("runs the shell scripts of containers and of Slurm")]
 
 # Device 1 attacks, so device 2 has the index 1 in the honest devices' Kubernetes Job.
 BASE = """

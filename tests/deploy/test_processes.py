@@ -16,6 +16,7 @@ from comlad_deploy.server_process import ProcessError
 from comlad_server.setup.prepare import prepare
 
 pytestmark = [
+    pytest.mark.central,
     pytest.mark.integration,
     pytest.mark.skipif(sys.platform != "linux", reason="requires real-time signals"),
 ]

@@ -18,6 +18,8 @@ from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_server.network.connections.welcome import encode_welcome
 from comlad_server.training.session import Session
 
+pytestmark = pytest.mark.central
+
 PATIENCE_S = 60.0
 
 

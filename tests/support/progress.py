@@ -2,14 +2,11 @@
 
 import time
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 
 _INTERVAL_S = 10
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", default="tests", help="the name of this run in its progress lines")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -36,7 +33,7 @@ class _Progress:
         total = item.session.testscollected
         if self._finished == total or time.monotonic() - self._shown_at >= _INTERVAL_S:
             self._shown_at = time.monotonic()
-            part = self._config.getoption("part")
+            part = Path(self._config.args[0]).name
             line = f"{part:<12} {self._finished:>5,} of {total:>5,} tests"
             if item.session.testsfailed:
                 line += f", {item.session.testsfailed} failed"

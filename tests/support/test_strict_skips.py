@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.paths import ROOT, TESTS
+from support.paths import ROOT
 
 TESTS = """
 import pytest

@@ -1,6 +1,8 @@
 import pytest
 from support.tools.paper_table import TABLE, measure
 
+pytestmark = pytest.mark.central
+
 
 @pytest.mark.long  # 3000 rounds
 def test_com_lad_reaches_the_reference_loss() -> None:

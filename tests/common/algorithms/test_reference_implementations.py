@@ -25,6 +25,8 @@ from comlad.problems import FiniteSumObjective
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
+pytestmark = pytest.mark.central
+
 Table = dict[str, Any]
 
 DEVICES = 7

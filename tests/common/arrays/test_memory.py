@@ -11,9 +11,12 @@ from support.notices import codes
 
 from comlad.arrays.memory import patched, recycled, reserve, spool_to, spooled
 
-pytestmark = pytest.mark.skipif(
-    sys.platform != "linux" or platform.libc_ver()[0] != "glibc", reason="needs glibc"
-)
+pytestmark = [
+    pytest.mark.central,
+    pytest.mark.skipif(
+        sys.platform != "linux" or platform.libc_ver()[0] != "glibc", reason="needs glibc"
+    ),
+]
 
 
 def run(program: str) -> float:

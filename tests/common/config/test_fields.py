@@ -19,6 +19,8 @@ from comlad.config.fields import PositiveInt, Validated, _declared_ranges, read_
 from comlad.errors import ErrorCode
 from comlad_cli.output.listing import REGISTRIES
 
+pytestmark = pytest.mark.central
+
 
 @dataclass(frozen=True)
 class Part:

@@ -19,6 +19,8 @@ from comlad.experiment.toml_tables import read_experiment
 from comlad_cli.main import main
 from comlad_cli.study.file import read_study
 
+pytestmark = pytest.mark.central
+
 BASE: dict[str, Any] = {
     "rounds": 1,
     "devices": {"count": 5},

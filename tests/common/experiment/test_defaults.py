@@ -25,6 +25,8 @@ from comlad_server.setup.description import describe_data
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
+pytestmark = pytest.mark.central
+
 KRUM: dict[str, Any] = {
     "rounds": 60,
     "devices": {"count": 12, "byzantine": [0, 5, 6]},

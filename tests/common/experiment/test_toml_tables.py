@@ -39,6 +39,8 @@ from comlad.rounds.stages.downlink import Downlink
 from comlad.rounds.stages.local_steps import Local
 from comlad.rounds.stages.tasks import Sampling
 
+pytestmark = pytest.mark.central
+
 FILE = """
 name = "com-lad-cwtm-nnm"
 seed = 0

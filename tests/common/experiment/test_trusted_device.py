@@ -17,6 +17,8 @@ from comlad_server.monitoring.advice.before import before_run
 from comlad_server.records.reader import saved_devices
 from comlad_server.setup.prepare import prepare
 
+pytestmark = pytest.mark.central
+
 TRUSTED = 1
 FLTRUST = {"kind": "fltrust", "trusted": TRUSTED}
 

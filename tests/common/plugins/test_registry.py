@@ -16,6 +16,8 @@ from comlad.errors import ConfigError, ErrorCode
 from comlad.plugins.registry import Registry
 from comlad.problems import PROBLEMS
 
+pytestmark = pytest.mark.central
+
 
 class Fruit(Protocol):
     """What every class of the family must have."""

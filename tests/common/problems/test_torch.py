@@ -1,4 +1,4 @@
-"""Neural networks. The modules are in tests/support/scripts/torch_nets.py, which alone imports PyTorch."""
+"""Neural networks. The modules are in support.scripts.torch_nets, which alone imports PyTorch."""
 
 from pathlib import Path
 from typing import Any, cast

@@ -20,6 +20,8 @@ from comlad.rounds.states import DeviceStates
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
+pytestmark = pytest.mark.central
+
 TOP_K = {"kind": "top-k", "keep": 0.1}
 METHODS: dict[str, dict[str, Any]] = {
     "fedavg": {"preset": "fedavg"},

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.central
+
 PRELUDE = """
 import gc, logging, os, random, resource, signal, sys
 import numpy as np

@@ -18,6 +18,8 @@ from comlad_device.connection.round_decoder import RoundDecoder
 from comlad_server.ledger.byte_count import ByteCount
 from comlad_server.training.broadcast import Broadcast
 
+pytestmark = pytest.mark.central
+
 Floats = Literal["float64", "float32"]
 DELTA = Downlink(delta=True)
 

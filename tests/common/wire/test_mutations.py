@@ -31,6 +31,8 @@ from comlad.wire.pieces import parse_request
 from comlad.wire.welcome import decode_welcome
 from comlad_server.network.connections.welcome import encode_welcome
 
+pytestmark = pytest.mark.central
+
 PREPARED = small()
 
 

@@ -13,6 +13,8 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire.replies import reply_messages
 from comlad_server.training.inbox import _payload_sizes, part_size, view_reply
 
+pytestmark = pytest.mark.central
+
 
 @pytest.mark.parametrize(("slots", "replying"), [(None, [0, 2]), ((1, 4, 5), [1, 5])])
 def test_has_a_part_for_each_participant_that_replies(slots: Any, replying: list[int]) -> None:

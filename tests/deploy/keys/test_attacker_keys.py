@@ -18,6 +18,8 @@ from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import run_processes
 from comlad_server.setup.prepare import prepare
 
+pytestmark = pytest.mark.central
+
 KEY_FILES = ["ca.pem", "cert.pem", "key.pem"]
 # Saves its environment and the files that it was given, and then attacks.
 SPY = """

@@ -41,6 +41,8 @@ from comlad_deploy.keys.command import manage_keys
 from comlad_server.network.security.admission import Peers
 from comlad_server.network.security.key_files import check_keys, read_revocation_list
 
+pytestmark = pytest.mark.central
+
 CURVE = "ec -pkeyopt ec_paramgen_curve:"
 UNUSABLE = [f"{CURVE}P-521", f"{CURVE}secp256k1", "ed25519", "rsa-pss"]
 

@@ -20,6 +20,8 @@ from comlad_device.connection import reconnect
 from comlad_device.connection.diagnosis import Cause, ConnectionFailure
 from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
 
+pytestmark = pytest.mark.central
+
 
 def test_keys_that_do_not_fit_give_one_message_in_either_order(
     tmp_path: Path, keys: Path, caplog: pytest.LogCaptureFixture

@@ -1,4 +1,4 @@
-"""Which processes count as ranks of a device. tests/integration/training_scripts/test_ranks.py starts real ones."""
+"""Which processes count as ranks of a device. test_ranks.py starts real ones."""
 
 import os
 import sys

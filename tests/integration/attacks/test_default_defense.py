@@ -16,7 +16,7 @@ from comlad_cli.bandwidth.measurement import bandwidth_study
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_deploy.local import module_command
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 DEFAULT = 'the default defense for f > 0 sets aggregator.kind = "trimmed-mean"'
 WARNING = "the mean ignores f"

@@ -37,7 +37,7 @@ import comlad
 from comlad_cli.main import main
 from comlad_deploy.local import module_command
 
-pytestmark = [pytest.mark.long, pytest.mark.integration]
+pytestmark = [pytest.mark.central, pytest.mark.long, pytest.mark.integration]
 
 # A robust aggregator can discard the attackers, so that all attacks give the same model.
 MEAN = {"kind": "mean"}

@@ -17,7 +17,7 @@ from support.parity import replay
 from support.scripts.stranger import Stranger, join
 from support.tools.hostile import KINDS
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 HONEST = range(7)
 BYZANTINE = range(7, 12)

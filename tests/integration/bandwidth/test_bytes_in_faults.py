@@ -34,6 +34,7 @@ from comlad_server.ledger.byte_count import ByteCount
 from comlad_server.records.reader import RunReader
 
 pytestmark = [
+    pytest.mark.central,
     pytest.mark.integration,
     pytest.mark.skipif(sys.platform != "linux", reason="TCP_INFO counts bytes on Linux only"),
 ]

@@ -14,7 +14,7 @@ from comlad.arrays.patches import add_in_place
 from comlad_device.connection.reconnect import Connector
 from comlad_server.setup.prepared import PreparedRun
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 MASKED = {"kind": "random-sparsification", "keep": 20, "index": "seeded", "dtype": "float16"}
 RUNS: dict[str, tuple[Any, dict[str, Any]]] = {

@@ -15,6 +15,8 @@ from support.example_copies import EXAMPLES
 import comlad
 from comlad_cli.main import main
 
+pytestmark = pytest.mark.central
+
 DIGITS: dict[str, Any] = {
     "rounds": 100,
     "devices": {"count": 10, "tolerate": 3},

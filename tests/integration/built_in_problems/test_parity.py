@@ -22,7 +22,7 @@ from comlad_cli.engines.run import RunSettings, run_prepared
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 
 def prepared(tables: dict[str, Any]) -> PreparedRun:

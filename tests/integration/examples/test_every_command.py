@@ -95,7 +95,7 @@ class Example:
 def discover_examples() -> Iterator[Example]:
     """All examples except the scripts that import PyTorch.
 
-    Such a script joins a run like any other, but starts slowly. `make examples-test` runs it.
+    Such a script joins a run like any other, but starts slowly. test_examples.py runs it.
     """
     for path in sorted(EXAMPLES.glob("*/*.toml")):
         example = Example.read(path)

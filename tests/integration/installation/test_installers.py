@@ -1,4 +1,4 @@
-"""Installations with uv and pipx, on conda-forge's newest Python: `make install-test`."""
+"""Installations with uv and pipx, on conda-forge's newest Python."""
 
 import os
 import re

@@ -20,7 +20,7 @@ from support.viewing import watch
 
 from comlad_cli.commands.watch import WatchError
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 TRAINING = "comlad.v1.TrainingService"
 WATCH = "comlad.v1.WatchService"

@@ -31,7 +31,7 @@ from comlad_deploy.local import module_command, server_command
 from comlad_deploy.namespaces import check_requirements, run_ip
 from comlad_server.setup.prepare import prepare
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.central, pytest.mark.integration, pytest.mark.long]
 
 IN_1977 = f"-{time.time() - 7.5 * 365 * 86400:.0f}"
 LINK_LOSSES = 2

@@ -14,7 +14,7 @@ from support.ssh_hosts import Bed, ssh_bed
 from support.study_samples import written
 from support.summaries import purpose_bytes, total_bytes
 
-pytestmark = [pytest.mark.long, pytest.mark.integration]
+pytestmark = [pytest.mark.central, pytest.mark.long, pytest.mark.integration]
 
 TINY = SMALL | {"rounds": 2, "devices": {"count": 3}}
 # With the mean, each of these attacks gives a different model.

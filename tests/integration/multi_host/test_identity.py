@@ -27,7 +27,7 @@ from comlad_deploy.keys.certificates import load_certificate, load_key, to_pem
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_server.setup.prepare import prepare
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 DAY = timedelta(days=1)
 HOUR_AGO = datetime.now(UTC) - timedelta(hours=1)

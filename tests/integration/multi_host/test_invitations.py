@@ -26,7 +26,7 @@ from comlad_deploy.local import module_command
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_device.storage.invitations import unpack_invitation
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 SHORT: dict[str, Any] = SMALL | {"devices": {"count": 1}}
 ENDLESS: dict[str, Any] = SHORT | {"rounds": 10**6}

@@ -1,4 +1,4 @@
-"""docs/guides/schedulers.md in the cluster that kubectl uses: `make kubernetes-test`.
+"""docs/guides/schedulers.md in the cluster that kubectl uses.
 
 KUBERNETES_LOAD is the command that copies an image from Docker into that cluster. Without it no
 cluster is touched.
@@ -20,6 +20,7 @@ from support.document_text import code_blocks
 from support.paths import ROOT
 
 pytestmark = [
+    pytest.mark.kubernetes,
     pytest.mark.docker,
     pytest.mark.timeout(1500),
     pytest.mark.skipif(

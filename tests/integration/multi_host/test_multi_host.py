@@ -12,7 +12,7 @@ from support.cluster import SMALL, free_address, serving, summary_in
 from support.document_text import code_blocks, read_page
 from support.page_hosts import complete, follow, make_hosts
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.central, pytest.mark.integration, pytest.mark.long]
 
 PAGE = read_page("docs/guides/multi-host.md")
 _, _, WITHOUT_SSH = PAGE.partition("\n## Invite a machine without SSH\n")

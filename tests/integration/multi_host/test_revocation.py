@@ -17,7 +17,7 @@ from comlad_cli.commands.watch import WatchError
 from comlad_deploy.keys.authority import make_keys, revoke_keys
 from comlad_device.connection.reconnect import ServerRefusedError
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 ENDLESS: dict[str, Any] = SMALL | {"rounds": 10**6, "devices": {"count": 3, "deadline_s": 600.0}}
 

@@ -1,4 +1,4 @@
-"""The Python installations of `make platforms-test`; see install.sh."""
+"""The Python installations of the other platforms; see install.sh."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +11,7 @@ from support.wine import Windows
 def installation(name: str) -> Path:
     directory = ROOT / f".venv-{name}"
     if not (directory / "python").exists():
-        pytest.skip(f"NOT TESTED: Python for {name}. make platforms-test installs it")
+        pytest.skip(f"NOT TESTED: Python for {name}. .ci/run release installs it")
     return directory
 
 

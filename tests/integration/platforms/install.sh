@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Install a Python for a different platform on x86-64 Debian or Ubuntu. `make platforms-test` runs
-# this script, and the stage "platforms" of .ci/run installs the system packages.
+# Install a Python for a different platform on x86-64 Debian or Ubuntu. `.ci/run release` installs
+# the system packages, and then runs this script.
 #
 #   tests/integration/platforms/install.sh arm64      ARM64 Linux, emulated by QEMU
 #   tests/integration/platforms/install.sh windows    a virtual environment of x64 Windows, under Wine
@@ -112,7 +112,7 @@ require() {
   local program
   for program in "$@"; do
     command -v "$program" >/dev/null ||
-      fail "$program is missing; install micromamba, and run .ci/run platforms as root"
+      fail "$program is missing; install micromamba, and run .ci/run release as root"
   done
 }
 

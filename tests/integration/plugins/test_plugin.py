@@ -14,7 +14,7 @@ from support.paths import TESTS
 
 from comlad.config.toml import read_toml
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.central, pytest.mark.integration, pytest.mark.long]
 
 PLUGIN = TESTS / "support/plugin"
 EXPERIMENT: dict[str, Any] = {

@@ -26,7 +26,7 @@ from support.loopback import loopback_server
 from comlad_device.connection.reconnect import NoServerError
 from comlad_server.cli import main as server_main
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 # Only a device that is gone misses this deadline.
 DEADLINE_S = 10.0

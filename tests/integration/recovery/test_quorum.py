@@ -17,7 +17,7 @@ from comlad.errors import RoundError
 from comlad_server.coordinator import _round_closing
 from comlad_server.records.events.training import RoundExtended
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 # Honest devices may miss this deadline on a loaded machine. Tests that depend on their replies set
 # a quorum, so that the round is repeated, or use a longer deadline.

@@ -39,7 +39,7 @@ from comlad_server.records.checkpoint_files import checkpoint_path, read_checkpo
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.central, pytest.mark.integration]
 
 BASE: dict[str, Any] = SMALL | {
     "devices": {"count": 5, "byzantine": [4], "deadline_s": PATIENCE_S},

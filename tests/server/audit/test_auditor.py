@@ -20,6 +20,8 @@ from comlad_server.records.round_record import AuditRecord, Participation, Round
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.hooks import Compute, HookFindings
 
+pytestmark = pytest.mark.central
+
 FIXED = {"tasks": "fixed"}
 
 

@@ -13,6 +13,8 @@ from comlad_server.audit.reassignment import Reassignment
 from comlad_server.training.hooks import HookState
 from comlad_server.training.round import plan_round
 
+pytestmark = pytest.mark.central
+
 Silence = Callable[[int, int, int], bool]  # of the round, the device and its subset
 
 

@@ -23,6 +23,8 @@ from comlad_server.records.summary import Summary
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
+pytestmark = pytest.mark.central
+
 COMMON_MASK = 'compressor={kind="random-sparsification", keep=0.8, index="common"}'
 STATELESS = "local.optimizer.stateless=true"
 METHODS = {

@@ -58,13 +58,13 @@ def with_vector(case: Case, vector: Any) -> Case:
 
 @pytest.mark.long
 @on_x86
-@pytest.mark.timeout(600)  # make audit-trials runs 130 rounds
+@pytest.mark.timeout(600)  # audit_trials.sh runs 130 rounds
 @pytest.mark.parametrize(
     ("rounds", "every", "replies"),
     [(3, 3, 200), pytest.param(30, 1, 5_000, marks=pytest.mark.long)],
 )
 def test_accuses_no_host_with_other_arithmetic(rounds: int, every: int, replies: int) -> None:
-    python = os.environ.get("OLDEST_PYTHON", sys.executable)  # as make long-test sets it
+    python = os.environ.get("OLDEST_PYTHON", sys.executable)  # as .ci/run long sets it
 
     counts = audit_different_host(rounds, every=every, python=python)
 

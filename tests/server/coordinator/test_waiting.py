@@ -10,6 +10,8 @@ from support.coordinator_driver import DAY_S, Driver
 from comlad_server.coordinator import inputs, outputs
 from comlad_server.coordinator._reminders import Reminders
 
+pytestmark = pytest.mark.central
+
 _HOUR_S = 3600
 
 NEEDS_DEVICE_2 = pytest.mark.parametrize(

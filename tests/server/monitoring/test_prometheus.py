@@ -16,6 +16,8 @@ from comlad_server.monitoring.tracker import StatusTracker
 from comlad_server.records.events.devices import DevicesReady
 from comlad_server.records.events.training import CheckpointWritten, TrafficCounted
 
+pytestmark = pytest.mark.central
+
 
 def samples_of(tracker: StatusTracker) -> dict[tuple[str, ...], float]:
     with serve_metrics("127.0.0.1:0", tracker, lambda: True) as address:

@@ -15,6 +15,8 @@ from comlad.system.locks import lock
 from comlad_server.records.reader import RunReader
 from comlad_server.records.status import RunStatus
 
+pytestmark = pytest.mark.central
+
 # Prints the state of a run, and whether it has a final summary, for each line of input.
 READER = """
 import pathlib, sys

@@ -16,6 +16,8 @@ from comlad.errors import ConfigError
 from comlad.experiment.toml_tables import write_experiment
 from comlad_cli.output.listing import REGISTRIES
 
+pytestmark = pytest.mark.central
+
 HEAD = """
 from dataclasses import dataclass
 from comlad_cli.output.listing import REGISTRIES

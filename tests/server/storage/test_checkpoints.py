@@ -36,6 +36,8 @@ from comlad_server.storage.run_file import RunInfo
 from comlad_server.training.session import Session
 from comlad_server.training.snapshot import Snapshot
 
+pytestmark = pytest.mark.central
+
 PREPARED = small("rounds=100")
 DECAY = 'local.optimizer={kind="sgd", learning_rate=0.1, linear_decay='
 FIRST_SNAPSHOT = Session(PREPARED).progress.snapshot()

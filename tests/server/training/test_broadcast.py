@@ -17,6 +17,8 @@ from comlad_device.connection.round_decoder import RoundDecoder
 from comlad_server.ledger.byte_count import ByteCount
 from comlad_server.training.broadcast import Broadcast
 
+pytestmark = pytest.mark.central
+
 COMMON = RandomSparsification(4, "common")
 
 

@@ -15,6 +15,8 @@ from support.samples import (
 from comlad.rounds.plan import RoundPlan, ServerState
 from comlad_server.training.round import plan_round
 
+pytestmark = pytest.mark.central
+
 
 def test_starts_from_zero() -> None:
     state = initial_state(shared_run())

@@ -21,6 +21,8 @@ from comlad.experiment.toml_tables import read_experiment
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.setup.prepare import prepare
 
+pytestmark = pytest.mark.central
+
 RECORDED = json.loads(RECORDING.read_text("utf-8"))
 SINGLE_RUNS = single_runs()
 
@@ -38,7 +40,7 @@ def work_next_to_inputs(inputs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def result_of(tables: Tables, inputs: Path) -> Result | NoResult:
-    """Like `support.tools.recorded_runs.run`, but without result files, which take half of its time."""
+    """Like `recorded_runs.run`, but without result files, which take half of its time."""
     try:
         prepared = prepare(read_experiment(tables, inputs))
     except ConfigError:

@@ -21,6 +21,8 @@ from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.session import Session
 
+pytestmark = pytest.mark.central
+
 ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
 

@@ -26,6 +26,8 @@ from comlad_server.training.hooks import HookState
 from comlad_server.training.round import plan_round
 from comlad_server.training.snapshot import Snapshot
 
+pytestmark = pytest.mark.central
+
 ROUNDS = 4
 # A device that misses every second round.
 PARTICIPATION = [

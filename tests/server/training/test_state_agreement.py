@@ -24,6 +24,8 @@ from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.round import plan_round
 from comlad_server.training.snapshot import Snapshot
 
+pytestmark = pytest.mark.central
+
 ROUNDS = 10
 DEVICES = 5
 DEVICE = 3

@@ -32,6 +32,8 @@ from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.round import RoundOutcome, plan_round
 from comlad_server.training.session import Session
 
+pytestmark = pytest.mark.central
+
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)
 DIGITS = {"kind": "softmax-regression", "data": "digits", "weights": "samples"}

@@ -1,6 +1,6 @@
 """Short runs whose results must not change unnoticed: every feature and preset.
 
-    PYTHONPATH=tests python -m support.tools.recorded_runs    # rewrites tests/support/recorded/results.json
+    PYTHONPATH=tests python -m support.tools.recorded_runs    # rewrites recorded/results.json
 
 The recording holds only values that are the same on every CPU: exact byte totals, and two numbers
 that summarize the model within `TOLERANCE`. `same_results.py` compares models bit for bit,

@@ -1,4 +1,4 @@
-"""Record the curves of small runs, which tests/server/monitoring/advice/after/test_quality.py judges.
+"""Record the curves of small runs, which the advice's test_quality.py judges.
 
     PYTHONPATH=tests python -m support.tools.verdict_curves
 

@@ -16,7 +16,7 @@ from support.rule_tables import RULES, WEIGHTED
 
 from comlad.algorithms.aggregation import Aggregation, NearestNeighborMixing, TrimmedMean
 
-NOT_TESTED = "NOT TESTED: the Flower strategy. make flower-test installs Flower and tests it"
+NOT_TESTED = "NOT TESTED: the Flower strategy. .ci/run frameworks installs Flower and tests it"
 flwr_app = pytest.importorskip("flwr.app", reason=NOT_TESTED)
 pytestmark = pytest.mark.flower
 

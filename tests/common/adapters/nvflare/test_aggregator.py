@@ -17,7 +17,7 @@ from support.expected_errors import raises
 
 from comlad.algorithms.aggregation import TrimmedMean
 
-NOT_TESTED = "NOT TESTED: the NVFlare aggregator. make nvflare-test installs NVFlare and tests it"
+NOT_TESTED = "NOT TESTED: the NVFlare aggregator. .ci/run frameworks installs NVFlare"
 pytest.importorskip("nvflare.apis", reason=NOT_TESTED)
 pytestmark = pytest.mark.nvflare
 

@@ -14,6 +14,8 @@ from comlad.algorithms.aggregation._blocks import (
     weighted_sum,
 )
 
+pytestmark = pytest.mark.central
+
 NNM = {"kind": "nnm"}
 MAIN_RULES: list[dict[str, Any]] = [
     {"kind": kind, "before": before}

@@ -1,4 +1,4 @@
-"""The rules that hints suggest, against results of byzfl 0.0.11 (tests/support/tools/byzfl_values.py)."""
+"""The rules that hints suggest, against results of byzfl 0.0.11 (support.tools.byzfl_values)."""
 
 import json
 from typing import Any

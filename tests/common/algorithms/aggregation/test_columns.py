@@ -27,6 +27,8 @@ from comlad.algorithms.aggregation._columns import (
 )
 from comlad.algorithms.aggregation._coordinate_wise import MeanAroundMedian, Median, Phocas
 
+pytestmark = pytest.mark.central
+
 
 def weighted_sums(vectors: NDArray[np.float64]) -> NDArray[np.float64]:
     """A number for each sorted column that depends on every place in the order."""

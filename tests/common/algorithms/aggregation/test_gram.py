@@ -22,6 +22,8 @@ from comlad.algorithms.aggregation._distances import distance_blocks, inner_prod
 from comlad.algorithms.aggregation._krum import MultiKrum
 from comlad.algorithms.aggregation._reweighting import GeometricMedian
 
+pytestmark = pytest.mark.central
+
 Array = NDArray[Any]
 N = 1003
 F = 200

@@ -22,6 +22,8 @@ from comlad.algorithms.aggregation import (
 from comlad.algorithms.aggregation._coordinate_wise import Phocas
 from comlad.algorithms.aggregation._krum import MultiKrum
 
+pytestmark = pytest.mark.central
+
 # Rules without any robustness.
 UNDEFENDED = {"mean", "mean-of-senders"}
 # How far f Byzantine vectors may move a robust rule; honest ones are about 5 from their mean.

@@ -12,6 +12,8 @@ from support.samples import context, fresh_rng, name_of, repeatable
 
 from comlad.algorithms.aggregation import AGGREGATORS, Context, MeanOfSenders, SparseAggregator
 
+pytestmark = pytest.mark.central
+
 RULES: list[dict[str, Any]] = [
     {"kind": "mean"},
     {"kind": "mean-of-senders"},

@@ -11,6 +11,8 @@ from support.samples import fresh_rng, small
 
 from comlad.algorithms.attacks._hiding import ALittleIsEnough, largest_z
 
+pytestmark = pytest.mark.central
+
 
 @pytest.mark.parametrize(
     ("n", "f", "z"),

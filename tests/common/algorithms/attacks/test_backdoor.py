@@ -18,6 +18,8 @@ from comlad.problems.datasets import Encoding, Scales
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
+pytestmark = pytest.mark.central
+
 KINDS = ["backdoor", "model-replacement", "distributed-backdoor", "bounded-backdoor"]
 CORNER = [0, 1, 8, 9]
 

@@ -28,6 +28,8 @@ from comlad.experiment.toml_tables import (
     write_experiment,
 )
 
+pytestmark = pytest.mark.central
+
 FLIP = {"kind": "filter", "command": ["./flip"]}
 
 

@@ -10,6 +10,8 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.aggregation import aggregate
 
+pytestmark = pytest.mark.central
+
 OPPOSE: Any = attack_of({"kind": "oppose", "aggregator": TRIMMED_MEAN, "f": 2})
 ROWS = fresh_rng().normal(size=(7, 5))
 

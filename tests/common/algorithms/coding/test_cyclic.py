@@ -7,6 +7,8 @@ from support.samples import fresh_rng
 from comlad.algorithms.coding import Cyclic, possible_subsets
 from comlad.problems import LinearRegression, SoftmaxRegression
 
+pytestmark = pytest.mark.central
+
 
 def encode(
     coding: Cyclic,

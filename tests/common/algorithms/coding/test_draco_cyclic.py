@@ -13,6 +13,8 @@ from comlad.algorithms.coding import DecodingResult, ReceivedVectors
 from comlad.algorithms.coding._draco import DracoCyclic
 from comlad.algorithms.coding._reed_solomon import reed_solomon_code
 
+pytestmark = pytest.mark.central
+
 FLIP = ATTACKS["sign-flip"]
 CODE = CODES[0]
 # Attacks that the decoder cannot always tell from rounding errors.

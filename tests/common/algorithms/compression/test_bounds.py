@@ -28,6 +28,8 @@ from comlad.algorithms.compression import (
     chain_compressors,
 )
 
+pytestmark = pytest.mark.central
+
 Vector = NDArray[np.float64]
 Q = 9
 DRAWS = 2000

@@ -32,6 +32,8 @@ from comlad.algorithms.compression import (
 from comlad.algorithms.compression._chain import Chain
 from comlad.errors import ConfigError, MessageError
 
+pytestmark = pytest.mark.central
+
 COMMON = RandomSparsification(3, index="common", dtype="float64")
 
 

@@ -7,6 +7,8 @@ from support.samples import dense, draws, fresh_rng
 
 from comlad.algorithms.compression._float_types import Natural
 
+pytestmark = pytest.mark.central
+
 FloatType = Literal["float32", "float64"]
 
 

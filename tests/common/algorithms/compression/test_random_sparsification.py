@@ -8,6 +8,8 @@ from support.samples import dense, draws, fresh_rng, kept_indices
 
 from comlad.algorithms.compression import Draws, RandomSparsification, mask_scope
 
+pytestmark = pytest.mark.central
+
 VECTOR = np.array([3.0, -1.0, 0.5, 10.0, 0.0, -7.0, 2.0, 2.0])
 DRAWS = 6000
 SETS = list(combinations(range(5), 2))

@@ -13,6 +13,8 @@ from support.samples import fresh_rng
 from comlad.algorithms.compression._random_sparsification import keyed_subset
 from comlad.arrays.blocks import blocks
 
+pytestmark = pytest.mark.central
+
 KEY = bytes(range(16))
 
 

@@ -30,6 +30,8 @@ from comlad.algorithms.compression import (
 )
 from comlad.arrays.memory import read_only
 
+pytestmark = pytest.mark.central
+
 RANDOM = {"kind": "random-sparsification", "keep": 9}
 TABLES: list[Any] = [
     *COMPRESSOR_TABLES,

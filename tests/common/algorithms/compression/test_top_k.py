@@ -12,6 +12,8 @@ from support.samples import dense, draws, fresh_rng, kept_indices, repeatable
 from comlad.algorithms.compression import TopK, encode_indices, read_all
 from comlad.errors import MessageError
 
+pytestmark = pytest.mark.central
+
 
 def test_keeps_the_largest_magnitudes() -> None:
     vector = np.array([1.0, -5.0, 0.25, 4.0, -2.0])

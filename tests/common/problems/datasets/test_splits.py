@@ -11,6 +11,8 @@ from comlad.errors import ErrorCode
 from comlad.problems.datasets import SampleData, Samples
 from comlad.problems.datasets._splits import SplitKind, dirichlet_split, sized_dirichlet_split
 
+pytestmark = pytest.mark.central
+
 
 @cache
 def classes_by_subset(subsets: int, split: SplitKind, seed: int = 0) -> list[np.ndarray[Any, Any]]:

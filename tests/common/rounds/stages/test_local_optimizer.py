@@ -21,6 +21,8 @@ from comlad_server.records.round_record import Participation
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
+pytestmark = pytest.mark.central
+
 PRESETS = {"round-robin": "robust-fine-tuning", "top-k": "sparseloco", "all": "diloco"}
 Q = 200
 

@@ -15,6 +15,8 @@ from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_cli.main import main
 from comlad_server.setup.prepare import prepare
 
+pytestmark = pytest.mark.central
+
 PLUGINS = custom_optimizers.__file__
 # Device 4 is caught in round 2, so rounds 2 and 3 are discarded.
 ROLLBACK = (

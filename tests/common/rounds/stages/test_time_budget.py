@@ -27,6 +27,8 @@ from comlad_server.records.summary import Summary
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
+pytestmark = pytest.mark.central
+
 BUDGET = "local.steps=4", "local.budget_s=0.4"
 # Devices 0, 1 and 4 have time for one, three and two steps. Device 4 attacks.
 SPEEDS = "network.compute_s=[1.0, 0.13, 0.01, 0.01, 0.2, 0.01, 0.01, 0.01, 0.01]"

@@ -25,6 +25,8 @@ from comlad_server.records.reader import RunReader
 from comlad_server.records.round_record import RoundRecord
 from comlad_server.records.summary import Summary
 
+pytestmark = pytest.mark.central
+
 Computed = dict[tuple[int, int], list[int]]  # the ascending subsets, by round and device
 
 DENSE = 'compressor={kind="identity",dtype="float64"}'

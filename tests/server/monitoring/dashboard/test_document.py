@@ -28,7 +28,7 @@ from comlad_server.monitoring.dashboard.views import RunViews
 from comlad_server.records.events.startup import DashboardServed
 from comlad_server.records.json_values import to_json_values
 
-pytestmark = needs_chromium
+pytestmark = [pytest.mark.central, needs_chromium]
 
 HOSTILE = '</script><img src=x onerror="window.attacked = 1"><b>"&amp;\u2028\\u003c'
 

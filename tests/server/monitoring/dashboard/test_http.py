@@ -18,6 +18,8 @@ from comlad_server.monitoring.dashboard.access import Access
 from comlad_server.monitoring.dashboard.http_server import DashboardServer
 from comlad_server.monitoring.dashboard.views import RunViews, Update
 
+pytestmark = pytest.mark.central
+
 DOCUMENT = "<!doctype html><script>start()</script>"
 
 

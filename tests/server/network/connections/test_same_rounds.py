@@ -15,6 +15,8 @@ from comlad_server.records.round_record import RoundRecord
 from comlad_server.setup.prepare import prepare
 from comlad_server.training.session import Session
 
+pytestmark = pytest.mark.central
+
 
 class VirtualServer:
     """Runs a schedule through a `Dispatcher`, with a virtual clock and without a network."""

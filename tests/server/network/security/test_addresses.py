@@ -19,7 +19,10 @@ from comlad_deploy.namespaces import check_requirements, run_ip
 from comlad_server.monitoring.dashboard.process import Dashboard
 from comlad_server.network.security.listener import choose_transport
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux answers at 127.0.1.1")
+pytestmark = [
+    pytest.mark.central,
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux answers at 127.0.1.1"),
+]
 
 EXPERIMENT = SMALL | {"rounds": 2, "devices": SMALL["devices"] | {"count": 1}}
 

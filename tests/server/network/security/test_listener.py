@@ -31,6 +31,8 @@ from comlad_server.network.security.listener import (
 )
 from comlad_server.training.inbox import transport_bound
 
+pytestmark = pytest.mark.central
+
 OPTION = re.compile(r'\("(grpc\.[\w.]+)"')
 DAY = timedelta(days=1)
 

@@ -23,6 +23,8 @@ from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.round import aggregate_and_step, plan_round
 
+pytestmark = pytest.mark.central
+
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
 

@@ -13,6 +13,8 @@ from comlad.errors import ConfigError
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.stages.aggregator import RoundAggregator
 
+pytestmark = pytest.mark.central
+
 PLUGINS = '''
 from dataclasses import dataclass
 

@@ -24,6 +24,8 @@ from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.round import RoundOutcome
 from comlad_server.training.stages import sparse
 
+pytestmark = pytest.mark.central
+
 
 def close(prepared: PreparedRun, payloads: dict[int, Payload]) -> RoundOutcome:
     state = initial_state(prepared)

@@ -31,6 +31,8 @@ from comlad.algorithms.estimators import Plain, ServerContext, StateSize, StateV
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.stages import sparse
 
+pytestmark = pytest.mark.central
+
 Vector = NDArray[np.float64]
 
 Q = 150_000

@@ -60,7 +60,7 @@ def test_a_run_is_saved_even_if_its_advice_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     failing = Mock(side_effect=ZeroDivisionError("in a check"))
-    monkeypatch.setattr("comlad_server.monitoring.advice.devices.check_devices", failing)
+    monkeypatch.setattr("comlad_server.monitoring.advice.after.check_devices", failing)
 
     comlad.run(tables("rounds=3"), out=tmp_path)
 
