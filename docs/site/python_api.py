@@ -24,6 +24,10 @@ ENTRIES: dict[str, Callable[..., Any]] = {
     "comlad.FinishedRun": comlad.FinishedRun,
     "comlad.study": comlad.study,
     "comlad.FinishedStudy": comlad.FinishedStudy,
+    "comlad.StudyResults": comlad.StudyResults,
+    "comlad.RunResult": comlad.RunResult,
+    "comlad.Claim": comlad.Claim,
+    "comlad.Comparison": comlad.Comparison,
     "comlad.load_results": comlad.load_results,
     "comlad.aggregate": comlad.aggregate,
     "comlad.attack": comlad.attack,
@@ -46,6 +50,8 @@ _HEAD = """\
 [Your training loop](../guides/own-loop.md) |
 | Run experiments | [`run`](#comlad.run), [`study`](#comlad.study) | \
 [Python and notebooks](../guides/python-api.md) |
+| Check a study's claims | [`Claim`](#comlad.Claim), [`Comparison`](#comlad.Comparison) | \
+[Studies](../guides/studies.md) |
 | Read results | [`load_results`](#comlad.load_results) | \
 [Result files](result-files.md) |
 | Work on plain arrays | [`aggregate`](#comlad.aggregate), [`attack`](#comlad.attack) | \
@@ -71,7 +77,7 @@ def page() -> str:
 
 
 def _class_blocks(cls: type) -> Iterator[str]:
-    """The attributes and methods of a class. Users do not construct these classes themselves."""
+    """The attributes and methods of a class, without its constructor."""
     docstring = docstring_of(cls)
     members = {name: member for name, member in vars(cls).items() if not name.startswith("_")}
 
