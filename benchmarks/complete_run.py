@@ -26,7 +26,7 @@ import comlad
 from benchmarks.harness import Rows, describe_machine, markdown
 from benchmarks.large_models import Workload, free_address, server_arguments, write_inputs
 from benchmarks.large_script import INITIAL_VALUE, TENSOR_VALUES, tensor_name
-from comlad_server.records.checkpoint_files import checkpoint_path
+from comlad_server.records.checkpoint_format import checkpoint_path
 
 _CHECKOUT = Path(__file__).resolve().parents[1]
 _ROUNDS = 4

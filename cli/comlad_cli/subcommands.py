@@ -336,7 +336,7 @@ COMMANDS = (
     ),
     Command(
         "compose",
-        "comlad_deploy.compose:write_compose",
+        "comlad_deploy.compose_file:write_compose",
         "write a Docker Compose file for a server and N devices",
         "Write a Docker Compose file with containers for the server, the devices, certificate "
         "creation and the report. The experiment.toml next to it must have the same number of "

@@ -11,7 +11,7 @@ from comlad.algorithms.attacks import ATTACKS, AttackCapabilities, runs_program
 from comlad.config.checks import error_context
 from comlad.config.overrides import Override, parse_overrides, with_overrides
 from comlad.errors import ConfigError
-from comlad.experiment.attack_program import refuse_program_as_attack
+from comlad.experiment.attack_kind_check import refuse_program_as_attack
 from comlad.experiment.attack_settings import attack_claim
 from comlad.experiment.experiment import ExternalAttack
 from comlad.experiment.files import read_experiment_file

@@ -80,7 +80,7 @@ TOPICS = {
         "comlad_cli/engines/",
         "comlad_cli/commands/run",
     ],
-    "Studies and measurements": ["comlad_cli/", "comlad_server/network/metering/"],
+    "Studies and measurements": ["comlad_cli/", "comlad_server/network/socket_counters/"],
     "Flower and NVFlare": ["comlad/adapters/"],
 }
 # These prefixes of a code decide its heading, whichever module creates it.

@@ -23,7 +23,6 @@ from comlad_server.monitoring.services import MonitoringServices
 from comlad_server.monitoring.tracker import StatusTracker
 from comlad_server.network.connections.ending import UnnotifiedDevices
 from comlad_server.network.finished_run import FinishedRunResponder
-from comlad_server.network.metering.interfaces import LinkCounter
 from comlad_server.network.security.admission import Peers
 from comlad_server.network.security.listener import (
     choose_transport,
@@ -32,6 +31,7 @@ from comlad_server.network.security.listener import (
     server_credentials,
 )
 from comlad_server.network.security.slots import ConnectionSlots
+from comlad_server.network.socket_counters.interfaces import LinkCounter
 from comlad_server.network.training_run import TrainingRun
 from comlad_server.options import ServerOptions
 from comlad_server.records.events.base import Observer, fan_out

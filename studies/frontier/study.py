@@ -18,7 +18,7 @@ import numpy as np
 import comlad
 from comlad.algorithms.attacks import standard_attacks
 from comlad.experiment.files import read_experiment_file
-from comlad.rounds.plan import draw_tasks
+from comlad.rounds.permutation import draw_tasks
 from comlad_server.setup.prepare import prepare
 
 HERE = Path(__file__).resolve().parent

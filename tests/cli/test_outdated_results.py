@@ -13,7 +13,7 @@ from support.expected_errors import raises
 import comlad
 from comlad.config.saved import RUN_FORMAT
 from comlad.config.toml import read_toml
-from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
+from comlad_server.records.checkpoint_format import read_checkpoint, write_checkpoint
 
 OUTDATED = f"but this version reads format {RUN_FORMAT}); use the version that wrote it"
 CHECKPOINT = "old/checkpoints/round-0000000004.npz"

@@ -9,7 +9,7 @@ import yaml
 from support.paths import ROOT
 from support.run_events import metric_labels
 
-from comlad_deploy.compose import compose_file
+from comlad_deploy.compose_file import compose_file
 
 METRICS = ROOT / "deploy" / "metrics"
 DASHBOARD = json.loads((METRICS / "grafana" / "dashboards" / "comlad.json").read_text("utf-8"))

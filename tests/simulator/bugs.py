@@ -28,8 +28,8 @@ from comlad_server.monitoring.advice.left_out import LeftOutDevices
 from comlad_server.network.connections.clock import RunningClock
 from comlad_server.network.connections.duplicates import Duplicate, ProcessHistory
 from comlad_server.network.connections.refusals import Refusals
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.limits import DownloadLimit
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.findings import Finding
 from comlad_server.records.unrecorded import read_traffic_file
 from comlad_server.storage.join_file import JoinFile

@@ -34,9 +34,9 @@ from comlad.rounds.plan import Assignment
 from comlad_device.launcher.process import OutdatedScriptError, RunReplacedError
 from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, inputs
 from comlad_server.network.connections.lifecycle import StreamLifecycle
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.round_loop import RoundBarrier
 from comlad_server.network.security.limits import DownloadLimit
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.defense import AuditFailed, ReplyRejected
 from comlad_server.records.events.devices import StateLost

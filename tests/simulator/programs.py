@@ -49,7 +49,7 @@ from comlad_device.training.pacing import Slowdown
 from comlad_server.monitoring.advice.before import before_run
 from comlad_server.network.connections.lifecycle import StreamLifecycle
 from comlad_server.options import ServerOptions
-from comlad_server.records.checkpoint_files import checkpoint_path
+from comlad_server.records.checkpoint_format import checkpoint_path
 from comlad_server.records.events import measurements
 from comlad_server.records.events.base import Event
 from comlad_server.server import serve

@@ -2,7 +2,7 @@
 
 from comlad_server.network.connections.assembly import Connections
 from comlad_server.network.connections.join_log import JoinLog
-from comlad_server.network.metering.traffic_counter import TrafficCounter
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.training.session import Session
 from support.simulated_clock import FakeClock
 

@@ -19,7 +19,7 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.exact import bits_differ
 from comlad.arrays.tensors import Array
 from comlad.experiment.toml_tables import read_experiment
-from comlad.rounds.plan import draw_tasks
+from comlad.rounds.permutation import draw_tasks
 from comlad.rounds.stages.scripts import ScriptResult
 from comlad.wire.run_id import RUN_ID_BYTES
 from comlad_cli.check.session import Checksums, InspectedScript, RoundInput, started_script

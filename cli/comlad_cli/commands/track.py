@@ -199,7 +199,7 @@ def _wait_for(directory: Path) -> WaitForEnd:
 
     A stopped run does not count as ended if it has a checkpoint, because it may still be resumed.
     """
-    from comlad_server.records.checkpoint_files import checkpoint_path
+    from comlad_server.records.checkpoint_format import checkpoint_path
 
     is_stopped = False
 

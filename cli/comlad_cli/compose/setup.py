@@ -25,7 +25,7 @@ from comlad_cli.compose.plan import Plan, load_data, read_plan
 from comlad_cli.compose.programs import check_attack, check_script
 from comlad_cli.compose.server import ABSENCE_LIMIT_S, SERVER_ADDRESS
 from comlad_cli.compose.volumes import Variables, Volumes, set_aside
-from comlad_deploy.compose import AttackerServices, compose_file
+from comlad_deploy.compose_file import AttackerServices, compose_file
 from comlad_deploy.launch import DeviceLaunch, attacker_ids, container_placement, device_launch
 from comlad_deploy.mirror import MODEL_BYTES, mirror_project
 from comlad_deploy.script_model import save_script_model

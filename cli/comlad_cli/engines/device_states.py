@@ -14,7 +14,7 @@ from comlad.experiment.experiment import Experiment, ExternalAttack
 from comlad_cli.engines.replay import attackers_have_state
 from comlad_deploy.launch import device_processes
 from comlad_device.storage.state_files import has_saved_checkpoint
-from comlad_server.records.checkpoint_files import DEVICE_STATES, list_checkpoints
+from comlad_server.records.checkpoint_format import DEVICE_STATES, list_checkpoints
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.checkpoints import Checkpoint
 from comlad_server.storage.output_directory import summary_in

@@ -36,7 +36,7 @@ from comlad_server.monitoring.advice.before.simulation import simulation_warning
 from comlad_server.monitoring.advice.before.weights import sample_weight_warnings
 from comlad_server.monitoring.advice.during import RunAdvisor
 from comlad_server.monitoring.dashboard.process import Dashboard
-from comlad_server.records.checkpoint_files import (
+from comlad_server.records.checkpoint_format import (
     drop_sent_model,
     list_checkpoints,
     remove_device_states,

@@ -18,7 +18,7 @@ from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
 from comlad.config.toml import inline_toml
 from comlad.errors import ConfigError
 from comlad.rounds.device_settings import Devices
-from comlad.rounds.stages.tasks import Sampling
+from comlad.rounds.stages.task_batch import Sampling
 
 # The keys of `Experiment.filled_in` other than a preset, as messages name them.
 DEFAULT_DEFENSE = "the default defense for f > 0"

@@ -34,7 +34,7 @@ from comlad.rounds.stages.downlink import Downlink
 from comlad.rounds.stages.local_steps import Local
 from comlad.rounds.stages.method import StateLayout
 from comlad.rounds.stages.script_settings import ScriptSettings
-from comlad.rounds.stages.tasks import Sampling
+from comlad.rounds.stages.task_batch import Sampling
 
 # With shared data, other devices also train on a straggler's data, so a tight limit costs little.
 _SHARED_DATA_WAIT_BUDGET = 1.0

@@ -26,7 +26,7 @@ from comlad.config.origins import absolute_path, file_origins, without_origins, 
 from comlad.config.overrides import Override, with_overrides
 from comlad.config.saved import is_record
 from comlad.errors import ConfigError, brief
-from comlad.experiment.attack_program import refuse_program_as_attack
+from comlad.experiment.attack_kind_check import refuse_program_as_attack
 from comlad.experiment.defense import (
     AUDIT_DEFAULTS,
     DEFAULT_DEFENSE,
@@ -54,7 +54,7 @@ from comlad.rounds.evaluation import Evaluation
 from comlad.rounds.stages.downlink import Downlink
 from comlad.rounds.stages.local_steps import Local
 from comlad.rounds.stages.script_settings import ScriptSettings
-from comlad.rounds.stages.tasks import Sampling
+from comlad.rounds.stages.task_batch import Sampling
 
 # Maps each table that has a `kind` to its registry and its default kind. The default is None if the
 # user must choose one. With f > 0, `_with_defaults` may choose a different aggregator.

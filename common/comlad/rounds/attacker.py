@@ -53,7 +53,8 @@ from comlad.problems import Objective
 from comlad.rng import DeviceRandomStream, device_generator
 from comlad.rounds.device import DeviceGroup, Interceptor, Message, Payloads, run_devices
 from comlad.rounds.device_settings import draw_participants
-from comlad.rounds.plan import Assignment, draw_device_mask_keys, draw_tasks
+from comlad.rounds.permutation import draw_device_mask_keys, draw_tasks
+from comlad.rounds.plan import Assignment
 from comlad.rounds.predicted_uplink import (
     PredictedUplink,
     changes_vectors,
@@ -63,7 +64,7 @@ from comlad.rounds.predicted_uplink import (
 from comlad.rounds.roles import Secrets
 from comlad.rounds.stages.local_update import LocalResult, LocalUpdate
 from comlad.rounds.stages.method import DeviceMethod
-from comlad.rounds.stages.tasks import TaskBatch
+from comlad.rounds.stages.task_batch import TaskBatch
 from comlad.rounds.states import NO_STATE, DeviceStates
 
 # An omniscient attack sees uncompressed vectors with "update", and the messages with "message".

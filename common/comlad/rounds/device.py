@@ -42,7 +42,7 @@ from comlad.rounds.buffers import EncodedBuffers, encode_buffers
 from comlad.rounds.plan import Assignment
 from comlad.rounds.stages.local_update import LocalResult, LocalUpdate
 from comlad.rounds.stages.method import DeviceMethod
-from comlad.rounds.stages.tasks import Steps, TaskBatch
+from comlad.rounds.stages.task_batch import Steps, TaskBatch
 from comlad.rounds.states import NO_STATE, DeviceState, DeviceStates
 
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.

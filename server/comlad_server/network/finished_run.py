@@ -8,9 +8,9 @@ from comlad.system.tcp import CongestionControl
 from comlad.wire.control import encode_finished
 from comlad_server.coordinator import inputs
 from comlad_server.network.connections.assembly import Connections
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.admission import Peers
-from comlad_server.records.checkpoint_files import last_accepted_in
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
+from comlad_server.records.checkpoint_format import last_accepted_in
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.shutdown import RunFinished, StopRequested, VerdictReached
 from comlad_server.records.events.startup import RunAlreadyFinished

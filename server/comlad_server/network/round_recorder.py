@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from comlad_server.network.connections.device_claims import ClaimStore
 from comlad_server.network.connections.device_feedback import DeviceFeedback
-from comlad_server.network.metering.traffic_counter import TrafficCounter
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.network.step_executor import StepExecutor
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.training import (

@@ -16,11 +16,11 @@ from comlad_server.network.audits import server_hooks
 from comlad_server.network.connections.assembly import Connections
 from comlad_server.network.connections.attack_claims import ExpectedAttack
 from comlad_server.network.connections.join_log import JoinLog
-from comlad_server.network.metering.interfaces import LinkCounter
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.round_loop import RoundBarrier, RoundLoop
 from comlad_server.network.round_recorder import RoundRecorder
 from comlad_server.network.security.admission import Peers
+from comlad_server.network.socket_counters.interfaces import LinkCounter
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.network.step_executor import StepExecutor
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.shutdown import (

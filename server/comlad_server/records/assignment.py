@@ -13,7 +13,8 @@ from msgspec import Struct
 
 from comlad.algorithms.coding import Coding, Cyclic, DracoCyclic, DracoRepetition, is_coded
 from comlad.config.fields import read_fields
-from comlad.rounds.plan import RoundPlan, draw_tasks
+from comlad.rounds.permutation import draw_tasks
+from comlad.rounds.plan import RoundPlan
 from comlad.rounds.stages.method import DeviceMethod
 
 # With more devices, a drawing would have less than one pixel per subset.

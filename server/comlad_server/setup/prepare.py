@@ -54,7 +54,7 @@ from comlad.problems.datasets import SampleData, with_validation_samples
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds.evaluation import SITE_PREFIX, Evaluation
 from comlad.rounds.stages.method import compressor_for_model
-from comlad.rounds.stages.tasks import Sampling
+from comlad.rounds.stages.task_batch import Sampling
 from comlad_server.setup.blockwise_trial import (
     check_blockwise_aggregator,
     check_blockwise_preaggregator,

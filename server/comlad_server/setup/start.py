@@ -14,7 +14,7 @@ from comlad.config.saved import read_saved_tables, refuse_outdated_run
 from comlad.errors import ConfigError, brief
 from comlad.experiment.saved_paths import absolute_from
 from comlad.problems import Objective, ScriptObjective
-from comlad_server.records.checkpoint_files import read_checkpoint
+from comlad_server.records.checkpoint_format import read_checkpoint
 
 
 def model_file(start_from: str) -> Path:

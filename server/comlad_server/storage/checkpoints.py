@@ -24,7 +24,7 @@ from comlad.problems import Torch, runs_scripts
 from comlad.problems.datasets import SampleData
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
-from comlad_server.records.checkpoint_files import (
+from comlad_server.records.checkpoint_format import (
     checkpoint_path,
     discard_checkpoints,
     list_checkpoints,

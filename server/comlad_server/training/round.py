@@ -16,7 +16,8 @@ from comlad.algorithms.estimators import Vector
 from comlad.arrays.exact import bits_differ, with_unanimous
 from comlad.plugins.copies import temporary_copy
 from comlad.rng import RandomStream, server_generator
-from comlad.rounds.plan import LastAccepted, RoundPlan, ServerState, draw_plan
+from comlad.rounds.permutation import draw_plan
+from comlad.rounds.plan import LastAccepted, RoundPlan, ServerState
 from comlad_server.coordinator import Tally, TooFew
 from comlad_server.training.replies import Replies
 from comlad_server.training.stages.aggregator import AggregatorInput, Skipped

@@ -23,7 +23,7 @@ from comlad.rounds.device_settings import Devices
 from comlad.rounds.evaluation import Evaluation
 from comlad.rounds.stages.downlink import Downlink
 from comlad.rounds.stages.local_steps import Local
-from comlad.rounds.stages.tasks import Sampling
+from comlad.rounds.stages.task_batch import Sampling
 from comlad_cli.output.listing import REGISTRIES
 
 ALIASES = read_toml(Path(comlad.config.__file__).with_name("aliases.toml"))

@@ -10,7 +10,7 @@ from comlad.errors import ConfigError
 from comlad.problems import Data, Objective
 from comlad.rounds.device_settings import Devices, draw_participants
 from comlad.rounds.roles import byzantine_devices, process_groups
-from comlad.rounds.stages.tasks import Sampling
+from comlad.rounds.stages.task_batch import Sampling
 
 
 class TestDevices:

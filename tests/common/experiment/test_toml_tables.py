@@ -37,7 +37,7 @@ from comlad.problems import LinearRegression, SoftmaxRegression
 from comlad.rounds.device_settings import Devices
 from comlad.rounds.stages.downlink import Downlink
 from comlad.rounds.stages.local_steps import Local
-from comlad.rounds.stages.tasks import Sampling
+from comlad.rounds.stages.task_batch import Sampling
 
 pytestmark = pytest.mark.central
 

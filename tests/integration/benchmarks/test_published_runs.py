@@ -4,12 +4,12 @@ import csv
 from pathlib import Path
 
 import pytest
+from support.paths import ROOT
 from support.tools.published_runs import check
 from support.tools.published_runs.__main__ import main
 from support.tools.published_runs.check import check_report
 from support.tools.published_runs.comparison import Row, deviations, is_within_noise
 from support.tools.published_runs.reports import (
-    ROOT,
     PublishedReport,
     StudyFileReport,
     UncheckedReport,

@@ -17,7 +17,6 @@ from support.cluster import SMALL, summary_in, wait_for_count, wait_until, write
 from support.compose_demo import (
     CURRENT,
     IMAGE,
-    ROOT,
     SETTINGS,
     compose,
     in_process,
@@ -30,9 +29,10 @@ from support.compose_demo import (
 )
 from support.document_text import code_blocks, read_page
 from support.example_copies import run_script
+from support.paths import ROOT
 
 from comlad.config.toml import read_toml
-from comlad_deploy.compose import write_compose
+from comlad_deploy.compose_file import write_compose
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1500)]
 

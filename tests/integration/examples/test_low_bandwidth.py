@@ -11,7 +11,7 @@ from comlad.config.overrides import parse_overrides
 from comlad.experiment.files import read_experiment_file
 from comlad.problems.datasets import _sources
 from comlad_cli.engines.run import Engine, RunSettings, run_prepared
-from comlad_server.records.checkpoint_files import checkpoint_path
+from comlad_server.records.checkpoint_format import checkpoint_path
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 

@@ -26,7 +26,7 @@ from comlad_device.client.client import Client
 from comlad_device.client.options import ClientOptions
 from comlad_device.connection.downloads import Datasets, FinalModelRequest
 from comlad_device.storage.state_files import StateFiles
-from comlad_server.records import checkpoint_files
+from comlad_server.records import checkpoint_format
 from comlad_server.records.events.training import CheckpointFailed
 from comlad_server.storage import result_files
 
@@ -72,7 +72,7 @@ def readers(monkeypatch: pytest.MonkeyPatch) -> Iterator[Readers]:
 @pytest.fixture(params=["small model", "model in its own file"])
 def model_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param != "small model":
-        monkeypatch.setattr(checkpoint_files, "_SEPARATE_MODEL_BYTES", 0)
+        monkeypatch.setattr(checkpoint_format, "_SEPARATE_MODEL_BYTES", 0)
 
 
 def contents(directory: Path) -> dict[Path, bytes]:
@@ -162,7 +162,7 @@ def test_open_checkpoints_fail_no_later_one(readers: Readers, tmp_path: Path) ->
     server = serve(tmp_path, rounds=5, resume=True)
 
     assert not [event for event in server.events if isinstance(event, CheckpointFailed)]
-    assert checkpoint_files.checkpoint_path(tmp_path / "out", 5).exists()
+    assert checkpoint_format.checkpoint_path(tmp_path / "out", 5).exists()
 
 
 def test_an_old_model_file_is_deleted_once_its_reader_has_left(
@@ -172,10 +172,10 @@ def test_an_old_model_file_is_deleted_once_its_reader_has_left(
     for path in (old, old.with_suffix(".npy"), new, new.with_suffix(".npy")):
         path.touch()
     readers.open(old.with_suffix(".npy"))
-    checkpoint_files.discard_checkpoints(tmp_path, kept=[new])
+    checkpoint_format.discard_checkpoints(tmp_path, kept=[new])
     readers.close()
 
-    checkpoint_files.discard_checkpoints(tmp_path, kept=[new])
+    checkpoint_format.discard_checkpoints(tmp_path, kept=[new])
 
     assert set(tmp_path.iterdir()) == {new, new.with_suffix(".npy")}
 

@@ -78,7 +78,7 @@ def distant_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat loopback connections like those to distant hosts, which are tuned."""
     monkeypatch.setattr(tcp, "_LAN_RTT_US", 0)
     monkeypatch.setattr(tcp.TcpCounter, "is_remote", property(bool, lambda *_: None), raising=False)
-    monkeypatch.setattr("comlad_server.network.metering.traffic_counter._MAX_SETTLE_S", 0.0)
+    monkeypatch.setattr("comlad_server.network.socket_counters.traffic_counter._MAX_SETTLE_S", 0.0)
 
 
 @pytest.mark.usefixtures("distant_peers")

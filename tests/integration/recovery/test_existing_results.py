@@ -18,7 +18,7 @@ from comlad.errors import ComladError
 from comlad_cli.main import main
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.reconnect import ServerRefusedError
-from comlad_server.records import checkpoint_files
+from comlad_server.records import checkpoint_format
 from comlad_server.storage.result_files import write_experiment_file
 
 PREPARED = small("rounds=4", "name='small'")
@@ -196,7 +196,7 @@ class TestDamagedRun:
         self.assert_refused(resume=True)
 
     def test_survives_an_old_checkpoint_format(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(checkpoint_files, "RUN_FORMAT", RUN_FORMAT + 1)
+        monkeypatch.setattr(checkpoint_format, "RUN_FORMAT", RUN_FORMAT + 1)
 
         self.assert_refused("rounds=8", resume=True)
 

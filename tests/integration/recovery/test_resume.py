@@ -35,7 +35,7 @@ from comlad.config.arguments import format_ids
 from comlad.experiment.toml_tables import read_experiment
 from comlad.rounds.roles import process_groups
 from comlad_cli.engines.run import Engine, RunSettings, run_prepared
-from comlad_server.records.checkpoint_files import checkpoint_path, read_checkpoint
+from comlad_server.records.checkpoint_format import checkpoint_path, read_checkpoint
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 

@@ -12,7 +12,7 @@ from support.notices import only_notice
 from comlad.experiment.toml_tables import read_experiment
 from comlad_cli.engines.run import Engine, RunSettings, run_prepared
 from comlad_cli.output.text import describe_outcome
-from comlad_server.records.checkpoint_files import checkpoint_path, list_checkpoints
+from comlad_server.records.checkpoint_format import checkpoint_path, list_checkpoints
 from comlad_server.records.summary import Summary
 from comlad_server.setup.prepare import prepare
 from comlad_server.storage import checkpoint_schedule

@@ -26,7 +26,7 @@ from support.scripts.coded_script import DIMENSION, LEARNING_RATE
 
 import comlad
 from comlad.experiment.toml_tables import read_experiment
-from comlad.rounds.plan import draw_tasks
+from comlad.rounds.permutation import draw_tasks
 from comlad_server.monitoring.dashboard.contents import RunContents
 from comlad_server.setup.prepare import prepare
 

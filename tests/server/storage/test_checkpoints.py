@@ -19,7 +19,7 @@ from support.systems import needs_posix
 from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import Data
 from comlad_cli.engines.run import RunSettings, run_inprocess
-from comlad_server.records.checkpoint_files import read_checkpoint, write_checkpoint
+from comlad_server.records.checkpoint_format import read_checkpoint, write_checkpoint
 from comlad_server.records.findings import RollbackRecord
 from comlad_server.records.restarts import Restart
 from comlad_server.records.script_period import ScriptPeriod
@@ -227,7 +227,7 @@ def test_a_file_reaches_the_disk_after_the_files_that_it_needs(
     checkpoint = "checkpoints/round-0000000001.npz"
     needed = {"experiment.toml", "resolved.toml", "run.json", "rounds.jsonl"}
     if is_large:
-        monkeypatch.setattr("comlad_server.records.checkpoint_files._SEPARATE_MODEL_BYTES", 0)
+        monkeypatch.setattr("comlad_server.records.checkpoint_format._SEPARATE_MODEL_BYTES", 0)
         needed.add("checkpoints/round-0000000001.npy")
     prepared = small("rounds=1")
     disk = Disk(tmp_path, monkeypatch)
@@ -459,7 +459,7 @@ class TestUnsuitableCheckpoint:
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr("comlad_server.records.checkpoint_files.RUN_FORMAT", 99)
+            patch.setattr("comlad_server.records.checkpoint_format.RUN_FORMAT", 99)
             save(tmp_path, 2)
 
         assert "format 99" in error_of(tmp_path)
@@ -523,7 +523,7 @@ def with_digest(path: Path) -> None:
 class TestALargeModel:
     @pytest.fixture(autouse=True)
     def every_model_is_large(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("comlad_server.records.checkpoint_files._SEPARATE_MODEL_BYTES", 0)
+        monkeypatch.setattr("comlad_server.records.checkpoint_format._SEPARATE_MODEL_BYTES", 0)
 
     def run(self, out: Path, rounds: int) -> bytes:
         prepared = small(f"rounds={rounds}", "step.momentum=0.5")
@@ -551,7 +551,7 @@ class TestALargeModel:
 
 def test_restores_large_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
-    monkeypatch.setattr("comlad_server.records.checkpoint_files._SEPARATE_MODEL_BYTES", 8000)
+    monkeypatch.setattr("comlad_server.records.checkpoint_format._SEPARATE_MODEL_BYTES", 8000)
     model = np.arange(70_001, dtype=np.float32)
     path = tmp_path / "round-0000000001.npz"
 

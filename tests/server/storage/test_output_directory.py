@@ -6,7 +6,7 @@ import pytest
 from support.expected_errors import raises
 from support.summaries import summary_with
 
-from comlad_server.records.checkpoint_files import checkpoint_path
+from comlad_server.records.checkpoint_format import checkpoint_path
 from comlad_server.storage.checkpoints import Checkpoint
 from comlad_server.storage.output_directory import check_initial_model, check_no_results
 from comlad_server.storage.result_files import write_summary

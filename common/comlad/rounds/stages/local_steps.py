@@ -18,7 +18,7 @@ from comlad.config.fields import NOT_A_KEY, PositiveFloat, PositiveInt32, Valida
 from comlad.plugins.copies import temporary_copy
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rounds.stages.running_sums import gradients_at_once, needs_running_sum, running_sums
-from comlad.rounds.stages.tasks import Samples, Steps
+from comlad.rounds.stages.task_batch import Samples, Steps
 
 T = TypeVar("T")
 _Subsets = NDArray[np.intp]

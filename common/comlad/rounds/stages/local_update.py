@@ -37,7 +37,7 @@ from comlad.problems import (
 )
 from comlad.rounds.stages.local_steps import Local, LocalTraining, map_rows
 from comlad.rounds.stages.running_sums import gradients_at_once, needs_running_sum, running_sums
-from comlad.rounds.stages.tasks import Minibatches, TaskBatch
+from comlad.rounds.stages.task_batch import Minibatches, TaskBatch
 
 # The gradient of each device, and the new state of its optimizer or script, if any.
 LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]

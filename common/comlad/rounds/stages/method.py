@@ -35,7 +35,7 @@ from comlad.rounds.stages.local_update import (
 )
 from comlad.rounds.stages.scripts import Scripts, ScriptUpdate
 from comlad.rounds.stages.start import GlobalStart, OverlappedStart
-from comlad.rounds.stages.tasks import Minibatches
+from comlad.rounds.stages.task_batch import Minibatches
 
 
 class StateLayout(NamedTuple):

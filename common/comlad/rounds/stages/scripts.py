@@ -26,7 +26,7 @@ from comlad.algorithms.estimators import (
 from comlad.arrays.lazy import LazyVector
 from comlad.rounds.stages.failure import Failure
 from comlad.rounds.stages.local_update import LocalResult, LocalUpdate
-from comlad.rounds.stages.tasks import TaskBatch
+from comlad.rounds.stages.task_batch import TaskBatch
 
 
 class ScriptResult(NamedTuple):

@@ -25,7 +25,7 @@ from comlad.algorithms.estimators import Estimator, ServerContext, StateVectors,
 from comlad.plugins.copies import PrivateCopy
 from comlad.problems import NO_BUFFERS
 from comlad.rounds.stages.local_update import LocalUpdate
-from comlad.rounds.stages.tasks import Start, TaskBatch
+from comlad.rounds.stages.task_batch import Start, TaskBatch
 
 # The names of the vectors in a device's state.
 _ROUND = "start_round"  # t, shape (1,)

@@ -18,9 +18,9 @@ from comlad_server.network.connections.refusals import Refusals
 from comlad_server.network.connections.service import TrainingService
 from comlad_server.network.connections.streams import StreamTable
 from comlad_server.network.connections.train_call import Receiver, TrainCall
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.admission import Peers
 from comlad_server.network.security.limits import CallLimit
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.events.base import Observer
 from comlad_server.records.notices import RunNotices
 from comlad_server.setup.prepared import PreparedRun

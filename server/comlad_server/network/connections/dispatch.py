@@ -19,8 +19,8 @@ from comlad_server.ledger.accounts import Purpose
 from comlad_server.ledger.byte_count import OutgoingMessage
 from comlad_server.ledger.downloads import DownloadPurposes
 from comlad_server.network.connections.streams import Stream, StreamTable
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.limits import CallLimit, DownloadLimit
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.training.broadcast import Broadcast
 from comlad_server.training.round_phases import OpenRound
 

@@ -27,9 +27,9 @@ from comlad_server.network.connections.dispatch import Dispatcher
 from comlad_server.network.connections.ending import FinalModelSender
 from comlad_server.network.connections.refusals import Context, call_bytes, protocol_error
 from comlad_server.network.connections.streams import Stream, StreamTable
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.admission import Call
 from comlad_server.network.security.limits import ExponentialBackoff, ProgressTimer
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.devices import StateLost, StateRestored
 from comlad_server.records.events.startup import DatasetDownloading

@@ -16,8 +16,8 @@ from comlad_server.network.connections.ending import FinalModelSender
 from comlad_server.network.connections.join_log import JoinLog
 from comlad_server.network.connections.refusals import protocol_error
 from comlad_server.network.connections.streams import Stream, StreamTable
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.limits import DownloadLimit, ExponentialBackoff, JoinRateLimit
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.defense import CertificateRevoked
 from comlad_server.records.events.devices import (

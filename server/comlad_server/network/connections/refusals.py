@@ -9,8 +9,8 @@ from google.protobuf.message import Message
 
 from comlad.errors import MessageError, Status
 from comlad_server.ledger.accounts import Direction, Purpose
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.admission import abort
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.defense import StrangerRejected
 from comlad_server.storage.checkpoints import ServerTotals

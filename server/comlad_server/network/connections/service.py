@@ -18,9 +18,9 @@ from comlad_server.network.connections.refusals import (
     call_bytes,
 )
 from comlad_server.network.connections.train_call import TrainCall
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.admission import Peers, abort
 from comlad_server.network.security.limits import CallLimit
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 
 # With its metadata, an honest report of retransmissions has about 100 bytes.
 _MAX_REPORT_BYTES = 512

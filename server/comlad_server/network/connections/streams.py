@@ -34,8 +34,8 @@ from comlad_server.coordinator import Coordinator
 from comlad_server.ledger.accounts import Purpose
 from comlad_server.ledger.byte_count import OutgoingMessage
 from comlad_server.network.connections.refusals import protocol_error
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.limits import RejectionBudget
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.training.broadcast import Broadcast
 from comlad_server.training.round_phases import OpenRound
 

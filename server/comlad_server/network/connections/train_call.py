@@ -40,9 +40,9 @@ from comlad_server.network.connections.handshake import Handshake
 from comlad_server.network.connections.lifecycle import StreamLifecycle
 from comlad_server.network.connections.refusals import Context, protocol_error
 from comlad_server.network.connections.streams import Stream
-from comlad_server.network.metering.traffic_counter import TrafficCounter
 from comlad_server.network.security.admission import Call, Peers, abort
 from comlad_server.network.security.limits import CallLimit
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.events.base import Observer
 from comlad_server.records.events.defense import DevicesCutOff, ReplyRejected, StrayReply
 from comlad_server.records.notices import RunNotices

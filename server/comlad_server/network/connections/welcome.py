@@ -10,7 +10,7 @@ from comlad.plugins.files import without_directories
 from comlad.plugins.registry import Registry
 from comlad.problems import PROBLEMS
 from comlad.rng import RandomStream, device_key, server_key
-from comlad.rounds.plan import draw_tasks
+from comlad.rounds.permutation import draw_tasks
 from comlad.rounds.stages.local_steps import Local
 from comlad.v1 import training_pb2 as pb
 from comlad.wire.arrays import DatasetDigest

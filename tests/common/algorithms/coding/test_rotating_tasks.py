@@ -10,7 +10,8 @@ from support.samples import permutation_of, small
 
 from comlad.algorithms.coding import Cyclic, possible_subsets
 from comlad.errors import ConfigError
-from comlad.rounds.plan import RoundPlan, ServerState, draw_tasks
+from comlad.rounds.permutation import draw_tasks
+from comlad.rounds.plan import RoundPlan, ServerState
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.monitoring.advice.before import before_run
 from comlad_server.setup.prepared import PreparedRun

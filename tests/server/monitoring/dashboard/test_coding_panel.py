@@ -14,9 +14,9 @@ from support.run_files import RunFiles
 from support.samples import small
 
 from comlad.algorithms.coding import Cyclic
-from comlad.rounds.plan import draw_tasks
+from comlad.rounds.permutation import draw_tasks
 from comlad.rounds.stages.local_update import LocalUpdate
-from comlad.rounds.stages.tasks import TaskBatch
+from comlad.rounds.stages.task_batch import TaskBatch
 from comlad_cli.engines.run import RunSettings, run_prepared
 from comlad_server.monitoring.dashboard.coding import describe_round
 from comlad_server.monitoring.dashboard.contents import RunContents

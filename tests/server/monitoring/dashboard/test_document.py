@@ -16,7 +16,7 @@ from support.parity import run_simulated
 from support.run_files import RunFiles
 from support.samples import small
 
-from comlad.rounds.plan import draw_tasks
+from comlad.rounds.permutation import draw_tasks
 from comlad.system.locks import lock
 from comlad_server.ledger.accounts import Layer, Purpose
 from comlad_server.ledger.byte_count import ByteCount

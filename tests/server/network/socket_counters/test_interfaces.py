@@ -10,8 +10,8 @@ from support.expected_errors import raises
 from support.notices import codes
 
 from comlad.system.tcp import ConnectionIndex, TcpCounter, TcpInfo
-from comlad_server.network.metering import interfaces
-from comlad_server.network.metering.interfaces import LinkCounter, Traffic
+from comlad_server.network.socket_counters import interfaces
+from comlad_server.network.socket_counters.interfaces import LinkCounter, Traffic
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="links are counted on Linux only")
 

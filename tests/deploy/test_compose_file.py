@@ -16,7 +16,7 @@ from support.notices import codes
 from support.paths import ROOT
 from support.systems import needs_posix
 
-from comlad_deploy.compose import AttackerServices, compose_file, write_compose
+from comlad_deploy.compose_file import AttackerServices, compose_file, write_compose
 from comlad_deploy.launch import DeviceLaunch
 
 DEPLOY = ROOT / "deploy"

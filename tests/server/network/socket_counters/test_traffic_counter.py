@@ -14,9 +14,9 @@ from comlad.system.tcp import ConnectionIndex, TcpInfo
 from comlad.v1 import training_pb2 as pb
 from comlad_server.ledger.accounts import Accounts, Direction, Purpose, add_accounts, total_of
 from comlad_server.ledger.byte_count import ByteCount, OutgoingMessage
-from comlad_server.network.metering import traffic_counter
-from comlad_server.network.metering.interfaces import LinkCounter, Traffic
-from comlad_server.network.metering.traffic_counter import TrafficCounter
+from comlad_server.network.socket_counters import traffic_counter
+from comlad_server.network.socket_counters.interfaces import LinkCounter, Traffic
+from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 
 UP = Direction.UP
 DOWN = Direction.DOWN

@@ -28,9 +28,9 @@ from comlad_server.ledger.accounts import (
     total_of,
 )
 from comlad_server.ledger.byte_count import ByteCount, MessageCounter, MessagePart, OutgoingMessage
-from comlad_server.network.metering.interfaces import LinkCounter
-from comlad_server.network.metering.losses import LossReports
-from comlad_server.network.metering.meter import Meter
+from comlad_server.network.socket_counters.interfaces import LinkCounter
+from comlad_server.network.socket_counters.losses import LossReports
+from comlad_server.network.socket_counters.meter import Meter
 
 # The interval at which connections outside of rounds are read, and their bytes are saved.
 _SWEEP_INTERVAL_S = 1.0

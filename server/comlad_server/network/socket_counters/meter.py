@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from comlad.system.tcp import TcpCounter
 from comlad_server.ledger.accounts import Direction, Layer, Purpose
 from comlad_server.ledger.byte_count import ByteCount, OutgoingMessage
-from comlad_server.network.metering.interfaces import LinkCounter
+from comlad_server.network.socket_counters.interfaces import LinkCounter
 
 # The most data in a TLS record, and in a packet with the usual MTU of 1,500 bytes.
 _RECORD_BYTES = 2**14
