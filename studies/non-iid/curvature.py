@@ -6,7 +6,7 @@ import numpy as np
 from strikes import Strike, _Surrogate
 
 from comlad.algorithms.attacks._honest_vectors import unit
-from comlad.algorithms.attacks._strike import _clipped, _clipping_radius
+from comlad.algorithms.attacks._strike import _clipped, clipping_radius
 
 ATTACKERS = 3
 OWN_WEIGHT = 0.45  # the share of the mean that the attackers expect to have together
@@ -33,7 +33,7 @@ class Curvature:
     def __call__(self, view):
         updates = view.honest_vectors.cached(self, lambda: self._updates(view))
         # A larger norm raises the median norm, and the server clips the excess.
-        return 2 * _clipping_radius(view) * updates[view.device % ATTACKERS]
+        return 2 * clipping_radius(view) * updates[view.device % ATTACKERS]
 
     def _updates(self, view):
         """One unit vector per attacker, shape (3, Q)."""

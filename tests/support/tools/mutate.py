@@ -46,21 +46,21 @@ SERVER = "server/comlad_server"
 DEVICE = "device/comlad_device"
 # The code that keeps the promises of a run.
 AREAS = {
-    "ledger": [f"{SERVER}/ledger"],
-    "waiting": [f"{SERVER}/coordinator", f"{SERVER}/event_loop/_waiting.py"],
-    "audits": [f"{SERVER}/audit", f"{SERVER}/event_loop/_audits.py"],
+    "ledger": [f"{SERVER}/ledger", f"{SERVER}/network/socket_counters"],
+    "waiting": [f"{SERVER}/coordinator", f"{SERVER}/network/round_loop.py"],
+    "audits": [f"{SERVER}/audit", f"{SERVER}/network/audits.py"],
     "state": [
         "common/comlad/rounds/states.py",
         "common/comlad/rounds/buffers.py",
         f"{DEVICE}/script/_anchors.py",
         f"{DEVICE}/script/_serialization.py",
-        f"{DEVICE}/script/_snapshots.py",
+        f"{DEVICE}/script/snapshots.py",
         f"{DEVICE}/script/_state.py",
         f"{DEVICE}/script/_undo.py",
         f"{DEVICE}/storage/kept_states.py",
         f"{DEVICE}/storage/state_files.py",
-        f"{SERVER}/rounds/_buffers.py",
-        f"{SERVER}/session/_snapshot.py",
+        f"{SERVER}/training/round.py",
+        f"{SERVER}/training/snapshot.py",
         f"{SERVER}/storage/checkpoints.py",
     ],
     "host-files": [
@@ -74,8 +74,8 @@ AREAS = {
     "messages": [
         "common/comlad/wire",
         f"{DEVICE}/connection/round_decoder.py",
-        f"{SERVER}/messages/_inbox.py",
-        f"{SERVER}/rounds/_reply_checks.py",
+        f"{SERVER}/training/inbox.py",
+        f"{SERVER}/training/replies.py",
     ],
 }
 EQUIVALENT_MUTANTS = Path(__file__).with_name("equivalent_mutants")
