@@ -14,14 +14,14 @@ from comlad_cli.compose.volumes import OutsideRootError, Volumes
 
 # Each function is imported on use, so that containers with little to do start quickly.
 _COMMANDS = {
-    "plan": "_setup:print_compose_file",
-    "check-attack": "_setup:check_attacker_image",
-    "setup": "_setup:set_up",
-    "server": "_server:run_server",
-    "wait": "_server:wait_for_server",
-    "report": "_report:report_run",
-    "keep-output": "_exits:keep_output",
-    "explain-exit": "_exits:explain_exit",
+    "plan": "setup:print_compose_file",
+    "check-attack": "setup:check_attacker_image",
+    "setup": "setup:set_up",
+    "server": "server:run_server",
+    "wait": "server:wait_for_server",
+    "report": "report:report_run",
+    "keep-output": "exits:keep_output",
+    "explain-exit": "exits:explain_exit",
 }
 _NEEDS_PARENT_STATUS = 3  # demo.sh then mounts the parent directory, and tries again
 

@@ -134,9 +134,7 @@ def emulate(
         # The pipe is duplex: the relay reads requests from its stdin, and also responds on it.
         control, relay_control = Pipe()
         with relay_control:
-            command = command_in(
-                relay_holder, [sys.executable, "-P", "-m", f"{__package__}._relay"]
-            )
+            command = command_in(relay_holder, [sys.executable, "-P", "-m", f"{__package__}.relay"])
             relay = subprocess.Popen(command, stdin=relay_control.fileno(), start_new_session=True)
             stack.enter_context(relay)
         # Enter `control` last, so that it closes first. That stops the relay before Popen waits.

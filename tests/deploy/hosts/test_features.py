@@ -160,7 +160,7 @@ def test_a_script_that_never_exits_cannot_hold_up_the_command(bed: Bed) -> None:
     ]
     (bed.laptop.home / "lingering.py").write_text("\n".join(lines))
 
-    with live_run(bed, tables, constants="_supervision._LAST_SCRIPTS_WAIT_S = 1") as run:
+    with live_run(bed, tables, constants="supervision._LAST_SCRIPTS_WAIT_S = 1") as run:
         assert run.wait() == 0, run.output
 
     assert "stopping the unfinished script of device 3" in run.output

@@ -238,7 +238,7 @@ def test_fails_a_run_whose_relay_has_died(tmp_path: Path) -> None:
     def kill_relay(event: Event) -> None:
         for child in psutil.Process().children() if isinstance(event, ServerListening) else ():
             with suppress(psutil.NoSuchProcess):
-                if any(word.endswith("._relay") for word in child.cmdline()):
+                if any(word.endswith(".relay") for word in child.cmdline()):
                     child.kill()
 
     with pytest.raises(ComladError) as caught:
