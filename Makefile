@@ -22,8 +22,8 @@ COMMIT ?= HEAD
 BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
-# Every folder of tests/ is one part of make test.
-TEST_PARTS := $(filter-out %/__pycache__/,$(wildcard tests/*/))
+# Each folder of tests/ that contains tests is one part of make test.
+TEST_PARTS = $(sort $(shell find tests -name 'test_*.py' | cut -d / -f 1,2))
 QUICK := not (long or torch or docker or examples or flower or nvflare or installers or platforms)
 
 .PHONY: help demo cluster-demo docs check-results test torch-test simulate same-results coverage \
