@@ -19,8 +19,6 @@ import tomli_w
 
 import comlad
 
-_CHECKOUT = Path(__file__).resolve().parents[1]
-_PACKAGE_DIRECTORIES = ("common", "server", "device", "deploy", "cli")
 _TRAINING_S = 2.0
 _PARAMETERS = 50_000
 _LINK = {"uplink": "1900kbit", "downlink": "1900kbit", "rtt_ms": 50}  # 0.9 s in each direction
@@ -28,18 +26,17 @@ _WARM_UP_ROUNDS = 2
 
 
 def main() -> None:
-    from benchmarks.harness import (  # a baseline's script cannot import it
+    from benchmarks.harness import (  # the scripts, which run this file, cannot import it
         describe_machine,
         markdown,
     )
 
     parser = argparse.ArgumentParser(prog="python -m benchmarks.overlap", description=__doc__)
-    parser.add_argument("--baseline", type=Path, help="a built checkout to run without overlap")
     parser.add_argument("--rounds", type=int, default=10)
     options = parser.parse_args()
 
-    without = measure(options.baseline or _CHECKOUT, options.rounds, overlap=False)
-    with_overlap = measure(_CHECKOUT, options.rounds, overlap=True)
+    without = measure(options.rounds, overlap=False)
+    with_overlap = measure(options.rounds, overlap=True)
     rows = [("", "seconds per round", "ratio", "share of time training")]
     for label, seconds in (("without overlap", without), ("with overlap", with_overlap)):
         share = _TRAINING_S / seconds
@@ -47,8 +44,8 @@ def main() -> None:
     print(f"{markdown(iter(rows))}\n\n{describe_machine()}")
 
 
-def measure(checkout: Path, rounds: int, *, overlap: bool) -> float:
-    """Run a checkout, and return the mean seconds between the starts of a script's rounds."""
+def measure(rounds: int, *, overlap: bool) -> float:
+    """Return the mean seconds between the starts of a script's rounds."""
     devices = {"count": 3, "command": [sys.executable, "-P", __file__]}
     tables = {
         "rounds": rounds,
@@ -57,14 +54,13 @@ def measure(checkout: Path, rounds: int, *, overlap: bool) -> float:
         "problem": {"kind": "script", "initial": "initial.safetensors"},
         "network": _LINK,
     }
-    search_path = os.pathsep.join(str(checkout.resolve() / part) for part in _PACKAGE_DIRECTORIES)
     command = [str(Path(sys.executable).with_name("comlad")), "run", "overlap.toml", "--out", "out"]
 
     with TemporaryDirectory() as name:
         directory = Path(name)
         comlad.save_initial(_new_model(), directory / "initial.safetensors")
         (directory / "overlap.toml").write_text(tomli_w.dumps(tables))
-        environment = os.environ | {"PYTHONPATH": search_path, "XDG_STATE_HOME": name}
+        environment = os.environ | {"XDG_STATE_HOME": name}
         subprocess.run(command, cwd=directory, env=environment, stdout=sys.stderr, check=True)
         starts = [json.loads(file.read_text()) for file in directory.glob("starts-*.json")]
     return fmean(np.diff(starts)[:, _WARM_UP_ROUNDS:].flat)
