@@ -1,4 +1,4 @@
-"""The code and the numbers in the README; integration/test_tutorial.py runs its commands."""
+"""The code and the numbers in the README; test_tutorial.py runs its commands."""
 
 import csv
 import re

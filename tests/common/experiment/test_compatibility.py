@@ -90,7 +90,7 @@ SETTINGS = {
 }
 RUNNERS = {"the in-process engine": "inprocess", "comlad kubernetes": "kubernetes"}
 RUNNERS["training scripts in separate device processes"] = "processes"
-# The other rows need a built model; see integration/test_batch_norm.py.
+# The other rows need a built model; see test_batch_norm.py.
 FROM_SETTINGS = [row for row in CONFLICTS if "BatchNorm" not in row.a.name]
 
 
