@@ -46,7 +46,8 @@ def test_labels_each_link_with_the_name_of_its_file() -> None:
 @pytest.mark.parametrize(("column", "module"), [(2, "com_lad"), (3, "byz_dm21")])
 def test_maps_every_step_of_a_reference_implementation(column: int, module: str) -> None:
     source = (ROOT / f"common/comlad/algorithms/{module}.py").read_text("utf-8")
-    rows = [line.split("|") for line in ROUND.splitlines() if "| [`" in line]
+    table, _, _ = ROUND.partition("\n### ")
+    rows = [line.split("|") for line in table.splitlines() if "| [`" in line]
     cells = " ".join(row[column] for row in rows)
 
     steps = re.findall(r"# Step (\d+):", source)
