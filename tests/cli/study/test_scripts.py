@@ -79,7 +79,7 @@ def compare(
 
 
 def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) -> None:
-    # examples/test_every_command.py also starts the server and the devices.
+    # tests/integration/examples/test_every_command.py also starts the server and the devices.
     def simulate(*arguments: Any, has_states: bool) -> Summary:
         prepared, directory, settings, watch = arguments
         return run._run_simulated(

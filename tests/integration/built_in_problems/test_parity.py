@@ -74,7 +74,7 @@ SPARSE = {"kind": "random-sparsification", "keep": 0.2}
     ],
     ids=["fixed Byzantine devices", "redrawn omniscient devices"],
 )
-@pytest.mark.long  # the quick case is in deploy/test_fork_server.py
+@pytest.mark.long  # the quick case is in tests/deploy/test_fork_server.py
 def test_processes_give_the_results_of_the_simulation(
     tables: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -23,6 +23,7 @@ import pytest
 from comlad.system.programs import process_environment, program_search_path
 from support.cluster import comlad, running
 from support.gpus import stand_in, usage
+from support.paths import ROOT
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -136,7 +137,7 @@ class Machine:
 def gpu_environment(kind: str, count: int, *, is_noisy: bool = False) -> dict[str, str]:
     """The environment variables of a process that sees exactly `count` GPUs."""
     environment = process_environment()
-    folders = [str(_HERE / "startup"), str(_TESTS), environment.get("PYTHONPATH")]
+    folders = [str(_HERE / "startup"), str(ROOT), str(_TESTS), environment.get("PYTHONPATH")]
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
     environment["PATH"] = program_search_path()
 
@@ -194,7 +195,7 @@ def _compile_stand_in() -> Path:
     torch = _installed_torch()
     source = _HERE / "stand_in.cpp"
     identity = source.read_bytes() + f"{torch.folder} {torch.version}".encode()
-    library = _TESTS.parent / "out" / "gpu-stand-in" / f"{hashlib.sha256(identity).hexdigest()}.so"
+    library = ROOT / "out" / "gpu-stand-in" / f"{hashlib.sha256(identity).hexdigest()}.so"
     library.parent.mkdir(parents=True, exist_ok=True)
 
     with library.with_suffix(".lock").open("w") as lock:
