@@ -5,36 +5,10 @@ three quarters of the rounds. Audits are random, so its delay varies by a few ro
 """
 
 import argparse
-import time
-from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
-
 import comlad
-from comlad.problems import Data, Objective
-
-_GRADIENT_S = 0.5
-
-
-@dataclass(frozen=True)
-class SlowProblem:
-    def load(self, subsets: int, seed: int) -> Data:
-        return Data({"subsets": np.arange(subsets)})
-
-    def objective(self, data: Data) -> Objective:
-        return _SlowQuadratic()
-
-
-class _SlowQuadratic(Objective):
-    dimension = 10
-
-    def gradients(self, model: Any, subsets: Any) -> Any:
-        time.sleep(_GRADIENT_S * len(subsets))
-        return model - 9 - 0.1 * subsets[:, None]
-
-    def loss(self, model: Any) -> float:
-        return float(np.sum((model - 9) ** 2))
+from benchmarks.problems import slow_problem
 
 
 def main() -> None:
@@ -46,7 +20,7 @@ def main() -> None:
     tables = {
         "rounds": options.rounds,
         "devices": {"count": options.devices, "tolerate": 1},
-        "problem": {"kind": f"{__file__}:SlowProblem"},
+        "problem": {"kind": f"{slow_problem.__file__}:SlowProblem"},
         "aggregator": {"kind": "mean", "before": [{"kind": "arc"}]},
         "step": {"learning_rate": 0.01},
     }

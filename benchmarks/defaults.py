@@ -35,7 +35,7 @@ PROBLEMS = ("regression", "regression-momentum", *NETWORKS)
 LITTLE_TRAINING = 2
 MUCH_TRAINING = 20
 
-_CODE = Path(__file__).with_name("default_problems.py")
+_CODE = Path(__file__).parent / "problems/default_problems.py"
 _EVALUATION_INTERVAL = 5
 _SHARING_SUBSETS = ("lad", "com-lad", "byz-dm21", "low-bandwidth")
 

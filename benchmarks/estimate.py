@@ -32,9 +32,9 @@ import numpy as np
 import tomli_w
 
 import comlad
-from benchmarks import estimate_script
-from benchmarks.estimate_script import Workload, initial_model
 from benchmarks.harness import describe_machine
+from benchmarks.problems import estimate_script
+from benchmarks.problems.estimate_script import Workload, initial_model
 from comlad.experiment.presets import PRESETS
 from comlad.experiment.toml_tables import read_experiment
 from comlad.links.table import Network

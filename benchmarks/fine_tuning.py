@@ -9,25 +9,23 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import distributed
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from transformers import AutoModelForCausalLM
 
 from benchmarks.harness import Rows, WatchedServer, run
+from benchmarks.problems import language_model
 
-_MODEL = "distilbert/distilgpt2"
 _DEVICES = 2
 _ROUNDS = 5
-_TOKENS = 8
 _RATE = 1e-4
 _MOMENTUM = 0.9
 _PROBLEM = {
     "kind": "torch",
-    "model": f"{__file__}:LanguageModel",
-    "loss": f"{__file__}:next_token_loss",
-    "data": f"{__file__}:random_tokens",
+    "model": f"{language_model.__file__}:LanguageModel",
+    "loss": f"{language_model.__file__}:next_token_loss",
+    "data": f"{language_model.__file__}:random_tokens",
 }
 _DENSE = {
     "aggregator": {"kind": "mean"},
@@ -44,28 +42,6 @@ class _ServerCost(NamedTuple):
     cpu_per_round: float  # seconds
     cpu_total: float  # seconds
     result_megabytes: float
-
-
-class LanguageModel(torch.nn.Module):  # type: ignore[misc]
-    """The pretrained model on float32 token ids. As in the baseline, it has no dropout."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.model = AutoModelForCausalLM.from_pretrained(
-            _MODEL, dtype=torch.float32, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0
-        )
-
-    def forward(self, ids: torch.Tensor) -> Any:
-        return self.model(ids.long(), use_cache=False)
-
-
-def next_token_loss(logits: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
-    return torch.nn.functional.cross_entropy(logits[:, :-1].flatten(0, 1), ids[:, 1:].flatten())
-
-
-def random_tokens() -> tuple[Any, Any]:
-    ids = np.random.default_rng(0).integers(1000, size=(10, _TOKENS))
-    return ids, ids
 
 
 def measure() -> Rows:
@@ -112,7 +88,7 @@ def _baseline(directory: Path, rank: int) -> _ServerCost:
     """Run one process of the baseline, and return its cost. Rank 0 is the server."""
     is_server = rank == 0
     torch.set_num_threads(1)
-    module = AutoModelForCausalLM.from_pretrained(_MODEL, dtype=torch.float32)
+    module = AutoModelForCausalLM.from_pretrained(language_model.MODEL, dtype=torch.float32)
     model = parameters_to_vector(module.parameters()).detach()
     vector_to_parameters(model, module.parameters())  # the parameters become views of `model`
 
@@ -160,7 +136,7 @@ def _server_round(model: torch.Tensor, vectors: torch.Tensor, optimizer: Any) ->
 def _device_round(model: torch.Tensor, module: Any) -> None:
     """Receive the model, and reply with its gradient on random tokens."""
     distributed.recv(model, src=0)
-    tokens = torch.randint(1000, (1, _TOKENS))
+    tokens = torch.randint(1000, (1, language_model.TOKENS))
     loss = module(tokens, labels=tokens).loss
     gradients = torch.autograd.grad(loss, list(module.parameters()))
     distributed.send(parameters_to_vector(gradients), dst=0)

@@ -16,10 +16,11 @@ from subprocess import DEVNULL, Popen
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from benchmarks import float32_problem, large_models
+from benchmarks import large_models
 from benchmarks.harness import describe_machine, markdown
 from benchmarks.large_models import Workload
 from benchmarks.large_script import status_bytes
+from benchmarks.problems import float32_problem
 
 _POLL_S = 0.05
 _RATE = "step.learning_rate=0.01"

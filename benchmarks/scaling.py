@@ -1,6 +1,5 @@
 """Round time and server memory with many devices and with large models."""
 
-from pathlib import Path
 from statistics import mean
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -9,6 +8,7 @@ import psutil
 
 from benchmarks.bare_loop import bare_round
 from benchmarks.harness import Rows, WatchedServer, in_new_process, run
+from benchmarks.problems import float32_problem
 
 _Tables = dict[str, Any]
 
@@ -69,7 +69,7 @@ def measure_memory() -> Rows:
     dimension = 10**8
     if psutil.virtual_memory().available < 11 * 10**9:
         raise MemoryError("requires 11 GB of free memory")
-    kind = f"{Path(__file__).with_name('float32_problem.py')}:Float32Quadratic"
+    kind = f"{float32_problem.__file__}:Float32Quadratic"
     tables: _Tables = _experiment(8, dimension) | {
         "rounds": 2,
         "devices": {"count": 8, "tolerate": 2, "deadline_s": 600.0},

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 HERE = Path(__file__).resolve().parent
 TASKS = HERE / "tasks.py"
-MLP = f"{HERE.parents[1]}/benchmarks/default_problems.py:mlp"
+MLP = f"{HERE.parents[1]}/benchmarks/problems/default_problems.py:mlp"
 
 BASELINE = "mean"
 NO_PRESET = "no preset"
