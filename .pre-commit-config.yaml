@@ -20,13 +20,13 @@ repos:
         pass_filenames: false
       - id: buf-lint
         name: buf lint
-        entry: npx --yes @bufbuild/buf@1.75.0 lint proto
+        entry: npx --yes @bufbuild/buf@1.76.0 lint proto
         language: system
         files: ^proto/
         pass_filenames: false
       - id: buf-breaking
         name: buf breaking
-        entry: npx --yes @bufbuild/buf@1.75.0 breaking proto --against proto/baseline.binpb
+        entry: npx --yes @bufbuild/buf@1.76.0 breaking proto --against proto/baseline.binpb
         language: system
         files: ^proto/
         pass_filenames: false

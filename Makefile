@@ -1,16 +1,15 @@
-# Needs Python 3.11 or newer; everything else is installed into .venv.
+# Needs Python 3.14 or newer; everything else is installed into .venv.
 
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 OUT ?= out/demo
 ROUNDS ?= 100
-# This version has no wheels for Python 3.15; pass a newer one there.
-TORCH ?= 2.13.0
+TORCH ?= 2.16.0
 # An additional index for PyTorch. https://download.pytorch.org/whl/cpu has the small CPU builds.
 TORCH_INDEX ?=
 FROM_TORCH_INDEX := $(addprefix --extra-index-url ,$(TORCH_INDEX))
-FLWR ?= 1.42.0
+FLWR ?= 1.47.0
 NVFLARE ?= 2.9.0
 # The tested versions of all packages except PyTorch. make CONSTRAINTS= installs the newest ones.
 CONSTRAINTS ?= constraints.txt
@@ -19,7 +18,7 @@ TESTS ?= tests
 SEEDS ?= 20000
 COMMIT ?= HEAD
 # Buf publishes its program on npm. Pass BUF=buf if you have installed it another way.
-BUF ?= npx --yes @bufbuild/buf@1.75.0
+BUF ?= npx --yes @bufbuild/buf@1.76.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
 # Each folder of tests/ that contains tests is one part of make test.
@@ -102,7 +101,7 @@ reference: $(VENV)/.dev
 constraints: $(VENV)/.python
 	$(BIN)/python -m pip install --quiet uv
 	echo "torch; python_version < '3'" | $(BIN)/uv pip compile pyproject.toml --quiet --universal \
-	  --python-version 3.11 --extra lab --extra torch --overrides - --no-annotate \
+	  --python-version 3.14 --extra lab --extra torch --overrides - --no-annotate \
 	  $(addprefix --group ,dev checks docs release pretrained) $(if $(UPGRADE),--upgrade) \
 	  --custom-compile-command "make constraints" --output-file constraints.txt
 
@@ -162,8 +161,8 @@ $(BIN)/pip:
 ifneq ($(shell grep -s '^uv =' $(VENV)/pyvenv.cfg),)
 	uv pip install --quiet --python $(BIN)/python pip
 else
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "$(PYTHON) is not Python 3.11 or newer; try make PYTHON=python3.12"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+	  { echo "$(PYTHON) is not Python 3.14 or newer; try make PYTHON=python3.14"; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 endif
 
@@ -211,17 +210,16 @@ $(VENV)-flower/.nvflare: $(VENV)-flower/.installed
 	$(VENV)-flower/bin/python -m pip install --quiet nvflare==$(NVFLARE)
 	@touch $@
 
-# The oldest supported versions, to simulate other hosts. PyTorch 2.4.1 needs Python 3.11 or 3.12.
+# The oldest supported versions, to simulate other hosts. PyTorch 2.9 needs Python 3.14.
 $(VENV)-oldest/.numpy:
 	$(PYTHON) -m venv $(VENV)-oldest
 	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile \
 	  msgspec protobuf psutil scikit-learn tomli-w xxhash \
-	  "numpy==1.26.0; python_version < '3.13'" "numpy==2.1.0; python_version == '3.13'" \
 	  "numpy==2.3.2; python_version == '3.14'" "numpy==2.5.2; python_version == '3.15'"
 	@touch $@
 
 $(VENV)-oldest/.torch: $(VENV)-oldest/.numpy
-	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile safetensors torch==2.4.1
+	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile safetensors torch==2.9.0
 	@touch $@
 
 .venv-arm64/.installed .venv-windows/.installed: .venv-%/.installed: \

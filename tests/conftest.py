@@ -17,7 +17,6 @@ import pytest
 from support.cached_lookups import (
     cache_dataclass_methods,
     cache_entry_points,
-    cache_protocol_members,
     cache_thread_pool_search,
 )
 from threadpoolctl import threadpool_limits
@@ -99,7 +98,6 @@ def process_settings() -> Iterator[None]:
         cache_thread_pool_search(patch)
         cache_entry_points(patch)
         cache_dataclass_methods(patch)
-        cache_protocol_members(patch)
         yield
 
 

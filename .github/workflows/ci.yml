@@ -21,11 +21,11 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", stages: check }
-          - { python: "3.11", stages: test }
+          - { python: "3.14", stages: check }
+          - { python: "3.14", stages: test }
           - { python: "3.15", stages: test }
-          - { python: "3.12", stages: central }
-          - { python: "3.12", stages: compose }
+          - { python: "3.15", stages: central }
+          - { python: "3.14", stages: compose }
     uses: ./.github/workflows/stages.yml
     with:
       python: ${{ matrix.python }}

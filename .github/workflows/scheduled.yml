@@ -1,4 +1,4 @@
-# The stages that .ci/run --all adds, the other Python versions, macOS and Windows.
+# The stages that .ci/run --all adds, and the tests on macOS and Windows.
 name: Scheduled
 
 on:
@@ -20,13 +20,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.12", stages: test }
-          - { python: "3.13", stages: test }
-          - { python: "3.14", stages: test }
-          - { python: "3.12", stages: long }
-          - { python: "3.12", stages: frameworks }
-          - { python: "3.12", stages: cluster }
-          - { python: "3.12", stages: release }
+          - { python: "3.15", stages: long }
+          - { python: "3.14", stages: frameworks }
+          - { python: "3.14", stages: cluster }
+          - { python: "3.14", stages: release }
     uses: ./.github/workflows/stages.yml
     with:
       python: ${{ matrix.python }}
@@ -41,7 +38,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [macos-latest, macos-15-intel, windows-latest]
-        python: ["3.11", "3.13", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -74,7 +74,7 @@ _HOSTS = option(
     "--hosts",
     "A,B,C",
     "run the server here, and the devices on these SSH hosts, each written as "
-    "[USER@]HOST[:PORT][=PYTHON]; a host needs only Python 3.11",
+    "[USER@]HOST[:PORT][=PYTHON]; a host needs only Python 3.14",
 )
 _JOBS = option("--jobs", "N", "number of parallel runs (default: one per core)", type=int)
 _DEVICES = option("--devices", "N", "number of devices", type=int, required=True)

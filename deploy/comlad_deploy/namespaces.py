@@ -6,7 +6,6 @@ holder stops every process in the namespace and exits. Nothing is left behind, e
 program is killed.
 """
 
-import ctypes
 import os
 import shutil
 import subprocess
@@ -108,12 +107,10 @@ def enter_namespace(holder: int) -> None:
     Raises:
         OSError: The holder has exited, or the kernel refuses. The process must have one thread.
     """
-    libc = ctypes.CDLL(None, use_errno=True)  # os.setns requires Python 3.12
     kinds = ["net"] if _is_privileged() else ["user", "net"]
     for kind in kinds:
         with open(f"/proc/{holder}/ns/{kind}", "rb") as namespace:
-            if libc.setns(namespace.fileno(), 0) != 0:
-                raise OSError(ctypes.get_errno(), f"cannot enter {namespace.name}")
+            os.setns(namespace.fileno())
 
 
 def run_ip(holder: int, lines: list[str]) -> None:

@@ -41,7 +41,7 @@ services:
       dockerfile: deploy/docker/Dockerfile
       network: ${BUILD_NETWORK:-host}
       args:
-        - PYTHON_IMAGE=${PYTHON_IMAGE:-python:3.12-slim}
+        - PYTHON_IMAGE=${PYTHON_IMAGE:-python:3.15-slim}
         - EXTRAS=${EXTRAS-}
         - PACKAGES=${PACKAGES-}
         - PIP_INDEX_URL

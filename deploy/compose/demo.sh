@@ -123,7 +123,7 @@ build_image() {
   if ! "${compose_command[@]}" --file compose.yaml build setup 2>&1 </dev/null \
     | tee "$scratch/log" | show_build_progress; then
     tail -n 30 "$scratch/log" >&2
-    fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.11 or newer and pip"
+    fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.14 or newer and pip"
   fi
 }
 

@@ -10,9 +10,9 @@
 #
 # constraints.txt pins the installed packages, except PyTorch and its own dependencies.
 #
-# The base can be any image with Python 3.11 or newer, venv and pip. pip's settings are build
+# The base can be any image with Python 3.14 or newer, venv and pip. pip's settings are build
 # arguments, and do not appear in any layer of the final image.
-ARG PYTHON_IMAGE=python:3.12-slim
+ARG PYTHON_IMAGE=python:3.15-slim
 
 # Extract the requirements first, so that most source changes reuse the cached dependency layer.
 FROM ${PYTHON_IMAGE} AS requirements

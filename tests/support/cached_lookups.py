@@ -3,7 +3,6 @@
 import dataclasses
 import importlib.metadata
 import sys
-import typing
 from functools import cache, lru_cache
 from typing import Any
 
@@ -56,10 +55,3 @@ def cache_dataclass_methods(patch: pytest.MonkeyPatch) -> None:
         exec(compiled(source, "<string>", "exec"), *namespaces)
 
     patch.setattr(dataclasses, "exec", execute, raising=False)  # shadows the built-in function
-
-
-def cache_protocol_members(patch: pytest.MonkeyPatch) -> None:
-    """List a protocol's members once, as Python 3.12 does, instead of in every `isinstance`."""
-    if sys.version_info < (3, 12):
-        for name in ("_get_protocol_attrs", "_is_callable_members_only"):
-            patch.setattr(typing, name, cache(getattr(typing, name)))

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from importlib.metadata import distribution
 from pathlib import Path
 
-import pytest
 from packaging.requirements import Requirement
 
 from support.ssh_hosts import BareHost
@@ -19,8 +18,6 @@ def create_environment(host: BareHost, packages: Iterable[str]) -> None:
     host.run("python3 -m venv --without-pip venv")
     (target,) = host.home.glob("venv/lib/*/site-packages")
     source = Path(sysconfig.get_path("platlib"))
-    if source.parent.name != target.parent.name:
-        pytest.skip("NOT TESTED HERE: PyTorch is not installed for the system's Python version")
 
     files = [
         file for name in _with_dependencies(packages) for file in distribution(name).files or ()

@@ -15,6 +15,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -36,15 +37,20 @@ _SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _SUBNET = "10.77.0"
 _FIRST_UID = 47_000
 
-# The first process of a host. $0 becomes the root directory, which has the system's programs but
-# none of its Python packages. When `cat` ends, the kernel kills all other processes of the host.
+# The first process of a host. $0 becomes the root directory, which has the system's programs and
+# the Python in the prefix $2, but no Python packages. $3 is that Python's name, such as python3.15.
+# When `cat` ends, the kernel kills all other processes of the host.
 _BOOT = """
 hostname "$1"
 mount --bind "$0" "$0"
 cd "$0"
 mount --bind -o ro /usr usr
-for hidden in usr/local usr/lib/python3/dist-packages; do
-  if [ -d $hidden ]; then mount -t tmpfs -o ro none $hidden; fi
+mount -t tmpfs -o mode=755 none usr/local
+mkdir usr/local/bin
+for name in python3 "$3"; do ln -s "$2/bin/$3" "usr/local/bin/$name"; done
+if [ "$2" != /usr ]; then mkdir -p ".$2"; mount --bind -o ro "$2" ".$2"; fi
+for hidden in usr/lib/python3/dist-packages ".$2/lib/$3/site-packages"; do
+  if [ -d "$hidden" ]; then mount -t tmpfs -o ro none "$hidden"; fi
 done
 mount --rbind /dev dev
 mount -t tmpfs none dev/shm
@@ -230,7 +236,7 @@ class Laptop(Machine):
 
 
 class BareHost(Machine):
-    """A machine with sshd, the system's Python, and a user without privileges.
+    """A machine with sshd, this process's Python, and a user without privileges.
 
     Attributes:
         user: The name of the user.
@@ -343,7 +349,7 @@ def ssh_bed(
     """
     if sys.platform != "linux" or os.geteuid() != 0:
         pytest.skip("NOT TESTED HERE: hosts with their own users need root on Linux")
-    for program in ("ssh", "sshd", "ip", "tc", "iptables", "/usr/bin/python3"):
+    for program in ("ssh", "sshd", "ip", "tc", "iptables"):
         installed(program)
 
     with ExitStack() as stack:
@@ -385,8 +391,10 @@ def _booted(name: str, root: Path) -> Iterator[int]:
     _write(root / "etc/nsswitch.conf", "passwd: files", "hosts: files")
 
     unshare = ["unshare", "--net", "--mount", "--pid", "--uts", "--ipc", "--fork", "--kill-child"]
+    prefix = os.path.realpath(sys.base_prefix)
+    python = f"python{sysconfig.get_python_version()}"
     with subprocess.Popen(
-        [*unshare, "sh", "-ec", _BOOT, str(root), name],
+        [*unshare, "sh", "-ec", _BOOT, str(root), name, prefix, python],
         env={"PATH": _SYSTEM_PATH},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -12,12 +12,10 @@ from filelock import FileLock
 
 from support.paths import ROOT
 
-_PRINT_VERSION = "import platform; print(platform.python_version())"
-
 
 @cache
 def wheel_directory() -> Path:
-    """Download the installed versions of comlad's dependencies for the system's Python.
+    """Download the installed versions of comlad's dependencies.
 
     pip uses the index that it is configured for. The wheels are kept in out/ for later runs.
     """
@@ -25,17 +23,16 @@ def wheel_directory() -> Path:
     requirements = [*project["dependencies"], *project["optional-dependencies"]["lab"]]
     installed = {each.name for each in distributions()} - {"comlad"}
     pins = "\n".join(f"{name}=={version(name)}" for name in sorted(installed))
-    python = subprocess.check_output(["/usr/bin/python3", "-c", _PRINT_VERSION], text=True).strip()
 
     directory = ROOT / "out/test-wheels"
     directory.mkdir(parents=True, exist_ok=True)
-    digest = hashlib.sha256(repr((requirements, pins, python)).encode()).hexdigest()
+    digest = hashlib.sha256(repr((requirements, pins, sys.version)).encode()).hexdigest()
     marker = directory / f"{digest}.done"
     with FileLock(directory / "lock"):
         if not marker.exists():
             constraints = directory / "constraints.txt"
             constraints.write_text(pins)
-            options = ["--only-binary=:all:", f"--python-version={python}", f"--dest={directory}"]
+            options = ["--only-binary=:all:", f"--dest={directory}"]
             command = [sys.executable, "-m", "pip", "download", "--quiet", *options]
             command += [f"--constraint={constraints}", *requirements]
             done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from difflib import get_close_matches
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS
 from comlad.algorithms.attacks import ATTACKS
@@ -190,7 +190,7 @@ def _describe_parameter(hint: Any, default: Any) -> dict[str, Any]:
 
 
 def _type_name(hint: Any) -> str:
-    if get_origin(hint) in (Union, UnionType):  # they are the same since Python 3.14
+    if isinstance(hint, UnionType):
         return " | ".join(_type_name(member) for member in get_args(hint))
     if hint is NoneType:
         return "None"

@@ -437,7 +437,7 @@ def _execute_as_module(path: Path, root: Path, code: CodeType) -> ModuleType:
     if spec is None:
         # The file cannot be imported by its name, so give the module a name that no import can use.
         # pickle quotes this name when it fails, so the name also tells the user the fix. The fix
-        # comes first, because Python 3.14 and newer quote the name only up to its first dot.
+        # comes first, because Python quotes the name only up to its first dot.
         name = f"(rename it: import {path.stem} does not find this file) {path}"
         # Without a loader, Python 3.15 warns whenever it formats a traceback through the module.
         module = module_from_spec(ModuleSpec(name, SourceFileLoader(name, str(path))))

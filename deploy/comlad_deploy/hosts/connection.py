@@ -26,7 +26,7 @@ M = TypeVar("M", bound=Message)
 SILENCE_S = 60
 _HEARTBEATS_PER_SILENCE = 6
 
-_PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+_PYTHON_VERSIONS = ("3.15", "3.14")
 _NO_PYTHON = 90  # the exit status of `_remote_command` if it finds no suitable interpreter
 _SSH_FAILED = 255
 # Maps a part of ssh's error to the fix.
@@ -180,7 +180,7 @@ class Connection:
 
         name = self._destination.name
         if status == _NO_PYTHON:
-            problem = f"found no Python 3.11 or newer ({reason})"
+            problem = f"found no Python 3.14 or newer ({reason})"
             return f"{problem}; install it, or name an interpreter as in {name}=/path/to/python"
         if status == _SSH_FAILED:
             fixes = (fix for error, fix in _SSH_FIXES.items() if error in reason)
@@ -235,7 +235,7 @@ def _remote_command(python: str | None, source_size: int) -> str:
     else:
         candidates = [f"{python}/bin/python", python]
 
-    is_too_old = "import sys; sys.exit(sys.version_info < (3, 11))"
+    is_too_old = "import sys; sys.exit(sys.version_info < (3, 14))"
     run_source = (
         f"import signal, sys, zlib; signal.alarm({SILENCE_S}); "
         f"exec(zlib.decompress(sys.stdin.buffer.read({source_size})))"

@@ -39,7 +39,7 @@ _MANYLINUX_VERSIONS = (34, 28, 17)
 class Target:
     """The platform of a host, in the terms of uv."""
 
-    python: str  # such as "3.11"
+    python: str  # such as "3.15"
     platform: str  # such as "x86_64-manylinux_2_28"
 
     @classmethod

@@ -149,7 +149,6 @@ def _try_handshake(
         is_rejected = all(_first_byte(connect, context) == b"" for _ in range(2))
     except ssl.SSLCertVerificationError as error:
         return _explain_server_certificate(error, connect)
-    # Early releases of Python 3.11, such as Debian 12's, raise the second error for the same cause.
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
         return _explain_connection(error)
     except ssl.SSLError as error:

@@ -46,8 +46,8 @@ def map_vector(descriptor: int, dtype: str) -> Array:
 
 def send_file(connection: Connection, descriptor: int) -> None:
     """Pass a descriptor to `receive_file` at the other end, without waiting for that call."""
-    # Not `multiprocessing.reduction`, which waits for an acknowledgement since Python 3.14. The
-    # script may not be reading yet, or may run an older Python that never acknowledges.
+    # Not `multiprocessing.reduction`, which waits for an acknowledgement. The script may not be
+    # reading yet.
     with _duplicate_socket(connection) as channel:
         socket.send_fds(channel, [b"\x01"], [descriptor])
 

@@ -23,7 +23,7 @@ from comlad_deploy.hosts.bundles import FileBundle, Packer, split_into_bundles
 from comlad_deploy.hosts.connection import HostError
 from comlad_deploy.hosts.packages import Needs, Target, Wheel, valid_versions
 
-LINUX = Target("3.11", "x86_64-manylinux_2_34")
+LINUX = Target("3.14", "x86_64-manylinux_2_34")
 
 
 @pytest.fixture
@@ -35,10 +35,10 @@ def packer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Packer:
 @pytest.mark.parametrize(
     ("system", "machine", "glibc", "abi", "python", "platform"),
     [
-        ("linux", "x86_64", "2.36", "cpython-311-x86_64", "3.11", "x86_64-manylinux_2_34"),
-        ("linux", "aarch64", "2.31", "cpython-313-aarch64", "3.13", "aarch64-manylinux_2_28"),
-        ("linux", "x86_64", "2.17", "cpython-312-x86_64", "3.12", "x86_64-manylinux_2_17"),
-        ("linux", "x86_64", "", "cpython-312-x86_64", "3.12", "x86_64-unknown-linux-musl"),
+        ("linux", "x86_64", "2.36", "cpython-314-x86_64", "3.14", "x86_64-manylinux_2_34"),
+        ("linux", "aarch64", "2.31", "cpython-315-aarch64", "3.15", "aarch64-manylinux_2_28"),
+        ("linux", "x86_64", "2.17", "cpython-315-x86_64", "3.15", "x86_64-manylinux_2_17"),
+        ("linux", "x86_64", "", "cpython-315-x86_64", "3.15", "x86_64-unknown-linux-musl"),
         ("darwin", "arm64", "", "cpython-314-darwin", "3.14", "aarch64-apple-darwin"),
     ],
 )
@@ -51,7 +51,7 @@ def test_selects_wheels_that_the_host_can_load(
 
 
 def test_refuses_a_free_threaded_python() -> None:
-    host = Platform(system="linux", machine="x86_64", glibc="2.36", abi="cpython-313t-x86_64")
+    host = Platform(system="linux", machine="x86_64", glibc="2.36", abi="cpython-315t-x86_64")
 
     with pytest.raises(HostError, match="must run a standard CPython"):
         Target.of(host)
@@ -254,7 +254,7 @@ def test_resolves_the_same_needs_once(packer: Packer, monkeypatch: pytest.Monkey
     monkeypatch.setattr(bundles_module, "resolve", resolve)
     monkeypatch.setattr(metadata, "requires", lambda _: ["array"])
     monkeypatch.setattr(packages_module, "_installed_versions", dict)
-    newer = Target("3.12", LINUX.platform)
+    newer = Target("3.15", LINUX.platform)
 
     for target, version in [(LINUX, "1.0"), (newer, "2.0"), (LINUX, "1.0")]:
         wheels = asyncio.run(Packer().dependencies(target, extras=[], own={}))
@@ -285,11 +285,11 @@ def test_deletes_only_entries_that_were_unused_for_30_days(tmp_path: Path) -> No
     assert sorted(path.name for path in tmp_path.iterdir()) == ["recent", "used"]
 
 
-@pytest.mark.parametrize(("python", "version"), [("3.11", "2.0"), ("3.15", "3.0")])
+@pytest.mark.parametrize(("python", "version"), [("3.14", "2.0"), ("3.15", "3.0")])
 def test_prefers_the_local_version_if_it_is_built_for_the_host(
     packer: Packer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, python: str, version: str
 ) -> None:
-    for release, tag in (("1.0", "py311"), ("2.0", "cp311"), ("3.0", "py311")):
+    for release, tag in (("1.0", "py314"), ("2.0", "cp314"), ("3.0", "py314")):
         with ZipFile(tmp_path / f"example-{release}-{tag}-none-any.whl", "w") as wheel:
             facts = f"Metadata-Version: 2.1\nName: example\nVersion: {release}\n"
             wheel.writestr(f"example-{release}.dist-info/METADATA", facts)
@@ -338,10 +338,10 @@ def test_sends_only_packages_that_the_environment_lacks_and_that_fit_its_own(
 
 
 def test_the_oldest_supported_numpy_is_kept() -> None:
-    needs = Needs.of(LINUX, extras=["scipy"], own={"numpy": "1.26.4"})
+    needs = Needs.of(LINUX, extras=["scipy"], own={"numpy": "2.3.2"})
 
     assert not [line for line in needs.requirements if line.startswith("numpy")]
-    assert needs.constraints == ("numpy==1.26.4",)
+    assert needs.constraints == ("numpy==2.3.2",)
     assert "scipy>=1.11" in needs.requirements
 
 
@@ -353,7 +353,7 @@ def test_a_requirement_for_one_cpu_type_depends_on_the_hosts_cpu(
 ) -> None:
     monkeypatch.setattr(metadata, "requires", lambda _: ["array<2; platform_machine == 'x86_64'"])
 
-    needs = Needs.of(Target("3.11", platform), extras=[], own={})
+    needs = Needs.of(Target("3.14", platform), extras=[], own={})
 
     assert bool(needs.requirements) == is_limited
 

@@ -93,7 +93,7 @@ def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, cache
         bed.laptop.configure_ssh("unknown-key", "HostKeyAlias a-stranger")
         bed["password"].write(".ssh/authorized_keys", "")
         bed["password"].start_sshd("PasswordAuthentication yes")
-        old_python = '#!/bin/sh\n[ "$1" = -V ] && echo Python 3.10.13\nexit 1\n'
+        old_python = '#!/bin/sh\n[ "$1" = -V ] && echo Python 3.13.0\nexit 1\n'
         bed["old-python"].write("python", old_python, mode=0o755)
         bed["read-only"].home.chmod(0o555)
         bed.laptop.block(bed["walled"], "REJECT")
@@ -107,7 +107,7 @@ def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, cache
     reasons = dict(re.findall(r"^  (\S+): (.*)", error, re.MULTILINE))
     assert "Host key verification failed; run ssh unknown-key once" in reasons["unknown-key"]
     assert "needs no password" in reasons["password"]
-    assert "no Python 3.11 or newer (Python 3.10.13)" in reasons["old-python"]
+    assert "no Python 3.14 or newer (Python 3.13.0)" in reasons["old-python"]
     assert "cannot install comlad in" in reasons["read-only"]
     assert "AllowTcpForwarding" in reasons["walled"]
     assert "Could not resolve hostname" in reasons["nowhere"]
@@ -116,7 +116,7 @@ def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, cache
 
 def test_checks_the_environment_for_pytorch_before_the_run(bed: Bed) -> None:
     (bed.laptop.home / "train.py").write_text("import torch\n")
-    for host, version in (("host-b", "1.13.0"), ("host-c", "2.4.1+cpu")):
+    for host, version in (("host-b", "1.13.0"), ("host-c", "2.9.1+cpu")):
         bed[host].run("python3 -m venv --without-pip env")
         (packages,) = bed[host].home.glob("env/lib/*/site-packages")
         (packages / "torch.py").touch()

@@ -130,7 +130,7 @@ sys.exit(7)
 
 @pytest.mark.usefixtures("demo")  # builds the image
 def test_an_image_without_comlad_gets_its_key_and_its_crash_fails_the_demo(tmp_path: Path) -> None:
-    base = os.environ.get("PYTHON_IMAGE", "python:3.12-slim")
+    base = os.environ.get("PYTHON_IMAGE", "python:3.15-slim")
     command = 'CMD ["python3", "device.py", "$HOME"]'
     (tmp_path / "Dockerfile").write_text(f"FROM {base}\nWORKDIR /app\nCOPY device.py .\n{command}")
     (tmp_path / "device.py").write_text(FOREIGN_DEVICE)

@@ -27,7 +27,7 @@ BUILD_OPTIONS = "--network host " + " ".join(
 )
 # A host with systemd, which installs packages without a network.
 HOST_IMAGE = """
-ARG PYTHON_IMAGE=python:3.12-slim
+ARG PYTHON_IMAGE=python:3.15-slim
 FROM ${PYTHON_IMAGE}
 ARG PIP_INDEX_URL PIP_EXTRA_INDEX_URL PIP_TRUSTED_HOST
 RUN apt-get update && apt-get install --yes --no-install-recommends systemd

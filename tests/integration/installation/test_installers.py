@@ -158,13 +158,14 @@ def test_an_intel_mac_gets_wheels_without_the_pins(shell: Shell) -> None:
 @pytest.mark.skipif(
     sys.version_info >= (3, 15), reason="NOT APPLICABLE: the older protoc has no wheels"
 )
-def test_every_pinned_protoc_generates_the_same_messages(shell: Shell) -> None:
+def test_the_pinned_protoc_generates_the_messages_of_the_oldest(shell: Shell) -> None:
     """The build hook relies on this when it lowers the required version of protobuf."""
     requirements = [Requirement(text) for text in PROJECT["build-system"]["requires"]]
-    pins = [each.specifier for each in requirements if each.name == "grpcio-tools"]
+    (pinned,) = (each.specifier for each in requirements if each.name == "grpcio-tools")
+    oldest = "==1.80.0"  # its protoc matches the oldest allowed protobuf
 
     outputs = []
-    for pin in pins:
+    for pin in (oldest, pinned):
         protoc = f"uvx --quiet --from grpcio-tools{pin} python -m grpc_tools.protoc"
         shell.run(f"{protoc} -Iproto --python_out=. proto/comlad/v1/*.proto")
         code = shell.run("cat comlad/v1/*_pb2.py")

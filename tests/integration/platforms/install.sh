@@ -9,7 +9,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 
-version=3.11
+version=$(cat .python-version)
 root=$PWD/.venv-${1-}
 
 main() {
