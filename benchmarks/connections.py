@@ -113,7 +113,7 @@ def _tolerated(count: int) -> int:
 @contextmanager
 def _fleet(
     groups: Sequence[range], problem: str, dimension: int
-) -> Iterator[tuple[psutil.Process, list["_Device"]]]:
+) -> Iterator[tuple[psutil.Process, list[_Device]]]:
     """Run a server, and yield its process and one client for each group of device ids."""
     count = groups[-1].stop
     devices = {"count": count, "tolerate": _tolerated(count)}
@@ -132,7 +132,7 @@ def _fleet(
 
 
 async def _phases(
-    server: psutil.Process, devices: Sequence["_Device"], per_connection: int
+    server: psutil.Process, devices: Sequence[_Device], per_connection: int
 ) -> list[float]:
     count = len(devices) * per_connection
     rejoining = devices[:_REJOINS]
@@ -164,7 +164,7 @@ async def _phases(
     return [join_ms, 1e3 * round_ms, reconnect_ms, leave_ms, return_ms, kilobytes]
 
 
-async def _single_events(server: psutil.Process, devices: Sequence["_Device"]) -> list[float]:
+async def _single_events(server: psutil.Process, devices: Sequence[_Device]) -> list[float]:
     early = devices[:_EVENTS]
     late = devices[_EVENTS : 2 * _EVENTS]
     majority = devices[-2]

@@ -143,7 +143,7 @@ def _peak_bytes(workload: Workload) -> list[int]:
         while server.poll() is None and not any(device.poll() for device in devices):
             memory = [_resident_peak(server.pid), _resident_peak(devices[0].pid)]
             sizes = [*memory, _open_file_bytes(devices[0].pid, state_home)]
-            peaks = list(map(max, peaks, sizes))
+            peaks = list(map(max, peaks, sizes, strict=True))
             time.sleep(_POLL_S)
         if server.returncode != 0:
             raise RuntimeError("the measurement is invalid, because the run failed")

@@ -84,7 +84,7 @@ class Outcome(NamedTuple):
     is_skipped: bool
 
     @classmethod
-    def of(cls, record: RoundRecord) -> "Outcome":
+    def of(cls, record: RoundRecord) -> Outcome:
         return cls(frozenset(record.participation.missing), bool(record.skipped))
 
 

@@ -57,8 +57,8 @@ def copy_changed(source: Path, target: Path) -> None:
 def allow_oldest_protobuf(module: Path) -> None:
     """Lower the protobuf version that a generated module requires when it is imported.
 
-    A wheel must work with every allowed runtime. For example, Flower needs protobuf 6. The output of
-    that runtime's protoc differs in nothing but this version; a test compares the outputs.
+    A wheel must work with every allowed runtime. For example, Flower needs protobuf 6. The output
+    of that runtime's protoc differs in nothing but this version; a test compares the outputs.
     """
     required_version = r"(Domain\.PUBLIC,\s+)\d+,\s+\d+,\s+\d+"
     code = re.sub(required_version, rf"\g<1>{OLDEST_PROTOBUF}", module.read_text("utf-8"))

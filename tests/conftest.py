@@ -112,7 +112,7 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def limit_clock(monkeypatch: pytest.MonkeyPatch) -> "FakeClock":
+def limit_clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     """The clock of the limits on joins and calls, for each server that starts in this process."""
     from support.simulated_clock import FakeClock
 
@@ -131,7 +131,7 @@ def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def bed(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator["Bed"]:
+def bed(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
     """A laptop and three bare SSH hosts. Tests share the laptop's cache, but not the hosts'."""
     from support.ssh_hosts import ssh_bed
 
@@ -140,7 +140,7 @@ def bed(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator["B
 
 
 @pytest.fixture
-def four_hosts(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator["Bed"]:
+def four_hosts(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
     """A `bed` with the hosts of the documentation's commands."""
     from support.ssh_hosts import THREE_HOSTS, ssh_bed
 

@@ -86,7 +86,7 @@ def run(
     overwrite: bool = False,
     progress: bool = True,
     on_round: Callable[[int, Mapping[str, float | None]], object] | None = None,
-) -> "FinishedRun":
+) -> FinishedRun:
     """Run an experiment. It produces the same model as `comlad run`.
 
     Args:
@@ -147,7 +147,7 @@ def _train(
     *,
     progress: bool,
     on_round: Callable[[int, Mapping[str, float | None]], object] | None,
-) -> "FinishedRun":
+) -> FinishedRun:
     start_notices = check_ready(prepared, settings)
     line = describe_filled_in(prepared.experiment)
     if line and (progress or line.is_surprising):
@@ -206,7 +206,7 @@ def study(
     on: str | None = None,
     pdf: bool = False,
     progress: bool = True,
-) -> "FinishedStudy":
+) -> FinishedStudy:
     """Compute the missing runs of a study and write its report, like `comlad study`.
 
     Args:
@@ -300,11 +300,11 @@ class FinishedRun:
             self.best_model = np.load(directory / BEST / "model.npy")
 
     @cached_property
-    def rounds(self) -> "DataFrame":
+    def rounds(self) -> DataFrame:
         """One row per round, with the columns of `comlad.load_results`. Requires pandas."""
         return data_frame(self._rows)
 
-    def figure(self, *metrics: str) -> "StyledFigure":
+    def figure(self, *metrics: str) -> StyledFigure:
         """Plot the given metrics (default: all) over the rounds."""
         require_packages("a figure", "matplotlib")
         from comlad_cli.output.figures import COLORS, drawing
@@ -324,7 +324,7 @@ class FinishedRun:
                 axes.plot(rounds[is_finite], values[is_finite], color=COLORS[3])
         return figure
 
-    def class_histogram(self) -> "StyledFigure":
+    def class_histogram(self) -> StyledFigure:
         """Plot the class distribution of each device. The data must have class labels."""
         require_packages("a figure", "matplotlib")
         return draw_histograms({"": self._classes})
@@ -344,17 +344,17 @@ class FinishedRun:
 class FinishedStudy:
     """The results of `comlad.study`; `directory` contains its report, tables and figures."""
 
-    def __init__(self, directory: Path, report: "StudyReport") -> None:
+    def __init__(self, directory: Path, report: StudyReport) -> None:
         self.directory = directory
         self._report = report
 
     @cached_property
-    def runs(self) -> "DataFrame":
+    def runs(self) -> DataFrame:
         """One row per run, as in results.csv. Requires pandas."""
         return data_frame(self._report.run_rows())
 
     @cached_property
-    def table(self) -> "DataFrame":
+    def table(self) -> DataFrame:
         """One row per table cell with its mean and errors, as in table.csv. Requires pandas."""
         return data_frame(self._report.cell_rows())
 
@@ -362,7 +362,7 @@ class FinishedStudy:
         """The tables in LaTeX, as in table.tex. They require the booktabs package."""
         return self._report.latex()
 
-    def figure(self, name: str = "curves") -> "StyledFigure":
+    def figure(self, name: str = "curves") -> StyledFigure:
         """Draw one of the study's figures.
 
         Args:

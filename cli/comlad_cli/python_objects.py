@@ -7,6 +7,7 @@ study's cache then treat them like any data file. A function is only registered 
 import errno
 import os
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -156,7 +157,7 @@ def _is_plain(value: Any) -> bool:
 
 def _needs_arguments(function: Callable[..., Any]) -> bool:
     try:
-        signature(function).bind()
+        signature(function, annotation_format=Format.FORWARDREF).bind()
     except TypeError:
         return True
     return False

@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # pandas is optional
 __all__ = ["data_frame", "load_results"]
 
 
-def load_results(*directories: str | Path) -> "DataFrame":
+def load_results(*directories: str | Path) -> DataFrame:
     """Load runs (one row per round) or studies (one row per run).
 
     Runs have the column `run` (the directory) and columns for the metrics, the reply counts, and
@@ -37,7 +37,7 @@ def load_results(*directories: str | Path) -> "DataFrame":
     return data_frame(_run_rows(directories))
 
 
-def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
+def data_frame(rows: Iterable[Mapping[str, Any]]) -> DataFrame:
     """Build a DataFrame from rows; raises ConfigError if pandas is not installed."""
     require_packages("loading results", "pandas")
     from pandas import DataFrame

@@ -94,7 +94,7 @@ class ConfigError(ComladError):
 
     code: ErrorCode = "invalid-value"
     # The single errors that this one combines. It is empty if they can no longer be taken apart.
-    parts: tuple["ConfigError", ...] = ()
+    parts: tuple[ConfigError, ...] = ()
 
 
 class MessageError(ComladError):
@@ -153,7 +153,7 @@ class Notice:
     def __str__(self) -> str:
         return self.text
 
-    def with_prefix(self, prefix: str) -> "Notice":
+    def with_prefix(self, prefix: str) -> Notice:
         """Return a copy whose text starts with `prefix`, such as "round 3: "."""
         return replace(self, text=prefix + self.text)
 

@@ -148,7 +148,7 @@ class _Key(ISeedSequence):
         self.word_array = np.frombuffer(key, "<u8")
         self.word_tuple = tuple(self.word_array.tolist())
 
-    def generate_state(self, n_words: int, dtype: object = np.uint32) -> NDArray[np.uint64]:
+    def generate_state(self, n_words: int, dtype: object = np.uint32) -> NDArray[np.uint64]:  # type: ignore[override]
         # Philox always requests two uint64 words, so the arguments can be ignored.
         return self.word_array
 

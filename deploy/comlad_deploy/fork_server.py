@@ -82,7 +82,7 @@ class ForkServer:
                     **OWN_GROUP,
                 )
 
-    async def start(self, request: ForkRequest, *, stdout: int) -> "ForkedProcess | None":
+    async def start(self, request: ForkRequest, *, stdout: int) -> ForkedProcess | None:
         """Start a process in a new session, with a pipe as its stderr.
 
         Args:

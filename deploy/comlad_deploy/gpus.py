@@ -101,7 +101,7 @@ def _installed_gpus() -> tuple[str, ...]:
         listing = subprocess.check_output(
             command, stderr=subprocess.DEVNULL, text=True, timeout=_DRIVER_TIMEOUT_S
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ()
     # If any GPU is partitioned, CUDA uses only the partitions, which have no numbers.
     partitions = re.findall(r"UUID: (MIG-[^)]+)", listing)

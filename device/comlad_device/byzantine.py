@@ -28,13 +28,13 @@ def main(arguments: list[str] | None = None) -> None:
     run_program("comlad-byzantine", _parser().parse_args(arguments), _byzantine_options)
 
 
-def _byzantine_options(options: argparse.Namespace) -> "ClientOptions":
+def _byzantine_options(options: argparse.Namespace) -> ClientOptions:
     return _with_attack(shared_options(options), options, parse_overrides(options.set))
 
 
 def _with_attack(
-    honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
-) -> "ClientOptions":
+    honest: ClientOptions, options: argparse.Namespace, overrides: Sequence[Override]
+) -> ClientOptions:
     """Add the attack that the files define now to the options of an honest device."""
     refuse_program_as_attack(options.attack)
 
@@ -53,8 +53,8 @@ def _with_attack(
 
 
 def _with_attack_from_options(
-    honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
-) -> "ClientOptions":
+    honest: ClientOptions, options: argparse.Namespace, overrides: Sequence[Override]
+) -> ClientOptions:
     """Configure the attack from --attack and --set alone."""
     if options.attack is None:
         message = "no attack is set: pass --attack KIND or --experiment FILE"
@@ -82,8 +82,8 @@ def _with_attack_from_options(
 
 
 def _with_attack_from_experiment(
-    honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
-) -> "ClientOptions":
+    honest: ClientOptions, options: argparse.Namespace, overrides: Sequence[Override]
+) -> ClientOptions:
     """Configure the attack and its secrets from --experiment, changed by --attack and --set."""
     changes = []
     if options.attack is not None:

@@ -3,6 +3,7 @@
 import ast
 import inspect
 import textwrap
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any
@@ -126,7 +127,8 @@ def _signature(name: str, function: Callable[..., Any]) -> str:
 
     parts: list[str] = []
     has_star = False
-    for parameter in inspect.signature(function).parameters.values():
+    signature = inspect.signature(function, annotation_format=Format.STRING)
+    for parameter in signature.parameters.values():
         if parameter.kind is parameter.KEYWORD_ONLY and not has_star:
             parts.append("*")
         has_star = parameter.kind in (parameter.VAR_POSITIONAL, parameter.KEYWORD_ONLY)

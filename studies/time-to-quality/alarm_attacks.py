@@ -55,7 +55,7 @@ class Branch:
         self,
         prepared: PreparedRun,
         snapshot: Snapshot | None = None,
-        strategy: "Callable[[Branch, View], Tensor] | None" = None,
+        strategy: Callable[[Branch, View], Tensor] | None = None,
         rounds: range = range(0),
     ) -> None:
         self.prepared = prepared

@@ -39,10 +39,10 @@ _BROKEN = grpc.StatusCode.UNAVAILABLE, "the connection broke"
 class Interceptor(Protocol):
     """Lets an attacker change the messages of its Train streams."""
 
-    async def intercept(self, call: "Call", message: bytes) -> None:
+    async def intercept(self, call: Call, message: bytes) -> None:
         """Replace `Call.send`."""
 
-    def filter_response(self, call: "Call", message: bytes) -> bytes | None:
+    def filter_response(self, call: Call, message: bytes) -> bytes | None:
         """Return the message that the device's client gets, if any."""
 
 
@@ -54,7 +54,7 @@ class Link:
     bytes_per_s: float
     stalled_until: float = 0.0
     breaks_after_bytes: float = math.inf  # of each connection, in both directions together
-    connections: list["Connection"] = field(default_factory=list)  # those that are not broken
+    connections: list[Connection] = field(default_factory=list)  # those that are not broken
 
     def cut(self, device_notices_s: float = 0.0, server_notices_s: float = 0.0) -> None:
         for connection in list(self.connections):
@@ -75,7 +75,7 @@ class Listener:
         self.on_response: Callable[[Call, bytes], None] = lambda *_: None
         self._handlers: list[Any] = []
 
-    def connection_of(self, peer: str) -> "Connection | None":
+    def connection_of(self, peer: str) -> Connection | None:
         return next((each for each in reversed(self.connections) if each.peer == peer), None)
 
     def add_generic_rpc_handlers(self, handlers: Any) -> None:
@@ -109,7 +109,7 @@ class Listener:
 class _Pipe:
     """One direction of a connection. Its bytes are first written, then sent, and then delivered."""
 
-    def __init__(self, connection: "Connection") -> None:
+    def __init__(self, connection: Connection) -> None:
         self.written_bytes = 0
         self.delivered_bytes = 0
         self._connection = connection
@@ -162,7 +162,7 @@ class KernelCounter:
 
     is_remote = False  # there is no socket to tune
 
-    def __init__(self, connection: "Connection") -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._final: TcpInfo | None = None
 
@@ -231,7 +231,7 @@ class Connection:
     async def __aexit__(self, *_: object) -> None:
         self.up.send(self.cut)
 
-    def stream_stream(self, path: str) -> Callable[[], "Call"]:
+    def stream_stream(self, path: str) -> Callable[[], Call]:
         return partial(self.call, path, None)
 
     def unary_stream(self, path: str, serialize: Any, parse: Any) -> Any:
@@ -255,7 +255,7 @@ class Connection:
         self._fail_at_server()
         self.down.send(self.cut)
 
-    def call(self, path: str, request: bytes | None, metadata: Metadata = ()) -> "Call":
+    def call(self, path: str, request: bytes | None, metadata: Metadata = ()) -> Call:
         """Start a call. Only the Train stream has no request."""
         interceptor = self._interceptor if request is None else None
         call = Call(self, path, metadata, interceptor)
@@ -292,7 +292,7 @@ class Call:
         self._status: asyncio.Future[_Status] = asyncio.Future()
 
     @property
-    def _context(self) -> "_ServicerContext":
+    def _context(self) -> _ServicerContext:
         return self.contexts[-1]
 
     def start(self, request: bytes | None = None) -> None:
@@ -352,7 +352,7 @@ class Call:
             self._status.set_result(status)
             self.responses.put_nowait(None)
 
-    def receive(self, sender: "_ServicerContext", response: bytes | _Status) -> None:
+    def receive(self, sender: _ServicerContext, response: bytes | _Status) -> None:
         if sender is not self._context:
             return
         if not isinstance(response, bytes):

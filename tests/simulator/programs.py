@@ -301,14 +301,14 @@ class Device(Program):
             self._attacker = Attacker(site.tactics, Random(seed), delays, self.log)
             self._claim_rng = Random(f"claims {seed}")
 
-    def duplicate(self) -> "Device":
+    def duplicate(self) -> Device:
         """A second program with the same device IDs, as an operator might start by mistake."""
         directory = self.directory.with_name(f"{self.directory.name} at {now()}")
         twin = Device(self.site, self._server, directory, self._oracles, self._trace)
         twin.name += "'"
         return twin
 
-    def neighbor(self, site: Site) -> "Device":
+    def neighbor(self, site: Site) -> Device:
         """The program of a new site in the same run."""
         directory = self.directory.with_name(site.name)
         return Device(site, self._server, directory, self._oracles, self._trace)
@@ -397,7 +397,7 @@ class Device(Program):
         with closing_attack(options.attack):
             return await self._take_part(client, scripts)
 
-    async def _take_part(self, client: Client, scripts: "_Launcher") -> bool:
+    async def _take_part(self, client: Client, scripts: _Launcher) -> bool:
         site = self.site
         if site.keeps_running:
             await keep_running(client, scripts)

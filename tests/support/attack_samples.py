@@ -110,7 +110,7 @@ class GivenGradients(Objective):
     ) -> NDArray[np.float64]:
         return self.rows[subsets] + model
 
-    def with_flipped_labels(self) -> "GivenGradients":
+    def with_flipped_labels(self) -> GivenGradients:
         return GivenGradients(-self.rows)
 
     def loss(self, model: NDArray[np.float64]) -> float:

@@ -35,7 +35,7 @@ def cache_entry_points(patch: pytest.MonkeyPatch) -> None:
     read = importlib.metadata.entry_points
 
     @cache
-    def cached(_path: tuple[str, ...], **selection: str) -> object:
+    def cached(_path: tuple[str, ...], **selection: Any) -> object:
         return read(**selection)
 
     def entry_points(**selection: str) -> object:

@@ -25,7 +25,7 @@ _ENCODING = "cp1252"  # that of a pipe on many Windows systems
 
 
 @contextmanager
-def started(*arguments: str, **variables: str) -> Iterator["subprocess.Popen[str]"]:
+def started(*arguments: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
     """Start Python with its own console or session, and kill it after the block."""
     options: dict[str, Any] = {"start_new_session": True}
     if sys.platform == "win32":
@@ -50,7 +50,7 @@ def started(*arguments: str, **variables: str) -> Iterator["subprocess.Popen[str
                 kill_family(process.pid)
 
 
-def output_of(process: "subprocess.Popen[str]", status: int = 0) -> str:
+def output_of(process: subprocess.Popen[str], status: int = 0) -> str:
     """Wait for a process, check its exit status, and return its stdout and stderr."""
     output = process.communicate(timeout=5 * PATIENCE_S)[0]
     assert process.returncode == status, output
@@ -63,7 +63,7 @@ def python(*arguments: str, status: int = 0) -> str:
         return output_of(process, status)
 
 
-def press_ctrl_c(process: "subprocess.Popen[str]") -> None:
+def press_ctrl_c(process: subprocess.Popen[str]) -> None:
     """Send Ctrl-C to all processes that it would reach in the terminal of a `started` process."""
     if sys.platform == "win32":
         subprocess.run([sys.executable, "-c", _PRESS_ON_WINDOWS, str(process.pid)], check=True)

@@ -8,13 +8,11 @@ import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from comlad.errors import ErrorCode
 from comlad_server.coordinator import Action, Cohort, Process, Tally, TooFew, inputs, outputs
 from support.samples import script_problem, small
-
-ActionType = TypeVar("ActionType")
 
 _DECISIONS = (outputs.MayOpen, outputs.MayClose, outputs.MayFinish, outputs.Stop)
 
@@ -83,7 +81,7 @@ class Driver:
         self.log += [(self.now, action) for action in actions]
         return actions
 
-    def actions(self, kind: type[ActionType]) -> list[ActionType]:
+    def actions[ActionType](self, kind: type[ActionType]) -> list[ActionType]:
         """All actions of one type so far."""
         return [action for _, action in self.log if isinstance(action, kind)]
 
@@ -144,7 +142,7 @@ class Driver:
 
     # The rounds.
 
-    def open(self) -> "Driver":
+    def open(self) -> Driver:
         """Open and send the next round."""
         self.cohort = self.coordinator.open(self.round)
         self.handle(inputs.Planned())

@@ -9,7 +9,7 @@ class Int8Weight(torch.Tensor):  # type: ignore[misc]  # mypy does not read PyTo
     integers: torch.Tensor
     scale: torch.Tensor
 
-    def __new__(cls, integers: torch.Tensor, scale: torch.Tensor) -> "Int8Weight":
+    def __new__(cls, integers: torch.Tensor, scale: torch.Tensor) -> Int8Weight:
         weight: Int8Weight = torch.Tensor._make_wrapper_subclass(
             cls, integers.shape, dtype=scale.dtype
         )

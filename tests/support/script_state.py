@@ -37,7 +37,7 @@ class Script(Communicator):
     def __init__(
         self,
         state: Any,
-        earlier: "Script | None" = None,
+        earlier: Script | None = None,
         *,
         model: Any = None,
         facts: RunDescription = FACTS,

@@ -117,12 +117,12 @@ class Machine:
             self.network("tc qdisc delete dev eth0 root")
             _output(command_in(self._switch, f"tc qdisc delete dev {self._port} root".split()))
 
-    def block(self, other: "Machine", action: str = "DROP") -> None:
+    def block(self, other: Machine, action: str = "DROP") -> None:
         """Let a firewall DROP or REJECT the TCP connections that `other` opens to this machine."""
         self.network(f"iptables -A INPUT -s {other.address} -p tcp --syn -j {action}")
 
     @contextmanager
-    def blocking(self, other: "Machine", action: str = "DROP") -> Iterator[None]:
+    def blocking(self, other: Machine, action: str = "DROP") -> Iterator[None]:
         """Like `block`, but the firewall's rules are removed after the block."""
         self.block(other, action)
         try:
@@ -136,7 +136,7 @@ class Machine:
         return int(counters.partition("eth0:")[2].split()[0])
 
     @contextmanager
-    def capture(self, condition: str = "tcp") -> Iterator["Capture"]:
+    def capture(self, condition: str = "tcp") -> Iterator[Capture]:
         """Capture the packets that match a tcpdump filter. Read the result after the block."""
         capture = Capture(self.directory / "capture.txt")
         options = ["-i", "eth0", "-nq", "-l", "--immediate-mode", "-s96", "-B32768", condition]

@@ -90,7 +90,7 @@ class _Method:
     marks: Sequence[str]
 
     @classmethod
-    def of(cls, name: str, runs_by_link: Mapping[str, RunResult], goal: Goal) -> "_Method":
+    def of(cls, name: str, runs_by_link: Mapping[str, RunResult], goal: Goal) -> _Method:
         runs = list(runs_by_link.values())
         finished = [run for run in runs if run.failure is None]
         run = max(finished, key=lambda run: goal.cost(run, "traffic"), default=runs[0])

@@ -85,7 +85,7 @@ class Seconds(NamedTuple):
     setup: float
 
     @classmethod
-    def of(cls, cost: RoundCost, times: TransferTimes) -> "Seconds":
+    def of(cls, cost: RoundCost, times: TransferTimes) -> Seconds:
         sizes = cost.sizes
         transfer_s = times.round(sizes.down, sizes.up)
         offer_and_request_s = times.round(down_bytes=0, up_bytes=0)

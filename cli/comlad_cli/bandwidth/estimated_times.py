@@ -49,7 +49,7 @@ class TransferTimes:
     paths: frozenset[tuple[_Path, _Path]]
 
     @classmethod
-    def of(cls, network: Network, devices: int) -> "TransferTimes":
+    def of(cls, network: Network, devices: int) -> TransferTimes:
         """Model the links of this many devices; raises ConfigError for a key such as `loss`."""
         _check_keys(network.to_table())
         network.check_groups(devices)

@@ -37,7 +37,7 @@ class RoundCost(NamedTuple):
     sends_changes: bool = False
 
     @classmethod
-    def of(cls, experiment: Experiment, federation: Federation) -> "RoundCost":
+    def of(cls, experiment: Experiment, federation: Federation) -> RoundCost:
         """Estimate an experiment with the federation's model; raises ConfigError on a mismatch."""
         method = method_for_layout(experiment, federation.layout, federation.own_objective)
         downlink = method.downlink.settings
@@ -81,7 +81,7 @@ class RoundCost(NamedTuple):
         """The size of a device's IP packets in both directions."""
         return 8 * (packet_bytes(self.sizes.down) + packet_bytes(self.sizes.up))
 
-    def break_even_rate(self, baseline: "RoundCost") -> float:
+    def break_even_rate(self, baseline: RoundCost) -> float:
         """The rate below which a round is shorter than that of the baseline.
 
         It is 0 if the method saves no bytes, and infinite if it also saves processing time.

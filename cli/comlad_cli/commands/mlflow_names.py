@@ -3,9 +3,6 @@
 import re
 from collections.abc import Callable, Mapping
 from itertools import count
-from typing import TypeVar
-
-T = TypeVar("T")
 
 # MLflow allows 250 characters, and its file store uses a name as a path. This leaves room for a
 # number at the end.
@@ -29,7 +26,7 @@ class MlflowNames:
         self._files: set[str] = set()
         self._directories: set[str] = set()
 
-    def renamed(self, values: Mapping[str, T]) -> dict[str, T]:
+    def renamed[T](self, values: Mapping[str, T]) -> dict[str, T]:
         """Return the values under their new names."""
         unknown = [name for name in values if name not in self._new_names]
         # A name that is already valid has the first claim to itself.

@@ -184,7 +184,7 @@ def _closing_on_failure(out: Path, *, hidden: bool) -> Iterator[Observer]:
     new_summary = NewSummary(out)
     try:
         yield new_summary.observe
-    except (Exception, KeyboardInterrupt):
+    except Exception, KeyboardInterrupt:
         summary = new_summary.read()
         if summary is not None and not hidden:
             with suppress(OSError):  # a closed terminal must not hide the original error

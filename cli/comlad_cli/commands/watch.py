@@ -260,7 +260,7 @@ def live_table(once: bool) -> Iterator[Show]:
         yield show
 
 
-def status_table(status: RunStatus, height: int, width: int) -> "RenderableType":
+def status_table(status: RunStatus, height: int, width: int) -> RenderableType:
     """Render the status for a terminal of this size, listing as many devices as fit."""
     from rich.console import Group
     from rich.progress_bar import ProgressBar
@@ -307,7 +307,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     return Group(head, *lines, headings, rows)
 
 
-def _device_warning_lines(status: RunStatus, max_lines: int, width: int) -> list["Text"]:
+def _device_warning_lines(status: RunStatus, max_lines: int, width: int) -> list[Text]:
     """The warnings about the devices. They are cut short if they would crowd out the table."""
     from rich.text import Text
 

@@ -57,7 +57,7 @@ class AttackerImage:
     has_comlad: bool
 
     @classmethod
-    def from_variables(cls, variables: Variables) -> "AttackerImage | None":
+    def from_variables(cls, variables: Variables) -> AttackerImage | None:
         name = variables.get("ATTACKER_IMAGE")
         if not name:
             return None

@@ -65,7 +65,7 @@ def check_attacker_image(volumes: Volumes, variables: Variables) -> None:
     """
     try:
         plan = read_plan(volumes, variables)
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return
     check_attack(plan)
 

@@ -5,12 +5,10 @@ import signal
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from comlad.system.programs import SIGNAL_POLL_S, run_coroutine
 from comlad.system.signals import handle_signals
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -44,7 +42,7 @@ def interrupt_on_signals() -> AbstractContextManager[None]:
     return handle_signals(lambda number: signal.default_int_handler(number, None))
 
 
-def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
+def run_until_signal[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion, and return its result.
 
     The first signal cancels the coroutine and raises KeyboardInterrupt. Pressing Ctrl-C again also

@@ -58,7 +58,7 @@ def count_classes(experiment: Experiment, data: Data) -> ClassCounts | None:
 
 def draw_histograms(
     panels: Mapping[str, ClassCounts | None], *, for_paper: bool = False
-) -> "StyledFigure":
+) -> StyledFigure:
     """Draw one bar per device, stacked by class. `panels` maps each panel's title to its counts.
 
     Raises:
@@ -97,7 +97,7 @@ def draw_histograms(
     return figure
 
 
-def _draw_panel(axes: "Axes", title: str, data: ClassCounts, colors: Mapping[str, Any]) -> None:
+def _draw_panel(axes: Axes, title: str, data: ClassCounts, colors: Mapping[str, Any]) -> None:
     from matplotlib.ticker import MaxNLocator
 
     bottoms = data.counts.cumsum(axis=1) - data.counts

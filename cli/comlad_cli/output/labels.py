@@ -142,7 +142,7 @@ def _checked_formula(source: str) -> str | None:
         return None
     try:
         MathTextParser("path").parse(formula)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return formula
 

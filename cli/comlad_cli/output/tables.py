@@ -41,7 +41,7 @@ class Table:
             lines.append("  ".join(cells))
         return "\n".join(lines)
 
-    def print(self, console: "rich.console.Console") -> None:
+    def print(self, console: rich.console.Console) -> None:
         """Print the table, wrapping text between words to fit. Numbers are never truncated."""
         import rich.table
         from rich import box

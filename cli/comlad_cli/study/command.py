@@ -172,7 +172,7 @@ def report_results(
     *,
     as_json: bool,
     command: str,
-    show: Callable[["StudyReport"], None] | None = None,
+    show: Callable[[StudyReport], None] | None = None,
 ) -> None:
     """Write and print the report of a study.
 

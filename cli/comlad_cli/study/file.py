@@ -217,7 +217,7 @@ class Study(_Settings):
         """The experiment of one run."""
         return {**variant.tables, "name": str(variant), "seed": seed}
 
-    def tuning(self) -> "Study":
+    def tuning(self) -> Study:
         """Return the same study with the separate seeds on which `[tune]` compares its labels."""
         assert self.tune is not None
         seeds = self.tune.seeds or len(self.seeds)
@@ -225,7 +225,7 @@ class Study(_Settings):
             seeds = tuple(_FIRST_TUNING_SEED + seed for seed in range(seeds))
         return replace(self, seeds=seeds)
 
-    def with_choice(self, labels: Mapping[tuple[str, ...], str]) -> "Study":
+    def with_choice(self, labels: Mapping[tuple[str, ...], str]) -> Study:
         """Drop the tuned axis, and apply the chosen label to each variant instead.
 
         Args:

@@ -53,7 +53,7 @@ class StudyResults:
 
     study: Study
     runs: Mapping[tuple[str, ...], Sequence[RunResult]]
-    tuning: "StudyResults | None" = None
+    tuning: StudyResults | None = None
     setting_warnings: Sequence[Notice] = ()
     uploaded_bytes: int = 0
 
@@ -161,7 +161,7 @@ class StudyResults:
             values[key] = np.array([measure(value, run) for run in runs])
         return values
 
-    def where(self, **labels: str) -> "StudyResults":
+    def where(self, **labels: str) -> StudyResults:
         """Select results by label, such as `where(method="mean")`, and drop the selected axes."""
         axes = self.study.axes
         for axis, label in labels.items():
@@ -177,7 +177,7 @@ class StudyResults:
         study = replace(self.study, axes=remaining_axes, tables=(), panels=(), chosen={})
         return StudyResults(study, runs)
 
-    def until(self, rounds: float) -> "StudyResults":
+    def until(self, rounds: float) -> StudyResults:
         """The results as they were after a given number of rounds."""
         earlier = {
             labels: [run.until(rounds) for run in runs] for labels, runs in self.runs.items()

@@ -235,7 +235,7 @@ def draw_traffic(results: StudyResults, *, for_paper: bool = False) -> StyledFig
     setup = means(lambda run: run.setup(run.layer) if run.setup("tcp") > 0 else np.nan)
 
     round_parts = {"upload": up, "download": down, "protocol overhead": per_round - up - down}
-    round_texts = list(map(_describe_payload, up + down, float32))
+    round_texts = list(map(_describe_payload, up + down, float32, strict=True))
     run_parts = {"all rounds": rounds}
     run_texts = list(map(readable_bytes, rounds))
     if np.isfinite(setup[np.isfinite(rounds)]).all():
@@ -281,7 +281,7 @@ def _draw_stacked_bytes(
 ) -> None:
     """Stack the parts of each row's bar, and write the row's text to the right of the bar."""
     ends = np.zeros(len(texts))
-    has_value = np.isfinite(sum(parts.values()))
+    has_value = np.isfinite(np.sum(list(parts.values()), axis=0))
     texts = [text if is_shown else "" for text, is_shown in zip(texts, has_value, strict=True)]
     for name, part in parts.items():
         lengths = np.nan_to_num(part)

@@ -158,7 +158,7 @@ class RunResult:
     files: str = ""
 
     @classmethod
-    def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
+    def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> RunResult:
         """Build a result from its evaluations; `other_fields` sets the remaining fields."""
         # The last evaluation determines the order of the metrics.
         names = dict.fromkeys(name for point in reversed(points) for name in point.metrics)
@@ -331,7 +331,7 @@ class RunResult:
             earliest = cost
         return earliest
 
-    def until(self, rounds: float) -> "RunResult":
+    def until(self, rounds: float) -> RunResult:
         """The curves up to a number of rounds. The other fields still describe the whole run."""
         point_count = sum(completed <= rounds for completed in self.rounds)
         continues_later = point_count < len(self.rounds)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from multiprocessing.queues import SimpleQueue
 from threading import Thread
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from comlad.errors import Notice, log_notice
 from comlad_deploy import waits
@@ -23,7 +23,7 @@ class _Wait(NamedTuple):
     is_reminder: bool
 
 
-WaitQueue: TypeAlias = "SimpleQueue[_Wait | None]"
+type WaitQueue = SimpleQueue[_Wait | None]
 
 
 @contextmanager

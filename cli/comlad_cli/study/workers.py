@@ -327,7 +327,7 @@ def _has_semaphores() -> bool:
     """Return True if the system has the named semaphores that a process pool needs."""
     try:
         multiprocessing.get_context("spawn").Lock()
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return False
     return True
 

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from numpy.random import Generator
 
@@ -31,8 +31,6 @@ logger = logging.getLogger("flwr.comlad")
 
 # `_min_nodes` gives up its search at this number of nodes.
 _MAX_NODES = 10_000
-
-Record = TypeVar("Record")
 
 
 class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed where types are checked
@@ -249,7 +247,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         return self.aggregation.shortfall(n, f)
 
 
-def _only(records: Mapping[str, Record], kind: str) -> Record:
+def _only[Record](records: Mapping[str, Record], kind: str) -> Record:
     """The single record of a reply; raises MessageError if there are none or several."""
     if len(records) != 1:
         raise MessageError(f"it has {len(records)} records of type {kind}, expected one")

@@ -41,7 +41,7 @@ class LazyVector:
     compute: Callable[[slice], NDArray[Any]]
 
     @classmethod
-    def of(cls, vector: NDArray[Any]) -> "LazyVector":
+    def of(cls, vector: NDArray[Any]) -> LazyVector:
         """Read an array in blocks. If it maps a file, the pages do not stay in memory."""
         file = _read_only_file(vector)
         if file is None:

@@ -11,7 +11,7 @@ import weakref
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -21,16 +21,15 @@ from comlad.system.allocator import MAX_KEPT_BYTES, drop_pages, map_temporary_fi
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # A block has this much extra room, so that the same block can hold either a model or a message that
 # contains a dense vector and a header.
 _SLACK_BYTES = 2**16
 
 # These blocks are free for reuse, with the most recently freed one last.
-_free_blocks: "list[_Block]" = []
+_free_blocks: list[_Block] = []
 # Maps the `id` of each live vector to the block that stores it.
-_lent_blocks: "dict[int, _Block]" = {}
+_lent_blocks: dict[int, _Block] = {}
 
 # Smaller buffers are not worth a file.
 _MIN_SPOOLED_BYTES = 2**22
@@ -233,7 +232,7 @@ def _file_of(view: object) -> mmap.mmap | None:
     return view if isinstance(view, mmap.mmap) else None
 
 
-def read_only(array: T) -> T:
+def read_only[T](array: T) -> T:
     """Return a read-only view of an array. Any other object is returned as it is."""
     if not isinstance(array, np.ndarray):
         return array

@@ -79,7 +79,7 @@ class NamedTensors(Mapping[str, TensorSpan]):
             raise ValueError(f"expected {self.size} values in the last axis of shape {array.shape}")
         return {name: array[..., span.slice] for name, span in self.items()}
 
-    def restricted_to(self, columns: NDArray[np.integer]) -> "NamedTensors":
+    def restricted_to(self, columns: NDArray[np.integer]) -> NamedTensors:
         """Describe the shorter vector that has only these ascending coordinates."""
         spans = []
         for name, span in self.items():

@@ -96,7 +96,7 @@ class Layout:
         return {"format": "pt", _METADATA_KEY: json.dumps(metadata)}
 
     @classmethod
-    def from_json(cls, text: str | bytes) -> "Layout":
+    def from_json(cls, text: str | bytes) -> Layout:
         """Read the result of `to_json`; raises ConfigError if it is malformed."""
         try:
             table = json.loads(text)

@@ -19,7 +19,6 @@ from typing import (
     Any,
     Literal,
     NamedTuple,
-    TypeVar,
     Union,
     cast,
     get_args,
@@ -31,7 +30,6 @@ from comlad.config.checks import ErrorCollector, combined_error, error_context, 
 from comlad.config.names import unknown_name_error
 from comlad.errors import ConfigError
 
-T = TypeVar("T")
 # The cache matters, because resolving annotations is the slowest part of reading an experiment.
 _type_hints = lru_cache(256)(get_type_hints)
 
@@ -57,7 +55,7 @@ def key_fields(cls: Any) -> list[Field[Any]]:
     return [field for field in fields(cls) if field.init and field.metadata.get("is_key", True)]
 
 
-def read_fields(
+def read_fields[T](
     cls: type[T], table: Mapping[str, object], also: Collection[str] = (), name: str = ""
 ) -> T:
     """Construct the dataclass `cls` from the keys of `table`.

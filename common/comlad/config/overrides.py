@@ -47,14 +47,14 @@ class Override:
             raise invalid_value_error("--set", str(self), _REQUIRED_FORM)
 
     @classmethod
-    def parse(cls, argument: str) -> "Override":
+    def parse(cls, argument: str) -> Override:
         """Parse an argument of --set, such as "coding.load=2"; see `from_text`."""
         key, equals, text = argument.partition("=")
         require(equals != "", "--set", argument, _REQUIRED_FORM)
         return cls.from_text(key, text)
 
     @classmethod
-    def from_text(cls, key: str, text: str) -> "Override":
+    def from_text(cls, key: str, text: str) -> Override:
         """Parse a value that a user has typed.
 
         Text that is not valid TOML is taken as a string. Strings therefore need no quotes, except

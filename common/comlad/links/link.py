@@ -33,7 +33,7 @@ class Rate:
     bytes_per_s: float = math.inf
 
     @classmethod
-    def parse(cls, key: str, text: str) -> "Rate":
+    def parse(cls, key: str, text: str) -> Rate:
         """Parse a rate such as "500kbit", "2.5mbit", "1gbit" or "unlimited". Units are decimal."""
         if text == "unlimited":
             return cls()
@@ -69,7 +69,7 @@ class Trace:
     start_ms: int = 0  # the position in the trace at time 0
 
     @classmethod
-    def read(cls, path: Path) -> "Trace":
+    def read(cls, path: Path) -> Trace:
         """Read a trace file; raises ConfigError if it is missing or malformed."""
         times: list[int] = []
         lines = read_file(path).rstrip().splitlines() or [b""]
@@ -198,7 +198,7 @@ class Channel:
             start = outage_end
         return size
 
-    def starting_at(self, fraction: float) -> "Channel":
+    def starting_at(self, fraction: float) -> Channel:
         """Return a copy whose trace starts at this fraction of its period, if it has a trace."""
         if not isinstance(self.capacity, Trace):
             return self

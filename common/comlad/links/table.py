@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 
 from comlad.config.arguments import format_ids, parse_ids
 from comlad.config.checks import error_context, invalid_value_error, require
@@ -17,7 +17,6 @@ from comlad.errors import ConfigError
 from comlad.links.link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace
 from comlad.rng import RandomStream, server_generator
 
-T = TypeVar("T")
 _MIN_QUEUE_MS = 100.0
 _MIN_QUEUE_PACKETS = 20
 _Milliseconds = Annotated[float, lambda ms: 0 <= ms <= 60_000, "must be between 0 and 60,000"]
@@ -177,7 +176,7 @@ class _ServerKeys(Validated):
         _check_outages("outages", self.outages)
 
     @classmethod
-    def from_table(cls, table: Mapping[str, object]) -> "_ServerKeys":
+    def from_table(cls, table: Mapping[str, object]) -> _ServerKeys:
         return _read(cls, table)
 
 
@@ -207,7 +206,7 @@ class Network(_LinkKeys):
         require(is_name, "congestion", name, 'must be an algorithm such as "cubic" or "bbr"')
 
     @classmethod
-    def from_table(cls, table: Mapping[str, Any]) -> "Network":
+    def from_table(cls, table: Mapping[str, Any]) -> Network:
         """Read the table, but not yet its traces."""
         group_tables = table.get("groups", {})
         are_tables = isinstance(group_tables, Mapping) and all(
@@ -366,7 +365,7 @@ class Network(_LinkKeys):
         return paths
 
 
-def _read(cls: type[T], table: Mapping[str, object]) -> T:
+def _read[T](cls: type[T], table: Mapping[str, object]) -> T:
     """Read the keys of a link."""
     for key in ("uplink", "downlink", "egress", "ingress"):
         capacity = table.get(key)

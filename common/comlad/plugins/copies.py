@@ -12,18 +12,16 @@ from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from enum import Enum
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from comlad.errors import ConfigError, describe_exception
 from comlad.plugins.files import class_seen_by, reference_of, reloaded_class
 from comlad.plugins.reuse import ClassPool, Variable, is_plugin, state_checksums
 
-T = TypeVar("T")
-
 _temporary_classes = ClassPool()  # no live copy ever gets one of these classes
 
 
-def fresh_copy(template: T) -> T:
+def fresh_copy[T](template: T) -> T:
     """Return a component in which every plug-in is new, or `template` if it contains none.
 
     A plug-in's file is executed again, so that the copy has its own class attributes and globals.
@@ -36,7 +34,7 @@ def fresh_copy(template: T) -> T:
 
 
 @contextmanager
-def temporary_copy(template: T) -> Iterator[T]:
+def temporary_copy[T](template: T) -> Iterator[T]:
     """Like `fresh_copy`, but fast enough for every round. Use the copy only inside the block."""
     if not plugins_in(template):
         yield template
@@ -48,7 +46,7 @@ def temporary_copy(template: T) -> Iterator[T]:
         _temporary_classes.give_back(type(plugin))
 
 
-def _copy(template: T, copy_class: Callable[[type], type]) -> T:
+def _copy[T](template: T, copy_class: Callable[[type], type]) -> T:
     if not plugins_in(template):
         return template
     try:
@@ -101,7 +99,7 @@ def _arguments(component: Any) -> dict[str, Any]:
     return {field.name: getattr(component, field.name) for field in fields(component) if field.init}
 
 
-class PrivateCopy(Generic[T]):
+class PrivateCopy[T]:
     """A copy of a component that a simulation can reuse until a call changes it.
 
     Attributes:
@@ -165,11 +163,11 @@ class ComponentCopies:
                 self._with_plugins.add(template_id)
         return template_id not in self._with_plugins
 
-    def of(self, table: str, template: T, owner: int = 0) -> T:
+    def of[T](self, table: str, template: T, owner: int = 0) -> T:
         """Return one owner's copy; see `of_each`."""
         return self.of_each(table, template, [owner])[0]
 
-    def of_each(self, table: str, template: T, owners: Sequence[int]) -> list[T]:
+    def of_each[T](self, table: str, template: T, owners: Sequence[int]) -> list[T]:
         """Return each owner's copy of the component that a table such as "compressor" configures.
 
         Raises:

@@ -8,12 +8,13 @@ Python file ("./my_attack.py:Mirror"), or an entry point that an installed packa
     my-aggregator = "my_package:MyAggregator"
 """
 
+from annotationlib import Format, get_annotations
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
-from inspect import get_annotations, signature
+from inspect import signature
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from comlad.config.checks import error_context, invalid_value_error
 from comlad.config.fields import read_fields, write_fields
@@ -24,12 +25,11 @@ from comlad.plugins.files import is_reference, loaded_class, reference_of
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
-T = TypeVar("T")
 
 _SEE_INTERFACES = 'see "Interfaces" in docs/guides/plugins.md'
 
 
-class Registry(Generic[T]):
+class Registry[T]:
     """Maps each kind of one component family to its class.
 
     Args:
@@ -198,7 +198,7 @@ class Registry(Generic[T]):
             _check_fields(component)
         return cast("type[T]", component)
 
-    def _entry_points(self) -> "dict[str, EntryPoint]":
+    def _entry_points(self) -> dict[str, EntryPoint]:
         from importlib.metadata import entry_points  # slow to import, and rarely needed
 
         return {entry.name: entry for entry in entry_points(group=self.group)}
@@ -208,7 +208,7 @@ def _check_fields(component: type[Any], keys: Collection[str] = ()) -> None:
     """Raise ConfigError if a class sets a field, or one of `keys`, in a way that has no effect."""
     attributes = vars(component)
     is_decorated = "__dataclass_fields__" in attributes
-    declared = get_annotations(component) if is_decorated else {}
+    declared = get_annotations(component, format=Format.FORWARDREF) if is_decorated else {}
     slots = attributes.get("__slots__", ())
     for name in [field.name for field in fields(component)] + list(keys):
         is_plain_class_attribute = name in attributes and name not in declared and name not in slots
@@ -244,14 +244,15 @@ def _check_methods(component: type[Any], protocol: type[Any], optional: Collecti
         required = vars(protocol)[name]
         defined = getattr(component, name, None)
         if isinstance(required, FunctionType) and isinstance(defined, FunctionType):
+            # Annotations may name types that only a type checker imports.
+            actual = signature(defined, annotation_format=Format.FORWARDREF)
+            expected = signature(required, annotation_format=Format.FORWARDREF)
             try:
                 # `bind` raises TypeError if the method cannot take the protocol's arguments.
-                signature(defined).bind(*signature(required).parameters)
+                actual.bind(*expected.parameters)
             except TypeError as error:
-                actual = ", ".join(signature(defined).parameters)
-                expected = ", ".join(signature(required).parameters)
                 message = (
-                    f"the class defines {name}({actual}), but {interface} requires "
-                    f"{name}({expected})"
+                    f"the class defines {name}({', '.join(actual.parameters)}), but {interface} "
+                    f"requires {name}({', '.join(expected.parameters)})"
                 )
                 raise ConfigError(message, code="mismatch") from error

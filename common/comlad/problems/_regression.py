@@ -142,7 +142,7 @@ class LogisticRegression(SampleData):
         signs = 2 * arrays["labels"].astype(np.int64) - 1  # the classes 0 and 1 become −1 and 1
         return {**arrays, "features": features, "labels": signs}
 
-    def objective(self, data: Data) -> "LogisticObjective":
+    def objective(self, data: Data) -> LogisticObjective:
         return LogisticObjective(self, data)
 
 
@@ -226,7 +226,7 @@ class SoftmaxRegression(SampleData):
         """Return the weights of P = `features` features followed by the bias, shape (P + 1, K)."""
         return model.reshape(features + 1, -1)
 
-    def objective(self, data: Data) -> "SoftmaxObjective":
+    def objective(self, data: Data) -> SoftmaxObjective:
         return SoftmaxObjective(data)
 
 

@@ -99,7 +99,7 @@ class ScriptProblem(Validated):
         """The data of a model with these tensors."""
         return Data({"layout": np.frombuffer(layout.to_json().encode(), np.uint8)})
 
-    def objective(self, data: Data) -> "ScriptObjective":
+    def objective(self, data: Data) -> ScriptObjective:
         encoded_layout = data.train.get("layout", np.empty(0))
         layout = Layout.from_json(encoded_layout.tobytes())
         if self.initial:

@@ -129,7 +129,7 @@ class Trigger(Validated):
         return float((outputs.argmax(axis=1) == stamp.target).mean())
 
     @error_context("trigger")
-    def _stamp(self, objective: Any) -> "_Stamp":
+    def _stamp(self, objective: Any) -> _Stamp:
         """Translate the trigger to the objective's encoded samples."""
         encoding = getattr(objective, "encoding", None)
         if encoding is None or not encoding.classes:

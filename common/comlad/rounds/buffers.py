@@ -102,7 +102,7 @@ class BufferHistory:
     changed_in: NDArray[np.unsignedinteger]
 
     @classmethod
-    def start(cls, buffers: Vector, saved: Mapping[str, NDArray[Any]]) -> "BufferHistory | None":
+    def start(cls, buffers: Vector, saved: Mapping[str, NDArray[Any]]) -> BufferHistory | None:
         """Restore the result of `to_arrays`, or begin at `buffers`; None without buffers."""
         if not len(buffers):
             return None
@@ -118,7 +118,7 @@ class BufferHistory:
         """The id of the current buffers."""
         return int(self.ids[-1])
 
-    def advance(self, old: Vector, new: Vector) -> "BufferHistory":
+    def advance(self, old: Vector, new: Vector) -> BufferHistory:
         """The history after a round has replaced the current buffers `old` by `new`."""
         changed = bits_differ(new, old)
         if not changed.any():

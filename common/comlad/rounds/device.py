@@ -92,16 +92,16 @@ class DeviceGroup:
     method: DeviceMethod
     devices: tuple[int, ...]
     keys: tuple[bytes, ...]
-    attacker: Callable[["DeviceGroup", Assignment, DeviceStates], Interceptor] = lambda *_: _HONEST
+    attacker: Callable[[DeviceGroup, Assignment, DeviceStates], Interceptor] = lambda *_: _HONEST
     store: Callable[[LazyVector], Vector] = LazyVector.to_array
     copies: ComponentCopies = field(default_factory=ComponentCopies)
 
     @classmethod
-    def simulated(cls, method: DeviceMethod, device: int, key: bytes) -> "DeviceGroup":
+    def simulated(cls, method: DeviceMethod, device: int, key: bytes) -> DeviceGroup:
         """A group that recomputes one device's replies, each independently of the earlier ones."""
         return cls(method, (device,), (key,), copies=ComponentCopies(is_simulation=True))
 
-    def select_slots(self, slots: Sequence[int] | None) -> "DeviceGroup":
+    def select_slots(self, slots: Sequence[int] | None) -> DeviceGroup:
         """The group of the devices in some slots; None selects all."""
         if slots is None:
             return self
@@ -154,7 +154,7 @@ class DeviceGroup:
             else:
                 devices = [self.devices[slot] for slot in slots]
                 own = self.copies.of_each("compressor", compressor, devices)
-                compressed = list(map(_compress_one, own, vectors, draws))
+                compressed = list(map(_compress_one, own, vectors, draws, strict=True))
             for slot, payload in zip(slots, compressed, strict=True):
                 payloads[slot] = payload
         return payloads

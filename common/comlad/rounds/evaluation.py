@@ -89,7 +89,7 @@ class Evaluation(Validated):
         """The metric that selects the best model, if any."""
         return self.minimize or self.maximize
 
-    def resolved(self, objective: Objective) -> "Evaluation":
+    def resolved(self, objective: Objective) -> Evaluation:
         """Fill in the defaults of `every`, `samples` and `distances`."""
         every = self.every or objective.evaluation_every
         samples = self.samples or objective.evaluation_samples
@@ -111,7 +111,7 @@ class Evaluation(Validated):
             return True
         return closed % self.distances == 0 or closed == rounds
 
-    def estimates(self, plan: RoundPlan, state: ServerState) -> "Estimates | None":
+    def estimates(self, plan: RoundPlan, state: ServerState) -> Estimates | None:
         """The inputs of the gradient metrics after a round; None if these are not measured."""
         return Estimates(plan.model, state.estimator_states) if self.gradients else None
 

@@ -101,7 +101,7 @@ class Assignment:
             return [False] * len(self.tasks)
         return [not accepted.next_round for accepted in self.last_accepted]
 
-    def with_steps(self, counts: Sequence[int], full_steps: int) -> "Assignment":
+    def with_steps(self, counts: Sequence[int], full_steps: int) -> Assignment:
         """Fix the number of local steps of each row's device. A count of 0 means `full_steps`."""
         if not any(counts):
             return self

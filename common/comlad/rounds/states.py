@@ -33,11 +33,11 @@ class DeviceState(NamedTuple):
     def as_simulated(self) -> StateVectors:
         return self.estimator if self.simulated is None else self.simulated
 
-    def rolled_back(self, estimator: StateVectors) -> "DeviceState":
+    def rolled_back(self, estimator: StateVectors) -> DeviceState:
         """The state after a reply that was not accepted, given the estimator state before it."""
         return DeviceState(estimator, self.attack, self.as_simulated)
 
-    def converted(self, convert: Callable[[StateVectors], StateVectors]) -> "DeviceState":
+    def converted(self, convert: Callable[[StateVectors], StateVectors]) -> DeviceState:
         """The state after a function has been applied to each of its parts."""
         simulated = convert(self.simulated) if self.simulated else self.simulated
         return DeviceState(convert(self.estimator), convert(self.attack), simulated)
@@ -235,7 +235,7 @@ class StateHistory:
     @classmethod
     def from_json(
         cls, table: Mapping[str, Any], read: Callable[[str], NDArray[Any]]
-    ) -> "StateHistory":
+    ) -> StateHistory:
         """Restore the output of `to_json`; `read` returns the vector for a name."""
         # Equal names must give the same object, because `states_before` compares by identity.
         restored: dict[str, StateVectors] = {}

@@ -83,7 +83,7 @@ def _resolve(host: str, family: int = socket.AF_UNSPEC) -> list[str]:
     """The IP addresses of a host, in the resolver's order; empty if the host is unknown."""
     try:
         entries = socket.getaddrinfo(host, None, family, socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError: for example, two dots in a row
+    except OSError, UnicodeError:  # UnicodeError: for example, two dots in a row
         return []
     return [normalize_address(str(endpoint[0])) for *_, endpoint in entries]
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path, PurePath
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.portability import if_supported, sync_directory, sync_file
@@ -36,8 +36,6 @@ _RECORD_WAIT_S = 0.2  # short, because an event loop may be waiting
 _RETRY_INTERVAL_S = 0.02
 # Windows reports an open file as ERROR_ACCESS_DENIED or as ERROR_SHARING_VIOLATION.
 _OPEN_FILE_ERRORS = (5, 32)
-
-PathT = TypeVar("PathT", bound=PurePath)
 
 
 @contextmanager
@@ -224,7 +222,7 @@ def state_home() -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
 
 
-def device_directory(home: PathT, run_id: str, device: int) -> PathT:
+def device_directory[PathT: PurePath](home: PathT, run_id: str, device: int) -> PathT:
     """The `run.directory` of a device's script, in a results directory or a state directory."""
     return home / FILES_FOLDER / run_id[:RUN_ID_DIGITS] / f"device-{device}"
 

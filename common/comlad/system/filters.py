@@ -75,7 +75,7 @@ class FilterPrograms:
             self._programs.clear()
             self._watchdog_variables = None
 
-    def _start(self) -> "_Program":
+    def _start(self) -> _Program:
         if self._watchdog_variables is None:
             self._watchdog_variables = self._cleanup.enter_context(watchdog())
             # A child in its own session survives the end of its program's process group.
@@ -138,7 +138,7 @@ class _Program:
         ready = {descriptor for descriptor, _ in poller.poll(1000 * self._timeout_s)}
         return self._input.fileno() in ready, self._output.fileno() in ready
 
-    def _write(self, unsent: deque[memoryview], incoming: "_IncomingReply") -> None:
+    def _write(self, unsent: deque[memoryview], incoming: _IncomingReply) -> None:
         try:
             count = os.writev(self._input.fileno(), unsent)
         except BlockingIOError:
@@ -151,20 +151,20 @@ class _Program:
         if count:
             unsent[0] = unsent[0][count:]
 
-    def _read(self, incoming: "_IncomingReply") -> None:
+    def _read(self, incoming: _IncomingReply) -> None:
         count = os.readv(self._output.fileno(), incoming.free_space())
         if count == 0:
             raise self._ended(incoming)
         incoming.advance(count)
 
-    def _stalled(self, incoming: "_IncomingReply") -> FilterError:
+    def _stalled(self, incoming: _IncomingReply) -> FilterError:
         return FilterError(
             f"has been silent for {self._timeout_s:g} s {incoming.progress()}; read the whole "
             "request, write one 8-byte number per value, and flush the standard output, or "
             "increase attack.timeout_s"
         )
 
-    def _ended(self, incoming: "_IncomingReply") -> FilterError:
+    def _ended(self, incoming: _IncomingReply) -> FilterError:
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_EXIT_WAIT_S)
         return FilterError(

@@ -23,7 +23,7 @@ from functools import cache
 from itertools import product
 from pathlib import Path
 from threading import Thread, current_thread, main_thread
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from comlad.paths import expand_home, is_path
@@ -33,7 +33,6 @@ if TYPE_CHECKING:  # these modules are slow to import
 
     import psutil
 
-T = TypeVar("T")
 
 _IS_WINDOWS = sys.platform == "win32"
 # Windows cannot send Ctrl-C to a chosen program. Its console sends it to all programs instead.
@@ -150,7 +149,7 @@ def received_sockets() -> list[socket.socket]:
     return [socket.socket(fileno=int(handle)) for handle in handles]
 
 
-def new_event_loop() -> "asyncio.AbstractEventLoop":
+def new_event_loop() -> asyncio.AbstractEventLoop:
     """Create the event loop of a server or a device."""
     try:
         import uvloop
@@ -164,12 +163,12 @@ def new_event_loop() -> "asyncio.AbstractEventLoop":
     return uvloop.new_event_loop()
 
 
-def _wake_for_handlers(loop: "asyncio.AbstractEventLoop") -> None:
+def _wake_for_handlers(loop: asyncio.AbstractEventLoop) -> None:
     """Wake a loop regularly, because a signal does not interrupt its wait on Windows."""
     loop.call_later(SIGNAL_POLL_S, _wake_for_handlers, loop)
 
 
-def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
+def run_coroutine[T](work: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but `work` can always start processes, and `exit_in_time` stays in force.
 
     On Windows, only a proactor loop can start processes, but Jupyter changes the default. A
@@ -319,7 +318,7 @@ def _windows_kernel() -> ctypes.CDLL:
     return ctypes.CDLL("kernel32")
 
 
-def _family(pid: int) -> "list[psutil.Process]":
+def _family(pid: int) -> list[psutil.Process]:
     """A process and its descendants, parents first; empty if the process has exited."""
     import psutil
 
@@ -334,6 +333,6 @@ def _family(pid: int) -> "list[psutil.Process]":
         for process in family:
             with suppress(psutil.Error):
                 family.extend(process.children())
-    except (psutil.Error, OSError):  # OSError: /proc is unavailable
+    except psutil.Error, OSError:  # OSError: /proc is unavailable
         return []
     return family

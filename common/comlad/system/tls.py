@@ -63,7 +63,7 @@ class PeerIdentity:
     ranges: tuple[range, ...] = ()
 
     @classmethod
-    def of_devices(cls, ids: Iterable[int]) -> "PeerIdentity":
+    def of_devices(cls, ids: Iterable[int]) -> PeerIdentity:
         """Return the identity of a host that runs the devices with these distinct IDs."""
         return cls("devices", id_ranges(ids))
 
@@ -86,7 +86,7 @@ class PeerIdentity:
         """The number of devices; 0 for the server and the watcher."""
         return sum(len(ids) for ids in self.ranges)
 
-    def covers(self, other: "PeerIdentity") -> bool:
+    def covers(self, other: PeerIdentity) -> bool:
         """Return True if this identity has the role and all the devices of `other`."""
         if self.role != other.role:
             return False
@@ -95,7 +95,7 @@ class PeerIdentity:
             for needed in other.ranges
         )
 
-    def overlaps(self, other: "PeerIdentity") -> bool:
+    def overlaps(self, other: PeerIdentity) -> bool:
         """Return True if both identities have the same role and, for devices, share an ID."""
         if self.role != other.role:
             return False

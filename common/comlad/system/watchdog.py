@@ -136,12 +136,12 @@ def end_children() -> None:
             process.kill()
 
 
-def marked_processes(marker: str) -> "set[psutil.Process]":
+def marked_processes(marker: str) -> set[psutil.Process]:
     """The running processes that have the environment variable `marker`, and their descendants."""
     return _find_running(marker, known=set())
 
 
-def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Process]":
+def _find_running(marker: str, known: set[psutil.Process]) -> set[psutil.Process]:
     """The running processes that are marked or `known`, and their descendants."""
     import psutil
 
@@ -168,7 +168,7 @@ def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Proc
     return set(matches)
 
 
-def _is_marked(process: "psutil.Process", marker: str) -> bool:
+def _is_marked(process: psutil.Process, marker: str) -> bool:
     import psutil
 
     with suppress(psutil.Error, OSError):  # one unreadable process must not hide the others
@@ -176,7 +176,7 @@ def _is_marked(process: "psutil.Process", marker: str) -> bool:
     return False
 
 
-def _start_time(process: "psutil.Process") -> float:
+def _start_time(process: psutil.Process) -> float:
     """The creation time of a process from `_find_running`; 0 if access to it is denied."""
     return float(process.info["create_time"] or 0)
 

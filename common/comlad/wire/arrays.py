@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf, prod
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -25,7 +25,7 @@ from comlad.wire.views import Views, parse_large
 
 _MAX_DOWNLOAD_CHUNK_BYTES = 2**20  # the protocol's limit for FetchDatasetResponse
 
-_DTYPE_BY_CODE: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
+_DTYPE_BY_CODE: dict[dataset_pb2.ElementType.ValueType, np.dtype[Any]] = {
     dataset_pb2.ELEMENT_TYPE_FLOAT64: np.dtype("<f8"),
     dataset_pb2.ELEMENT_TYPE_FLOAT32: np.dtype("<f4"),
     dataset_pb2.ELEMENT_TYPE_INT64: np.dtype("<i8"),
@@ -248,7 +248,7 @@ def decode_estimator_state(data: Buffer, width: int, dtype: DTypeLike = np.float
         if not np.isfinite(array).all():
             message = f"the state vector {name!r} is not finite"
             raise MessageError(message, key="arrays", code="not-finite")
-    return cast("StateVectors", arrays)
+    return arrays
 
 
 def _in_wire_layout(name: str, array: NDArray[Any]) -> NDArray[Any]:

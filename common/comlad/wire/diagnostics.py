@@ -55,7 +55,7 @@ class Utilization(NamedTuple):
         """A number from 0 to 1; None if no time has elapsed."""
         return self.computing_s / self.elapsed_s if self.elapsed_s else None
 
-    def plus(self, other: "Utilization") -> "Utilization":
+    def plus(self, other: Utilization) -> Utilization:
         return Utilization(self.computing_s + other.computing_s, self.elapsed_s + other.elapsed_s)
 
 

@@ -6,7 +6,6 @@ hand around a view of the array, which is copied only once, when the message is 
 
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import TypeVar
 
 import numpy as np
 from google.protobuf.message import DecodeError, Message
@@ -19,7 +18,6 @@ from comlad.v1 import training_pb2 as pb
 # gRPC's default limit for a received message.
 MAX_MESSAGE_BYTES = 2**22
 
-M = TypeVar("M", bound=Message)
 
 # A protobuf tag has the wire type in its low bits, and the field number in the remaining bits.
 _WIRE_TYPE_BITS = 3
@@ -103,7 +101,7 @@ def field_head(number: int, size: int) -> bytes:
 
 def varint_sizes(numbers: ArrayLike) -> NDArray[np.intp]:
     """The size in bytes of each number as a varint; numbers must be below 2^35."""
-    return _VARINT_STARTS.searchsorted(np.asarray(numbers), side="right")
+    return _VARINT_STARTS.searchsorted(np.asarray(numbers), side="right")  # type: ignore[no-any-return]
 
 
 def total_size(pieces: Iterable[Buffer]) -> int:
@@ -111,7 +109,7 @@ def total_size(pieces: Iterable[Buffer]) -> int:
     return sum(map(len, pieces))
 
 
-def parse(kind: type[M], data: Buffer) -> M:
+def parse[M: Message](kind: type[M], data: Buffer) -> M:
     """Parse a protobuf message; raises MessageError if it is malformed."""
     try:
         return kind.FromString(data)  # type: ignore[arg-type]  # protobuf also accepts a view

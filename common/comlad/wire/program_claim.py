@@ -18,7 +18,7 @@ _MAX_VERSION_LENGTH = 32
 _VERSION = re.compile(
     r"\d+(\.\d+)*((a|b|rc)\d+)?(\.post\d+)?(\.dev\d+)?(\+[a-z\d]+(\.[a-z\d]+)*)?", re.ASCII
 )
-_ROLE_NUMBERS: dict[Role, "pb.Role.ValueType"] = {
+_ROLE_NUMBERS: dict[Role, pb.Role.ValueType] = {
     "honest": pb.ROLE_HONEST,
     "byzantine": pb.ROLE_BYZANTINE,
     UNKNOWN: pb.ROLE_UNSPECIFIED,

@@ -8,10 +8,10 @@ remaining skeleton. `Views` then maps each placeholder to a view of the original
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from comlad.algorithms.compression import Buffer
-from comlad.wire.pieces import M, as_field, parse, read_field
+from comlad.wire.pieces import as_field, parse, read_field
 
 # For smaller messages, copying the vectors is faster than locating them.
 MIN_VIEWED_BYTES = 2**17
@@ -62,7 +62,7 @@ class Views(NamedTuple):
 NO_VIEWS = Views()
 
 
-def parse_large(kind: type[M], data: Buffer, max_fields: int) -> tuple[M, Views]:
+def parse_large[M: Message](kind: type[M], data: Buffer, max_fields: int) -> tuple[M, Views]:
     """Parse a message with views if possible, and otherwise with protobuf alone.
 
     Raises:
@@ -72,7 +72,9 @@ def parse_large(kind: type[M], data: Buffer, max_fields: int) -> tuple[M, Views]
     return viewed or (parse(kind, data), NO_VIEWS)
 
 
-def parse_with_views(kind: type[M], data: Buffer, max_fields: int) -> tuple[M, Views] | None:
+def parse_with_views[M: Message](
+    kind: type[M], data: Buffer, max_fields: int
+) -> tuple[M, Views] | None:
     """Parse a message, and return views of its large fields.
 
     The result is None if the message is malformed, or has more than `max_fields` fields at all

@@ -7,7 +7,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from comlad.algorithms.attacks import Attack, ChecksDevices
 from comlad.algorithms.coding import CODINGS, Coding, possible_subsets
@@ -43,8 +43,6 @@ from comlad.wire.control import PROTOCOL, check_protocol
 from comlad.wire.pieces import require_size
 from comlad.wire.round_fields import decode_permutation
 from comlad.wire.run_id import UNRECORDED_RUN_ID, check_run_id
-
-T = TypeVar("T")
 
 _RANDOM_KEY_BYTES = 16
 _ROUND_ROBIN_KEY_BYTES = 12
@@ -129,7 +127,7 @@ class Welcome:
         )
         return device_group(method, keys, attack=attack, options=options, secrets=secrets)
 
-    def training_settings(self) -> "Welcome":
+    def training_settings(self) -> Welcome:
         """Return the Welcome without the settings that a device adopts in the middle of a run."""
         return replace(
             self,
@@ -198,7 +196,7 @@ class Welcome:
             return False
         subsets = possible_subsets(self.coding, self.devices, self.device_count)
         sizes = objective.sizes
-        return len(sizes) == self.device_count and sizes[subsets].min() > 0
+        return len(sizes) == self.device_count and bool(sizes[subsets].min() > 0)
 
 
 def decode_welcome(
@@ -336,7 +334,7 @@ def _load_table(
         raise _unusable(name, error) from error
 
 
-def _decode_component(registry: Registry[T], component: pb.Component, code: Sequence[Path]) -> T:
+def _decode_component[T](registry: Registry[T], component: pb.Component, code: Sequence[Path]) -> T:
     """Build a component from the server's settings, loading its Python files from `code`."""
     table = _load_table(
         registry.family, component.parameters, component.files, code, kind=component.kind

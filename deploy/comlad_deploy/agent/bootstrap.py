@@ -115,7 +115,7 @@ def _own_packages() -> dict[str, str]:
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     try:
         return dict(json.loads(done.stdout.splitlines()[-1]))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return {}
 
 

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 
@@ -19,8 +19,6 @@ from comlad_deploy.agent.messages import Message, Report
 from comlad_deploy.hosts.destination import Destination
 from comlad_deploy.hosts.log import LogFile
 from comlad_deploy.hosts.openssh import OpenSsh
-
-M = TypeVar("M", bound=Message)
 
 # Both sides give up a connection after this many seconds without a sign of life.
 SILENCE_S = 60
@@ -112,7 +110,7 @@ class Connection:
             async with _within(timeout_s):
                 await self._input.drain()
 
-    async def receive(self, kind: type[M], timeout_s: float) -> M:
+    async def receive[M: Message](self, kind: type[M], timeout_s: float) -> M:
         """Return the next reply; raises HostError if it is late, or is not of this kind."""
         reply: M = await self._receive(kind, timeout_s)
         return reply
@@ -126,7 +124,7 @@ class Connection:
         try:
             async with _within(timeout_s):
                 reply = msgspec.json.decode(await self._read_reply(), type=kind)
-        except (ValueError, RecursionError):  # also raised for a line that is too long
+        except ValueError, RecursionError:  # also raised for a line that is too long
             raise invalid_reply() from None
         self._has_replied = True
         self._last_error = ""

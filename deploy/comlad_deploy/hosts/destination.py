@@ -33,7 +33,7 @@ class Destination:
     python: str | None
 
     @classmethod
-    def parse(cls, entry: str) -> "Destination":
+    def parse(cls, entry: str) -> Destination:
         """Raises ConfigError if the entry is malformed."""
         match = _ENTRY.fullmatch(entry)
         if match is None:

@@ -49,7 +49,7 @@ class HostFiles:
     root: Path
 
     @classmethod
-    def of(cls, needed: Set[Path], listed: Set[Path], folders: Set[Path]) -> "HostFiles":
+    def of(cls, needed: Set[Path], listed: Set[Path], folders: Set[Path]) -> HostFiles:
         # Include the directory above a package or a model, whose name must be kept.
         parents = {import_root(path).parent for path in needed}
         parents.update(path.parent for path in (*listed, *folders))

@@ -56,7 +56,7 @@ def _is_installed(package: Path) -> bool:
         return False
     try:
         spec = find_spec(package.stem)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False
     if spec is None or spec.origin is None:
         return False

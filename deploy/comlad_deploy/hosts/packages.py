@@ -43,7 +43,7 @@ class Target:
     platform: str  # such as "x86_64-manylinux_2_28"
 
     @classmethod
-    def of(cls, host: Platform) -> "Target":
+    def of(cls, host: Platform) -> Target:
         """Translate a host's untrusted facts; raises HostError if comlad has no wheels for it."""
         python = re.fullmatch(r"cpython-3(1[1-9])(-.*)?", host.abi)
         machine = _MACHINES.get(host.machine)
@@ -108,7 +108,7 @@ class Needs:
     target: Target
 
     @classmethod
-    def of(cls, target: Target, extras: Collection[str], own: Mapping[str, str]) -> "Needs":
+    def of(cls, target: Target, extras: Collection[str], own: Mapping[str, str]) -> Needs:
         """The needs of a host.
 
         Args:

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from packaging.version import InvalidVersion, Version
 
@@ -26,8 +25,6 @@ from comlad_deploy.hosts.bundles import Bundle, FileBundle, Packer, split_into_b
 from comlad_deploy.hosts.connection import Connection, HostError, invalid_reply
 from comlad_deploy.hosts.packages import Target, Wheel, required_version, valid_versions
 from comlad_deploy.hosts.plan import TRAINING_DATA, HostPlan
-
-B = TypeVar("B", bound=Bundle)
 
 # A transfer gets `SILENCE_S` for each chunk, so the slowest usable link has 17 kbit/s.
 _CHUNK_BYTES = 2**17
@@ -128,7 +125,9 @@ class HostSetup:
         names = sorted(name for bundle in missing for name in bundle.files)
         await self._send(connection, missing, contents=join_names(names))
 
-    async def _receive_missing(self, connection: Connection, bundles: Sequence[B]) -> list[B]:
+    async def _receive_missing[B: Bundle](
+        self, connection: Connection, bundles: Sequence[B]
+    ) -> list[B]:
         reply = await connection.receive(messages.Missing, ssh_connection.SILENCE_S)
         indices = set(reply.bundles)
         missing = [bundle for index, bundle in enumerate(bundles) if index in indices]

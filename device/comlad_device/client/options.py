@@ -57,7 +57,7 @@ class ClientOptions:
     slowdown: Slowdown = field(default_factory=Slowdown)
     final: FinalModelRequest | None = None
     keeps_running: bool = False
-    reload_attack: Callable[[], "ClientOptions"] | None = None
+    reload_attack: Callable[[], ClientOptions] | None = None
 
     @property
     def is_fixed_attacker(self) -> bool:

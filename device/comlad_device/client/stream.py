@@ -225,7 +225,7 @@ class Stream:
 
         script = self._attempt.script  # the discarded computation may have replaced it
         device = group.devices[0]
-        replies = map(LastAccepted, offer.last_accepted, offer.state_checksums)
+        replies = map(LastAccepted, offer.last_accepted, offer.state_checksums, strict=False)
         accepted = next(replies, None)
         state = self._states.history.final_state(device, accepted, group.method.state)
         script.continue_from(state)

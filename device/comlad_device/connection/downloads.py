@@ -145,7 +145,7 @@ class Datasets:
                 if os.fstat(file.fileno()).st_size < digest.size:
                     return None
                 data = file.read(digest.size)
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             return None
 
         try:

@@ -220,7 +220,7 @@ async def report_lost_final_state(stream: TrainStream, device: int) -> None:
 
 
 async def _fetch(
-    channel: grpc.aio.Channel, method: str, request: Any, limit: int, log: "TransferLog"
+    channel: grpc.aio.Channel, method: str, request: Any, limit: int, log: TransferLog
 ) -> AsyncIterator[bytes]:
     """Yield the chunks of a streamed response of at most `limit` bytes."""
     response_class = GetMessageClass(_SERVICE.methods_by_name[method].output_type)

@@ -508,7 +508,7 @@ class ScriptProcess:
         except ConfigError as error:  # no update may follow a note that was not saved
             reason = str(error)
             self._report_end(Failure(FailureReason.EXCEPTION, reason))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             if self._channel is not None:  # otherwise `_watch` reports it
                 failure = failure_of_exit(self._exit_status(), has_joined=True)
                 reason = f"{failure.text} before the run was over"

@@ -77,7 +77,7 @@ class SignalForwarder:
                     self._script_has_ended.wait(SIGNAL_POLL_S)
                 self._received.put(None)
 
-    def _forward_all(self, canary: "_Canary") -> None:
+    def _forward_all(self, canary: _Canary) -> None:
         while (number := self._received.get()) is not None:
             if number.name in _WARNINGS:
                 self._warn(number, canary)
@@ -87,7 +87,7 @@ class SignalForwarder:
                 end_marked_processes(self._marker, grace_s=0)
                 os._exit(INTERRUPTED)
 
-    def _warn(self, number: signal.Signals, canary: "_Canary") -> None:
+    def _warn(self, number: signal.Signals, canary: _Canary) -> None:
         """Forward a warning signal to the scripts that handle it."""
         self._scripts.allow_time_to_save()
         if canary.has_received(number):
@@ -98,7 +98,7 @@ class SignalForwarder:
             send(process, number)
         logger.info("received %s; script processes that handle it: %d", number.name, len(targets))
 
-    def _terminate(self, number: signal.Signals, canary: "_Canary") -> None:
+    def _terminate(self, number: signal.Signals, canary: _Canary) -> None:
         """Forward a termination signal, and exit after the scripts."""
         self._scripts.close()
         targets = termination_targets(marked_processes(self._marker), number)
@@ -149,7 +149,7 @@ class _Canary:
                 self._process.kill()
 
     @staticmethod
-    def _start() -> "subprocess.Popen[bytes] | None":
+    def _start() -> subprocess.Popen[bytes] | None:
         with suppress(OSError):  # a minimal container may lack the program
             return subprocess.Popen(
                 ["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, **OWN_GROUP

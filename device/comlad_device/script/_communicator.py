@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -26,8 +26,6 @@ from comlad.system.programs import OWN_GROUP, at_fork
 from comlad_device.script.channel import INVITATION, Message, ScriptChannel
 from comlad_device.script.failures import failure_of_error
 from comlad_device.script.model.tensors import ModelTensors, Reader
-
-T = TypeVar("T")
 
 # The time that the device process gets to deliver the last metrics after the script has left.
 _EXIT_S = 30.0
@@ -109,11 +107,11 @@ class Communicator:
     def check_replicas(self, tensors: ModelTensors) -> None:
         """Warn if the ranks have trained different values of a parameter that they all hold."""
 
-    def decide(self, function: Callable[[], T]) -> T:
+    def decide[T](self, function: Callable[[], T]) -> T:
         """Call a function on the leader only, and return its small result on every rank."""
         return function()
 
-    def exchange(self, value: T) -> list[T]:
+    def exchange[T](self, value: T) -> list[T]:
         """Return the small values of all ranks, in rank order, on every rank."""
         return [value]
 
@@ -129,7 +127,7 @@ class Communicator:
         assert self._channel is not None
         try:
             message = self._channel.receive()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise ComladError("the comlad-device process has exited", code="stopped") from None
         if message.event == "error":
             raise ComladError(message.fields["reason"])

@@ -57,7 +57,7 @@ def join(
     keys: str | os.PathLike[str] | None = None,
     insecure: bool = False,
     connect_timeout: float | None = None,
-) -> "Run":
+) -> Run:
     """Make this training script one device of a run.
 
         with comlad.join(model, evaluate=evaluate) as run:
@@ -305,7 +305,7 @@ class Run:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> "Round":
+    def __next__(self) -> Round:
         """Wait for the next round, and load its global weights into the model.
 
         Raises:

@@ -26,7 +26,7 @@ def create_file(size: int) -> int | None:
     try:
         # Many builds of Python, such as conda's, lack `os.memfd_create`.
         descriptor: int = ctypes.CDLL(None).memfd_create(b"comlad", _MFD_CLOEXEC)
-    except (AttributeError, OSError, TypeError):
+    except AttributeError, OSError, TypeError:
         return None
     if descriptor < 0:
         return None

@@ -6,6 +6,7 @@ hook therefore watches the steps of all optimizers. It changes neither the gradi
 
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Iterator
 from contextlib import ExitStack
 from math import isclose
@@ -153,5 +154,6 @@ class SignGuard:
 
 def _default_decay(optimizer: Any) -> object:
     """The weight decay that an optimizer of this class has if the script sets none."""
-    parameter = inspect.signature(type(optimizer)).parameters.get("weight_decay")
+    signature = inspect.signature(type(optimizer), annotation_format=Format.FORWARDREF)
+    parameter = signature.parameters.get("weight_decay")
     return None if parameter is None else parameter.default

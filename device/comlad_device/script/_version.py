@@ -37,7 +37,7 @@ def script_version(version: str | None) -> str:
         return ""
     try:
         return source_version(caller, main=_main_file())
-    except (ConfigError, OSError):  # a file is unreadable
+    except ConfigError, OSError:  # a file is unreadable
         return ""
 
 

@@ -76,7 +76,7 @@ class ScriptChannel:
         self.shared: Array | None = None
 
     @classmethod
-    def connect(cls, invitation: str) -> "ScriptChannel":
+    def connect(cls, invitation: str) -> ScriptChannel:
         """Connect to the listener that `listen` returned together with this invitation."""
         key, encoded_address = invitation.split(" ", maxsplit=1)
         address = json.loads(encoded_address)

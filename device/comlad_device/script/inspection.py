@@ -121,7 +121,10 @@ def _prefer_deterministic_kernels() -> None:
 
 def _generator_checksums() -> dict[str, int]:
     """A CRC-32 of each global random generator, which changes with every number drawn."""
-    states = {"random": random.getstate(), "numpy.random": np.random.get_state()}  # noqa: NPY002 (scripts use it)
+    states: dict[str, object] = {
+        "random": random.getstate(),
+        "numpy.random": np.random.get_state(),  # noqa: NPY002 (scripts use it)
+    }
     if "torch" in sys.modules:
         torch_states = [sys.modules["torch"].get_rng_state(), *accelerator_states().values()]
         states["torch"] = [state.tolist() for state in torch_states]

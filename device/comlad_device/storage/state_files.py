@@ -66,7 +66,7 @@ _DAMAGE_ERRORS = (OSError, ValueError, KeyError, TypeError, EOFError, SyntaxErro
 
 def open_state_files(
     option: Path | Literal["auto"] | None, run: Welcome, signature: str = ""
-) -> "StateFiles | None":
+) -> StateFiles | None:
     """Open the state files of a run; None if the states are not saved.
 
     Args:

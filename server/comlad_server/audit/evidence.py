@@ -39,7 +39,7 @@ class RawReplies:
     def add(self, device: int, values: Buffer, indices: bytes) -> None:
         self._sent[device] = SentReply(values, indices)
 
-    def case_of(self, device: int) -> "Case":
+    def case_of(self, device: int) -> Case:
         """The reply of a device, with its part of the plan."""
         plan = replace(self.plan, participants=self.cohort.participants)
         steps = self.cohort.steps.get(device, 0)
@@ -78,7 +78,7 @@ class Case:
         return values, arrays
 
     @classmethod
-    def join(cls, device: int, values: Mapping[str, Any], arrays: Arrays) -> "Case":
+    def join(cls, device: int, values: Mapping[str, Any], arrays: Arrays) -> Case:
         """The inverse of `split`."""
         assignment = Assignment(
             round=values["model_round"],

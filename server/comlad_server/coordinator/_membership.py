@@ -21,7 +21,7 @@ class Membership:
     cap: float | None = None
 
     @classmethod
-    def of(cls, devices: Devices) -> "Membership":
+    def of(cls, devices: Devices) -> Membership:
         return cls(**{field.name: getattr(devices, field.name) for field in fields(cls)})
 
     def applied_to(self, devices: Devices) -> Devices:

@@ -9,11 +9,9 @@ from collections.abc import Mapping
 from enum import IntEnum, StrEnum
 from functools import reduce
 from itertools import zip_longest
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 from msgspec import Struct
-
-T = TypeVar("T")
 
 
 class Direction(IntEnum):
@@ -67,7 +65,7 @@ class Account(Struct, frozen=True, gc=False):
     streams: list[StreamBytes] = []
 
     @classmethod
-    def empty(cls, devices: int) -> "Account":
+    def empty(cls, devices: int) -> Account:
         """An account without traffic, for this many devices."""
         layers = LAYERS[: Layer.TCP]
         return cls(
@@ -77,7 +75,7 @@ class Account(Struct, frozen=True, gc=False):
             },
         )
 
-    def __add__(self, other: "Account") -> "Account":
+    def __add__(self, other: Account) -> Account:
         return Account(
             bytes=add_bytes(self.bytes, other.bytes),
             devices=_add_device_bytes(self.devices, other.devices),
@@ -101,7 +99,7 @@ class Account(Struct, frozen=True, gc=False):
                 devices.update(stream["devices"])
         return devices
 
-    def padded(self, devices: int) -> "Account":
+    def padded(self, devices: int) -> Account:
         """Add zeros for the devices that were added after these bytes were counted."""
         by_device = {
             direction: {layer: row + [0] * (devices - len(row)) for layer, row in layers.items()}
@@ -139,7 +137,7 @@ def as_unfinished(accounts: Accounts) -> Accounts:
     return result
 
 
-def outermost(layers: Mapping[str, T]) -> T:
+def outermost[T](layers: Mapping[str, T]) -> T:
     """The value at the outermost layer that was measured; raises ValueError if there is none."""
     return layers[max(layers, key=LAYERS.index)]
 
@@ -170,7 +168,7 @@ def _add_device_bytes(first: DeviceBytes, second: DeviceBytes) -> DeviceBytes:
 
 def _add_rows(first: list[int], second: list[int]) -> list[int]:
     if len(first) == len(second):  # the usual case, and the faster one
-        return list(map(operator.add, first, second))
+        return list(map(operator.add, first, second, strict=True))
     return [left + right for left, right in zip_longest(first, second, fillvalue=0)]
 
 

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from msgspec import Struct
@@ -33,8 +33,6 @@ from comlad_server.ledger.accounts import (
     StreamBytes,
     total_of,
 )
-
-T = TypeVar("T")
 
 _SHAPE = (len(DIRECTIONS), len(LAYERS))
 _MESSAGE_LAYERS = 2  # payload and message, which are always counted
@@ -291,7 +289,7 @@ def _measured_layers(counts: list[list[int]]) -> dict[str, dict[str, int]]:
     return _by_name([row[:count] for row in counts])
 
 
-def _by_name(values: list[list[T]]) -> dict[str, dict[str, T]]:
+def _by_name[T](values: list[list[T]]) -> dict[str, dict[str, T]]:
     """Convert values that are indexed by direction and layer to dictionaries with their names."""
     up, down = values
     return {

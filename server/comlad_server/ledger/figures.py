@@ -233,7 +233,7 @@ class DeviceCosts:
     def rounds_per_device(self) -> float:
         """The mean number of rounds in which a device was asked to reply, if it ever was."""
         participations = self._sums.participations
-        return float(participations.sum() / max(np.count_nonzero(participations), 1))
+        return float(participations.sum() / max(int(np.count_nonzero(participations)), 1))
 
     def grow_to(self, devices: int) -> None:
         """Make room for new devices."""

@@ -50,7 +50,7 @@ class RoundLoop:
     dispatcher: Dispatcher
     claims: ClaimStore
     feedback: DeviceFeedback
-    barrier: "RoundBarrier"
+    barrier: RoundBarrier
     executor: StepExecutor
     recorder: RoundRecorder
 

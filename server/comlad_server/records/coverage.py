@@ -24,7 +24,7 @@ class Coverage(Struct, frozen=True):
     without_count: int = 0  # the number of devices that this share, if it is known, leaves out
 
     @classmethod
-    def of_devices(cls, covered: Collection[int], samples: Mapping[int, int | None]) -> "Coverage":
+    def of_devices(cls, covered: Collection[int], samples: Mapping[int, int | None]) -> Coverage:
         """The coverage of some devices; `samples` has the count, or None, of each active one."""
         known = {device: count for device, count in samples.items() if count}
         active = samples.keys() & covered

@@ -2,15 +2,13 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from typing import Self, TypeVar
+from typing import Self
 
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from comlad.wire.program_claim import UNKNOWN, ProgramClaim, Role
 from comlad_server.records.round_line import DeviceId
-
-_Value = TypeVar("_Value")
 
 # The codes of the warnings about join records.
 ROLES_CODE = "roles-differ"
@@ -92,7 +90,7 @@ def joins_by_device(groups: Iterable[JoinedDevices]) -> dict[int, JoinRecord]:
     return records
 
 
-def _with_value(values: tuple[_Value, ...], value: _Value) -> tuple[_Value, ...]:
+def _with_value[T](values: tuple[T, ...], value: T) -> tuple[T, ...]:
     if value in values or len(values) >= _MAX_VALUES:
         return values
     return (*values, value)

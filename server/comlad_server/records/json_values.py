@@ -2,14 +2,12 @@
 
 import json
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import numpy as np
 
 from comlad_server.ledger.ledger import Ledger
-
-T = TypeVar("T")
 
 
 def to_json_values(record: object) -> Any:
@@ -21,7 +19,7 @@ def to_json_values(record: object) -> Any:
     return msgspec.to_builtins(record, str_keys=True, enc_hook=_plain_value)
 
 
-def from_json_values(values: object, record_type: type[T]) -> T:
+def from_json_values[T](values: object, record_type: type[T]) -> T:
     """The inverse of `to_json_values`; unknown keys are ignored.
 
     Raises:
@@ -30,7 +28,7 @@ def from_json_values(values: object, record_type: type[T]) -> T:
     return msgspec.convert(values, record_type, str_keys=True, dec_hook=_typed_value)
 
 
-def parse_json(text: str | bytes, record_type: type[T]) -> T:
+def parse_json[T](text: str | bytes, record_type: type[T]) -> T:
     """Read a record from JSON text.
 
     Raises:

@@ -12,7 +12,7 @@ To add a key:
 import hashlib
 import json
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from msgspec import UNSET, Struct
@@ -47,7 +47,6 @@ from comlad_server.records.round_line import (
     ShortRoundLine,
 )
 
-T = TypeVar("T")
 _Text = str | bytes  # within `RoundRecord`, a field hides the type `bytes`
 
 # The fields of `Participation` that hold a count that each device reports about itself. A line of
@@ -222,7 +221,7 @@ class RoundRecord(Struct, frozen=True, gc=False):
         return json.dumps(keys)
 
     @staticmethod
-    def from_text(text: _Text, *, with_device_bytes: bool = True) -> "RoundRecord":
+    def from_text(text: _Text, *, with_device_bytes: bool = True) -> RoundRecord:
         """Read a line of rounds.jsonl. Reading `device_bytes` is slow if there are many devices.
 
         Raises:
@@ -376,7 +375,7 @@ def _audit_in(line: RoundLine) -> AuditRecord | None:
     return AuditRecord(audited=tuple(line.audited), findings=tuple(line.caught))
 
 
-def _by_id(by_device: Mapping[int, T]) -> dict[int, T]:
+def _by_id[T](by_device: Mapping[int, T]) -> dict[int, T]:
     return dict(sorted(by_device.items())) if by_device else {}
 
 

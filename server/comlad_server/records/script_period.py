@@ -13,6 +13,6 @@ class ScriptPeriod:
     device_count: int
     config: dict[str, Any]
 
-    def has_same_facts(self, other: "ScriptPeriod") -> bool:
+    def has_same_facts(self, other: ScriptPeriod) -> bool:
         # Compare the text, because Python considers 1, 1.0 and True equal.
         return repr(self) == repr(replace(other, from_round=self.from_round))

@@ -30,7 +30,7 @@ class RunState(StrEnum):
     UNKNOWN = "unknown"  # training or killed; the reader cannot test the lock on the run's files
 
     @classmethod
-    def after(cls, verdict: Verdict) -> "RunState":
+    def after(cls, verdict: Verdict) -> RunState:
         """The state of a run that has ended with this verdict."""
         if verdict.kind == "stopped":
             return cls.STOPPED
@@ -97,7 +97,7 @@ class RunStatus(Struct, frozen=True):
         state: RunState,
         reason: str,
         verdict: Verdict | None = None,
-    ) -> "RunStatus":
+    ) -> RunStatus:
         """The status after the rounds in `totals`; `rounds` is the experiment's setting."""
         traffic = review.traffic
         return cls(
@@ -145,7 +145,7 @@ class RunStatus(Struct, frozen=True):
         return dict(to_json_values(asdict(self) | {"devices": devices} | warnings))
 
     @classmethod
-    def from_json(cls, table: object) -> "RunStatus":
+    def from_json(cls, table: object) -> RunStatus:
         """The inverse of `to_json`; raises ValueError if a key is missing or has a wrong type."""
         keys = from_json_values(table, dict[str, Any])
         warnings = from_json_values(keys, _WarningKeys)

@@ -253,7 +253,7 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         return json.dumps(to_json_values(self))
 
     @classmethod
-    def from_json(cls, text: str) -> "Totals":
+    def from_json(cls, text: str) -> Totals:
         """The inverse of `to_json`; raises ValueError for an unknown key or a wrong type."""
         return from_json_values(parse_json(text, dict[str, Any]), cls)
 

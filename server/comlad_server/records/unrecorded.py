@@ -26,7 +26,7 @@ def read_traffic_file(directory: Path) -> Accounts | None:
     try:
         contents = json.loads((directory / TRAFFIC_FILE).read_bytes())
         return from_json_values(contents["unrecorded"], dict[Purpose, Account])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return None
 
 
@@ -35,7 +35,7 @@ def read_hosts(directory: Path) -> list[SshHost]:
     try:
         contents = json.loads((directory / HOSTS_FILE).read_bytes())
         return from_json_values(contents["hosts"], list[SshHost])
-    except (OSError, ValueError, LookupError, TypeError):  # it is missing, or not comlad's file
+    except OSError, ValueError, LookupError, TypeError:  # it is missing, or not comlad's file
         return []
 
 

@@ -28,7 +28,7 @@ class LoadedRun:
     objective: Objective
     evaluation_objective: Objective
 
-    def with_buffers(self, buffers: Vector | None) -> "LoadedRun":
+    def with_buffers(self, buffers: Vector | None) -> LoadedRun:
         """The same run, with objectives that use these buffers; None keeps the initial ones."""
         if buffers is None or not len(buffers):
             return self

@@ -116,7 +116,7 @@ class Broadcast:
         """True if a stream's later rounds may leave out a part of the model or of its buffers."""
         return self._sends_model_changes or self._sends_buffer_changes
 
-    def given_buffers(self, base_id: int | None) -> "Broadcast":
+    def given_buffers(self, base_id: int | None) -> Broadcast:
         """The same round for streams that keep their buffers. It shares all encoded data.
 
         Args:

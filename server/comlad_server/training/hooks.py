@@ -30,7 +30,7 @@ class Compute(NamedTuple):
     function: Callable[[], object]
     is_long: bool = False  # otherwise the engine expects it to take as long as the hook's last
 
-    def run(self, workload: "Workload | None") -> float:
+    def run(self, workload: Workload | None) -> float:
         """Call the function, and return the number of gradients that it adds to the workload."""
         workload = workload or Workload()
         before = workload.gradients

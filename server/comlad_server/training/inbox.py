@@ -96,7 +96,7 @@ class _Sizes(NamedTuple):
     buffer_indices: int = 0
 
     @classmethod
-    def of(cls, values: Buffer, indices: bytes, attached: Attachments) -> "_Sizes":
+    def of(cls, values: Buffer, indices: bytes, attached: Attachments) -> _Sizes:
         return cls(
             values=len(values),
             indices=len(indices),

@@ -58,7 +58,7 @@ class Snapshot:
         hooks: Mapping[str, HookState],
         values: Mapping[str, Any],
         device_states: DeviceStates,
-    ) -> "Snapshot":
+    ) -> Snapshot:
         """Flatten the states of the server, the hooks and the in-process devices into arrays."""
         accepted = [
             (device, reply.next_round, reply.checksum)
@@ -127,7 +127,7 @@ class Snapshot:
         sent: SentModel | None,
         delta_base: RoundPlan | None,
         buffer_ids: Sequence[tuple[tuple[int, ...], int]] = (),
-    ) -> "Snapshot":
+    ) -> Snapshot:
         """Add the state of a simulation whose messages may still be in transit.
 
         Args:

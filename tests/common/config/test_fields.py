@@ -41,7 +41,7 @@ class Inner:
     size: int
 
     @classmethod
-    def from_table(cls, table: Mapping[str, object]) -> "Inner":
+    def from_table(cls, table: Mapping[str, object]) -> Inner:
         return read_fields(cls, table)
 
     def to_table(self) -> dict[str, Any]:

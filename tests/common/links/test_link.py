@@ -54,7 +54,7 @@ def test_agrees_with_counting_the_opportunities_of_a_trace(tmp_path: Path) -> No
     for start, packets in zip(rng.integers(1, 2000, 200), rng.integers(1, 400, 200), strict=True):
         expected = looped[looped >= start][packets - 1]
 
-        assert 0 <= 1000 * trace.finish(start / 1000, 1500 * packets) - expected <= 1
+        assert 0 <= 1000 * trace.finish(start / 1000, 1500 * int(packets)) - expected <= 1
 
 
 def test_loses_the_opportunities_of_a_trace_during_an_outage(tmp_path: Path) -> None:

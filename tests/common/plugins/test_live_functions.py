@@ -56,3 +56,9 @@ def test_every_value_that_a_function_uses_changes_its_reference(number: int) -> 
 def test_a_server_cannot_name_a_live_function(tmp_path: Path) -> None:
     with raises("invalid-value", "model"):
         load_server_references({"model": reference_in(CELL)}, {}, [tmp_path])
+
+
+def test_reading_the_annotations_of_a_class_keeps_the_reference() -> None:
+    cell = "class Model:\n    width: int = 1\nbuild = Model\n"
+
+    assert reference_in(cell) == reference_in(cell + "Model.__annotations__")

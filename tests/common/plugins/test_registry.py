@@ -1,7 +1,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from importlib.metadata import EntryPoint
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import pytest
 from support.expected_errors import raises
@@ -15,6 +15,9 @@ from comlad.algorithms.optimizers import STEPS
 from comlad.errors import ConfigError, ErrorCode
 from comlad.plugins.registry import Registry
 from comlad.problems import PROBLEMS
+
+if TYPE_CHECKING:
+    from numbers import Integral
 
 pytestmark = pytest.mark.central
 
@@ -56,6 +59,11 @@ class Stone:
 @dataclass(frozen=True)
 class Lemon:
     def eat(self) -> None: ...
+
+
+@dataclass(frozen=True)
+class Fig:
+    def eat(self, bites: Integral) -> None: ...
 
 
 not_a_class = 5
@@ -155,6 +163,13 @@ class TestEntryPoints:
             fruits.lookup("plum")
 
         assert f"{__name__}.Fruit" in str(caught.value)
+
+    def test_may_annotate_methods_with_types_that_only_a_checker_imports(
+        self, fruits: Registry[Any], offer: Offer
+    ) -> None:
+        offer(fig=f"{__name__}:Fig")
+
+        assert fruits.lookup("fig") is Fig
 
     @pytest.mark.parametrize("part", [Pear(), Plum()])
     def test_can_be_broken_if_they_are_not_used(

@@ -213,7 +213,7 @@ def test_use_the_overridden_methods_of_a_subclass(devices: tuple[int, ...]) -> N
     late, _ = device_messages(attacked, assignment, {})
     zeros, _ = device_messages(zeroed, assignment, {})
 
-    assert all(map(same, late, honest))
+    assert all(map(same, late, honest, strict=True))
     assert not any(dense(payload).any() for payload in zeros if payload is not None)
 
 

@@ -1,8 +1,5 @@
 import re
 
-import comlad.v1.dataset_pb2
-import comlad.v1.training_pb2
-import comlad.v1.watch_pb2  # noqa: F401
 import numpy as np
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
@@ -10,6 +7,9 @@ from google.protobuf.descriptor_pool import Default, DescriptorPool
 from grpc_tools import protoc  # type: ignore[import-untyped]
 from support.paths import ROOT
 
+import comlad.v1.dataset_pb2
+import comlad.v1.training_pb2
+import comlad.v1.watch_pb2  # noqa: F401
 from comlad.algorithms.compression import TopK
 
 PROTOS = ROOT / "proto"

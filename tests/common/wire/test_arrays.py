@@ -5,13 +5,13 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse, FinalModel
 from support.expected_errors import raises
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError
 from comlad.rounds.plan import LastAccepted
 from comlad.v1 import dataset_pb2 as pb
+from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse, FinalModel
 from comlad.wire.arrays import (
     _DTYPE_BY_CODE,
     EncodedDataset,

@@ -145,7 +145,7 @@ def test_rejects_damaged_messages_of_other_types(
             data = broken(data, good, rng)
         try:
             decode(data)
-        except (MessageError, DecodeError):
+        except MessageError, DecodeError:
             rejected += 1
 
     assert rejected > 12

@@ -33,11 +33,11 @@ def test_writes_and_counts_random_replies_as_protobuf_does() -> None:
         payloads: list[Payload | None] = [None] * 129
         expected = pb.Reply(round=round, plan_id=plan_id)
         for slot in (0, 1, 128):
-            values, indices = map(rng.bytes, rng.choice([0, 1, 127, 128, 2**14], 2))
+            values, indices = map(rng.bytes, rng.choice([0, 1, 127, 128, 2**14], 2).tolist())
             attached: dict[str, Any] = {
                 "steps": int(rng.choice([0, 200])),
-                "buffers": rng.bytes(rng.choice([0, 200])),
-                "buffer_indices": rng.bytes(rng.choice([0, 3])),
+                "buffers": rng.bytes(int(rng.choice([0, 200]))),
+                "buffer_indices": rng.bytes(int(rng.choice([0, 3]))),
                 "samples": int(rng.choice([0, 1, 2**53])),
             }
             payloads[slot] = replace(GOOD, value_bytes=values, index_bytes=indices, **attached)

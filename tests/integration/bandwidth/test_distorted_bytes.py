@@ -11,7 +11,6 @@ from typing import Any
 
 import grpc
 import pytest
-from comlad.v1.training_pb2_grpc import TrainingServiceStub
 from support.cluster import PATIENCE_S, running, summary_in, write_experiment_file
 from support.emulation import emulate
 from support.loopback import loopback_server
@@ -21,6 +20,7 @@ from support.scripts import wasteful_device
 from support.scripts.wasteful_device import PADDING_BYTES, TACTICS, WastefulDevice
 
 from comlad.v1 import training_pb2 as pb
+from comlad.v1.training_pb2_grpc import TrainingServiceStub
 
 pytestmark = [
     pytest.mark.integration,

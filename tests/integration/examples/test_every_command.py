@@ -50,7 +50,7 @@ class Example:
     traits: frozenset[str]
 
     @classmethod
-    def read(cls, path: Path) -> "Example":
+    def read(cls, path: Path) -> Example:
         tables = tomllib.loads(path.read_text("utf-8"))
         problem = tables.get("problem", {})
         attack = tables.get("attack", {})

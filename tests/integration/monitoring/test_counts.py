@@ -10,7 +10,6 @@ from unittest.mock import patch
 from urllib.request import urlopen
 
 import pytest
-from comlad.v1.training_pb2 import TrainRequest
 from support.cluster import SMALL, Server, read_rounds, serving, summary_in, wait_until
 from support.reply_samples import reply_to
 from support.run_events import scraped
@@ -19,6 +18,7 @@ from support.scripts.stranger import Stranger
 from support.summaries import purpose_bytes, total_bytes
 
 from comlad.experiment.toml_tables import read_experiment
+from comlad.v1.training_pb2 import TrainRequest
 from comlad_cli.commands.track import track_run
 from comlad_cli.main import main as comlad
 from comlad_cli.results import load_results

@@ -41,7 +41,7 @@ def terminal_output(command: list[str], directory: Path) -> str:
                 output += data
                 if WARNING.encode() in output:
                     (directory / "release").touch()
-        except (OSError, EOFError):  # the command has closed the terminal
+        except OSError, EOFError:  # the command has closed the terminal
             process.wait(PATIENCE_S)
         finally:
             process.terminate()

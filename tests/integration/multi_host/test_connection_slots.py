@@ -55,7 +55,7 @@ def tls_context(keys: Path) -> ssl.SSLContext:
 def is_closed(connection: socket.socket) -> bool:
     try:
         return not connection.recv(2**16)
-    except (BlockingIOError, ssl.SSLWantReadError):
+    except BlockingIOError, ssl.SSLWantReadError:
         return False
     except OSError:
         return True

@@ -141,7 +141,7 @@ class Federation:
         """Kill the server and two honest sites during a run, which is held at round 0."""
         victims = self._rng.permutation(np.array([server, *self._sites[:2]]))
         moments = np.sort(self._rng.choice(np.arange(1, ROUNDS), len(victims), replace=False))
-        for victim, moment in zip(victims, moments, strict=True):
+        for victim, moment in zip(victims, moments.tolist(), strict=True):
             self.hold(name, min(moment + 2, ROUNDS - 1))
             self._wait_for_round(name, moment)
             time.sleep(self._rng.uniform(0, 0.02))  # a random point within the next rounds

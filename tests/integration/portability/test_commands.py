@@ -55,7 +55,7 @@ def write(name: str, tables: dict[str, Any]) -> None:
     Path(name).write_text(tomli_w.dumps(tables), "utf-8")
 
 
-def wait_while_running(process: "subprocess.Popen[str]", condition: Callable[[], bool]) -> None:
+def wait_while_running(process: subprocess.Popen[str], condition: Callable[[], bool]) -> None:
     """Wait for a condition, and show the output of the process if it exits first."""
     # Under Wine, each of a run's processes needs several seconds to start.
     deadline = time.monotonic() + 5 * PATIENCE_S

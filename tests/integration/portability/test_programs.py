@@ -81,7 +81,7 @@ with handle_signals(lambda number: sys.exit(100 + number)):
 
 
 @contextmanager
-def running(code: str) -> Iterator[tuple["subprocess.Popen[str]", str]]:
+def running(code: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Yield a program in its own group, and its first line."""
     command = [sys.executable, "-c", code]
     with subprocess.Popen(

@@ -12,7 +12,7 @@ from comlad_server.audit.array_log import ArrayLog, Arrays
 def random_entry(rng: Generator) -> Arrays:
     """Arrays with irregular sizes, which may be empty or not contiguous."""
     return {
-        f"array {number}": rng.integers(100, size=rng.integers(4, size=2)).astype(dtype).T
+        f"array {number}": rng.integers(100, size=rng.integers(4, size=2).tolist()).astype(dtype).T
         for number, dtype in enumerate(rng.choice(["u1", "f4", ">f8"], size=rng.integers(3)))
     }
 

@@ -60,7 +60,7 @@ def expected_rollback(
 def test_removes_exactly_the_rounds_from_the_first_lie_on(seed: int, method: str) -> None:
     rng = fresh_rng(seed)
     factors = {
-        (device, round): rng.choice([1, LIE, nan], p=[0.65, 0.3, 0.05])
+        (device, round): float(rng.choice([1, LIE, nan], p=[0.65, 0.3, 0.05]))
         for device in (1, 3)
         for round in range(40)
     }

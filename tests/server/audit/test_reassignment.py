@@ -70,7 +70,7 @@ def test_no_strategy_of_four_devices_starves_a_subset(is_silent: Silence) -> Non
 def test_looking_more_reliable_than_honest_devices_gains_little() -> None:
     drops = fresh_rng().random((200, 10)) < 0.1
 
-    covered = coverage(lambda round, i, subset: subset == 0 if i < 4 else drops[round, i])
+    covered = coverage(lambda round, i, subset: subset == 0 if i < 4 else bool(drops[round, i]))
 
     assert covered[:, 0].mean() > 0.7
 

@@ -20,7 +20,7 @@ ALWAYS = 99
 class Server(ScriptedAudits):
     """Plans ten rounds, and adds two after a finding. `saved` is an earlier server."""
 
-    def __init__(self, *assignments: str, saved: "Server | None" = None) -> None:
+    def __init__(self, *assignments: str, saved: Server | None = None) -> None:
         super().__init__(*assignments)
         state = saved.sanctions.queue.state(self.method.coding) if saved else HookState({}, {})
         state = state._replace(values=json.loads(json.dumps(state.values)))

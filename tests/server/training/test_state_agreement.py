@@ -7,7 +7,6 @@ from functools import cached_property
 from typing import Any
 
 import pytest
-from comlad.v1.training_pb2 import FetchEstimatorStateResponse
 from support.long_cases import long_except
 from support.samples import close_with, fresh_rng, initial_state, name_of, small, with_estimator
 
@@ -17,6 +16,7 @@ from comlad.rounds.device import DeviceGroup, device_messages
 from comlad.rounds.device_settings import draw_participants
 from comlad.rounds.plan import RoundPlan, ServerState
 from comlad.rounds.states import DeviceStates, StateHistory
+from comlad.v1.training_pb2 import FetchEstimatorStateResponse
 from comlad.wire.arrays import decode_estimator_state, encode_estimator_state
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.records.round_record import read_participation

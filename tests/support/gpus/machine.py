@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 import pytest
 
@@ -24,9 +24,6 @@ from comlad.system.programs import process_environment, program_search_path
 from support.cluster import comlad, running
 from support.gpus import stand_in, usage
 from support.paths import ROOT
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _HERE = Path(__file__).parent
 _TESTS = _HERE.parents[1]
@@ -110,7 +107,7 @@ class Machine:
         """Run Python code, which may be indented, and return its output."""
         return self.run(sys.executable, "-c", textwrap.dedent(source), *arguments).stdout
 
-    def call(self, function: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
         """Call a top-level function of a test module in a new process.
 
         The arguments and the result are pickled. They must not contain GPU tensors, or instances

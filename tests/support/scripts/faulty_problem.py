@@ -15,7 +15,7 @@ class Center:
     def load(self, subsets: int, seed: int) -> Data:
         return Data({"points": np.random.default_rng(seed).normal(size=(subsets, 8))})
 
-    def objective(self, data: Data) -> "Distance":
+    def objective(self, data: Data) -> Distance:
         return Distance(data.train["points"].astype(np.float32))
 
 

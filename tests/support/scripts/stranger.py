@@ -115,7 +115,7 @@ class Stranger:
         self.call.cancel()
         self.channel.close()
 
-    def __enter__(self) -> "Stranger":
+    def __enter__(self) -> Stranger:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -10,9 +10,9 @@ from queue import SimpleQueue
 from typing import Any
 
 import grpc
-from comlad.v1.training_pb2_grpc import TrainingServiceStub
 
 from comlad.v1 import training_pb2 as pb
+from comlad.v1.training_pb2_grpc import TrainingServiceStub
 
 PADDING_BYTES = 3000
 TACTICS = ("rejoin", "second_stream", "pad", "refetch", "claim_losses", "impersonate")

@@ -99,7 +99,7 @@ class Trial:
     mean: NDArray[np.float64]
 
     @classmethod
-    def draw(cls, code: DracoCyclic, rng: Generator, dimension: int = 100, n: int = N) -> "Trial":
+    def draw(cls, code: DracoCyclic, rng: Generator, dimension: int = 100, n: int = N) -> Trial:
         """Draw gradients with a common part and different magnitudes."""
         magnitudes = rng.uniform(0.1, 3, (n, 1))
         gradients = rng.normal(size=(n, dimension)) * magnitudes + rng.normal(size=dimension)

@@ -112,7 +112,7 @@ def _for_each_reading(results: StudyResults, check: Callable[[StudyResults], Che
             yield claim.under_reading(reading)
 
 
-def _fig4_claims(results: StudyResults, measure: "type[Reductions]") -> Checks:
+def _fig4_claims(results: StudyResults, measure: type[Reductions]) -> Checks:
     reductions = measure(results)
     share = reductions.share
     plain = [f"LAD-CWTM, d = {load}" for load in (5, 10, 20)]
@@ -209,7 +209,7 @@ def _stall_claims(results: StudyResults) -> Checks:
         )
 
 
-def _fig5_claims(results: StudyResults, measure: "type[Reductions]") -> Checks:
+def _fig5_claims(results: StudyResults, measure: type[Reductions]) -> Checks:
     low, high = (measure(results.where(heterogeneity=level)) for level in _FIG5_LEVELS)
 
     yield CheckedStatement(
@@ -250,13 +250,13 @@ def _fig5_scale(results: StudyResults, step: str) -> Checks:
     )
 
 
-def _lead_ratio(first: "Reductions", second: "Reductions", rule: str) -> NDArray[np.float64]:
+def _lead_ratio(first: Reductions, second: Reductions, rule: str) -> NDArray[np.float64]:
     """LAD's lead over an aggregator in the first results, divided by its lead in the second."""
     leads = [each.of[f"LAD-{rule}"] - each.of[rule] for each in (first, second)]
     return _ratio(*leads)
 
 
-def _fig6_claims(results: StudyResults, measure: "type[Reductions]") -> Checks:
+def _fig6_claims(results: StudyResults, measure: type[Reductions]) -> Checks:
     reductions = measure(results)
     share = reductions.share
     va = "Com-VA"

@@ -107,7 +107,7 @@ class CheckedStatement(Claim):
         self.evidence = evidence
         self.reading = reading
 
-    def under_reading(self, reading: str) -> "CheckedStatement":
+    def under_reading(self, reading: str) -> CheckedStatement:
         """The same check, marked as using this reading."""
         return CheckedStatement(
             self.statement, *self.comparisons, evidence=self.evidence, reading=reading

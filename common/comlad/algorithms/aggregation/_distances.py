@@ -76,10 +76,10 @@ class FactoredGram:
         return self.squared_norms
 
     def __array__(self, dtype: None = None, copy: bool | None = None) -> Floats:
-        return self.factor @ self.factor.T
+        return self.factor @ self.factor.T  # type: ignore[no-any-return]
 
     def __matmul__(self, vector: Floats) -> Floats:
-        return self.factor @ (vector @ self.factor)
+        return self.factor @ (vector @ self.factor)  # type: ignore[no-any-return]
 
     __rmatmul__ = __matmul__
 

@@ -93,7 +93,7 @@ class Context:
         """
         return self.load_tensors()
 
-    def in_blocks(self) -> "Context":
+    def in_blocks(self) -> Context:
         """The context for code that receives blocks of columns, which the tensors do not fit."""
         return replace(self, load_tensors=_NO_TENSORS_IN_BLOCKS)
 
@@ -154,7 +154,7 @@ class Context:
             return self.combine(np.full(count, 1 / count), vectors, rows=order[:count])
         return self.combine(first_copies(order, self.weights, count) / count, vectors)
 
-    def without_equal_weights(self) -> "Context":
+    def without_equal_weights(self) -> Context:
         """Return an equivalent context without weights if all rows have the same weight w.
 
         The new context has f = ⌊F/w⌋. If the weights differ or are None, `self` is returned.

@@ -129,9 +129,9 @@ class Mixing:
     weights: Vectors
 
     def __call__(self, block: Vectors) -> Vectors:
-        return self.weights @ block
+        return self.weights @ block  # type: ignore[no-any-return]
 
-    def deduplicated(self) -> tuple["Mixing", tuple[int, ...]]:
+    def deduplicated(self) -> tuple[Mixing, tuple[int, ...]]:
         """Return the mixing with only its distinct rows, and the multiplicity of each of them.
 
         The rows are sorted by ascending multiplicity. Duplicates are common in high dimensions.

@@ -62,7 +62,7 @@ class Weighting:
         noun: str = "device",
         are_trusted: bool = False,
         caps_by_default: bool = False,
-    ) -> "Weighting":
+    ) -> Weighting:
         """Weight each device by the minimum of its reported and its certified sample count.
 
         Args:
@@ -136,7 +136,7 @@ class Weighting:
         """Return the total weight of these devices. An unknown device has no weight."""
         return sum(map(self.weights.get, devices, repeat(0)))
 
-    def restricted_to(self, devices: Iterable[Any], tolerate: int | float) -> "Weighting":
+    def restricted_to(self, devices: Iterable[Any], tolerate: int | float) -> Weighting:
         """Restrict the weights to the devices of one round, of which `tolerate` may be Byzantine.
 
         The default cap applies again, because a small share of all devices' weight can be the

@@ -296,7 +296,7 @@ class Schedule(Validated):
         """True if the schedule must be `resolved` before use."""
         return min(self.first, self.last or 0) < 0
 
-    def resolved(self, rounds: int) -> "Schedule":
+    def resolved(self, rounds: int) -> Schedule:
         """Replace negative rounds for a run of this length. Rounds before its start become 0."""
 
         def from_start(round: int) -> int:

@@ -196,7 +196,7 @@ class ToleranceBackdoor(Validated):
         batch_size = view.samples[0].shape[-1] if view.samples else None
         tau = rounding_bound(clean, batch_size)
         shift = self.size * tau * float(np.abs(view.honest).max())
-        return view.honest + shift * signs
+        return view.honest + shift * signs  # type: ignore[no-any-return]
 
 
 def without_local_steps(objective: Objective) -> Objective:

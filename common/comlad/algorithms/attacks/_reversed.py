@@ -104,7 +104,7 @@ class InnerProductManipulation(Validated):
     capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     @property
-    def synonym(self) -> "FallOfEmpires":
+    def synonym(self) -> FallOfEmpires:
         """The same attack in the notation of `foe`, as a user would write it."""
         return FallOfEmpires(round(self.epsilon + 1, 14))
 

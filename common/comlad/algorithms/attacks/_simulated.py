@@ -2,14 +2,12 @@
 
 from dataclasses import fields, is_dataclass, replace
 from functools import cached_property
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.plugins.copies import PrivateCopy, plugins_in
-
-T = TypeVar("T")
 
 
 class _SimulatedAggregation(Aggregation):
@@ -34,7 +32,7 @@ def simulated(aggregation: Aggregation) -> Aggregation:
     return _SimulatedAggregation(aggregation.rule, aggregation.before)
 
 
-def with_simulated_aggregators(attack: T) -> T:
+def with_simulated_aggregators[T](attack: T) -> T:
     """Return an equivalent attack in which each parameter of type `Aggregation` is `simulated`."""
     if not is_dataclass(attack):
         return attack

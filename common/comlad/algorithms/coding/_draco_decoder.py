@@ -99,7 +99,7 @@ class ReceivedRows:
         is_large_enough = rounding * largest_norm <= self.tolerance * self.unscaled_norm
         return is_large_enough or self.unscaled_norm == 0
 
-    def with_tolerance(self, rounding: float, largest_norm: float) -> "ReceivedRows":
+    def with_tolerance(self, rounding: float, largest_norm: float) -> ReceivedRows:
         """Return the same rows with a tolerance that covers rounding on different hardware.
 
         Args:

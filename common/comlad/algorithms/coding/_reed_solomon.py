@@ -47,7 +47,7 @@ class ReedSolomonCode:
         """
         return _roots_of_unity(self.n, -np.outer(np.arange(length), np.arange(self.n)))
 
-    def fit(self, rows: ComplexArray, excluded: RowIndices) -> "CodewordFit":
+    def fit(self, rows: ComplexArray, excluded: RowIndices) -> CodewordFit:
         """Fit a codeword to the rows by least squares, ignoring the `excluded` rows.
 
         `rows` has shape (n, Q) and is not modified. There must be fewer excluded rows than

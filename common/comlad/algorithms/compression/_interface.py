@@ -380,7 +380,7 @@ def compress_all(
 ) -> list[Payload]:
     """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
     if len(vectors) == 0 or not CompressorCapabilities.of(compressor).compresses_batches:
-        return list(map(compressor.compress, vectors, draws))
+        return list(map(compressor.compress, vectors, draws, strict=True))
 
     compress_batch = cast("Any", compressor).compress_batch
     batch_size = max(_BATCH_COORDINATES // len(vectors[0]), 1)

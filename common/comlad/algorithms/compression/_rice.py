@@ -149,7 +149,7 @@ def _positions_of_ones(bits: NDArray[np.uint8], count: int) -> Indices:
         # many. Some positions then lie outside their row.
         if positions[:, 0].min() < 0 or positions[:, -1].max() >= columns:
             raise _indices_error(f"expected {count} indices in every Rice code", "wrong-size")
-    return positions
+    return positions  # type: ignore[no-any-return]
 
 
 @lru_cache(maxsize=256)

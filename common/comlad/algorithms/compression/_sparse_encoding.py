@@ -156,7 +156,7 @@ class BaseSparsifier(Validated, ABC):
 
         indices = read_all_indices(self, index_bytes, dimension, masks)
         values = [float_type.read(data) for data in value_bytes]
-        return list(map(Payload, values, value_bytes, indices, index_bytes))  # one per message
+        return list(map(Payload, values, value_bytes, indices, index_bytes, strict=True))
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
         return cast("Indices", self.read_indices_batch([indices], dimension, [mask])[0])

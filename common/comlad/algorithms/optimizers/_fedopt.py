@@ -74,7 +74,7 @@ class FedAdam(_AdaptiveStep):
     """
 
     def _second_moment(self, last: Vector, squared_gradient: Vector) -> Vector:
-        return self.beta2 * last + (1 - self.beta2) * squared_gradient
+        return self.beta2 * last + (1 - self.beta2) * squared_gradient  # type: ignore[no-any-return]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,4 +88,4 @@ class FedYogi(_AdaptiveStep):
 
     def _second_moment(self, last: Vector, squared_gradient: Vector) -> Vector:
         direction: Vector = np.sign(last - squared_gradient)
-        return last - (1 - self.beta2) * squared_gradient * direction
+        return last - (1 - self.beta2) * squared_gradient * direction  # type: ignore[no-any-return]

@@ -87,7 +87,7 @@ class Optimizer(Validated, ABC):
         require(is_valid, "linear_decay", self.linear_decay, requirement)
 
     @classmethod
-    def from_table(cls, table: Mapping[str, object]) -> "Optimizer":
+    def from_table(cls, table: Mapping[str, object]) -> Optimizer:
         """Build an optimizer from the table `local.optimizer`, whose `kind` defaults to "adamw".
 
         Raises:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -23,7 +23,6 @@ from comlad.system.threads import fork_safe_pool, use_torch_threads
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Tensors = Sequence[Any]
 
 _EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
@@ -419,7 +418,7 @@ def _new_module(name: str, build: Callable[[], Any]) -> Any:
     return module
 
 
-def run_seeded(seed: int, device: Any, function: Callable[[], T], threads: int = 1) -> T:
+def run_seeded[T](seed: int, device: Any, function: Callable[[], T], threads: int = 1) -> T:
     """Call a function with PyTorch's global generators seeded, and restore them afterwards.
 
     All such calls run one after another in a dedicated thread, because the generators are shared.

@@ -15,7 +15,7 @@ from comlad.problems.datasets._encoding import Encoding
 _METADATA_ARRAYS = frozenset({"sizes", "scales", "classes", "class_weights"})
 
 # Named arrays of float64, float32, int64 or uint8, the types that can be sent to a device.
-Arrays = Mapping[str, NDArray[np.generic]]
+Arrays = Mapping[str, NDArray[Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,9 +203,7 @@ def _are_classes(labels: NDArray[Any] | None) -> TypeGuard[NDArray[Any]]:
     return labels is not None and labels.ndim == 1 and labels.dtype.kind in "iu"
 
 
-def _select_samples(
-    train: Arrays, chosen: "NDArray[Any] | slice"
-) -> dict[str, NDArray[np.generic]]:
+def _select_samples(train: Arrays, chosen: NDArray[Any] | slice) -> dict[str, NDArray[Any]]:
     """Select samples; the caller must update `sizes`."""
     return {
         name: array if name in _METADATA_ARRAYS else array[chosen] for name, array in train.items()

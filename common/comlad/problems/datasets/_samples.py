@@ -53,7 +53,7 @@ class Samples:
     @classmethod
     def checked(
         cls, source: str, features: Any, labels: Any, *, owners: Any = None, test: Any = None
-    ) -> "Samples":
+    ) -> Samples:
         """Validate array-like objects and convert them to the types of the fields.
 
         Args:
@@ -90,14 +90,14 @@ class Samples:
             _check_test_set(source, train=(features, labels), test=test)
         return cls(features, labels, owners=owners, test=test, columns=columns)
 
-    def test_set(self) -> "Samples":
+    def test_set(self) -> Samples:
         """The source's test set, or all samples if it has none."""
         if self.test is None:
             return self
         features, labels = self.test
         return replace(self, features=features, labels=labels, owners=None, test=None)
 
-    def padded(self, source: str, width: int) -> "Samples":
+    def padded(self, source: str, width: int) -> Samples:
         """Restore the trailing zeros that the file format omits, up to `width` features.
 
         Raises:
@@ -135,7 +135,7 @@ def as_data_error(source: str, problem: str, code: ErrorCode = "unreadable") -> 
     """Turn an exception from a parser into a `data_error` that ends with the parser's message."""
     try:
         yield
-    except (ConfigError, MemoryError):
+    except ConfigError, MemoryError:
         raise
     except Exception as error:
         raise data_error(source, f"{problem} ({error})", code) from error

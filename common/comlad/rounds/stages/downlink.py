@@ -117,11 +117,11 @@ class SentModel:
     updates: tuple[ModelUpdate, ...] = ()  # the most recent updates, oldest first
 
     @classmethod
-    def initial(cls, model: Vector) -> "SentModel":
+    def initial(cls, model: Vector) -> SentModel:
         """Return the initial state, in which devices have the exact `model`. It is not copied."""
         return cls(model, _digest(_bytes_of(model)))
 
-    def with_update(self, update: ModelUpdate, model: Vector | DeferredVector) -> "SentModel":
+    def with_update(self, update: ModelUpdate, model: Vector | DeferredVector) -> SentModel:
         """The state after an update, which has turned w into `model`."""
         updates = (*self.updates, update)[-MAX_UPDATES:]
         updates = _newest_within(updates, max_bytes=self.model.nbytes)
@@ -150,7 +150,7 @@ class SentModel:
         return arrays
 
     @classmethod
-    def from_arrays(cls, saved: Mapping[str, NDArray[Any]]) -> "SentModel":
+    def from_arrays(cls, saved: Mapping[str, NDArray[Any]]) -> SentModel:
         """Restore the state from the arrays of `to_arrays`."""
         model_id, *numbers = saved["numbers"].tolist()
         bases = numbers[::2]

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import TypeVar, cast
+from typing import cast
 
 import numpy as np
 from numpy.random import Generator
@@ -20,7 +20,6 @@ from comlad.problems import FiniteSumObjective, Objective
 from comlad.rounds.stages.running_sums import gradients_at_once, needs_running_sum, running_sums
 from comlad.rounds.stages.task_batch import Samples, Steps
 
-T = TypeVar("T")
 _Subsets = NDArray[np.intp]
 
 # Two entries of a device's state are counters of shape (1,). One counts the rounds that its
@@ -334,7 +333,7 @@ def _steps_done(rounds: Vector, skipped: Vector, steps_per_round: int) -> int:
     return max(int(rounds[0]) * steps_per_round - int(skipped[0]), 0)
 
 
-def map_rows(compute: Callable[[int], T], count: int, threads: int) -> list[T]:
+def map_rows[T](compute: Callable[[int], T], count: int, threads: int) -> list[T]:
     """Call `compute(row)` for each row below `count`, using at most `threads` threads."""
     if threads == 1 or count == 1:
         return [compute(row) for row in range(count)]

@@ -131,7 +131,7 @@ class LocalUpdate:
         """Adjust the compressed updates of these devices before they are sent."""
         return payloads
 
-    def with_lazy_gradients(self) -> "LocalUpdate":
+    def with_lazy_gradients(self) -> LocalUpdate:
         """Return an equivalent stage that computes only the coordinates that the caller reads.
 
         The result is `self` if there is no such stage, or if it saves no time for a small model.
@@ -324,7 +324,7 @@ class _LazyVector:
     def __len__(self) -> int:
         return len(self.batch.model)
 
-    def __rmul__(self, factor: float) -> "_LazyVector":
+    def __rmul__(self, factor: float) -> _LazyVector:
         return replace(self, factor=factor * self.factor)
 
     def __getitem__(self, indices: NDArray[Any]) -> Vector:

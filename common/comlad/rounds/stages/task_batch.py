@@ -91,7 +91,7 @@ class TaskBatch:
     starts: Sequence[Start] | None = None
     kept_rounds: int = 0
 
-    def of_device(self, row: int) -> "TaskBatch":
+    def of_device(self, row: int) -> TaskBatch:
         """The batch of one device, whose `model` and `buffers` are the device's start."""
         batch = self.select([row])
         if self.starts is None:
@@ -107,7 +107,7 @@ class TaskBatch:
         start = row * subsets_per_device
         return self.samples[start : start + subsets_per_device]
 
-    def select(self, rows: Sequence[int]) -> "TaskBatch":
+    def select(self, rows: Sequence[int]) -> TaskBatch:
         """The batch of the devices in these rows."""
         samples: list[NDArray[np.intp]] | None = None
         if self.samples is not None:

@@ -55,7 +55,7 @@ class Sketch:
             raise ValueError("a sketch is invalid")
 
     @classmethod
-    def of(cls, values: Any, rounding: str | None = None) -> "Sketch":
+    def of(cls, values: Any, rounding: str | None = None) -> Sketch:
         """Sketch a flat PyTorch tensor, after rounding it to the dtype `rounding`, if any."""
         norm, projections = _project(values, rounding)
         norm = max(float(f"{norm:.2g}"), _SMALLEST_NORM)
@@ -87,7 +87,7 @@ class ValueSummary:
     tail: Sketch | None
 
     @classmethod
-    def of(cls, tensor: Any) -> "ValueSummary":
+    def of(cls, tensor: Any) -> ValueSummary:
         values = tensor.reshape(-1)
         lossy_types = [name for name in _HALF_TYPES if _is_rounded_by(name, values)]
         return cls(
@@ -105,7 +105,7 @@ class ValueSummary:
         return [self.dtype, self.digest, table]
 
     @classmethod
-    def from_list(cls, fields: Any) -> "ValueSummary":
+    def from_list(cls, fields: Any) -> ValueSummary:
         """Read the result of `to_list`. Malformed fields raise a built-in exception."""
         dtype, digest, table = fields
         sketches = {key: Sketch(*numbers) for key, numbers in table.items()}

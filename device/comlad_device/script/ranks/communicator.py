@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from threading import Lock
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -24,8 +24,6 @@ from comlad_device.script.ranks.group import RankGroup
 from comlad_device.script.ranks.roll_call import RankStore
 
 logger = logging.getLogger("comlad")
-
-T = TypeVar("T")
 
 
 class RankCommunicator(Communicator):
@@ -100,7 +98,7 @@ class RankCommunicator(Communicator):
     def check_replicas(self, tensors: ModelTensors) -> None:
         self._agreement.check_replicas(tensors)
 
-    def decide(self, function: Callable[[], T]) -> T:
+    def decide[T](self, function: Callable[[], T]) -> T:
         result = None
         error = None
         if self.is_leader:
@@ -114,7 +112,7 @@ class RankCommunicator(Communicator):
             raise error or leader_error
         return cast("T", result)
 
-    def exchange(self, value: T) -> list[T]:
+    def exchange[T](self, value: T) -> list[T]:
         return self._group.exchange("compare a value", value)
 
     def gather(self, blob: LazyVector) -> list[LazyVector]:

@@ -8,7 +8,7 @@ import pickle
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -18,8 +18,6 @@ from comlad.arrays.tensors import Array
 from comlad.arrays.torch_internals import gloo_group
 from comlad.errors import ComladError
 from comlad_device.script.ranks.roll_call import RankStore
-
-T = TypeVar("T")
 
 _TIMEOUT = timedelta(days=365)  # a run may pause for as long as another site's job is queued
 _SIGNAL_INTERVAL = timedelta(seconds=0.2)
@@ -36,7 +34,7 @@ class RankGroup:
         self.size = ranks.size
         self._gloo = gloo_group(ranks.store, ranks.rank, ranks.size, _TIMEOUT)
 
-    def exchange(self, step: str, value: T) -> list[T]:
+    def exchange[T](self, step: str, value: T) -> list[T]:
         """Return the small values of all ranks, after checking that all are at the same `step`."""
         data = _to_tensor(pickle.dumps((step, value)))
         sizes = [int(size) for size in self._all_gather(torch.tensor([len(data)], device="cpu"))]

@@ -78,7 +78,7 @@ def roll_call(ranks: RankStore, function: str) -> RankStore:
     return RankStore(dist.PrefixStore(f"comlad/{token}", ranks.store), ranks.rank, ranks.size)
 
 
-def _call(ranks: RankStore, patience: "_Patience") -> str:
+def _call(ranks: RankStore, patience: _Patience) -> str:
     """Publish a token, wait until every other rank has answered it, and admit them."""
     store = ranks.store
     token = secrets.token_hex(8)
@@ -95,7 +95,7 @@ def _call(ranks: RankStore, patience: "_Patience") -> str:
     return token
 
 
-def _answer(ranks: RankStore, patience: "_Patience") -> str:
+def _answer(ranks: RankStore, patience: _Patience) -> str:
     """Answer the latest token of rank 0, until rank 0 admits this rank."""
     store = ranks.store
     admission_key = f"comlad/admitted/{secrets.token_hex(8)}"

@@ -88,7 +88,7 @@ class TlsKeys:
             return False
         try:
             identity = parse_identity(names[0])
-        except (ConfigError, ValueError):
+        except ConfigError, ValueError:
             return False
         return identity.role != "devices"
 
@@ -112,7 +112,7 @@ class TlsKeys:
                 revocations = read_revocation_list(self._directory / "crl.pem", ca)
                 # Only add, so that an older or deleted list cannot lift a revocation.
                 self._revoked_serials.update(revocations.dates_by_serial.keys())
-        except (OSError, ConfigError):  # the files may be only partly replaced
+        except OSError, ConfigError:  # the files may be only partly replaced
             if is_first_load:
                 raise
             return

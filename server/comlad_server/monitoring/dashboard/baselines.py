@@ -51,7 +51,7 @@ class Baselines(Struct, frozen=True):
         write_file(directory / BASELINES_FILE, json.dumps(to_json_values(self), indent=2) + "\n")
 
     @classmethod
-    def read(cls, directory: Path) -> "Baselines":
+    def read(cls, directory: Path) -> Baselines:
         """The baselines of the run in a directory; empty if it has no valid list."""
         with suppress(OSError, ValueError):
             return from_json_values(json.loads((directory / BASELINES_FILE).read_bytes()), cls)

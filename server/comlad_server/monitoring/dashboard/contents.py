@@ -75,7 +75,7 @@ def write_dashboard(directory: Path, *others: Path, out: Path | None = None) -> 
     return write_contents([RunContents(run) for run in (directory, *others)], out or directory)
 
 
-def write_contents(runs: Sequence["RunContents"], out: Path) -> Path:
+def write_contents(runs: Sequence[RunContents], out: Path) -> Path:
     """Like `write_dashboard`, but without reading the rounds that `runs` have read already."""
     directories = [Path(os.path.abspath(contents.reader.directory)) for contents in runs]
     with suppress(ValueError):  # on Windows, different drives have no common parent

@@ -162,7 +162,7 @@ class DashboardServer:
         refusal = self._access.refusal(request.headers, is_watcher)
         return None if refusal is None else _text(403, refusal)
 
-    async def _route(self, request: web.BaseRequest, client: "_Connection") -> web.StreamResponse:
+    async def _route(self, request: web.BaseRequest, client: _Connection) -> web.StreamResponse:
         path = request.path
         if path == "/":
             policy = {"Content-Security-Policy": _content_policy(self._document)}
@@ -186,7 +186,7 @@ class DashboardServer:
         return await self._send_view(request, client, view)
 
     async def _send_view(
-        self, request: web.BaseRequest, client: "_Connection", view: RunView
+        self, request: web.BaseRequest, client: _Connection, view: RunView
     ) -> web.StreamResponse:
         update = await asyncio.to_thread(view.next)
         response = _response(update.text, "application/json")
@@ -198,7 +198,7 @@ class DashboardServer:
         return response
 
     async def _stream(
-        self, request: web.BaseRequest, client: "_Connection", view: RunView
+        self, request: web.BaseRequest, client: _Connection, view: RunView
     ) -> web.StreamResponse:
         if self.streams >= _MAX_STREAMS:
             return _text(503, f"the dashboard is already open in {_MAX_STREAMS} tabs; close one")

@@ -93,7 +93,7 @@ class RunViews:
             self._refresh()
             return self._list_json
 
-    def find(self, id: str) -> "RunView | None":
+    def find(self, id: str) -> RunView | None:
         """Return the view of a run, or None if it is unknown. An id is a path below the root."""
         with self._lock:
             if id not in self._runs:

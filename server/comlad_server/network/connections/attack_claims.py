@@ -88,7 +88,7 @@ def _parse_claim(claim: str) -> _Texts:
     try:
         settings = json.loads(claim)
         return _as_texts(settings) if isinstance(settings, dict) else {}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
 
 

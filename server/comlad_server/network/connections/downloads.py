@@ -65,7 +65,7 @@ class Fetches:
         datasets: DatasetCache,
         final: FinalModelSender,
         dispatcher: Dispatcher,
-        downloads: "Downloads",
+        downloads: Downloads,
         traffic: TrafficCounter,
         observe: Observer,
     ) -> None:

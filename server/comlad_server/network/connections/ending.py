@@ -55,7 +55,7 @@ class FinalModelSender:
     """
 
     def __init__(
-        self, coordinator: Coordinator, dispatcher: Dispatcher, unnotified: "UnnotifiedDevices"
+        self, coordinator: Coordinator, dispatcher: Dispatcher, unnotified: UnnotifiedDevices
     ) -> None:
         self.reports: dict[int, MetricReport] = {}  # the devices' metrics of the model, by id
         self.lost_states: set[int] = set()  # the scripts that evaluate it without their state

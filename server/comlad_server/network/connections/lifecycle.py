@@ -43,7 +43,7 @@ class StreamLifecycle:
     """
 
     streams: StreamTable
-    gate: "JoinGate"
+    gate: JoinGate
     dispatcher: Dispatcher
     traffic: TrafficCounter
     feedback: DeviceFeedback

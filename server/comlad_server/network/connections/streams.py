@@ -186,7 +186,7 @@ class Outbox:
         self,
         devices: tuple[int, ...],
         write: Callable[[bytes], Awaitable[None]],
-        transfer: "TransferCounter",
+        transfer: TransferCounter,
     ) -> None:
         self._devices = devices
         self._transfer = transfer

@@ -57,7 +57,7 @@ class TrainCall:
     peers: Peers
     handshake: Handshake
     lifecycle: StreamLifecycle
-    receiver: "Receiver"
+    receiver: Receiver
     downloads: Downloads
     congestion: CongestionControl
     notices: RunNotices

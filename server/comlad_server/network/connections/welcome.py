@@ -17,7 +17,7 @@ from comlad.wire.arrays import DatasetDigest
 from comlad.wire.control import PROTOCOL
 from comlad.wire.round_fields import encode_permutation
 from comlad.wire.run_id import UNRECORDED_RUN_ID
-from comlad.wire.welcome import T, server_only_keys
+from comlad.wire.welcome import server_only_keys
 from comlad_server.setup.distribution import data_digests_for
 from comlad_server.setup.prepared import PreparedRun
 
@@ -108,7 +108,7 @@ def _encode_local_steps(local: Local) -> pb.LocalSteps | None:
     return steps
 
 
-def _encode_component(registry: Registry[T], part: T) -> pb.Component:
+def _encode_component[T](registry: Registry[T], part: T) -> pb.Component:
     """Encode a component as its kind and settings, without those that devices must not get."""
     table = registry.write(part)
 

@@ -342,7 +342,7 @@ def peer_identity(context: _Context, role: str) -> PeerIdentity | None:
     names = [name.decode("ascii", "replace") for name in properties.get("peer_uri", ())]
     try:
         (identity,) = [parse_identity(name) for name in names]
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         raise MessageError(
             f"the certificate is issued to {', '.join(names)[:200] or 'no name'}, but needs "
             "exactly one name such as urn:comlad:devices:0; create it with comlad keys",

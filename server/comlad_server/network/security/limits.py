@@ -3,11 +3,9 @@
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from comlad.errors import MessageError, Status
-
-Key = TypeVar("Key", bound=Hashable)
 
 # The number of rounds that can be buffered in the connection of a slow device.
 _MAX_UNREAD_ROUNDS = 1000
@@ -153,7 +151,7 @@ class Pause(NamedTuple):
     seconds: float = 0.0
 
 
-class ExponentialBackoff(Generic[Key]):
+class ExponentialBackoff[Key: Hashable]:
     """Imposes pauses on keys such as device ids, doubling from `first_s` up to `longest_s`.
 
     A key that has not been paused for `longest_s` starts again at `first_s`.

@@ -76,7 +76,7 @@ class Selection(NamedTuple):
         patience = self.settings.patience
         return patience is not None and self.evaluations_since_best >= patience
 
-    def after_rollback(self, rollback: RollbackRecord | None) -> "Selection":
+    def after_rollback(self, rollback: RollbackRecord | None) -> Selection:
         """Forget the best model if it comes from a discarded round."""
         if rollback is None or rollback.restored is None or self.best is None:
             return self
@@ -85,7 +85,7 @@ class Selection(NamedTuple):
             return self._replace(best=None, evaluations_since_best=0)
         return self
 
-    def after_server_evaluation(self, state: ServerState, metrics: Metrics) -> "Selection":
+    def after_server_evaluation(self, state: ServerState, metrics: Metrics) -> Selection:
         """Consider a model that the server has evaluated."""
         name = self.settings.monitored
         if name is None or name not in metrics:
@@ -107,7 +107,7 @@ class Selection(NamedTuple):
         departed: Collection[int] = (),
         expects_all: bool = True,
         is_final: bool = False,
-    ) -> "Selection":
+    ) -> Selection:
         """Consider a model that devices have evaluated.
 
         Args:
@@ -166,7 +166,7 @@ class Selection(NamedTuple):
             expected=evaluation.expected,
         )
 
-    def _consider(self, candidate: Best, change: float | None = None) -> "Selection":
+    def _consider(self, candidate: Best, change: float | None = None) -> Selection:
         """Keep the better model. By default, `change` is `candidate.value - best.value`."""
         if self.best is not None:
             if change is None:
@@ -208,7 +208,7 @@ class Selection(NamedTuple):
         }
         return HookState(values, arrays={"model": best.model, "buffers": best.buffers})
 
-    def restored(self, saved: HookState | None) -> "Selection":
+    def restored(self, saved: HookState | None) -> Selection:
         """Return the saved selection, unless the run now selects by a different criterion."""
         if saved is None or saved.values.get("goal") != self._criterion:
             return self

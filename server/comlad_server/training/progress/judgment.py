@@ -42,7 +42,7 @@ class MetricEnds(NamedTuple):
     def finite_values(self) -> list[float]:
         return [value for value in (self.first, self.last, *self.extremes) if value is not None]
 
-    def after_report(self, round: int, value: float | None) -> "MetricEnds":
+    def after_report(self, round: int, value: float | None) -> MetricEnds:
         earlier = self.finite_values
         extremes = (min(earlier), max(earlier)) if earlier else ()
         return MetricEnds(self.first_round, self.first, round, value, extremes)

@@ -92,7 +92,7 @@ def _can_aggregate_mask(aggregation: Aggregation, sparsifier: Compressor) -> boo
     return aggregation.ignores_zero_columns
 
 
-def _mask_stage(dense: RoundAggregator, compressor: Compressor) -> type["_MaskAggregator"]:
+def _mask_stage(dense: RoundAggregator, compressor: Compressor) -> type[_MaskAggregator]:
     """The cheapest of the stages that aggregate only the columns of a shared mask."""
     if not dense.aggregation.accepts_lazy_rows:
         return _MaskAggregator

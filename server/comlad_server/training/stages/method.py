@@ -34,7 +34,7 @@ class Method(DeviceMethod):
     claim_bytes: int = 0  # the size of each reply's sample count, if it needs one
     robust_buffers: bool = True  # buffers get the median of the replies instead of their mean
 
-    def with_live_components(self, copies: ComponentCopies) -> "Method":
+    def with_live_components(self, copies: ComponentCopies) -> Method:
         """The stages for the server's real rounds in one run, which have their own plug-ins."""
         aggregation = copies.of("aggregator", self.aggregator.aggregation)
         step = copies.of("step", self.optimizer.step)

@@ -46,7 +46,7 @@ class CandidateLoss:
         self.results.append(loss if math.isfinite(loss) else math.inf)
         return self.results[-1]
 
-    def restricted_to(self, columns: Columns) -> "CandidateLoss":
+    def restricted_to(self, columns: Columns) -> CandidateLoss:
         """The same loss, for aggregates that have only these coordinates. It shares `results`."""
         return replace(self, columns=columns, width=len(columns))
 

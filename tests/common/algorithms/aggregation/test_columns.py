@@ -53,7 +53,9 @@ def test_reduces_a_part_of_every_sorted_column() -> None:
     vectors = fresh_rng().integers(-9, 9, (4, BLOCK_VALUES)).astype(np.float32)
 
     for columns in (vectors, vectors[:, :9]):
-        sums = map_column_blocks(SortedColumns(lambda kept: kept[0] + kept[1], 1), columns)
+        sums = map_column_blocks(
+            SortedColumns(lambda kept: np.asarray(kept[0] + kept[1]), 1), columns
+        )
         assert (sums == np.sort(columns, axis=0)[1:3].sum(axis=0)).all()
 
 

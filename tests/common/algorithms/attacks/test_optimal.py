@@ -120,7 +120,7 @@ class TestBoth:
 
         vector = attacks(Mean(), 2)[which](view_of(rows))
 
-        factor = 10 * (2**19 - 1)
+        factor = 10.0 * (2**19 - 1)
         way = rows.std(axis=0, ddof=1) if which == 0 else -rows.mean(axis=0)
         if which == 1:
             factor *= np.hypot(1, np.linalg.norm(rows.std(axis=0, ddof=1)) / np.linalg.norm(way))

@@ -72,7 +72,7 @@ def test_batch_equals_single_vectors(
         payloads = compress_all(compressor, vectors, shared_draws(5))
         messages = [(payload.value_bytes, payload.index_bytes) for payload in payloads]
 
-        expected = contents(list(map(compressor.compress, vectors, shared_draws(5))))
+        expected = contents(list(map(compressor.compress, vectors, shared_draws(5), strict=True)))
         assert contents(payloads) == expected
         assert contents(read_all(compressor, messages, dimension, masks)) == expected
 

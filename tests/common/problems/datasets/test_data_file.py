@@ -1,6 +1,7 @@
 """The file with the loaded training data of an attacker."""
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -28,7 +29,10 @@ SCALES = Scales(np.array([0.1, 0.2], np.float32), np.array([1.0, 3.0], np.float3
 def test_keeps_the_training_data_but_not_the_held_out_data(
     tmp_path: Path, encoding: Encoding | None
 ) -> None:
-    train = {"features": np.arange(6, dtype=np.uint8).reshape(3, 2), "sizes": np.array([1, 2])}
+    train: dict[str, Any] = {
+        "features": np.arange(6, dtype=np.uint8).reshape(3, 2),
+        "sizes": np.array([1, 2]),
+    }
     data = Data(train, held_out={"features": np.ones(2)}, encoding=encoding)
     (tmp_path / "data.npz").write_bytes(encode_training_data(data))
 

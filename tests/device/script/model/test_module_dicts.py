@@ -39,7 +39,7 @@ def test_writes_the_same_initial_file_as_a_module_dict(tmp_path: Path) -> None:
 
 def test_loads_modules_tensors_and_arrays_in_place(tmp_path: Path) -> None:
     scale = torch.zeros(1, requires_grad=True)
-    model = gan() | {"scale": scale, "prior": np.zeros(2, np.float32)}
+    model: dict[str, Any] = gan() | {"scale": scale, "prior": np.zeros(2, np.float32)}
     comlad.save_initial(model, tmp_path / "initial")
     shapes = read_layout(tmp_path / "initial").parameters
 

@@ -34,7 +34,7 @@ class OneRun:
     def list(self) -> bytes:
         return b'[{"id": "a b"}]'
 
-    def find(self, id: str) -> "OneRun | None":
+    def find(self, id: str) -> OneRun | None:
         return self if id == "a b" else None
 
     def next(self, seen: int = 0, patience_s: float = 0.0) -> Update:

@@ -72,7 +72,7 @@ class Clock:
     def monotonic(self) -> float:
         return self.now
 
-    def get_running_loop(self) -> "Clock":
+    def get_running_loop(self) -> Clock:
         return self
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Any:

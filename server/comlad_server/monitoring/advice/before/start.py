@@ -69,7 +69,7 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
     try:
         text = model_file(start_from).with_name("model.json").read_text("utf-8")
         saved = Encoding.from_json(json.loads(text))
-    except (OSError, KeyError, TypeError, ValueError):  # the model is a standalone file
+    except OSError, KeyError, TypeError, ValueError:  # the model is a standalone file
         return []
 
     if saved.columns and encoding.columns and saved.columns != encoding.columns:

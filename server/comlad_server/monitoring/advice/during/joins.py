@@ -5,7 +5,6 @@ A device that states no version, role or attack never causes a warning about it.
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TypeVar
 
 from comlad.errors import Notice, join_names
 from comlad.experiment.experiment import Experiment, ExternalAttack
@@ -14,7 +13,6 @@ from comlad_server.records.events.measurements import JoinsNotSaved
 from comlad_server.records.joins import AttackMismatch, JoinRecord, VersionMismatch
 
 _Records = Mapping[int, JoinRecord]
-_Mismatch = TypeVar("_Mismatch", AttackMismatch, VersionMismatch)
 
 # The number of versions, settings, groups of devices or pairs of processes that a warning lists.
 _MAX_NAMED = 4
@@ -150,10 +148,10 @@ class JoinReview:
         devices = sorted(device for ids in by_addresses.values() for device in ids)
         return Notice("duplicate-processes", text, tuple(devices))
 
-    def _describe_groups(
+    def _describe_groups[T: (AttackMismatch, VersionMismatch)](
         self,
-        groups: Sequence[tuple[tuple[_Mismatch, ...], list[int]]],
-        describe: Callable[[Collection[_Mismatch]], str],
+        groups: Sequence[tuple[tuple[T, ...], list[int]]],
+        describe: Callable[[Collection[T]], str],
     ) -> str:
         """One clause for each of the first groups, and one for all remaining devices."""
         clauses = [
@@ -183,9 +181,9 @@ def unsaved_joins_warning(event: JoinsNotSaved) -> Notice:
     return Notice("joins-not-saved", text)
 
 
-def _group_devices(
-    records: _Records, by: Callable[[JoinRecord], tuple[_Mismatch, ...]]
-) -> dict[tuple[_Mismatch, ...], list[int]]:
+def _group_devices[T: (AttackMismatch, VersionMismatch)](
+    records: _Records, by: Callable[[JoinRecord], tuple[T, ...]]
+) -> dict[tuple[T, ...], list[int]]:
     """Group the devices that have the same mismatches. Devices without any are left out."""
     groups = defaultdict(list)
     for device, record in sorted(records.items()):
