@@ -4,7 +4,6 @@ Samples are saved to a file whose name is a digest of its contents. Other proces
 study's cache then treat them like any data file. A function is only registered in this process.
 """
 
-import errno
 import os
 import sys
 from annotationlib import Format
@@ -18,7 +17,7 @@ from typing import Any
 
 from comlad.arrays.torch_internals import copy_module
 from comlad.config.saved import RESOLVED_FILE
-from comlad.errors import ConfigError, brief, describe_exception
+from comlad.errors import ConfigError, describe_exception
 from comlad.plugins.live_functions import register_function
 from comlad.problems.datasets import encode_samples
 from comlad.system.files import discard, write_record
@@ -69,12 +68,6 @@ class PythonObjects:
             for file, key in self._keys.items():
                 message = message.replace(str(file), f"the samples passed as {key}")
             raise ConfigError(message, key=error.key, code=error.code) from error
-        except OSError as error:
-            if error.errno != errno.ENAMETOOLONG:
-                raise
-            problem = f"{brief(error.filename)} is too long for a path"
-            fix = "pass the path of a file instead of its contents"
-            raise ConfigError(f"{problem}; {fix}", code="unreadable") from None
         finally:
             if self._keys:
                 self._remove_unused_files()

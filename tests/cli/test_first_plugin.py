@@ -6,7 +6,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.systems import needs_posix
 
 import comlad
 from comlad.algorithms.aggregation import Aggregation
@@ -99,11 +98,10 @@ def test_a_data_frame_with_categories_is_shown_the_function() -> None:
     assert "def load()" in str(caught.value)
 
 
-@needs_posix("Windows reports a path that is too long as missing")
 def test_the_text_of_a_table_is_not_echoed_as_a_path() -> None:
     problem = {"kind": "logistic-regression", "data": "x,label\n" * 2000}
 
-    with pytest.raises(ConfigError, match="too long for a path") as caught:
+    with pytest.raises(ConfigError, match="instead of its contents") as caught:
         comlad.run(EXPERIMENT, {"problem": problem}, progress=False)
 
     assert len(str(caught.value)) < 300

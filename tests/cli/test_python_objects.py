@@ -245,7 +245,7 @@ class TestNetworks:
     def test_trains_modules_that_deepcopy_mishandles(self) -> None:
         import torch
 
-        for wrap in (torch.jit.script, torch.nn.utils.weight_norm):
+        for wrap in (torch.jit._script.script, torch.nn.utils.weight_norm):
             module = wrap(torch.nn.Linear(4, 2))
 
             result = train(model=module)

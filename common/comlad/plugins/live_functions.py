@@ -20,8 +20,14 @@ from comlad.errors import ConfigError
 
 _DIGITS = 12
 _REFERENCE = re.compile(rf"<python-[0-9a-f]{{{_DIGITS}}}>:\w+")
-# Python keeps these caches and positions in a class. They do not affect its behavior.
-_IGNORED_ATTRIBUTES = ("_abc_impl", "__slotnames__", "__firstlineno__", "__annotations_cache__")
+# Python keeps these caches, positions and annotations in a class. They do not affect its behavior.
+_IGNORED_ATTRIBUTES = (
+    "_abc_impl",
+    "__slotnames__",
+    "__firstlineno__",
+    "__annotate_func__",
+    "__annotations_cache__",
+)
 
 
 class _LiveFunction(NamedTuple):

@@ -93,8 +93,8 @@ def test_is_batch_norm_for_every_kind(torch: Any) -> None:
 
 
 def test_scripted_class_name_is_that_of_the_source(torch: Any) -> None:
-    with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
-        scripted = torch.jit.script(torch.nn.Dropout())
+    with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated, and private
+        scripted = torch.jit._script.script(torch.nn.Dropout())
 
     assert torch_internals.scripted_class_name(scripted) == "Dropout"
     assert torch_internals.scripted_class_name(torch.nn.Dropout()) == ""
@@ -157,7 +157,7 @@ def test_gloo_group_needs_no_default_group(torch: Any, store: Any) -> None:
 
 @pytest.mark.filterwarnings("ignore:.*(deprecated|not supported)")
 def test_copy_module_gives_a_scripted_module_its_own_gradients(torch: Any) -> None:
-    module = torch.jit.script(torch.nn.Linear(2, 1))
+    module = torch.jit._script.script(torch.nn.Linear(2, 1))
     copy = torch_internals.copy_module(module)
 
     copy(torch.ones(2)).backward()

@@ -242,7 +242,7 @@ class TestModule:
         ("counts_all_batches", "conflict", "changes its buffer batches"),
         ("two_outputs", "mismatch", "(2, 2)"),
         ("returns_tuple", "mismatch", "tuple"),
-        ("large_images", "failed", "its inputs' device (mat1 and mat2 shapes"),
+        ("large_images", "failed", "its inputs' device (addmm: mat1 and mat2 shapes"),
         ("large_images", "failed", "of shape (2, 1, 8, 8) on cpu; it must accept this shape"),
         ("nothing_to_train", "missing", "trainable"),
         ("with_argument", "failed", "missing 1 required positional argument"),

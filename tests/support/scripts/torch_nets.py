@@ -127,7 +127,7 @@ def loss_of_each_sample(outputs: torch.Tensor, targets: torch.Tensor) -> torch.T
 
 
 def loss_of_numbers(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-    return F.huber_loss(outputs[:, 0], targets)
+    return F.binary_cross_entropy_with_logits(outputs[:, 0], targets)
 
 
 def failing_loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from comlad.config.checks import install_advice
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 from comlad.plugins.files import is_reference, loaded_function
 from comlad.problems.datasets._array_files import (
     idx_files,
@@ -122,6 +122,10 @@ def _read_fashion_mnist(source: str) -> Samples:
 
 
 def _not_found_error(source: str) -> ConfigError:
+    if "\n" in source:
+        problem = "this is not a path; pass the path of a file instead of its contents"
+        return data_error(brief(Path(source).name), problem, "unreadable")
+
     matches = get_close_matches(Path(source).name, NAMED, n=1)
     hint = f" (did you mean {matches[0]!r}?)" if matches else ""
     fix = f"give a path or one of {', '.join(sorted(NAMED))}"

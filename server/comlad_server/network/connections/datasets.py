@@ -85,7 +85,8 @@ class DatasetCache:
         # The thread keeps the lock even if the peer hangs up, because it cannot be cancelled.
         encoding = asyncio.get_running_loop().run_in_executor(None, self._encode, subsets)
         encoding.add_done_callback(partial(self._finish, subsets))
-        return await asyncio.shield(encoding)
+        await asyncio.wait([encoding])  # unlike `shield`, it never returns before the callback
+        return encoding.result()
 
     def _complete_entry(self, subsets: Sequence[int]) -> _Entry | None:
         entry = self._entries.get(subsets)
