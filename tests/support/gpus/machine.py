@@ -32,7 +32,7 @@ _VISIBLE = "CUDA_VISIBLE_DEVICES"
 _DESCRIBE_TORCH = """
 import json, torch
 counts = {"cuda": torch.cuda.device_count(), "mps": int(torch.backends.mps.is_available())}
-print(json.dumps([counts, torch.__version__, torch.__path__[0], torch.backends.cuda.is_built()]))
+print(json.dumps([counts, torch.__version__, torch.__path__[0]]))
 """
 _CALL_FUNCTION = """
 import importlib, pathlib, pickle, sys
@@ -163,7 +163,6 @@ class _Torch:
     gpu_counts: dict[str, int]
     version: str
     folder: str
-    is_cuda_build: bool
 
 
 @cache
@@ -179,8 +178,6 @@ def _skip_without_stand_in(wanted: str) -> None:
         pytest.skip(f"NOT APPLICABLE: needs {wanted}, and this machine has different GPUs")
     if sys.platform != "linux":
         pytest.skip("needs a GPU, or Linux for the stand-in")
-    if torch.is_cuda_build:
-        pytest.skip("needs a GPU, or a CPU build of PyTorch; see TORCH_INDEX in the Makefile")
     if not shutil.which("g++"):
         pytest.skip("needs a GPU, or g++ to compile the stand-in")
 

@@ -1,4 +1,4 @@
-// The C++ half of stand_in.py. It fills the empty CUDA or MPS slots of a CPU build of PyTorch.
+// The C++ half of stand_in.py. It fills or replaces PyTorch's CUDA or MPS backend.
 // GPU memory is host memory, and every operation runs PyTorch's CPU kernel on it.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/core/LegacyTypeDispatch.h>
@@ -6,6 +6,7 @@
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/detail/MPSHooksInterface.h>
+#include <ATen/native/transformers/attention.h>
 #include <c10/core/CPUAllocator.h>
 #include <torch/library.h>
 #include <unistd.h>
@@ -361,13 +362,23 @@ void register_hooks() {
   if (gpu_type == kMPS) {
     auto create = [](auto...) { return std::make_unique<Hooks<at::MPSHooksInterface>>(); };
     at::MPSHooksRegistry()->Register("MPSHooks", create);
+    // PyTorch refuses two kinds of GPU, so hide the CUDA of a CUDA build.
+    auto no_cuda = [](auto...) { return std::make_unique<at::CUDAHooksInterface>(); };
+    at::CUDAHooksRegistry()->Register("CUDAHooks", no_cuda, REGISTRY_PREFERRED);
   } else {
     auto create = [](auto...) { return std::make_unique<Hooks<at::CUDAHooksInterface>>(); };
-    at::CUDAHooksRegistry()->Register("CUDAHooks", create);
+    at::CUDAHooksRegistry()->Register("CUDAHooks", create, REGISTRY_PREFERRED);
   }
 }
 
+struct IgnoreWarnings : WarningHandler {
+  void process(const Warning&) override {}
+};
+
 void register_operations() {
+  IgnoreWarnings handler;  // PyTorch warns if a kernel is replaced
+  WarningUtils::WarningHandlerGuard guard(&handler);
+
   auto library = new torch::Library(torch::Library::IMPL, "aten", gpu_key, __FILE__, __LINE__);
   for (const auto& name : Dispatcher::singleton().getAllOpNames()) {
     auto op = Dispatcher::singleton().findSchema(name);
@@ -378,7 +389,8 @@ void register_operations() {
     // These operations have one kernel for all backends, which would call the real library.
     bool is_generic =
         is_among(name.name, {"aten::copy_", "aten::convolution", "aten::convolution_backward"});
-    if (is_generic || op->hasKernelForDispatchKey(DispatchKey::CPU)) {
+    bool has_real_kernel = op->hasKernelForDispatchKey(gpu_key);
+    if (is_generic || has_real_kernel || op->hasKernelForDispatchKey(DispatchKey::CPU)) {
       auto kernel = torch::CppFunction::makeFromBoxedFunction<&run_operation>();
       library->impl(toString(name).c_str(), std::move(kernel));
     }
@@ -404,4 +416,6 @@ extern "C" void install(int is_mps, int count) {
   impl::DeviceGuardImplRegistrar(gpu_type, new Guard);
   SetAllocator(gpu_type, &gpu_allocator);
   register_operations();
+  // A CUDA build would ask the real hardware for an attention kernel. This selects the plain one.
+  at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);
 }

@@ -1,7 +1,7 @@
 """A stand-in for CUDA or Apple's MPS that computes on the CPU.
 
-It needs Linux, g++ and a CPU build of PyTorch. Unchanged programs then get tensors whose device is
-"cuda" or "mps". As on real hardware:
+It needs Linux and g++. Unchanged programs then get tensors whose device is "cuda" or "mps". As on
+real hardware:
 
 - The tensors refuse `.numpy()`, mixed devices and, on MPS, float64.
 - Each GPU has its own random generator and its own count of allocated memory.
@@ -19,7 +19,6 @@ speed says nothing about a GPU.
 import ctypes
 import os
 import sys
-import warnings
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from itertools import takewhile
@@ -57,6 +56,8 @@ class _TorchFinder:
         execute = spec.loader.exec_module
 
         def execute_with_stand_in(torch: Any) -> None:
+            # A CUDA build registers its backend here, so that the stand-in can replace it.
+            ctypes.CDLL(os.path.join(spec.submodule_search_locations[0], "lib/libtorch.so"))
             stand_in = _StandIn()  # before PyTorch looks for its backends
             execute(torch)
             stand_in.patch(torch)
@@ -74,7 +75,6 @@ class _StandIn:
         self._is_noisy = bool(os.environ[_NOISE_VARIABLE])
         self._driver_pid: int | None = None
 
-        warnings.filterwarnings("ignore", "Warning only once for all operators")
         self._library = ctypes.CDLL(os.environ[_LIBRARY_VARIABLE])
         self._library.install(self._kind == "mps", self._count)
         self._variable("rounds_to_tf32").value = self._is_noisy
