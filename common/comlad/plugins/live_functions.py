@@ -25,6 +25,7 @@ _IGNORED_ATTRIBUTES = (
     "_abc_impl",
     "__slotnames__",
     "__firstlineno__",
+    "__classdictcell__",
     "__annotate_func__",
     "__annotations_cache__",
 )

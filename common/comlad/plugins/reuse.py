@@ -133,7 +133,8 @@ def _methods(cls: type) -> Iterator[FunctionType]:
             function = getattr(function, wrapped, function)
         if not isinstance(function, FunctionType) or function.__code__.co_filename == "<string>":
             continue
-        if function.__globals__.get("__name__") == cls.__module__:
+        is_annotations = function.__name__ == "__annotate__"  # the compiler generates it
+        if function.__globals__.get("__name__") == cls.__module__ and not is_annotations:
             yield function
 
 

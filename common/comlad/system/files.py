@@ -55,7 +55,7 @@ def open_synced(path: Path, *, in_place: bool = False) -> Iterator[BinaryIO]:
     With `in_place`, an existing file is overwritten without freeing its disk space first. It then
     ends at the position where the block has stopped writing.
     """
-    is_overwritten = in_place and path.exists()
+    is_overwritten = in_place and exists(path)
     with path.open("r+b" if is_overwritten else "w+b") as file:
         yield file
         if is_overwritten:
@@ -126,7 +126,7 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
 
     The contents are flushed to disk, and the file gets the permission bits `mode`.
     """
-    if path.exists() and path.read_bytes() == data:
+    if exists(path) and path.read_bytes() == data:
         return
     # mkstemp uses O_EXCL and mode 600, so other users can never read a private key. On Windows,
     # the file inherits the permissions of its directory instead.
@@ -236,3 +236,19 @@ def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:
     writer.writeheader()
     writer.writerows(rows)
     return text.getvalue()
+
+
+def exists(path: Path) -> bool:
+    """Return False only if a path is known to be missing.
+
+    `Path.exists` also returns False if it cannot tell, as in an unreadable directory. Keys,
+    revocations and saved states must not count as absent in that case.
+
+    Raises:
+        OSError: The system cannot tell whether the path exists.
+    """
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True

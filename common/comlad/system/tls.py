@@ -32,6 +32,7 @@ from comlad.config.checks import (
     unreadable_file_error,
 )
 from comlad.errors import ConfigError, inflected
+from comlad.system.files import exists
 from comlad.system.printable import printable
 
 # The DNS name in the server's certificate. Devices verify this name instead of the address they
@@ -158,7 +159,7 @@ def read_keys(directory: Path, identity: PeerIdentity | None = None) -> TlsCrede
     """
     with error_context("--keys"):
         try:  # the directory may belong to a different user
-            has_certificate = (directory / "cert.pem").exists()
+            has_certificate = exists(directory / "cert.pem")
             source = directory if has_certificate else _find_subdirectory(directory, identity)
         except OSError as error:
             raise unreadable_file_error(directory, error) from error
@@ -208,7 +209,7 @@ def _find_subdirectory(directory: Path, identity: PeerIdentity | None) -> Path:
 
 
 def _read_machine_secret(path: Path) -> str | None:
-    if not path.exists():
+    if not exists(path):
         return None
     secret = read_file(path).strip()
     if not secret.isalnum():

@@ -20,7 +20,7 @@ from comlad.config.arguments import parse_ids
 from comlad.config.checks import require, unreadable_file_error
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.certificates import identity_of
-from comlad.system.files import write_key_file
+from comlad.system.files import exists, write_key_file
 from comlad.system.tls import (
     SERVER_IDENTITY,
     WATCHER_IDENTITY,
@@ -140,7 +140,7 @@ def _remember_replaced(directory: Path, certificate_file: Path) -> None:
     with suppress(ConfigError):  # there may be no valid certificate yet
         pem = to_pem(load_certificate(certificate_file))
         replaced = directory / "replaced.pem"
-        earlier = replaced.read_bytes() if replaced.exists() else b""
+        earlier = replaced.read_bytes() if exists(replaced) else b""
         write_key_file(replaced, earlier + pem)
 
 
@@ -173,7 +173,7 @@ def open_authority(directory: Path, now: datetime, days: int = 365) -> certifica
 
     file = directory / "ca.pem"
     key_file = directory / "ca.key"
-    if file.exists() or key_file.exists():
+    if exists(file) or exists(key_file):
         authority = load_authority(directory)
         if authority.certificate.not_valid_after_utc >= now + timedelta(days=days):
             return authority
@@ -202,12 +202,12 @@ def _needs_key(directory: Path, revoked: Container[int]) -> bool:
     """Return True if a member's directory has no key yet, or a revoked one."""
     file = directory / "cert.pem"
     key_file = directory / "key.pem"
-    if file.exists() and load_certificate(file).serial_number in revoked:
+    if exists(file) and load_certificate(file).serial_number in revoked:
         return True
-    if file.exists() != key_file.exists():
+    if exists(file) != exists(key_file):
         message = f"only one of {file} and {key_file} exists; use --renew to replace both"
         raise ConfigError(message, code="unreadable")
-    return not file.exists()
+    return not exists(file)
 
 
 def revoke_keys(directory: Path, members: str) -> None:
@@ -256,7 +256,7 @@ def revocations(
         write_key_file(file, to_pem(crl))
         _copy_to_server(file)
 
-    if not file.exists():
+    if not exists(file):
         write(key_files.RevocationList())
     previous = key_files.read_revocation_list(file, to_pem(authority.certificate))
     caught = key_files.read_audit_revocations(directory / SERVER_IDENTITY.directory)
@@ -271,7 +271,7 @@ def revocations(
 
 def _copy_to_server(file: Path) -> None:
     server = file.parent / SERVER_IDENTITY.directory
-    if server.exists():
+    if exists(server):
         write_key_file(server / file.name, file.read_bytes())
 
 
@@ -339,11 +339,11 @@ def issued(directory: Path) -> Iterator[x509.Certificate]:
     yield from _signed_certificates(directory)
     for name in sorted(key_directories(directory)):
         file = directory / name / "cert.pem"
-        if file.exists():
+        if exists(file):
             yield load_certificate(file)
 
     replaced = directory / "replaced.pem"
-    if replaced.exists():
+    if exists(replaced):
         try:
             yield from x509.load_pem_x509_certificates(replaced.read_bytes())
         except ValueError as error:

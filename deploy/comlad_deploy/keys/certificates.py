@@ -14,6 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from comlad.config.checks import unreadable_file_error
 from comlad.errors import ConfigError
+from comlad.system.files import exists
 from comlad.system.invitations import deadline_attribute
 from comlad.system.tls import SERVER_NAME, PeerIdentity
 from comlad_server.network.security.key_files import SERIAL_RANDOM_BITS, RevocationList
@@ -130,7 +131,7 @@ def load_authority(directory: Path) -> Authority:
     """Load ca.key and ca.pem; raises ConfigError if they are invalid or do not match."""
     file = directory / "ca.pem"
     key_file = directory / "ca.key"
-    if not file.exists() and not key_file.exists():
+    if not exists(file) and not exists(key_file):
         fix = f"pass the CA's directory, or create a CA with comlad keys {directory} --init"
         raise ConfigError(f"{key_file} does not exist; {fix}", code="unreadable")
 

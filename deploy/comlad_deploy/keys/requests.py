@@ -18,7 +18,7 @@ from comlad.config.arguments import parse_ids
 from comlad.config.checks import read_file, require
 from comlad.errors import ConfigError, ErrorCode
 from comlad.system.certificates import identity_of
-from comlad.system.files import write_key_file, writing
+from comlad.system.files import exists, write_key_file, writing
 from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, TlsCredentials
 from comlad_deploy.keys import certificates
 from comlad_deploy.keys.authority import (
@@ -39,12 +39,12 @@ _RSA_EXPONENT = 65537
 
 def create_request(directory: Path) -> str:
     """Write request.csr, and key.pem unless it exists. Return the key's fingerprint."""
-    if (directory / "ca.key").exists():
+    if exists(directory / "ca.key"):
         raise _refused(directory, "contains a CA; use a separate directory", "--request", "exists")
 
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     key_file = directory / "key.pem"
-    if not key_file.exists():
+    if not exists(key_file):
         write_key_file(key_file, to_pem(certificates.new_key()), 0o600)
 
     subject = x509.Name.from_rfc4514_string("CN=comlad")
@@ -80,7 +80,7 @@ def sign_request(
     now = datetime.now(UTC)
     _check_fingerprint(f"the key in {file}", certificates.fingerprint(key), fingerprint)
     out = file.with_suffix(".crt")
-    if out.exists() and b"PRIVATE KEY" in out.read_bytes():
+    if exists(out) and b"PRIVATE KEY" in out.read_bytes():
         raise _refused(out, "contains a private key; rename the request", "--sign", "exists")
 
     revoked = revocations(directory, now)
@@ -159,7 +159,7 @@ def install_certificate(directory: Path, file: Path, expected: str | None) -> x5
     data = read_file(file)
     ca_file = directory / "ca.pem"
     key_file = directory / "key.pem"
-    if not key_file.exists():
+    if not exists(key_file):
         problem = "does not exist; pass the directory in which this host ran --request"
         raise _refused(key_file, problem, "--install", "unreadable")
 
@@ -173,7 +173,7 @@ def install_certificate(directory: Path, file: Path, expected: str | None) -> x5
         raise _refused(file, problem, "--install", "unreadable") from error
 
     _check_fingerprint(f"the CA in {file}", fingerprint(ca.public_key()), expected)
-    if ca_file.exists() and certificates.load_certificate(ca_file).public_key() != ca.public_key():
+    if exists(ca_file) and certificates.load_certificate(ca_file).public_key() != ca.public_key():
         problem = f"is from a different CA than {ca_file}; run --request in a new directory"
         raise _refused(file, problem, "--install", "conflict")
     if load_key(key_file).public_key() != certificate.public_key():
@@ -183,7 +183,7 @@ def install_certificate(directory: Path, file: Path, expected: str | None) -> x5
     )
 
     key_file.chmod(0o600)
-    if crl is not None and not (directory / "crl.pem").exists():  # an existing list may be newer
+    if crl is not None and not exists(directory / "crl.pem"):  # an existing list may be newer
         write_key_file(directory / "crl.pem", to_pem(crl))
     write_key_file(ca_file, to_pem(ca))
     write_key_file(directory / "cert.pem", to_pem(certificate))

@@ -27,7 +27,7 @@ from comlad.problems import PROBLEMS, Arrays
 from comlad.problems.model_files import BEST, EXPORTED, write_model_directory
 from comlad.rounds.stages.local_update import LocalUpdate
 from comlad.rounds.stages.scripts import ScriptUpdate
-from comlad.system.files import discard, is_held_open, open_private, remove, writing
+from comlad.system.files import discard, exists, is_held_open, open_private, remove, writing
 from comlad.system.resources import available_memory
 from comlad.v1 import training_pb2 as pb
 from comlad.wire.arrays import (
@@ -314,7 +314,7 @@ def _new_run_directory(parent: Path, welcome: Welcome) -> Path:
     stem = f"{safe_name}-{welcome.run_id[:8]}"
     directory = parent / stem
     number = 1
-    while directory.exists() and pending_run(directory) != welcome.run_id:
+    while exists(directory) and pending_run(directory) != welcome.run_id:
         number += 1
         directory = parent / f"{stem}-{number}"
     directory.mkdir(parents=True, exist_ok=True)
@@ -356,7 +356,7 @@ class FinalModelRequest:
         if is_per_run:
             return
         self._pending_run = pending_run(directory)
-        existing = [name for name in (*_SAVED_FILES, EXPORTED, BEST) if (directory / name).exists()]
+        existing = [name for name in (*_SAVED_FILES, EXPORTED, BEST) if exists(directory / name)]
         if existing and self._pending_run is None:
             names = ", ".join(existing)
             message = f"{directory} already contains {names}; choose a different --save"

@@ -4,6 +4,7 @@ Only PyTorch's own process group and variables count. The variables of Slurm and
 their tasks are often separate devices. PyTorch is imported only if the script has imported it.
 """
 
+import multiprocessing
 import os
 import sys
 from collections.abc import Mapping
@@ -24,7 +25,16 @@ def find_communicator(options: Mapping[str, Any]) -> Communicator:
 
     Args:
         options: The connection options of `comlad.join`.
+
+    Raises:
+        ConfigError: `multiprocessing` is importing the script again, in order to start a worker.
     """
+    # That import would join as the same device, and then wait forever for its turn.
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        problem = "a worker process, such as a DataLoader's, has run the script again"
+        fix = 'move the script\'s code under `if __name__ == "__main__":`'
+        raise ConfigError(f"{problem}; {fix}", code="conflict")
+
     if not _has_several_ranks():
         return Communicator()
 

@@ -41,7 +41,7 @@ from comlad.arrays.lazy import LazyVector
 from comlad.arrays.memory import load_mapped
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds.states import DeviceStates, StateHistory
-from comlad.system.files import discard, move, open_synced, state_home, write_record
+from comlad.system.files import discard, exists, move, open_synced, state_home, write_record
 from comlad.system.locks import lock, lock_if_supported
 from comlad.system.portability import PAGE_BYTES, write_uncached
 from comlad.system.run_directory import run_containing
@@ -125,7 +125,7 @@ def has_saved_checkpoint(parent: Path, run_id: str, devices: tuple[int, ...], ro
     try:
         checkpoints = json.loads((directory / _INDEX_FILE).read_bytes()).get("only_checkpoints")
     except FileNotFoundError:  # a process that has not computed any round has nothing to save
-        return directory.exists()
+        return exists(directory)
     except _DAMAGE_ERRORS:
         return False
     return checkpoints is None or round in checkpoints
@@ -143,7 +143,7 @@ class StateFiles:
     def __init__(self, parent: Path, run: str) -> None:
         self.directory = _subdirectory(parent, run)
         self._run_directory = run_containing(parent)
-        if not self.directory.exists():
+        if not exists(self.directory):
             _delete_earlier_runs(parent)
         self._lock = ExitStack()
         try:
@@ -185,7 +185,7 @@ class StateFiles:
     def load(self) -> StateHistory:
         """Load the saved history; return an empty one if it is missing or corrupt."""
         path = self.directory / _INDEX_FILE
-        if path.exists():
+        if exists(path):
             try:
                 history = StateHistory.from_json(json.loads(path.read_bytes()), self._read)
                 self._verify_vectors()
@@ -307,7 +307,7 @@ class StateFiles:
     def _write(self, vector: NDArray[Any]) -> str:
         """Write a vector unless it is already saved, and return its file name."""
         name = self._names.get(id(vector))
-        if name is not None and (self.directory / name).exists():
+        if name is not None and exists(self.directory / name):
             return name
         if vector.ndim == 1 and vector.nbytes > _MAPPED_BYTES:
             return self._write_blocks(LazyVector.of(np.ascontiguousarray(vector)))
@@ -389,8 +389,8 @@ def _delete_earlier_runs(parent: Path) -> None:
         with suppress(OSError):  # a different process may be deleting it
             changed_at = directory.stat().st_mtime
             is_idle = time.time() - changed_at > _ABANDONED_S
-            is_abandoned = is_idle and (directory / _INDEX_FILE).exists()
-            if is_abandoned or (directory / _FINISHED_FILE).exists():
+            is_abandoned = is_idle and exists(directory / _INDEX_FILE)
+            if is_abandoned or exists(directory / _FINISHED_FILE):
                 earlier_runs.append((changed_at, _size_of(directory), directory))
 
     total_bytes = 0

@@ -20,7 +20,7 @@ from comlad.errors import ConfigError
 from comlad.experiment.experiment import Experiment
 from comlad.rng import device_key
 from comlad.rounds.arithmetic import describe_build
-from comlad.system.files import replacing
+from comlad.system.files import exists, replacing
 from comlad.system.portability import sync_directory
 from comlad.version import __version__
 from comlad_server.audit.auditor import Auditor
@@ -76,7 +76,7 @@ def _write_finding(
 ) -> None:
     folder = _finding_folder(directory, finding)
     file = folder / "finding.json"
-    if file.exists():  # this round is being repeated after a restart
+    if exists(file):  # this round is being repeated after a restart
         return
     folder.mkdir(parents=True, exist_ok=True)
 

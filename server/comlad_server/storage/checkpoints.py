@@ -22,6 +22,7 @@ from comlad.experiment.toml_tables import fixed_settings, python_files
 from comlad.plugins.files import import_root
 from comlad.problems import Torch, runs_scripts
 from comlad.problems.datasets import SampleData
+from comlad.system.files import exists
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
 from comlad_server.records.checkpoint_format import (
@@ -191,7 +192,7 @@ class Checkpoints:
         if checkpoint.run is not None:
             header |= checkpoint.run.to_table()
 
-        if not self._directory.exists():
+        if not exists(self._directory):
             self._directory.mkdir()
             sync_directory(self._directory.parent)
         path = checkpoint_path(self._directory.parent, snapshot.round)

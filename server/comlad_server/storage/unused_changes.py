@@ -9,6 +9,7 @@ from comlad.errors import ConfigError
 from comlad.experiment.experiment import Experiment
 from comlad.experiment.saved_paths import without_locations
 from comlad.experiment.toml_tables import write_experiment
+from comlad.system.files import exists
 from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoints import Checkpoint
 from comlad_server.training.progress.best_model import Selection
@@ -35,7 +36,7 @@ def check_changes_are_used(checkpoint: Checkpoint | None, experiment: Experiment
     if checkpoint is None or checkpoint.path is None:
         return
     file = checkpoint.path.parent.parent / "experiment.toml"
-    if not file.exists():
+    if not exists(file):
         return
 
     earlier = read_saved_tables(file.parent)

@@ -62,3 +62,9 @@ def test_reading_the_annotations_of_a_class_keeps_the_reference() -> None:
     cell = "class Model:\n    width: int = 1\nbuild = Model\n"
 
     assert reference_in(cell) == reference_in(cell + "Model.__annotations__")
+
+
+def test_a_named_tuple_has_the_same_reference_in_every_definition() -> None:
+    cell = "import typing\nclass Sizes(typing.NamedTuple):\n    width: int\nbuild = Sizes\n"
+
+    assert reference_in(cell) == reference_in("unrelated = 1\n" + cell)

@@ -142,7 +142,7 @@ def test_checks_the_environment_for_pytorch_before_the_run(bed: Bed) -> None:
     assert "cannot use 2 of 3 hosts" in output
     assert "host-a: it cannot import torch" in output
     assert "as in HOST=~/venv" in output
-    assert "host-b: it has torch 1.13.0, but needs torch>=2.4" in output
+    assert "host-b: it has torch 1.13.0, but needs torch>=2.9" in output
     assert not (bed.laptop.home / "out").exists()
 
 

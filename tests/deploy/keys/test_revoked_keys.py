@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from support.disk import Disk
 from support.expected_errors import raises
+from support.systems import needs_posix
 
 from comlad.errors import ErrorCode
 from comlad_cli.main import main
@@ -64,6 +65,18 @@ def test_revokes_replaced_keys_too(tmp_path: Path) -> None:
     revoke_keys(tmp_path, "0")
 
     assert listed(tmp_path) == {stolen, serial_number(tmp_path / "device-0")}
+
+
+@needs_posix("uses a symbolic link")
+def test_fails_if_it_cannot_tell_whether_a_device_has_a_newer_key(tmp_path: Path) -> None:
+    make_keys(tmp_path, 2)
+    make_keys(tmp_path, 2, renew=True)
+    certificate = tmp_path / "device-1/cert.pem"
+    certificate.unlink()
+    certificate.symlink_to(certificate)  # unlike a lack of permission, this also stops root
+
+    with pytest.raises(SystemExit, match="2"):
+        main(["keys", str(tmp_path), "--revoke", "1"])
 
 
 def test_a_revoked_member_gets_a_new_key(tmp_path: Path) -> None:

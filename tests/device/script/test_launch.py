@@ -1,6 +1,7 @@
 """Which processes count as ranks of a device. test_ranks.py starts real ones."""
 
 import os
+import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -56,6 +57,27 @@ def test_refuses_a_rank_that_lightning_has_started(monkeypatch: pytest.MonkeyPat
 
     with pytest.raises(ConfigError, match="start the script with torchrun"):
         find_communicator({})
+
+
+@pytest.mark.parametrize("has_guard", [False, True])
+def test_refuses_a_worker_that_runs_the_script_again(has_guard: bool, tmp_path: Path) -> None:
+    script = f"""if __name__ == "__main__" or not {has_guard}:
+        import multiprocessing
+        from comlad_device.script._launch import find_communicator
+
+        find_communicator({{}})
+        worker = multiprocessing.Process(target=print)
+        worker.start()
+        worker.join()
+        raise SystemExit(worker.exitcode)
+    """
+    (tmp_path / "train.py").write_text(script)
+
+    command = [sys.executable, str(tmp_path / "train.py")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert (done.returncode == 0) == has_guard
+    assert ("has run the script again" in done.stderr) != has_guard
 
 
 def test_scripts_are_not_ranks_of_the_job_that_runs_comlad(monkeypatch: pytest.MonkeyPatch) -> None:

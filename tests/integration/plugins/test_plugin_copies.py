@@ -49,6 +49,8 @@ class Declared(Rule):
 
 @dataclass(frozen=True)
 class InObject(Rule):
+    unused: float = 1.0  # an annotation must not prevent the reuse
+
     def __post_init__(self):
         object.__setattr__(self, "memory", {"lock": threading.Lock(), "center": 0})
 

@@ -23,7 +23,7 @@ import grpc.aio
 from cryptography import x509
 
 from comlad.errors import ConfigError, MessageError, Notice, Status, log_notice
-from comlad.system.files import remove, replacing
+from comlad.system.files import exists, remove, replacing
 from comlad.system.invitations import acceptance_deadline
 from comlad.system.portability import sync_directory
 from comlad.system.tcp import Address, parse_peer
@@ -91,7 +91,7 @@ class Peers:
 
         if self._directory is not None:
             file = self._directory / "crl.pem"
-            if not file.exists():
+            if not exists(file):
                 notice = Notice(
                     "no-revocation-list",
                     f"{file} is missing, so revoked certificates are accepted; copy it from the CA",
