@@ -4,6 +4,7 @@ All packets between the server and the devices pass through the *relay* (relay.p
 drops or forwards them as the [network] table prescribes.
 """
 
+import pickle
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -78,7 +79,8 @@ class Emulator:
         the name of a method, followed by its arguments.
         """
         try:
-            self._relay.send(request)
+            # A failed `send` leaves a buffer in its traceback, whose cleanup prints an error.
+            self._relay.send_bytes(pickle.dumps(request))
             return self._relay.recv()
         except (EOFError, OSError) as error:
             raise ComladError("the process that emulates [network] has exited") from error
