@@ -33,7 +33,7 @@ from support.system_hosts import installed
 
 THREE_HOSTS = ("host-a", "host-b", "host-c")
 
-_SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+_SYSTEM_PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SUBNET = "10.77.0"
 _FIRST_UID = 47_000
 

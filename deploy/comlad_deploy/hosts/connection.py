@@ -242,6 +242,9 @@ def _remote_command(python: str | None, source_size: int) -> str:
         f"for python in {' '.join(candidates)}; do "
         f'"$python" -I -c "{is_too_old}" </dev/null >/dev/null 2>&1 && '
         f'exec "$python" -I -c "{run_source}" {SILENCE_S}; done; '
+        # The reason is the version of the first Python that exists, or otherwise the shell's error.
+        f"for python in {' '.join(candidates)}; do "
+        f'"$python" -V </dev/null >&2 2>/dev/null && exit {_NO_PYTHON}; done; '
         f'"$python" -V </dev/null >&2; exit {_NO_PYTHON}'
     )
     # The login shell may be csh or fish. Single quotes mean the same in all shells, as long as they

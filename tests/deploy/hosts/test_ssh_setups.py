@@ -93,12 +93,12 @@ def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, cache
         bed.laptop.configure_ssh("unknown-key", "HostKeyAlias a-stranger")
         bed["password"].write(".ssh/authorized_keys", "")
         bed["password"].start_sshd("PasswordAuthentication yes")
-        old_python = '#!/bin/sh\n[ "$1" = -V ] && echo Python 3.13.0\nexit 1\n'
-        bed["old-python"].write("python", old_python, mode=0o755)
+        old_python = '#!/bin/sh\n[ "$1" = -V ] && exec echo Python 3.13.0\nexit 1\n'
+        bed["old-python"].write("env/bin/python", old_python, mode=0o755)
         bed["read-only"].home.chmod(0o555)
         bed.laptop.block(bed["walled"], "REJECT")
         bed["walled"].start_sshd("AllowTcpForwarding no")
-        hosts = bed.names.replace("old-python", "old-python=~/python") + ",nowhere"
+        hosts = bed.names.replace("old-python", "old-python=~/env") + ",nowhere"
 
         output = refusal_of(bed, SIX_DEVICES, hosts=hosts)
 
