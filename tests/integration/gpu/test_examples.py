@@ -60,7 +60,8 @@ def test_fsdp_uses_gpus_if_pytorch_has_nccl(tmp_path: Path) -> None:
     metrics, errors = train(machine, "--set=rounds=3", "--set=devices.count=1")
 
     assert metrics["accuracy"] > 0.5
-    assert ("computes on GPU" in errors) == torch.distributed.is_nccl_available()
+    has_nccl = machine.python("import torch; print(torch.distributed.is_nccl_available())")
+    assert ("computes on GPU" in errors) == ("True" in has_nccl)
 
 
 def test_the_trainer_uses_one_gpu_and_no_network_for_a_local_model(tmp_path: Path) -> None:

@@ -86,6 +86,7 @@ class _StandIn:
         else:
             self._patch_cuda(torch)
             self._patch_cuda_memory(torch.cuda)
+        torch.distributed.distributed_c10d._NCCL_AVAILABLE = False
         self._patch_storages(torch)
         self._patch_determinism(torch)
 
