@@ -8,6 +8,7 @@ import ctypes
 import gc
 import mmap
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -28,7 +29,15 @@ MAX_KEPT_BYTES = 2**25
 
 def skip_collection_at_exit() -> None:
     """Skip the garbage collection at exit, which takes 0.1 s or more."""
-    atexit.register(gc.freeze)
+    atexit.register(_freeze_at_exit)
+
+
+def _freeze_at_exit() -> None:
+    # PyTorch's CUDA build imports Triton, which reports its uncollected objects as leaks.
+    if "triton" in sys.modules:
+        gc.unfreeze()
+    else:
+        gc.freeze()
 
 
 def collect_less_often(connections: int) -> None:
