@@ -1,7 +1,11 @@
 """Train a MONAI U-Net with the Dice loss to segment synthetic scans."""
 
+# ruff: noqa: E402 (MONAI must be imported after the workaround)
 import numpy as np
 import torch
+
+torch.jit.interface = lambda cls: cls  # MONAI 1.6 uses this decorator, which PyTorch 2.16 removed
+
 from monai.data import DataLoader, Dataset, create_test_image_2d
 from monai.losses import DiceLoss
 from monai.metrics import DiceMetric
