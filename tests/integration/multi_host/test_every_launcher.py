@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib.metadata import version
 from pathlib import Path
 from threading import Thread
 
@@ -125,9 +126,7 @@ def torch_requirement() -> Iterator[str]:
 
     A directory in PIP_FIND_LINKS is served to the build. PIP_EXTRA_INDEX_URL reaches it anyway.
     """
-    import torch
-
-    requirement = f"torch=={torch.__version__}"
+    requirement = f"torch=={version('torch')}"  # PyPI lacks the suffix of `torch.__version__`
     wheels = os.environ.get("PIP_FIND_LINKS", "")
     if not os.path.isdir(wheels):
         yield requirement
