@@ -38,6 +38,9 @@ install_windows() {
   require micromamba uv wine ld
   install_interpreter win-64
   add_random_generator
+  # Wine 8 lacks the functions behind WMI and CopyFile2. Python has a fallback for each.
+  rm "$root/base/DLLs/_wmi.pyd"
+  echo "import _winapi; del _winapi.CopyFile2" >"$root/base/Lib/sitecustomize.py"
 
   # These parts of Wine would open windows, or slow down every access to a file.
   local unused=mountmgr.sys,mscoree,mshtml,winedbg.exe,winemenubuilder.exe
