@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import MISSING, is_dataclass
 from functools import cache, reduce
 from types import UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 from docs.site.docstrings import parameter_meanings, summary_of
 from pydantic import BaseModel, ConfigDict, Field, create_model
@@ -269,7 +269,7 @@ def _with_placeholders(hint: Any) -> Any:
     """Replace nested tables with empty models, for which pydantic writes references."""
     origin = get_origin(hint)
     arguments = get_args(hint)
-    if origin in (Union, UnionType):
+    if origin is UnionType:
         return reduce(operator.or_, map(_with_placeholders, arguments))
     if origin is tuple:
         return origin[_with_placeholders(arguments[0]), ...]

@@ -103,6 +103,15 @@ class TestSamples:
 
         assert result.metrics["accuracy"] == np.mean(predicted_labels("a", X[60:90]) == Y[60:90])
 
+    def test_may_come_from_a_function_with_unimported_annotations(self) -> None:
+        variables = {"__name__": "__main__", "samples": (X[90:], Y[90:])}
+        exec("def load() -> OnlyForTypeCheckers: return samples", variables)
+        changes = {"problem.validation": variables["load"], "aggregator.kind": "validated-weights"}
+
+        result = comlad.run(experiment(data=(X[:90], Y[:90])), changes, out="a")
+
+        assert result.metrics["loss"] < result.summary["initial"]["loss"]
+
     def test_match_columns_by_name(self) -> None:
         reordered = TABLE[[*"dcba"]][80:]
         tables = experiment(data=(TABLE[:80], NAMES[:80]), test=(reordered, NAMES[80:]))

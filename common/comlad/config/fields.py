@@ -19,7 +19,6 @@ from typing import (
     Any,
     Literal,
     NamedTuple,
-    Union,
     cast,
     get_args,
     get_origin,
@@ -135,7 +134,7 @@ def _convert(key: str, value: object, hint: Any) -> Any:
     arguments = get_args(hint)
     is_bool = isinstance(value, bool)  # in Python, a bool is also an int
 
-    if origin in (Union, UnionType):
+    if origin is UnionType:
         for option in arguments:
             try:
                 return _convert(key, value, option)
@@ -188,7 +187,7 @@ def _describe(hint: Any) -> str:
     """Describe a type for an error message, such as "an integer or a string"."""
     origin = get_origin(hint)
     arguments = get_args(hint)
-    if origin in (Union, UnionType):
+    if origin is UnionType:
         options = [option for option in arguments if option is not NoneType]
         if float in options and int in options:  # "a number" includes the integers
             options.remove(int)

@@ -121,7 +121,8 @@ def join(
     Raises:
         ConfigError: The model does not match the server's, a frozen tensor differs from the initial
             model's, a pattern matches no tensor, or `state` contains an unsupported value, a
-            privacy accountant, or an optimizer that trains a tensor outside the model.
+            privacy accountant, or an optimizer that trains a tensor outside the model. Also raised
+            if a worker process runs the script again, because it has no `__main__` guard.
         ComladError: The server cannot be reached or refuses the device. Iterating over the run and
             `Round.send` raise this too.
     """

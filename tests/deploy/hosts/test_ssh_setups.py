@@ -88,26 +88,30 @@ def test_hosts_behind_one_jump_host_do_not_share_a_connection(bed: Bed, jump: st
 
 
 def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, caches: Path) -> None:
-    names = ["unknown-key", "password", "old-python", "read-only", "walled"]
+    names = ["unknown-key", "password", "old-python", "old-env", "read-only", "walled"]
     with ssh_bed(tmp_path, names, cache=caches / "laptop") as bed:
         bed.laptop.configure_ssh("unknown-key", "HostKeyAlias a-stranger")
         bed["password"].write(".ssh/authorized_keys", "")
         bed["password"].start_sshd("PasswordAuthentication yes")
         old_python = '#!/bin/sh\n[ "$1" = -V ] && exec echo Python 3.13.0\nexit 1\n'
-        bed["old-python"].write("env/bin/python", old_python, mode=0o755)
+        bed["old-python"].write("python", old_python, mode=0o755)
+        bed["old-env"].write("env/bin/python", old_python, mode=0o755)
         bed["read-only"].home.chmod(0o555)
         bed.laptop.block(bed["walled"], "REJECT")
         bed["walled"].start_sshd("AllowTcpForwarding no")
-        hosts = bed.names.replace("old-python", "old-python=~/env") + ",nowhere"
+        hosts = bed.names.replace("old-python", "old-python=~/python")
+        hosts = hosts.replace("old-env", "old-env=~/env") + ",nowhere"
+        seven_devices = SIX_DEVICES | {"devices": SIX_DEVICES["devices"] | {"count": 7}}
 
-        output = refusal_of(bed, SIX_DEVICES, hosts=hosts)
+        output = refusal_of(bed, seven_devices, hosts=hosts)
 
         wait_until(lambda: not leftovers(bed), "the end of all processes")
-    _, error = output.split("comlad: cannot use 6 of 6 hosts:\n")
+    _, error = output.split("comlad: cannot use 7 of 7 hosts:\n")
     reasons = dict(re.findall(r"^  (\S+): (.*)", error, re.MULTILINE))
     assert "Host key verification failed; run ssh unknown-key once" in reasons["unknown-key"]
     assert "needs no password" in reasons["password"]
     assert "no Python 3.14 or newer (Python 3.13.0)" in reasons["old-python"]
+    assert reasons["old-env"] == reasons["old-python"].replace("old-python", "old-env")
     assert "cannot install comlad in" in reasons["read-only"]
     assert "AllowTcpForwarding" in reasons["walled"]
     assert "Could not resolve hostname" in reasons["nowhere"]

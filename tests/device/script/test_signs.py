@@ -11,7 +11,7 @@ from support.notices import only_notice
 from comlad.arrays.tensors import total_size, views
 from comlad.errors import Notice
 from comlad.rounds.stages.signs import Signs
-from comlad_device.script._signs import SignGuard
+from comlad_device.script._signs import SignGuard, _default_decay
 from comlad_device.script.model.tensors import ModelTensors
 
 pytestmark = pytest.mark.torch
@@ -246,3 +246,10 @@ class TestWarnings:
         script.train(optimizer)
 
         assert [each.text[:18] for each in script.warnings] == ["weight_decay = 0.1"] * count
+
+
+def test_reads_the_default_decay_despite_unimported_annotations() -> None:
+    variables: dict[str, Any] = {}
+    exec("class Custom:\n def __init__(self, weight_decay: Unimported = 0.1): ...", variables)
+
+    assert _default_decay(variables["Custom"]()) == 0.1
