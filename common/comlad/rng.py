@@ -47,6 +47,7 @@ class RandomStream(IntEnum):
     TRACE_POSITIONS = 16  # the positions at which the devices start to replay a link trace
     LOSS_ALARM = 17  # the samples on which an audited run measures the loss after each step
     INFLUENCE = 18  # the rounds and columns that measure influence, in single-process runs only
+    AGGREGATOR_KEY = 19  # the history filter's sketch, if comlad starts every device locally
 
 
 class DeviceRandomStream(IntEnum):

@@ -43,7 +43,8 @@ def check_blockwise_aggregator(rule: Aggregator, n: int, f: int) -> None:
         for columns in _BLOCKS:
             rows = _lazy_rows(vectors[:, columns])
             out = np.empty(columns.stop - columns.start)
-            parts.append(aggregation.aggregate_lazy_rows(rows, _trial_context(n, f), out))
+            aggregation.aggregate_lazy_rows(rows, _trial_context(n, f), out)
+            parts.append(out)
         _require_equal(rule, np.hstack(parts), rule(vectors, _trial_context(n, f)))
 
 

@@ -206,6 +206,7 @@ def _aggregator_input(
         load_tensors=lambda: method.tensors,
         reports=[] if measure_influence else None,  # the aggregator appends its coefficients
         influence_seed=influence_seed or 0,
+        key=method.aggregator_key,
     )
     if validation_loss is not None:
         loss = _candidate_loss(validation_loss, method, state, buffers, round=plan.round)

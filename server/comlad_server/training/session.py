@@ -57,6 +57,7 @@ class Session:
     Args:
         script_versions: The versions of the scripts in this process, by device id.
         entropy: The source of secret draws, which a server must pass; see `HookContext`.
+        secret_key: The aggregator's key, which must not change in a run (default: from the seed).
         defers_evaluation: Leave `Progress.initial_evaluation` to the caller.
 
     Attributes:
@@ -77,9 +78,11 @@ class Session:
         *,
         script_versions: Mapping[int, str] | None = None,
         entropy: Entropy | None = None,
+        secret_key: bytes | None = None,
         defers_evaluation: bool = False,
     ) -> None:
         method = job.method.with_live_components(ComponentCopies())
+        method = replace(method, secret_key=secret_key)
         if snapshot is None:
             start = new_run(job, method, entropy)
         else:

@@ -37,7 +37,7 @@ _CONTEXTS: dict[str, list[dict[str, Any]]] = {
         {"attack": {"kind": "model-negation"}},
         {"step": {"kind": "streaming-sgd", "learning_rate": 1e-4}},
     ],
-    "aggregators": [_AUDITED, _WEIGHTED],
+    "aggregators": [_AUDITED, _WEIGHTED, _COMMON_MASK],
     "preaggregators": [_AUDITED, _WEIGHTED],
     "estimators": [_COMMON_MASK, _COMMON_MASK | _AUDITED],
     "codings": [_AUDITED | {"compressor": None}],

@@ -27,6 +27,7 @@ from comlad.algorithms.aggregation._distances import (
     norms_and_distances_to,
     squared_distances_to,
 )
+from comlad.algorithms.aggregation._history_filter import HistoryFilter
 from comlad.algorithms.aggregation._influence import influences
 from comlad.algorithms.aggregation._interface import (
     Aggregator,
@@ -36,7 +37,9 @@ from comlad.algorithms.aggregation._interface import (
     Context,
     PreAggregator,
     PreAggregatorCapabilities,
+    SharedMask,
     SparseAggregator,
+    States,
     UsesTrustedDevice,
     states_from_arrays,
     states_to_arrays,
@@ -92,7 +95,9 @@ __all__ = [
     "PreAggregatorCapabilities",
     "RowMeter",
     "Rows",
+    "SharedMask",
     "SparseAggregator",
+    "States",
     "TrimmedMean",
     "UsesTrustedDevice",
     "Vectors",
@@ -123,6 +128,7 @@ AGGREGATORS: Registry[Aggregator] = Registry(
         "faba": FABA,
         "fltrust": FLTrust,
         "geometric-median": GeometricMedian,
+        "history-filter": HistoryFilter,
         "krum": Krum,
         "majority-vote": MajorityVote,
         "maximum-correntropy": MaximumCorrentropy,

@@ -48,6 +48,13 @@ class ReportedCoefficients(NamedTuple):
     previous: float = 0.0
 
 
+class SharedMask(NamedTuple):
+    """The ascending `columns` that all devices have sent, among `dimension` coordinates."""
+
+    columns: NDArray[np.integer]
+    dimension: int
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Context:
     """The inputs of an aggregator other than the vectors.
@@ -69,6 +76,9 @@ class Context:
             requires `uses_validation`.
         load_tensors: The source of `tensors`.
         influence_seed: Selects the columns of long vectors in which influence is measured.
+        mask: Set if the vectors contain only the columns of the round's shared mask.
+        key: 16 bytes that stay the same throughout a run. They derive from the seed if comlad has
+            started every device on the server's machine, and are otherwise secret.
     """
 
     f: int
@@ -81,6 +91,8 @@ class Context:
     validation_loss: Callable[[Floats], float] = _no_validation_loss
     load_tensors: TensorSource = NO_MODEL
     influence_seed: int = 0
+    mask: SharedMask | None = None
+    key: bytes = field(default=bytes(16), repr=False)
 
     @property
     def tensors(self) -> NamedTensors:
@@ -203,6 +215,9 @@ class AggregatorCapabilities(SharedCapabilities):
         blockwise: `__call__` treats each coordinate independently, and draws no random numbers. It
             may then be called on blocks of columns, in several threads at once, so that the server
             never builds the matrix of a large model.
+        weighs_rows: The result is Σ c_i x_i. `coefficients(vectors, context)` returns the c_i,
+            shape (n,), and the new states, and replaces `__call__`. `vectors` may be the lazy
+            matrix `Rows`, so that the server never builds the matrix of a large model.
         reduces_columns: `column_reducer(n, f)` returns a `ColumnReducer`, which replaces `__call__`
             for unweighted vectors.
         sparse: The class is a `SparseAggregator`.
@@ -215,6 +230,7 @@ class AggregatorCapabilities(SharedCapabilities):
 
     uses_state: bool = need()
     blockwise: bool = promise()
+    weighs_rows: bool = shortcut(bypasses=["__call__"], requires=["coefficients"])
     reduces_columns: bool = shortcut(bypasses=["__call__"], requires=["column_reducer"])
     sparse: bool = shortcut(bypasses=["__call__"], requires=["aggregate_sparse"])
     plain_mean: bool = promise()
@@ -227,6 +243,9 @@ class AggregatorCapabilities(SharedCapabilities):
                 "an aggregator with uses_previous, uses_state or uses_validation needs whole "
                 "vectors; remove blockwise"
             )
+            raise ConfigError(message, code="conflict")
+        if self.weighs_rows and not self.uses_state:
+            message = "weighs_rows=True requires uses_state=True; declare both"
             raise ConfigError(message, code="conflict")
 
 

@@ -7,7 +7,9 @@ counts from `context.weights`. The `kappa` methods return the robustness coeffic
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Annotated, Literal
 
 import numpy as np
@@ -340,18 +342,30 @@ class CAF(NeedsHonestMajority):
         n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         weights = as_factors(context.weights, len(vectors))[rows]
+        weights = filter_weights([np.asarray(gram)], weights, min_total=n - 2 * context.f)
+        return context.combine(weights / weights.sum(), vectors, rows)
 
-        best_weights = weights
-        lowest_eigenvalue = math.inf
-        while weights.sum() > n - 2 * context.f:
-            eigenvalue, scores = _outlier_scores(np.asarray(gram), weights)
-            if eigenvalue < lowest_eigenvalue:
-                lowest_eigenvalue = eigenvalue
-                best_weights = weights
-            if not scores.any():  # all remaining vectors are equal
-                break
-            weights = weights * (1 - scores)
-        return context.combine(best_weights / best_weights.sum(), vectors, rows)
+
+def filter_weights(grams: Sequence[Floats], weights: Floats, min_total: int) -> Floats:
+    """Run the steps of `CAF`, and return the weights c_i with the lowest eigenvalue, shape (n,).
+
+    Args:
+        grams: Gram matrices of the same n devices. Each step uses the matrix with the largest λ.
+        weights: The initial c_i.
+        min_total: The steps end when Σ c_i has fallen to this value.
+    """
+    best_weights = weights
+    lowest_eigenvalue = math.inf
+    while weights.sum() > min_total:
+        steps = [_outlier_scores(gram, weights) for gram in grams]
+        eigenvalue, scores = max(steps, key=itemgetter(0))
+        if eigenvalue < lowest_eigenvalue:
+            lowest_eigenvalue = eigenvalue
+            best_weights = weights
+        if not scores.any():  # all remaining vectors are equal
+            break
+        weights = weights * (1 - scores)
+    return best_weights
 
 
 def _outlier_scores(gram: Floats, weights: Floats) -> tuple[float, Floats]:

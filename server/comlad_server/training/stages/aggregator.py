@@ -20,6 +20,7 @@ from comlad.algorithms.aggregation import (
     NormOverflowError,
     RowMeter,
     Rows,
+    SharedMask,
     SparseAggregator,
     Vectors,
     states_to_arrays,
@@ -189,16 +190,17 @@ class RoundAggregator:
             aggregation.aggregate_lazy_rows, rows, context, out, rounds_like_array=rounds_like_array
         )
         if not needs_distances:
-            return Aggregate(aggregate(), is_scratch=True)
+            values, states = aggregate()
+            return Aggregate(values, is_scratch=True, state=states_to_arrays(states))
 
         if aggregation.is_plain_vote:  # it is measured in a small sample of the columns
-            values = aggregate()
+            values, states = aggregate()
             measures = measure_matrix(aggregation, rows, values, context)
         else:
             meter = RowMeter(rows)
-            values = aggregate(observe=meter.add)
+            values, states = aggregate(observe=meter.add)
             measures = measure_rows(aggregation, rows, values, context, meter)
-        return Aggregate(values, is_scratch=True, measures=measures)
+        return Aggregate(values, is_scratch=True, measures=measures, state=states_to_arrays(states))
 
     def _aggregate_sparse(
         self, vectors: Sequence[SparseVector], context: Context, needs_distances: bool
@@ -236,7 +238,11 @@ class RoundAggregator:
     ) -> Aggregate:
         columns = vectors.columns
         load_all = context.load_tensors
-        context = replace(context, load_tensors=lambda: load_all().restricted_to(columns))
+        context = replace(
+            context,
+            mask=SharedMask(columns, self.width),
+            load_tensors=lambda: load_all().restricted_to(columns),
+        )
         if context.previous is not None:
             context = replace(context, previous=context.previous[columns])
         if isinstance(context.validation_loss, CandidateLoss):

@@ -1,6 +1,6 @@
 """`Method`: all stages of a round, and properties that depend on several of them."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import cast
 
@@ -17,6 +17,7 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.estimators import aggregates_messages
 from comlad.plugins.copies import ComponentCopies
+from comlad.rng import RandomStream, server_key
 from comlad.rounds.stages.method import DeviceMethod
 from comlad_server.training.stages.aggregator import RoundAggregator
 from comlad_server.training.stages.downlink import DownlinkStage
@@ -31,6 +32,7 @@ class Method(DeviceMethod):
     aggregator: RoundAggregator
     optimizer: ServerOptimizer
     seed: int  # the seed of the server's random streams
+    secret_key: bytes | None = field(default=None, repr=False)  # see `aggregator_key`
     claim_bytes: int = 0  # the size of each reply's sample count, if it needs one
     robust_buffers: bool = True  # buffers get the median of the replies instead of their mean
 
@@ -45,6 +47,11 @@ class Method(DeviceMethod):
             aggregator=replace(self.aggregator, aggregation=aggregation),
             optimizer=replace(self.optimizer, step=step),
         )
+
+    @cached_property
+    def aggregator_key(self) -> bytes:
+        """The aggregator's `context.key`: the run's secret key, or otherwise one from the seed."""
+        return self.secret_key or server_key(self.seed, RandomStream.AGGREGATOR_KEY)
 
     @property
     def extra_bytes(self) -> int:

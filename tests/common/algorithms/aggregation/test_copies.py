@@ -165,5 +165,6 @@ def test_all_other_aggregators_are_tested() -> None:
         "bulyan",
         "fltrust",  # its trusted vector has no copies; see test_fltrust.py
         "smea",
+        "history-filter",
         "validated-weights",  # it has one score per device; see test_validated.py
     }

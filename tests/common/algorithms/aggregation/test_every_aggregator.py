@@ -36,6 +36,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
     ({"kind": "smea"}, 100, 20),
     ({"kind": "monna", "trusted": 0}, 4, 2),
     ({"kind": "fltrust", "trusted": 0}, 0, 0),
+    ({"kind": "history-filter"}, 4, 2),
     ({"kind": "validated-weights"}, 4, 2),
     ({"kind": "faba"}, 4, 2),
     ({"kind": "caf"}, 4, 2),
@@ -64,7 +65,7 @@ def as_counted(table: dict[str, Any], values: Any) -> Any:
 
 
 def test_has_a_sample_of_every_kind() -> None:
-    needs_server = {"validated-weights"}  # see test_validated.py
+    needs_server = {"history-filter", "validated-weights"}  # these have their own tests
     assert {table["kind"] for table in RULES} == AGGREGATORS.builtin.keys() - needs_server
     assert {table["kind"] for table in PREAGGREGATIONS} == set(PREAGGREGATORS.builtin)
     assert {table["kind"] for table, *_ in IMPOSSIBLE} == {

@@ -158,7 +158,7 @@ def test_reads_rows_from_their_receive_buffers() -> None:
     aggregation = Aggregation.of(NNM)
     rows = Rows([(None, vector) for vector in vectors], 101, vectors.dtype)
 
-    result = aggregation.aggregate_lazy_rows(rows, context(F), np.empty(101))
+    result, _ = aggregation.aggregate_lazy_rows(rows, context(F), np.empty(101))
 
     np.testing.assert_allclose(result, aggregation(vectors, context(F)), atol=1e-13)
 

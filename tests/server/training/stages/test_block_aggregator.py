@@ -61,7 +61,7 @@ def test_rows_give_the_aggregate_of_their_matrix(
     width = matrix.shape[1]
     context = Context(1, fresh_rng, weights=weights and np.array(weights))
 
-    found = aggregation.aggregate_lazy_rows(
+    found, _ = aggregation.aggregate_lazy_rows(
         Rows(vectors, width, matrix.dtype), context, np.empty(width)
     )
 
@@ -89,7 +89,7 @@ def test_mixed_rows_give_the_aggregate_of_their_matrix(
     aggregation = Aggregation.of(NNM | {"kind": rule})
     context = Context(f, fresh_rng)
 
-    found = aggregation.aggregate_lazy_rows(rows, context, np.empty(matrix.shape[1]))
+    found, _ = aggregation.aggregate_lazy_rows(rows, context, np.empty(matrix.shape[1]))
 
     np.testing.assert_allclose(found, aggregation(matrix, context), atol=1e-13)
 
@@ -223,7 +223,7 @@ def test_rows_can_have_the_bits_of_their_matrix(before: list[str]) -> None:
     context = Context(2, fresh_rng)
 
     out = np.empty(matrix.shape[1])
-    found = aggregation.aggregate_lazy_rows(rows, context, out, rounds_like_array=True)
+    found, _ = aggregation.aggregate_lazy_rows(rows, context, out, rounds_like_array=True)
 
     assert np.array_equal(found, aggregation(matrix, context))
 
@@ -233,7 +233,7 @@ def test_mixing_finds_the_neighbors_of_the_clipped_rows() -> None:
     rows = Rows([(None, np.array([value])) for value in (12.0, 1.0, 1.0, -1.0)], 1, np.dtype(float))
     aggregation = Aggregation.of(NNM | {"before": [{"kind": "arc"}, {"kind": "nnm"}]})
 
-    found = aggregation.aggregate_lazy_rows(rows, Context(1, fresh_rng), np.empty(1))
+    found, _ = aggregation.aggregate_lazy_rows(rows, Context(1, fresh_rng), np.empty(1))
 
     assert found == pytest.approx([1])
 
