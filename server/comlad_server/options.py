@@ -46,6 +46,7 @@ class ServerOptions:
     stay_s: float | None = 0.0  # None with --hold
     overwrite: bool = False
     congestion: str = AUTO
+    has_local_devices: bool = False  # a launcher has started every device on this machine
 
     def __post_init__(self) -> None:
         check_address("--listen", self.listen)

@@ -44,6 +44,7 @@ from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.checkpoints import Checkpoint, find_checkpoint
 from comlad_server.storage.output_directory import finished_summary
 from comlad_server.storage.result_files import ResultFiles, restore_models
+from comlad_server.storage.run_file import new_secret_key
 from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
@@ -143,6 +144,7 @@ async def serve(
             checkpoint,
             resume=options.resume,
             overwrite=options.overwrite,
+            secret_key=None if options.has_local_devices else new_secret_key(experiment),
             checkpoint_every=options.checkpoint_every,
         )
         del checkpoint  # the session frees its models

@@ -40,6 +40,7 @@ from comlad_server.storage.output_directory import (
     has_script_model,
     resumed_experiment,
 )
+from comlad_server.storage.run_file import read_secret_key
 
 logger = logging.getLogger(__name__)
 
@@ -118,7 +119,8 @@ def _run(
         check_replayable(experiment)
         with error_context("--replay"):
             recorded = participation_in(replay, experiment.devices.count, rounds)
-        settings = replace(settings, participation=recorded)
+        secret_key = read_secret_key(replay.parent)
+        settings = replace(settings, participation=recorded, secret_key=secret_key)
         # Read the recorded rounds now, because the run may overwrite their file.
         undecoded = undecoded_in(replay, rounds)
         experiment = with_former_members(experiment, recorded)

@@ -21,6 +21,7 @@ from comlad.config.saved import RESOLVED_FILE, read_saved_tables, was_edited
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment.experiment import Experiment, ExternalAttack
 from comlad.experiment.toml_tables import read_experiment
+from comlad.rounds.predicted_uplink import tracks_aggregator
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_deploy.scripts import begin_period, running_scripts
 from comlad_device.launcher.process import OutdatedScriptError
@@ -33,7 +34,7 @@ from comlad_server.records.round_record import (
 )
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
-from comlad_server.storage.run_file import RunInfo
+from comlad_server.storage.run_file import RunInfo, read_secret_key
 
 logger = logging.getLogger(__name__)
 
@@ -132,6 +133,7 @@ def replay_run(run: RunReader) -> ReplayResult:
         raise ConfigError(message, key="devices.command", code="missing")
 
     recorded_run = RunInfo.of_summary(run.final_summary())
+    recorded_run = replace(recorded_run, secret_key=read_secret_key(run.directory))
     try:
         replayed = _replay_rounds(prepared, participation, recorded_run)
     except OutdatedScriptError as error:
@@ -173,7 +175,9 @@ def _replay_rounds(
         running_scripts(prepared, run=replay),
         closing_attack(prepared.experiment.attack),
     ):
-        simulation = Simulation(prepared, participation=participation)
+        simulation = Simulation(
+            prepared, participation=participation, secret_key=recorded_run.secret_key
+        )
         for round in range(len(participation)):
             if round in periods:
                 begin_period(prepared, replay.id, periods[round])
@@ -224,7 +228,8 @@ def attackers_have_state(experiment: Experiment) -> bool:
     simulates = is_omniscient and experiment.device_state.on_devices
     uses_uplink = AttackCapabilities.of(experiment.attack).uses_uplink
     predicts = uses_uplink and experiment.device_state.is_stateful
-    return isinstance(experiment.attack, StatefulAttack) or bool(simulates or predicts)
+    has_own_state = isinstance(experiment.attack, StatefulAttack)
+    return has_own_state or tracks_aggregator(experiment.attack) or bool(simulates or predicts)
 
 
 def check_replayable(experiment: Experiment) -> None:

@@ -94,6 +94,7 @@ class RunSettings:
         dashboard: Whether to serve the dashboard on localhost. `DashboardServed` has its URL.
         strict: Whether to end the run if the training script of any device fails.
         participation: For a replay, the devices that took part in each recorded round.
+        secret_key: For a replay, the aggregator's key in the recorded run.
         fork_server: A fork server that consecutive runs share (default: one for this run).
     """
 
@@ -108,6 +109,7 @@ class RunSettings:
     dashboard: bool = False
     strict: bool = False
     participation: Sequence[Participation] | None = None
+    secret_key: bytes | None = None
     fork_server: ForkServer | None = None
 
 
@@ -338,7 +340,9 @@ def _run_simulated(
     saves_checkpoints = settings.checkpoint_every != 0
     resume = settings.resume
     overwrite = settings.overwrite
-    run = identify_run(out, experiment, resumed, resume=resume, overwrite=overwrite)
+    run = identify_run(
+        out, experiment, resumed, resume=resume, overwrite=overwrite, secret_key=settings.secret_key
+    )
     state = state_directory(experiment, out) if saves_checkpoints else None
     with (
         ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
@@ -410,6 +414,7 @@ def run_inprocess(
             per_process=settings.per_process,
             participation=settings.participation,
             snapshot=snapshot,
+            secret_key=results.run.secret_key,
             cpu_time=time.process_time,
         )
         del snapshot  # it would keep its models in memory

@@ -77,7 +77,13 @@ class TrainingRun:
         experiment = prepared.experiment
         snapshot = self._results.start(start_notices)
         # Attackers may know the seed, so secret draws come from the operating system.
-        session = Session(prepared, snapshot, entropy=secrets.randbits, defers_evaluation=True)
+        session = Session(
+            prepared,
+            snapshot,
+            entropy=secrets.randbits,
+            secret_key=results.run.secret_key,
+            defers_evaluation=True,
+        )
         self._session = session
         self._observe = observe
         self._notices = notices

@@ -1,7 +1,8 @@
 """The identity of a run, which is kept in run.json, in its checkpoints and in its summary.
 
 A run gets a random id when it first starts, and keeps it whenever it is resumed. Nothing that a run
-computes depends on the id.
+computes depends on the id. If comlad does not start all devices on the server's machine, an
+aggregator with state also gets a random key. The key is never sent, and is not in the summary.
 
 experiment.toml has only the latest settings. The settings that training scripts can read may change
 with each resume, so their history is kept together with the id. run.json also lists the restarts,
@@ -13,7 +14,7 @@ import json
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Self
@@ -33,6 +34,7 @@ from comlad_server.records.script_period import ScriptPeriod
 from comlad_server.records.summary import Summary
 
 RUN_FILE = "run.json"
+_KEY_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +44,16 @@ class RunInfo:
     Attributes:
         id: 32 random hexadecimal digits.
         script_history: The periods in the order of their rounds; empty without training scripts.
+        secret_key: The aggregator's key; None if it derives from the seed.
     """
 
     id: str
     script_history: tuple[ScriptPeriod, ...] = ()
+    secret_key: bytes | None = field(default=None, repr=False)
 
     @classmethod
-    def new(cls) -> Self:
-        return cls(secrets.token_hex(RUN_ID_BYTES))
+    def new(cls, secret_key: bytes | None = None) -> Self:
+        return cls(secrets.token_hex(RUN_ID_BYTES), secret_key=secret_key)
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> Self | None:
@@ -57,7 +61,7 @@ class RunInfo:
         if not is_run_id(table.get("run_id")):
             return None
         history = tuple(ScriptPeriod(**period) for period in table.get("script_history", ()))
-        return cls(table["run_id"], history)
+        return cls(table["run_id"], history, _secret_key_in(table))
 
     @classmethod
     def of_summary(cls, summary: Summary) -> Self:
@@ -82,11 +86,29 @@ class RunInfo:
         return replace(self, script_history=tuple(history))
 
     def to_table(self) -> dict[str, Any]:
-        """The keys that run.json, summary.json and the header of a checkpoint share."""
+        """The keys that run.json and the header of a checkpoint share."""
         table: dict[str, Any] = {"run_id": self.id}
         if self.script_history:
             table["script_history"] = [asdict(period) for period in self.script_history]
+        if self.secret_key is not None:
+            table["aggregator_key"] = self.secret_key.hex()
         return table
+
+
+def new_secret_key(experiment: Experiment) -> bytes | None:
+    """The `secret_key` for a new run whose devices comlad does not start on this machine."""
+    return secrets.token_bytes(_KEY_BYTES) if experiment.aggregator.uses_state else None
+
+
+def read_secret_key(directory: Path) -> bytes | None:
+    """The `secret_key` in a run's run.json; None if the file is unreadable or lacks it."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        return _secret_key_in(json.loads((directory / RUN_FILE).read_bytes()))
+    return None
+
+
+def _secret_key_in(table: Mapping[str, Any]) -> bytes | None:
+    return bytes.fromhex(table["aggregator_key"]) if "aggregator_key" in table else None
 
 
 class StartupReport(Struct, frozen=True):

@@ -53,6 +53,7 @@ class Simulation:
         arrivals: Decides when replies arrive, unless a run is replayed (default: the simulated
             clock if the job has a fleet, otherwise all at once).
         snapshot: The snapshot from which the run resumes.
+        secret_key: The aggregator's key in a resumed or replayed run (default: from the seed).
         observe: Called with each assignment that devices compute, and their payloads.
         cpu_time: Measures `aggregation_seconds`, which affect no result.
 
@@ -73,12 +74,18 @@ class Simulation:
         participation: Sequence[Participation] | None = None,
         arrivals: ArrivalSource | None = None,
         snapshot: Snapshot | None = None,
+        secret_key: bytes | None = None,
         observe: Observer = lambda *_: None,
         cpu_time: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._cpu_time = cpu_time
         self._whole_group = job.device_group()
-        self.session = Session(job, snapshot, script_versions=job.method.local.script_versions())
+        self.session = Session(
+            job,
+            snapshot,
+            script_versions=job.method.local.script_versions(),
+            secret_key=secret_key,
+        )
         workloads = {hook.workload for hook in self.session.hooks if hook.workload is not None}
         self.setup_gradients = sum(workload.gradients for workload in workloads)
         self.aggregation_seconds: deque[float] = deque(maxlen=_TIMED_ROUNDS)
