@@ -69,6 +69,8 @@ ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "disguised-dead-units", "aggregator": TRIMMED_MEAN, "f": 2},
     {"kind": "strike", "aggregator": TRIMMED_MEAN, "f": 2, "strike_round": 2},
     {"kind": "max-loss", "aggregator": TRIMMED_MEAN, "f": 2},
+    {"kind": "sleeper", "aggregator": TRIMMED_MEAN, "f": 2, "rounds": 3},
+    {"kind": "planned-drift", "aggregator": TRIMMED_MEAN, "f": 2, "rounds": 3, "iterations": 1},
     {"kind": "shift"},
     {"kind": "shift", "own": 1, "model": 1, "noise": 1, "adapt": True, "aggregator": TRIMMED_MEAN},
     {"kind": "crash"},

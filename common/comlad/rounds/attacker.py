@@ -16,12 +16,14 @@ from numpy.typing import NDArray
 from comlad.algorithms.attacks import (
     Attack,
     AttackCapabilities,
+    Colludes,
     HonestVectors,
     PoisonsData,
     Schedule,
     StatefulAttack,
     Uplink,
     View,
+    simulated_server,
     with_simulated_aggregators,
 )
 from comlad.algorithms.compression import (
@@ -50,7 +52,7 @@ from comlad.errors import (
 from comlad.plugins.copies import ComponentCopies
 from comlad.plugins.reuse import is_plugin
 from comlad.problems import Objective
-from comlad.rng import DeviceRandomStream, device_generator
+from comlad.rng import DeviceRandomStream, RandomStream, device_generator, server_key
 from comlad.rounds.device import DeviceGroup, Interceptor, Message, Payloads, run_devices
 from comlad.rounds.device_settings import draw_participants
 from comlad.rounds.permutation import draw_device_mask_keys, draw_tasks
@@ -60,6 +62,7 @@ from comlad.rounds.predicted_uplink import (
     changes_vectors,
     has_uplink_state,
     split_attack_state,
+    tracks_aggregator,
 )
 from comlad.rounds.roles import Secrets
 from comlad.rounds.stages.local_update import LocalResult, LocalUpdate
@@ -171,7 +174,11 @@ class _Attacker:
         self._is_shared = capabilities.runs_program or not self.is_plugin
         self.has_state = isinstance(attack, StatefulAttack)
         self.uses_uplink = capabilities.uses_uplink
-        self.has_uplink_state = self.uses_uplink and has_uplink_state(method.estimator)
+        self.tracks_aggregator = tracks_aggregator(attack)
+        tracks_estimator = self.uses_uplink and has_uplink_state(method.estimator)
+        self.has_uplink_state = tracks_estimator or self.tracks_aggregator
+        # While the attack pauses, the aggregator's states depend on the attackers' honest vectors.
+        self.simulates_attackers = self.tracks_aggregator and options.schedule is not None
         self.poisons_data = isinstance(attack, PoisonsData)
         # Set if the attack only scales a device's own vector.
         self.scale_factor: float | None = None
@@ -254,6 +261,7 @@ class _AttackedRound(Interceptor):
     def __post_init__(self) -> None:
         group = self.group
         round = self.plan.round
+        self._visible: Sequence[Message] = ()  # each slot's honest message, as the attack sees it
         secrets = self.attacker.secrets
         schedule = self.attacker.schedule
         self._byzantine = set(group.devices) if secrets is None else secrets.byzantine(round)
@@ -330,10 +338,11 @@ class _AttackedRound(Interceptor):
         slots = self._attack_slots()
         factor = self.attacker.scale_factor
         attacked: Mapping[int, Message]
+        self._visible = visible
         if factor is not None:
             attacked = {slot: factor * honest[slot] for slot in slots}
         else:
-            honest_vectors = self._visible_honest_vectors(visible)
+            honest_vectors = self._visible_honest_vectors()
             attacked = self._apply(slots, honest, honest_vectors)
         return [attacked.get(slot, message) for slot, message in enumerate(visible)]
 
@@ -347,10 +356,10 @@ class _AttackedRound(Interceptor):
             return list(range(len(devices)))  # any device may attack in a later round
         return [slot for slot, device in enumerate(devices) if device in self._byzantine]
 
-    def _visible_honest_vectors(self, visible: Sequence[Message]) -> HonestVectors:
+    def _visible_honest_vectors(self) -> HonestVectors:
         """The honest vectors that the attack sees."""
         attacker = self.attacker
-        simulate = partial(self._compute_honest_vectors, visible)
+        simulate = self._compute_honest_vectors
         if attacker.is_omniscient and attacker.secrets and attacker.method.state.on_devices:
             # Simulated states must advance in every round, even if the attack reads no vector.
             vectors = simulate()
@@ -402,7 +411,7 @@ class _AttackedRound(Interceptor):
             device = self.group.devices[slot]
             own_state, uplink_state = split_attack_state(self.states.get(device, NO_STATE).attack)
             load_uplink = None
-            if changes_vectors(method):
+            if changes_vectors(method) or (attacker.uses_uplink and attacker.is_omniscient):
                 load_uplink = partial(self._predict_uplink, honest_vectors, uplink_state)
             view = View(
                 honest=honest[slot],
@@ -441,10 +450,26 @@ class _AttackedRound(Interceptor):
                 raise AttackError(device, describe_exception(error)) from error
 
             if attacker.has_uplink_state:
-                uplink_state = _next_uplink_state(view, messages.get(slot))
+                uplink_state = self._next_uplink_state(attack, view, messages.get(slot))
                 attack_states[device] = {**attack_states.get(device, {}), **uplink_state}
         self.attack_states = attack_states
         return messages
+
+    def _next_uplink_state(self, attack: Any, view: View, message: Message) -> StateVectors:
+        """Advance an attacker's prediction, assuming that all attackers act as it does."""
+        uplink = cast("PredictedUplink", view.uplink)
+        if isinstance(message, np.ndarray):
+            sent = attack.all_vectors(view) if isinstance(attack, Colludes) else message
+        elif self.attacker.simulates_attackers and not view.is_attacking:
+            sent = self._matrix_of(uplink.attackers)
+        else:  # the honest mean stands in for the attackers' own vectors
+            sent = view.honest_vectors.mean
+
+        if not self.attacker.tracks_aggregator:
+            return uplink.next_state(sent)
+        tolerate = self._require_secrets().devices.tolerated_per_round
+        server = simulated_server(view, attack.aggregator, len(uplink.attackers), tolerate)
+        return uplink.next_state(sent, server)
 
     def _predict_uplink(self, honest_vectors: HonestVectors, state: StateVectors) -> Uplink:
         """Simulate this round's uplink once for all attackers with the same uplink state."""
@@ -472,43 +497,59 @@ class _AttackedRound(Interceptor):
                 attackers=sorted(attackers),
                 state=state,
                 after_compression=self.attacker.target == "message",
+                aggregator_key=server_key(secrets.seed, RandomStream.AGGREGATOR_KEY),
             )
 
         # Arrays are not hashable, so a state is identified by the ids of its arrays.
         cache_key = (Uplink, *map(id, state.values()))
         return honest_vectors.cached(cache_key, predict)
 
-    def _compute_honest_vectors(self, visible: Sequence[Message]) -> Vector:
-        """Return a matrix with the vector of each honest participant as a row, in order of id.
+    def _compute_honest_vectors(self) -> Vector:
+        """Return a matrix with the vector of each honest participant as a row, in order of id."""
+        return self._matrix_of(self._honest_ids)
 
-        Devices in other processes are simulated as if they took all local steps, and all their
-        replies were accepted. A device of this group is simulated only if it has deviated from
-        these assumptions, and never if it runs a script, which cannot train a round twice.
-        """
-        secrets = self._require_secrets()
+    def _matrix_of(self, devices: Sequence[int]) -> Vector:
+        """The vectors that these participants would send if they were honest, one per row."""
         method = self.group.method
-        drawn = draw_participants(secrets.devices, secrets.seed, self.plan.round)
-        participants = range(method.device_count) if drawn is None else drawn
-        honest_ids = [device for device in participants if device not in self._byzantine]
-        if not honest_ids:  # only attackers were drawn, so use their honest updates instead
-            honest_ids = list(participants)
-
-        messages = self._reusable_messages(visible)
-        # With [devices] redraw, an attacker may be honest later, so its state must advance too.
-        never_needed = secrets.always_byzantine.difference(honest_ids)
-        skipped = messages.keys() | never_needed
-        to_simulate = [device for device in participants if device not in skipped]
-        if to_simulate:
-            simulated = self._simulate(to_simulate, secrets)
-            messages.update(zip(to_simulate, simulated, strict=True))
-
-        honest = [messages[device] for device in honest_ids]
+        honest = [self._honest_messages[device] for device in devices]
         if self.attacker.target == "update":
             return np.array(honest)
         decoded = np.empty((len(honest), method.width), method.dtype)
         for row, payload in zip(decoded, honest, strict=True):
             cast("Payload", payload).write_to(row)
         return decoded
+
+    @cached_property
+    def _participants(self) -> Sequence[int]:
+        secrets = self._require_secrets()
+        drawn = draw_participants(secrets.devices, secrets.seed, self.plan.round)
+        return range(self.group.method.device_count) if drawn is None else drawn
+
+    @cached_property
+    def _honest_ids(self) -> Sequence[int]:
+        """The honest participants. If only attackers were drawn, their honest updates are used."""
+        honest_ids = [device for device in self._participants if device not in self._byzantine]
+        return honest_ids or self._participants
+
+    @cached_property
+    def _honest_messages(self) -> Mapping[int, Message]:
+        """The honest message of each participant that the attack may need, by id.
+
+        Devices in other processes are simulated as if they took all local steps, and all their
+        replies were accepted. A device of this group is simulated only if it has deviated from
+        these assumptions, and never if it runs a script, which cannot train a round twice.
+        """
+        secrets = self._require_secrets()
+        messages = self._reusable_messages(self._visible)
+        skipped = set(messages)
+        if not self.attacker.simulates_attackers:
+            # With [devices] redraw, an attacker may be honest later, so its state must advance too.
+            skipped |= secrets.always_byzantine.difference(self._honest_ids)
+        to_simulate = [device for device in self._participants if device not in skipped]
+        if to_simulate:
+            simulated = self._simulate(to_simulate, secrets)
+            messages.update(zip(to_simulate, simulated, strict=True))
+        return messages
 
     def _require_secrets(self) -> Secrets:
         """Return the attacker's secrets; raises ConfigError if it cannot simulate devices."""
@@ -530,12 +571,14 @@ class _AttackedRound(Interceptor):
         steps = self.plan.steps
         has_scripts = self.group.method.state.has_script
         # A simulation lacks the hidden state of a device's custom components.
-        with_hidden_state = self.group.copies.owners_with_changes()
+        deviating = set(self.group.copies.owners_with_changes())
+        if self.attacker.simulates_attackers:  # their state may contain earlier attacks
+            deviating |= self._byzantine
         messages = {}
         for slot, device in enumerate(self.group.devices):
             stopped_early = steps is not None and len(steps[slot]) < full_steps
             state_differs = self.states.get(device, NO_STATE).simulated is not None
-            if has_scripts or not (stopped_early or state_differs or device in with_hidden_state):
+            if has_scripts or not (stopped_early or state_differs or device in deviating):
                 messages[device] = visible[slot]
         return messages
 
@@ -580,15 +623,6 @@ class _Listener(Interceptor):
         if keeps_own_model(self.method.estimator) or self.method.start.overlaps:
             return vectors
         return [None] * len(vectors)  # None means no reply, so nothing is compressed
-
-
-def _next_uplink_state(view: View, message: Message) -> StateVectors:
-    """Advance an attacker's prediction, assuming that all attackers have sent its message."""
-    uplink = cast("PredictedUplink", view.uplink)
-    if isinstance(message, np.ndarray):
-        return uplink.next_state(message)
-    # The attack has paused, so the honest mean stands in for the attackers' own vectors.
-    return uplink.next_state(view.honest_vectors.mean)
 
 
 def _has_same_gradients(loaded: Objective, received: Objective, subsets: NDArray[np.intp]) -> bool:

@@ -4,19 +4,27 @@ The attacker repeats error feedback, compression and the server's half of the es
 device. It keeps its own copy of the states of these stages, as part of its attack state. The
 prediction therefore does not depend on which devices share its process.
 
-The prediction is exact if every reply is accepted in its own round, and the same devices attack in
-every round with the same vector.
+If the attacked aggregator has states, the attacker tracks them in the same way.
+
+The prediction is exact if every reply is accepted in its own round, the same devices attack in
+every round, and each attacker knows the vectors of the others.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import cycle, islice
+from itertools import cycle
 from typing import NamedTuple, cast
 
 import numpy as np
 
-from comlad.algorithms.attacks import HonestVectors, Uplink
+from comlad.algorithms.aggregation import (
+    Aggregation,
+    States,
+    states_from_arrays,
+    states_to_arrays,
+)
+from comlad.algorithms.attacks import AttackCapabilities, HonestVectors, Uplink
 from comlad.algorithms.compression import Draws, SupportsMask, is_identity, preserved_structure
 from comlad.algorithms.estimators import (
     Estimator,
@@ -34,6 +42,8 @@ from comlad.rounds.stages.method import DeviceMethod, rows_share_mask
 
 # In an attack state, the copied vectors are named "uplink.DEVICE.SIDE.NAME".
 _PREFIX = "uplink."
+# The arrays of the aggregator's states are named "uplink.aggregator.NAME".
+_AGGREGATOR_PREFIX = f"{_PREFIX}aggregator."
 
 
 class _Sender(NamedTuple):
@@ -59,6 +69,7 @@ class PredictedUplink(Uplink):
         state: The result of `next_state` in the previous round; initially empty.
         after_compression: True if the attack replaces messages. `vectors` are then already
             compressed, and the attacker's vector bypasses error feedback.
+        aggregator_key: The aggregator's key, as far as the attacker knows.
     """
 
     def __init__(
@@ -72,16 +83,19 @@ class PredictedUplink(Uplink):
         attackers: Sequence[int],
         state: StateVectors,
         after_compression: bool,
+        aggregator_key: bytes,
     ) -> None:
         self._method = method
         self._plan = plan
         self._keys = keys
         self._copies = copies
-        self._attackers = attackers
         self._after_compression = after_compression
         self._senders = _senders_of(state)
         self._senders_after = dict(self._senders)
         self.columns = _aggregated_columns(method, plan)
+        self.attackers = attackers
+        self.aggregator_states = _aggregator_states_of(state)
+        self.aggregator_key = aggregator_key
 
         rows = []
         honest_ids = vectors.devices or range(len(vectors))
@@ -97,22 +111,34 @@ class PredictedUplink(Uplink):
     def deliver(self, vector: Vector, copies: int) -> Vector:
         rows = np.empty((copies, self.honest.vectors.shape[1]))
         is_deterministic = preserved_structure(self._method.compressor) != "nothing"
-        if is_deterministic and not self._senders:  # all attackers produce the same row
-            rows[:], _ = self._send(self._attackers[0], vector)
+        # All attackers then produce the same row.
+        if is_deterministic and not self._senders and vector.ndim == 1:
+            rows[:], _ = self._send(self.attackers[0], vector)
             return rows
 
-        for row, device in zip(rows, islice(cycle(self._attackers), copies), strict=True):
-            row[:], _ = self._send(device, vector)
+        for row, device, own in zip(rows, cycle(self.attackers), cycle(np.atleast_2d(vector))):
+            row[:], _ = self._send(device, own)
         return rows
 
-    def next_state(self, sent: Vector) -> StateVectors:
-        """Return the states of all devices after the attackers have sent this vector."""
+    def next_state(
+        self, sent: Vector, server: Callable[[Vector], tuple[Vector, States]] | None = None
+    ) -> StateVectors:
+        """Return the states of all devices after the attackers have sent the argument of `deliver`.
+
+        With a `simulated_server`, the result includes the states of its aggregator.
+        """
 
         def compute() -> StateVectors:
             senders = dict(self._senders_after)
-            for device in self._attackers:
-                _, senders[device] = self._send(device, sent)
-            return _state_of(senders)
+            for device, own in zip(self.attackers, cycle(np.atleast_2d(sent))):
+                _, senders[device] = self._send(device, own)
+            if server is None:
+                return _state_of(senders)
+
+            _, states = server(sent)
+            arrays = states_to_arrays(states)
+            named = {_AGGREGATOR_PREFIX + name: array for name, array in arrays.items()}
+            return {**_state_of(senders), **named}
 
         # Attackers that send the same vector keep sharing their arrays, and thus their searches.
         return self.honest.cached(("next state", sent.tobytes()), compute)
@@ -167,6 +193,14 @@ def has_uplink_state(estimator: Estimator) -> bool:
     return learns_from_messages(estimator) or not aggregates_messages(estimator)
 
 
+def tracks_aggregator(attack: object) -> bool:
+    """Return True if an attack simulates an aggregator with states that it can compute."""
+    aggregator = getattr(attack, "aggregator", None)
+    if not (isinstance(aggregator, Aggregation) and AttackCapabilities.of(attack).uses_uplink):
+        return False
+    return aggregator.uses_state and not aggregator.uses_validation
+
+
 def split_attack_state(state: StateVectors) -> tuple[StateVectors, StateVectors]:
     """Split a device's attack state into the attack's own vectors and those of its uplink."""
     uplink_state = {name: vector for name, vector in state.items() if name.startswith(_PREFIX)}
@@ -192,10 +226,17 @@ def _state_of(senders: Mapping[int, _Sender]) -> StateVectors:
     return state
 
 
+def _aggregator_states_of(state: StateVectors) -> States:
+    arrays = {key.removeprefix(_AGGREGATOR_PREFIX): array for key, array in state.items()}
+    return states_from_arrays(arrays)
+
+
 def _senders_of(state: StateVectors) -> dict[int, _Sender]:
     vectors: dict[int, dict[str, dict[str, Vector]]]
     vectors = defaultdict(lambda: {"device": {}, "server": {}})
     for key, vector in state.items():
+        if key.startswith(_AGGREGATOR_PREFIX):
+            continue
         device, side, name = key.removeprefix(_PREFIX).split(".", maxsplit=2)
         vectors[int(device)][side][name] = vector
     return {device: _Sender(**sides) for device, sides in vectors.items()}

@@ -42,6 +42,7 @@ REQUIRED = {
     "learning_rate": 1e-4,
     "levels": 4,
     "limit": 1.0,
+    "rounds": 3,
     "strike_round": 0,
     "load": 3,
     "radius": 1.0,

@@ -253,6 +253,14 @@ class StatefulAttack(Protocol):
 
 
 @runtime_checkable
+class Colludes(Protocol):
+    """An attack whose devices send different vectors, which each of them knows."""
+
+    def all_vectors(self, view: View) -> Vector:
+        """Return this round's vectors of the f attackers in order of ID, shape (f, width)."""
+
+
+@runtime_checkable
 class PoisonsData(Protocol):
     """Data poisoning: honest computation on modified data."""
 

@@ -49,14 +49,17 @@ class MaxLoss(Oppose):
     batch_size: PositiveInt = 16
 
     def next_state(self, view: View) -> StateVectors:
+        return self._state_after(view, is_striking=view.is_attacking)
+
+    def _state_after(self, view: View, *, is_striking: bool) -> StateVectors:
         def compute() -> StateVectors:
             state = {_MODEL: view.model.copy()}
-            if view.is_attacking:  # waiting attackers need not simulate the honest devices
+            if is_striking:  # waiting attackers need not simulate the honest devices
                 state[_UPDATE] = self._harmful_update(view)
                 state[_MEAN] = self._mean_with(view, state[_UPDATE])
             return state
 
-        key = (self, "state", view.is_attacking, *map(id, view.state.values()))
+        key = (self, "state", is_striking, *map(id, view.state.values()))
         return view.honest_vectors.cached(key, compute)
 
     def _most_damaging(self, view: View) -> Vector:

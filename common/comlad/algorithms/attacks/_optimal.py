@@ -16,7 +16,7 @@ from typing import Literal
 import numpy as np
 from numpy.random import Generator, Philox
 
-from comlad.algorithms.aggregation import Aggregation, Context
+from comlad.algorithms.aggregation import Aggregation, Context, SharedMask, States
 from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
@@ -172,7 +172,7 @@ class OptimalALittleIsEnough(_OptimalAttack):
     and standard deviation of the honest vectors. The attacker simulates the aggregator on the
     honest vectors plus f copies of M + τ σ. It searches for the τ ≥ 0 that moves the aggregate
     farthest from the honest mean. Unlike ByzFL, it refines a grid, and applies the run's error
-    feedback and compression. The search ignores validation and any state of the aggregator.
+    feedback and compression. The search ignores validation and the previous aggregate.
 
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
 
@@ -284,11 +284,30 @@ class OptimalBackdoor(_KnowsAggregator, Backdoor):
 def aggregator_effect(
     view: View, aggregator: Aggregation, f: int, tolerate: int | None
 ) -> Callable[[Vector], Vector]:
-    """Return a function that simulates the server for a vector that all attackers send.
+    """Like `simulated_server`, but the function returns only the attackers' effect.
 
-    That function returns the aggregate minus the mean of the honest rows, shape (width,). It
-    includes error feedback and compression, but ignores validation samples, sample weights and any
-    state of the aggregator.
+    The effect is the aggregate minus the mean of the honest rows, shape (width,).
+    """
+    server = simulated_server(view, aggregator, f, tolerate)
+    uplink = view.uplink
+
+    def effect(vector: Vector) -> Vector:
+        aggregate, _ = server(vector)
+        difference = np.zeros(vector.shape[-1])
+        difference[uplink.columns] = aggregate - uplink.honest.mean
+        return difference
+
+    return effect
+
+
+def simulated_server(
+    view: View, aggregator: Aggregation, f: int, tolerate: int | None
+) -> Callable[[Vector], tuple[Vector, States]]:
+    """Return a function that simulates the server for the argument of `Uplink.deliver`.
+
+    That function returns the aggregate of the uplink's columns, and the aggregator's next states.
+    It includes error feedback, compression and the aggregator's states, but ignores validation
+    samples, sample weights and the previous aggregate.
 
     Args:
         view: The attacker's view, which provides the uplink.
@@ -314,18 +333,21 @@ def aggregator_effect(
     rows = np.empty((honest_count + copies, column_count))
     rows[:honest_count] = honest.vectors
 
-    # Keep the real IDs of the honest devices, because an aggregator may trust one of them.
+    # Keep the real IDs, because an aggregator may trust a device, or have a state for it.
     honest_ids = honest.devices or range(honest_count)
     taken_ids = set(honest_ids)
-    unused_ids = [device for device in range(len(rows)) if device not in taken_ids]
+    attackers_first = dict.fromkeys([*uplink.attackers, *range(len(rows))])
+    unused_ids = [device for device in attackers_first if device not in taken_ids]
     devices = (*honest_ids, *unused_ids[:copies])
 
-    def load_tensors() -> NamedTensors:
-        if isinstance(uplink.columns, slice):
-            return view.tensors
-        return view.tensors.restricted_to(uplink.columns)
+    mask = None
+    if not isinstance(uplink.columns, slice):
+        mask = SharedMask(uplink.columns, dimension=len(view.honest))
 
-    def effect(vector: Vector) -> Vector:
+    def load_tensors() -> NamedTensors:
+        return view.tensors if mask is None else view.tensors.restricted_to(mask.columns)
+
+    def server(vector: Vector) -> tuple[Vector, States]:
         rows[honest_count:] = uplink.deliver(vector, copies)
         # Every candidate gets the same random draws, so that their effects are comparable.
         rng = Generator(Philox(view.round))
@@ -336,12 +358,13 @@ def aggregator_effect(
             # The attacker lacks the server's validation samples, so all candidates look equal.
             validation_loss=lambda _: 0.0,
             load_tensors=load_tensors,
+            states=uplink.aggregator_states,
+            mask=mask,
+            key=uplink.aggregator_key,
         )
-        difference = np.zeros(len(vector))
-        difference[uplink.columns] = aggregator(rows, context) - honest.mean
-        return difference
+        return aggregator.with_states(rows, context)
 
-    return effect
+    return server
 
 
 @dataclass(frozen=True, slots=True)

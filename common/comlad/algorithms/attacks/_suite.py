@@ -19,4 +19,6 @@ def standard_attacks() -> dict[str, dict[str, Any]]:
         "early burst": {"kind": "disguised-dead-units", "schedule": {"last": 1}},
         "last-round strike": {"kind": "strike"},
         "late burst": {"kind": "max-loss", "schedule": {"first": -3, "last": -1}},
+        "sleeper": {"kind": "sleeper"},
+        "planned-drift": {"kind": "planned-drift"},
     }

@@ -17,6 +17,7 @@ HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
 NEED_A_RUN |= {"class-swap", "model-negation", "oppose", "selective-omission"}
 NEED_A_RUN |= {"whitened-oppose", "dead-units", "disguised-dead-units", "strike", "max-loss"}
+NEED_A_RUN |= {"sleeper", "planned-drift"}
 NEED_A_RUN |= BACKDOORS
 
 
@@ -45,7 +46,8 @@ def test_sends_what_it_sends_in_a_run() -> None:
 @pytest.mark.parametrize("kind", sorted(NEED_A_RUN))
 def test_refuses_what_needs_a_run(kind: str) -> None:
     with raises("conflict"):
-        table = ATTACKS.with_defaults({"kind": kind}, {"aggregator": "median", "strike_round": 0})
+        known = {"aggregator": "median", "strike_round": 0, "rounds": 3}
+        table = ATTACKS.with_defaults({"kind": kind}, known)
         attack(HONEST, table, f=2, state=AttackState())
 
 

@@ -39,7 +39,7 @@ HONEST_AT_FIRST = [{"kind": "crash", "since": 10**6}]
 COORDINATED = [
     *("zero", "constant", "non-finite", "alie", "ipm", "foe", "mimic", "min-max", "min-sum"),
     *("opt-alie", "opt-ipm", "crash", "norm-hiding", "model-negation", "class-swap"),
-    *("oppose", "whitened-oppose", "disguised-dead-units", "strike", "max-loss"),
+    *("oppose", "whitened-oppose", "disguised-dead-units", "strike", "max-loss", "planned-drift"),
 ]
 
 

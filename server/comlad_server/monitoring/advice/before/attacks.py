@@ -124,10 +124,12 @@ def _attacked_aggregator_warnings(experiment: Experiment) -> Iterator[Notice]:
         yield _weak_attack_notice(
             "attack.aggregator differs from the server's [aggregator]; remove attack.aggregator"
         )
-    elif attacked.uses_previous or attacked.uses_state or weights_by_samples(experiment.problem):
+    elif (
+        attacked.uses_previous or attacked.uses_validation or weights_by_samples(experiment.problem)
+    ):
         yield _weak_attack_notice(
-            "it simulates the aggregator without its state from earlier rounds or its sample "
-            "weights; also try an attack.kind that does not simulate it"
+            "it simulates the aggregator without its previous aggregate, validation samples or "
+            "sample weights; also try an attack.kind that does not simulate it"
         )
 
 
