@@ -34,7 +34,12 @@ _EXPERIMENT = {
 }
 # The README's method shares the data. With fixed tasks, each device keeps its own subset.
 _SHARED_DATA = {"rounds": 300, "preset": "com-lad"}
-_OWN_DATA = {"rounds": 60, "coding": {"load": 1, "tasks": "fixed"}, "step": {"learning_rate": 0.5}}
+_OWN_DATA = {
+    "rounds": 60,
+    "coding": {"load": 1, "tasks": "fixed"},
+    "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
+    "step": {"learning_rate": 0.5},
+}
 
 
 @dataclass(frozen=True)

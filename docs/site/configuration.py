@@ -33,11 +33,10 @@ _INLINE_TABLES = ("outage", "trace")
 # Keys get their own section if at least this many kinds share at least this many of them.
 _MIN_SHARED = 3
 _DEFAULT_AGGREGATOR = (
-    'If f > 0 (see `devices.tolerate`), the default kind is `"trimmed-mean"`, with '
-    '`before = [{ kind = "nnm" }]`. Scripts and local steps get `arc` before `nnm`. If f = 0, or '
-    'with audits or DRACO, the kind is `"mean"`. '
-    "[The default defense](../concepts/choosing-a-defense.md#the-default-defense) may also add "
-    "worker momentum."
+    'If f > 0 (see `devices.tolerate`), the default kind is `"history-filter"`, with '
+    '`before = [{ kind = "arc" }]`. If f = 0, or with audits or DRACO, the kind is `"mean"`. '
+    "[The default defense](../concepts/choosing-a-defense.md#the-default-defense) lists the runs "
+    "that get the trimmed mean instead, and those that also get worker momentum."
 )
 
 

@@ -21,7 +21,7 @@ from comlad.algorithms.aggregation import PREAGGREGATORS, Aggregation
 from comlad.algorithms.attacks import Schedule
 from comlad.algorithms.optimizers import OPTIMIZERS, Optimizer
 from comlad.config.fields import key_fields
-from comlad.experiment.defense import robust_aggregator
+from comlad.experiment.defense import trimming_aggregator
 from comlad.experiment.experiment import ExternalAttack
 from comlad.experiment.toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
 from comlad.links.link import Outage
@@ -127,7 +127,9 @@ def _root() -> Schema:
     }
     # The default aggregator is not the mean if [devices] can set f > 0.
     default_mean = default_kinds.pop("aggregator")
-    default_defense = {"if": lacks_kind, "then": _strict("aggregator", robust_aggregator()["kind"])}
+    # The trimmed mean, which some runs get instead of the history filter, has all of their keys.
+    trimmed_mean = _strict("aggregator", trimming_aggregator()["kind"])
+    default_defense = {"if": lacks_kind, "then": trimmed_mean}
     sets_f = {"anyOf": [{"required": ["tolerate"]}, {"required": ["byzantine"]}]}
     without_other_defaults = {
         "properties": default_kinds,

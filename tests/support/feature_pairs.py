@@ -51,6 +51,7 @@ FEATURES = {
     "diana": ['estimator={kind="diana"}'],
     "rosdhb": ['estimator={kind="rosdhb"}'],
     "nnm": ['aggregator={kind="trimmed-mean", before=[{kind="nnm"}]}'],
+    "history-filter": ['aggregator={kind="history-filter", before=[{kind="arc"}]}'],
     "krum": ['aggregator={kind="krum"}'],
     "centered-clipping": ['aggregator={kind="centered-clipping"}'],
     "bucketing": ['aggregator={kind="median", before=[{kind="bucketing"}]}'],

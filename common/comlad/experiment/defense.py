@@ -3,8 +3,9 @@
 f is `devices.tolerate`, which defaults to the number of Byzantine devices. If f > 0, and the run
 has neither audits nor a gradient code that corrects errors:
 
-- Without `aggregator.kind`, the aggregator is NNM followed by the trimmed mean. Scripts and local
-  steps also get ARC, and single minibatch gradients get worker momentum.
+- Without `aggregator.kind`, the aggregator is ARC followed by the history filter. Where that filter
+  does not apply, it is NNM followed by the trimmed mean.
+- Single minibatch gradients also get worker momentum.
 - A preset that stands for the mean is refused, until the user names an aggregator.
 - A mean that the user has named is allowed, with a warning.
 
@@ -17,16 +18,41 @@ from comlad.algorithms.coding import Coding, DecodableCoding
 from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
 from comlad.config.toml import inline_toml
 from comlad.errors import ConfigError
+from comlad.problems import LogisticRegression, Problem
+from comlad.problems.datasets import weights_by_samples
 from comlad.rounds.device_settings import Devices
 from comlad.rounds.stages.task_batch import Sampling
 
 # The keys of `Experiment.filled_in` other than a preset, as messages name them.
 DEFAULT_DEFENSE = "the default defense for f > 0"
 AUDIT_DEFAULTS = "[audit]"
+# The history filter's time grows with the cube of the devices in a round.
+_MAX_FILTERED_DEVICES = 1000
 
 
-def robust_aggregator(*, trains_locally: bool = False) -> dict[str, Any]:
-    """The default [aggregator] table for f > 0.
+def default_aggregator(
+    devices: Devices, problem: Problem, *, keeps_subsets: bool, trains_locally: bool
+) -> dict[str, Any]:
+    """The default [aggregator] table for f > 0. Missing replies never change this choice.
+
+    Args:
+        devices: The configured devices.
+        problem: The problem, with its weights and its split.
+        keeps_subsets: Whether each device trains on one fixed subset.
+        trains_locally: As for `trimming_aggregator`.
+    """
+    has_few_attackers = devices.participants > 3 * devices.tolerated_per_round
+    is_affordable = devices.participants <= _MAX_FILTERED_DEVICES
+    # With two classes on non-IID devices, attackers harm the filter more than the trimmed mean.
+    is_skewed = isinstance(problem, LogisticRegression) and problem.split_kind != "iid"
+    suits_data = not weights_by_samples(problem) and not (is_skewed and keeps_subsets)
+    if has_few_attackers and is_affordable and suits_data:
+        return {"kind": "history-filter", "before": [{"kind": "arc"}]}
+    return trimming_aggregator(trains_locally=trains_locally)
+
+
+def trimming_aggregator(*, trains_locally: bool = False) -> dict[str, Any]:
+    """The [aggregator] table of both papers: NNM followed by the trimmed mean.
 
     Args:
         trains_locally: Whether the devices run a script or take local steps. A device that takes
@@ -74,18 +100,18 @@ def needs_robust_aggregator(devices: Devices, coding: Coding, *, is_audited: boo
     return expects_attackers(devices) and not has_other_defense
 
 
-def unnamed_aggregator_error(preset: str) -> ConfigError:
+def unnamed_aggregator_error(preset: str, default: dict[str, Any]) -> ConfigError:
     """The error for a preset that stands for the mean, in a run that needs a robust aggregator.
 
     Args:
         preset: The preset's name in messages.
+        default: The experiment's `default_aggregator`.
     """
-    robust = inline_toml(robust_aggregator(trains_locally=True))
     message = (
         f"{preset} uses the mean, which withstands no attacker, but [devices] tolerate or "
         "byzantine sets f > 0; name the aggregator with one of these lines at the top of the file, "
         "in place of any [aggregator] table:\n"
-        f"  aggregator = {robust}  # withstands f attackers\n"
+        f"  aggregator = {inline_toml(default)}  # withstands f attackers\n"
         '  aggregator = {kind = "mean"}  # no defense'
     )
     return ConfigError(message, key="aggregator.kind", code="missing")

@@ -20,7 +20,12 @@ from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 from comlad.algorithms.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config.checks import error_context, invalid_value_error, require
 from comlad.errors import ConfigError
-from comlad.experiment.defense import audited_aggregator, expects_attackers, robust_aggregator
+from comlad.experiment.defense import (
+    audited_aggregator,
+    default_aggregator,
+    expects_attackers,
+    trimming_aggregator,
+)
 from comlad.plugins.registry import Registry
 from comlad.problems import Problem, runs_scripts
 from comlad.problems.datasets import SampleData
@@ -58,6 +63,12 @@ class UserSettings(NamedTuple):
         return bool(self.tables.get("coding", {}).get("kind", "cyclic") == "cyclic")
 
     @property
+    def keeps_subsets(self) -> bool:
+        """True if [coding] leaves each device with one fixed subset."""
+        # The comparison of items is a subset test: the user set no key to a different value.
+        return bool(self.tables.get("coding", {}).items() <= _FIXED_SUBSETS.items())
+
+    @property
     def relies_on_audits(self) -> bool:
         """True if audits replace the robust aggregator. Setting `trim` keeps that aggregator."""
         return "audit" in self.tables and "trim" not in self.tables.get("aggregator", {})
@@ -71,6 +82,16 @@ class UserSettings(NamedTuple):
     def sends_model_changes(self) -> bool:
         """True if an update is a model difference, rather than a gradient or a sum of them."""
         return self.uses_scripts or self.local.optimizer is not None
+
+    @property
+    def default_aggregator(self) -> Table:
+        """The [aggregator] table of the default defense for these settings."""
+        return default_aggregator(
+            self.devices,
+            self.problem,
+            keeps_subsets=self.keeps_subsets,
+            trains_locally=self.trains_locally,
+        )
 
 
 class Preset(Protocol):
@@ -220,10 +241,7 @@ class FedAvg:
 
     def defaults(self, settings: UserSettings) -> Table:
         rate = 1.0 if settings.sends_model_changes else settings.local.learning_rate
-        coding = settings.tables.get("coding", {})
-        # The comparison of items is a subset test: the user set no key to a different value.
-        keeps_subsets = coding.items() <= _FIXED_SUBSETS.items()
-        is_weighted = keeps_subsets and (
+        is_weighted = settings.keeps_subsets and (
             isinstance(settings.problem, SampleData) or runs_scripts(settings.problem)
         )
         return {
@@ -495,7 +513,7 @@ def _lad_defaults(settings: UserSettings) -> Table:
 def _papers_common_defaults(settings: UserSettings, learning_rate: float) -> Table:
     """The defaults that both papers' methods share. Neither paper compresses the downlink."""
     return {
-        "aggregator": audited_aggregator() if settings.relies_on_audits else robust_aggregator(),
+        "aggregator": audited_aggregator() if settings.relies_on_audits else trimming_aggregator(),
         "step": _sgd_step(settings, {"learning_rate": learning_rate}),
         "downlink": {} if _chose_downlink_format(settings) else {"dtype": "float32"},
     }
@@ -525,7 +543,9 @@ def _local_training_aggregator(settings: UserSettings) -> Table:
         return {"kind": "mean"}
     if settings.relies_on_audits:
         return audited_aggregator()
-    return robust_aggregator(trains_locally=True)
+    if "audit" in settings.tables:  # a rollback would not restore the histories
+        return trimming_aggregator(trains_locally=True)
+    return settings.default_aggregator
 
 
 def _downlink_defaults(preset: _CompressingPreset, settings: UserSettings, step: Table) -> Table:

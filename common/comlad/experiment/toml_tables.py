@@ -32,7 +32,7 @@ from comlad.experiment.defense import (
     DEFAULT_DEFENSE,
     gradient_estimator,
     needs_robust_aggregator,
-    robust_aggregator,
+    trimming_aggregator,
     unnamed_aggregator_error,
 )
 from comlad.experiment.experiment import Experiment, ExternalAttack
@@ -147,7 +147,7 @@ def changed_tables(
         if changes_kind and keys[0] != "script" and isinstance(table, dict):
             table_name = keys[-2]
             # Without a kind, an [aggregator] can only have the parameters of the default defense.
-            old_table = robust_aggregator() | table if table_name == "aggregator" else table
+            old_table = trimming_aggregator() | table if table_name == "aggregator" else table
             old_parameters = _parameters(table_name, written_in(old_table, directory))
             new_parameters = _parameters(table_name, written_in({"kind": value}, directory))
             for name in old_parameters - new_parameters:
@@ -434,7 +434,9 @@ def _with_defaults(tables: Table, rounds: int) -> tuple[Table, dict[str, list[st
         chose_aggregator = "aggregator.kind" in filled_in[source]
         chose_mean = chose_aggregator and tables["aggregator"]["kind"] == "mean"
         if chose_mean and _needs_defense(tables):
-            raise unnamed_aggregator_error(source)
+            raise unnamed_aggregator_error(
+                source, _user_settings(tables, rounds).default_aggregator
+            )
 
     if "kind" not in tables.get("aggregator", {}) and _needs_defense(tables):
         defense = _default_defense(_user_settings(tables, rounds))
@@ -447,7 +449,7 @@ def _with_defaults(tables: Table, rounds: int) -> tuple[Table, dict[str, list[st
 
 def _default_defense(settings: UserSettings) -> Table:
     """The tables that f > 0 adds to an experiment without an aggregator."""
-    defense = {"aggregator": robust_aggregator(trains_locally=settings.trains_locally)}
+    defense = {"aggregator": settings.default_aggregator}
     if not settings.trains_locally:
         sampling = _read_table(settings.tables, "sampling")
         step = _read_table(settings.tables, "step")
@@ -581,6 +583,7 @@ def _read_attack(
         "f": devices.byzantine_per_round,  # the actual number
         "tolerate": devices.tolerated_per_round,  # the configured bound on that number
         "aggregator": values.get("aggregator") or _read_table({}, "aggregator"),
+        "rounds": max(values["rounds"], 1),
         "strike_round": max(values["rounds"] - 1, 0),
     }
     if "trigger" in tables.get("evaluation", {}):

@@ -18,6 +18,7 @@ from comlad.algorithms.aggregation import (
     TrimmedMean,
 )
 from comlad.algorithms.aggregation._coordinate_wise import Median
+from comlad.algorithms.aggregation._history_filter import HistoryFilter
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.algorithms.optimizers import StepCapabilities
 from comlad.config.overrides import parse_overrides
@@ -33,9 +34,10 @@ from comlad_server.setup.checks import check_weights
 from comlad_server.setup.prepare import prepare
 
 NNM = (NearestNeighborMixing(),)
-DEFAULT = Aggregation(TrimmedMean(), NNM)
 ARC = (AdaptiveRobustClipping(),)
-FOR_LOCAL_STEPS = Aggregation(TrimmedMean(), ARC + NNM)
+DEFAULT = Aggregation(HistoryFilter(), ARC)
+TRIMMING = Aggregation(TrimmedMean(), NNM)
+CLIPPED_TRIMMING = Aggregation(TrimmedMean(), ARC + NNM)
 MEAN = Aggregation(Mean())
 BASE: dict[str, Any] = {
     "rounds": 2,
@@ -45,6 +47,7 @@ BASE: dict[str, Any] = {
 }
 ATTACKED = BASE | {"devices": {"count": 7, "byzantine": 1}, "attack": {"kind": "sign-flip"}}
 WEIGHTED = "problem.kind=softmax-regression problem.data=iris problem.weights=samples"
+TWO_CLASSES = "problem.kind=logistic-regression problem.data=breast-cancer"
 DRACO = "coding.kind=draco-cyclic coding.load=3"
 BATCHES = "problem.kind=softmax-regression problem.data=iris sampling.batch_size=4"
 OPTIMIZER = "local.optimizer={kind='sgd',learning_rate=0.1}"
@@ -69,10 +72,11 @@ def all_warnings(experiment: Experiment) -> list[Notice]:
         "devices.per_round=5",
         "compressor.kind=random-sparsification compressor.keep=0.5",
         "estimator.kind=ef21 compressor.kind=top-k compressor.keep=0.5",
-        WEIGHTED,
+        "devices.count=4",
+        "devices.count=1000",
     ],
 )
-def test_f_selects_nnm_and_the_trimmed_mean(settings: str) -> None:
+def test_f_selects_arc_and_the_history_filter(settings: str) -> None:
     experiment = read(settings)
 
     Simulation(prepare(experiment)).run_round()
@@ -86,20 +90,68 @@ def test_f_selects_nnm_and_the_trimmed_mean(settings: str) -> None:
     [
         "local.steps=2",
         OPTIMIZER,
-        f"{OPTIMIZER} {WEIGHTED}",
         f"{OPTIMIZER} preset=diloco",
         f"{OPTIMIZER} preset=streaming-diloco",
         f"{OPTIMIZER} preset=robust-fine-tuning",
         "problem={kind='script',initial='initial.safetensors'}",
     ],
 )
-def test_local_training_is_clipped_first(settings: str) -> None:
-    assert read(settings).aggregator == FOR_LOCAL_STEPS
+def test_local_training_gets_the_filter_or_is_clipped_before_trimming(settings: str) -> None:
+    assert read(settings).aggregator == DEFAULT
+    assert read(f"{settings} devices.count=3").aggregator == CLIPPED_TRIMMING
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("devices.count=6 devices.tolerate=2", TRIMMING),
+        ("devices.count=7 devices.tolerate=2", DEFAULT),
+        ("devices.per_round=3", TRIMMING),
+        ("devices.count=1001", TRIMMING),
+        ("devices.count=1001 devices.per_round=1000", DEFAULT),
+        (WEIGHTED, TRIMMING),
+        (TWO_CLASSES, DEFAULT),
+        (f"{TWO_CLASSES} problem.split=dirichlet", TRIMMING),
+        (f"{TWO_CLASSES} problem.split=dirichlet coding.load=3", DEFAULT),
+        ("problem.kind=softmax-regression problem.data=digits problem.split=dirichlet", DEFAULT),
+        (f"{OPTIMIZER} {WEIGHTED}", CLIPPED_TRIMMING),
+        (f"{OPTIMIZER} {WEIGHTED} preset=diloco", CLIPPED_TRIMMING),
+    ],
+)
+def test_trims_where_the_filter_does_not_apply(settings: str, expected: Aggregation) -> None:
+    assert read(settings).aggregator == expected
+
+
+def test_refuses_a_key_of_the_trimmed_mean_with_a_remedy_that_works() -> None:
+    with pytest.raises(ConfigError, match=r"did you mean .*aggregator.kind = 'trimmed-mean'"):
+        read("aggregator.trim=2")
+
+    assert read("aggregator.trim=2 aggregator.kind=trimmed-mean").aggregator.rule == TrimmedMean(2)
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_exposed"),
+    [
+        ("", True),
+        (BATCHES, True),
+        ("aggregator.kind=median estimator.kind=momentum", True),
+        ("aggregator.kind=median estimator.kind=rosdhb", True),  # its state is on the server
+        ("aggregator.kind=median", False),
+        ("preset=com-lad", False),
+        ("devices.redraw=false", False),
+        ("devices.byzantine=0", False),
+    ],
+)
+def test_warns_once_if_redrawn_attackers_leave_a_state(settings: str, is_exposed: bool) -> None:
+    warnings = all_warnings(read(f"devices.redraw=true {settings}", ATTACKED))
+
+    codes = [warning.code for warning in warnings if "redraw" in warning.text]
+    assert codes == (["undefended"] if is_exposed else [])
 
 
 @pytest.mark.parametrize("preset", ["com-lad", "byz-dm21"])
 def test_the_papers_presets_keep_their_aggregator_with_local_steps(preset: str) -> None:
-    assert read(f"{OPTIMIZER} preset={preset}").aggregator == DEFAULT
+    assert read(f"{OPTIMIZER} preset={preset}").aggregator == TRIMMING
 
 
 @pytest.mark.parametrize("preset", ["com-lad", "diloco"])
@@ -117,6 +169,12 @@ def test_an_audited_preset_keeps_a_robust_aggregator_that_the_user_has_adjusted(
     assert experiment.aggregator == Aggregation(TrimmedMean(trim=2), NNM)
 
 
+def test_an_audited_preset_never_gets_the_filter() -> None:
+    settings = "local.optimizer.stateless=true preset=diloco audit.per_round=1 aggregator.trim=2"
+
+    assert read(f"{OPTIMIZER} {settings}").aggregator == Aggregation(TrimmedMean(2), ARC + NNM)
+
+
 class TestWorkerMomentum:
     @pytest.mark.parametrize(
         "settings",
@@ -126,7 +184,7 @@ class TestWorkerMomentum:
             "compressor.dtype=float32",
             "compressor.kind=random-sparsification compressor.keep=0.5",
             "local.steps=1",
-            "aggregator.trim=2",
+            "aggregator.before=[]",
             "problem.weights=samples",
         ],
     )
@@ -184,7 +242,7 @@ def test_the_load_of_low_bandwidth_stops_growing(devices: int, load: int) -> Non
 
 
 def test_a_fraction_of_the_samples_counts_even_if_it_covers_no_device() -> None:
-    assert read(f"{WEIGHTED} devices.tolerate=0.1").aggregator == DEFAULT
+    assert read(f"{WEIGHTED} devices.tolerate=0.1").aggregator == TRIMMING
 
 
 @pytest.mark.parametrize("settings", ["", "devices.byzantine=[2]", "devices.byzantine=0"])
@@ -210,8 +268,8 @@ def test_says_so_and_saves_the_aggregator() -> None:
     saved = read_experiment(write_experiment(experiment))
 
     assert describe_surprises(experiment) == [
-        'the default defense for f > 0 sets aggregator.kind = "trimmed-mean", '
-        'aggregator.before = [{kind = "nnm"}]'
+        'the default defense for f > 0 sets aggregator.kind = "history-filter", '
+        'aggregator.before = [{kind = "arc"}]'
     ]
     assert saved == experiment
     assert describe_filled_in(saved) is None
@@ -230,8 +288,8 @@ def test_keeps_the_mean_without_f_or_with_another_defense(preset: str, settings:
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ("aggregator.trim=2", Aggregation(TrimmedMean(trim=2), NNM)),
-        ("aggregator.before=[]", Aggregation(TrimmedMean())),
+        ("devices.count=3 aggregator.trim=0", Aggregation(TrimmedMean(trim=0), NNM)),
+        ("aggregator.before=[]", Aggregation(HistoryFilter())),
         ("aggregator.kind=median", Aggregation(Median())),
         ("aggregator.kind=trimmed-mean", Aggregation(TrimmedMean())),
     ],
@@ -272,7 +330,7 @@ class TestFedAvg:
         assert "in place of any [aggregator] table" in instruction
         rest = tomli_w.dumps({name: tables[name] for name in tables if name != "aggregator"})
         pasted = [read_experiment(tomllib.loads(f"{line}\n{rest}")) for line in lines]
-        assert [experiment.aggregator for experiment in pasted] == [FOR_LOCAL_STEPS, MEAN]
+        assert [experiment.aggregator for experiment in pasted] == [DEFAULT, MEAN]
 
     @pytest.mark.parametrize("last_table", ["devices", "problem", "local", "step", "evaluation"])
     def test_a_line_at_the_end_of_the_file_is_sent_to_the_top(self, last_table: str) -> None:

@@ -127,7 +127,7 @@ def test_fedavg_omits_weights_that_are_not_supported(setting: str) -> None:
     ("settings", "aggregator"),
     [
         ("", "mean-of-senders"),
-        (f"{ROBUST} devices.tolerate=1", "trimmed-mean"),
+        (f"{ROBUST} devices.tolerate=1", "history-filter"),
         (f"{ROBUST} devices.tolerate=1 aggregator.kind=median", "median"),
         (f"{ROBUST} devices.tolerate=0", "mean"),
         ("preset=diloco", "mean"),

@@ -18,7 +18,7 @@ from comlad_deploy.local import module_command
 
 pytestmark = [pytest.mark.central, pytest.mark.integration]
 
-DEFAULT = 'the default defense for f > 0 sets aggregator.kind = "trimmed-mean"'
+DEFAULT = 'the default defense for f > 0 sets aggregator.kind = "history-filter"'
 WARNING = "the mean ignores f"
 MEAN = {"aggregator.kind": "mean"}
 FILE = Path("experiment.toml")

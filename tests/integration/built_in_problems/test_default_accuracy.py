@@ -52,10 +52,24 @@ def test_worker_momentum_defends_adam_and_costs_little() -> None:
     step = {"kind": "adam", "learning_rate": 0.02}
     adam = {"rounds": 40, "sampling.batch_size": 32, "step": step}
     attacked = adam | {"devices.byzantine": 3, "attack.kind": "whitened-oppose"}
+    attacked["problem.weights"] = "samples"  # this selects the trimmed mean, which has no history
 
     assert accuracy(attacked) > accuracy(attacked | {"estimator.kind": "plain"}) + 0.1
     # With a momentum of 0.9, Adam loses about 14 points.
     assert accuracy(adam) > accuracy(adam | PLAIN_AVERAGING) - 0.03
+
+
+def test_one_attacker_of_four_cannot_drag_two_local_steps_away() -> None:
+    local = {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 0.5}}
+    steps = {"devices": {"count": 4, "tolerate": 0}, "local": local, "step.learning_rate": 1.0}
+    steps["sampling.batch_size"] = 8
+    attack = {
+        "devices": {"count": 4, "byzantine": 1, "tolerate": 1},
+        "attack.kind": "whitened-oppose",
+    }
+
+    # With ARC, NNM and the trimmed mean, it loses about 40 points.
+    assert accuracy(steps | attack) > accuracy(steps) - 0.1
 
 
 def test_the_default_defense_keeps_server_momentum_stable() -> None:

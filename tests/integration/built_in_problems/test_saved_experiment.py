@@ -14,7 +14,7 @@ import comlad
 from comlad.config.overrides import parse_overrides
 from comlad.config.toml import read_toml
 from comlad.errors import ConfigError
-from comlad.experiment import toml_tables
+from comlad.experiment import presets
 from comlad.experiment.experiment import Experiment
 from comlad.experiment.files import read_experiment_file
 from comlad.experiment.presets import PRESETS
@@ -182,7 +182,7 @@ class TestChangedDefault:
     def first(self, monkeypatch: pytest.MonkeyPatch) -> Any:
         """A run with the default defense, which a later version replaces with the median."""
         run = comlad.run(BASE, out="out")
-        monkeypatch.setattr(toml_tables, "robust_aggregator", lambda **_: {"kind": "median"})
+        monkeypatch.setattr(presets, "default_aggregator", lambda *_, **__: {"kind": "median"})
         return run
 
     @pytest.mark.usefixtures("first")

@@ -68,8 +68,8 @@ def test_gradient_coding_recovers_the_classes_of_non_iid_subsets() -> None:
     bad = run(ATTACKED, NON_IID)
     fixed = run(ATTACKED, NON_IID, {"coding": {"load": 3}})
 
-    assert codes(bad)[:2] == ["worse-than-at-start", "classes-missed"]
-    assert "; the model misses classes" in bad["verdict"]["reason"]
+    assert codes(bad) == ["classes-missed"]
+    assert "misses classes" in bad["verdict"]["reason"]
     assert is_good(fixed)
     assert score(fixed) > max(0.85, score(bad) + 0.05)
 

@@ -68,6 +68,34 @@ def replays_exactly(out: str) -> bool:
     return replay_run(reader).is_exact
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "kind"),
+    [
+        (FIVE, CHANGED, "history-filter"),
+        ({"count": 4}, {"count": 4, "retired": [2]}, "history-filter"),
+        ({"count": 3}, {"count": 4}, "trimmed-mean"),
+    ],
+)
+def test_a_run_keeps_its_default_aggregator(
+    before: dict[str, Any], after: dict[str, Any], kind: str
+) -> None:
+    def run(rounds: int, members: dict[str, Any]) -> Any:
+        tables = {
+            "rounds": rounds,
+            "devices": {"command": table_script.command(Path.cwd()), "tolerate": 1, **members},
+            "problem": table_script.problem(Path.cwd()),
+            "step": {"learning_rate": 0.05},
+        }
+        return comlad.run(tables, out="out", resume=True, engine="inprocess", progress=False)
+
+    run(2, before)
+    run(3, after)
+    summary = run(4, after).summary
+
+    assert summary["experiment"]["aggregator"]["kind"] == kind
+    assert replays_exactly("out")
+
+
 def test_the_schedule_continues_with_the_new_members() -> None:
     mean = {"aggregator": {"kind": "mean"}, "devices": {"tolerate": 0}}
     resume(prepared(2, FIVE, **mean))

@@ -22,7 +22,13 @@ _PUBLISHED_PRESETS = {
     "streaming-diloco": "Streaming DiLoCo",
     "sparseloco": "SparseLoCo",
 }
-_COMPONENTS = {"nnm": "NNM", "mean": "averaging", "trimmed-mean": "trimmed mean"}
+_COMPONENTS = {
+    "arc": "ARC",
+    "history-filter": "history filter",
+    "mean": "averaging",
+    "nnm": "NNM",
+    "trimmed-mean": "trimmed mean",
+}
 
 
 def method_name(directory: Path, resolved: _Tables) -> str:

@@ -42,6 +42,14 @@ def robustness_warnings(experiment: Experiment) -> Iterator[Notice]:
             )
         return  # the limits of a defense do not matter without one
 
+    has_state = experiment.device_state.is_stateful or aggregator.uses_state
+    if devices.redraw and devices.byzantine_count and has_state:
+        yield undefended_notice(
+            "[devices] redraw changes the attackers in every round, but this method keeps a state "
+            "for each device, so former attackers can keep attacking; unless that is the "
+            "experiment, set devices.redraw = false"
+        )
+
     probability = devices.probability_of_more_attackers(f)
     if probability * experiment.rounds >= _MAX_UNSAFE_ROUNDS:
         yield undefended_notice(
