@@ -34,6 +34,7 @@ from comlad_server.records.findings import Finding
 from comlad_server.records.unrecorded import read_traffic_file
 from comlad_server.storage.join_file import JoinFile
 from comlad_server.storage.result_files import ResultFiles
+from comlad_server.training.snapshot import Snapshot
 from simulator.limits import PATIENCE_S
 
 _Patch = AbstractContextManager[object]
@@ -68,6 +69,19 @@ def _result_of_older_model() -> _Patch:
         original(script, round, b"", *vectors, **flags)
 
     return patch.object(ScriptProcess, "start", start)
+
+
+def _histories_lost_at_resume() -> _Patch:
+    original = Snapshot.server_state
+
+    def without_histories(snapshot: Snapshot, method: Any) -> Any:
+        return replace(original(snapshot, method), aggregator_state={})
+
+    return patch.object(Snapshot, "server_state", without_histories)
+
+
+def _key_lost_at_resume() -> _Patch:
+    return patch("comlad_server.storage.run_file._secret_key_in", lambda _: bytes(16))
 
 
 def _unconfirmed_ban() -> _Patch:
@@ -394,6 +408,8 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "padding-counts-as-round": _padding_counts_as_round,
     "unlimited-downloads": _unlimited_downloads,
     "downloads-never-forgiven": _downloads_never_forgiven,
+    "histories-lost-at-resume": _histories_lost_at_resume,
+    "key-lost-at-resume": _key_lost_at_resume,
     "advice-raises": _advice_raises,
     "unreported-stall": _unreported_stall,
     "every-absence-stalls": _every_absence_stalls,

@@ -57,6 +57,7 @@ from simulator.buffers import BufferOracle
 from simulator.byte_counts import ByteOracle
 from simulator.coverage import Coverage
 from simulator.downloads import DownloadOracle
+from simulator.histories import HistoryOracle
 from simulator.joins import JoinOracle
 from simulator.limits import Excuse, Outcome, Reason
 from simulator.machine import is_alive
@@ -115,6 +116,7 @@ class Oracles:
         self._alarms = AlarmOracle(scenario.tables["seed"], trace, partial(self._violate, "alarm"))
         self._buffers = BufferOracle(partial(self._violate, "buffers"))
         self._downloads = DownloadOracle(partial(self._violate, "downloads"))
+        self._histories = HistoryOracle(partial(self._violate, "histories"))
         self._stalls = StallOracle(partial(self._violate, "stall"))
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
         self._verdicts = VerdictOracle(scenario, partial(self._violate, "promise 4"))
@@ -320,6 +322,7 @@ class Oracles:
         self.progress.opened(opened.cohort)
         self._alarms.opened(opened.cohort, self._devices.participants)
         self._buffers.opened(opened.plan)
+        self._histories.opened(session)
         self.subsets.opened(opened.plan, session.method.coding)
         self._is_training = True
         state = session.state
@@ -372,6 +375,8 @@ class Oracles:
         self.states.closed(round.number, counted, self._last_model)
         self._starts.closed(round.number, counted)
         self.bans.closed(closed)
+        tallied = () if round.tally is None else round.tally.devices
+        self._histories.closed(closed.state, tallied, has_stepped=not skipped)
         if not skipped:
             assert round.tally is not None
             self._check_honest_majority(round.tally)

@@ -148,6 +148,7 @@ def draw_scenario(seed: int) -> Scenario:
     _draw_script_coding(Random(f"script coding {seed}"), tables)
     _draw_validation(Random(f"validation {seed}"), tables)
     _draw_default_defense(Random(f"default defense {seed}"), tables)
+    _draw_history_filter(Random(f"history filter {seed}"), tables)
     if not uses_scripts and "overlap" not in devices:
         _draw_rotation(Random(f"rotation {seed}"), tables)
         _draw_shared_mask(Random(f"shared mask {seed}"), tables)
@@ -278,6 +279,13 @@ def _draw_default_defense(rng: Random, tables: _Table) -> None:
     del tables["aggregator"]
     if tables.pop("preset", None):  # fedavg requires a named aggregator
         tables["step"] = {"learning_rate": 1.0}
+
+
+def _draw_history_filter(rng: Random, tables: _Table) -> None:
+    """Replace the trimmed mean with the history filter in some of the experiments that allow it."""
+    is_possible = "audit" not in tables and tables["problem"].get("weights") != "samples"
+    if is_possible and tables.get("aggregator") == {"kind": "trimmed-mean"} and rng.random() < 0.6:
+        tables["aggregator"] = {"kind": "history-filter", "before": [{"kind": "arc"}]}
 
 
 def _draw_rotation(rng: Random, tables: _Table) -> None:
