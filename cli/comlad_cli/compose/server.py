@@ -55,6 +55,7 @@ def _serve_results(volumes: Volumes, address: str) -> None:
 def _train(volumes: Volumes, variables: Variables) -> None:
     # With this variable, the results record the commands of the scripts and of the attack.
     environment = {**variables, "COMLAD_STARTS_SCRIPTS": "1"}
+    environment["COMLAD_LOCAL_DEVICES"] = "containers"
     command = server_command(volumes, variables)
     signals = []
 

@@ -3,8 +3,9 @@
 f is `devices.tolerate`, which defaults to the number of Byzantine devices. If f > 0, and the run
 has neither audits nor a gradient code that corrects errors:
 
-- Without `aggregator.kind`, the aggregator is ARC followed by the history filter. Where that filter
-  does not apply, it is NNM followed by the trimmed mean.
+- Without `aggregator.kind`, the aggregator is ARC followed by the history filter. It is NNM
+  followed by the trimmed mean instead with sample weights, with at most 3f or more than 1,000
+  devices per round, and for logistic regression on non-IID devices.
 - Single minibatch gradients also get worker momentum.
 - A preset that stands for the mean is refused, until the user names an aggregator.
 - A mean that the user has named is allowed, with a warning.

@@ -178,7 +178,8 @@ class _Attacker:
         tracks_estimator = self.uses_uplink and has_uplink_state(method.estimator)
         self.has_uplink_state = tracks_estimator or self.tracks_aggregator
         # While the attack pauses, the aggregator's states depend on the attackers' honest vectors.
-        self.simulates_attackers = self.tracks_aggregator and options.schedule is not None
+        pauses = options.schedule is not None and not (secrets and secrets.devices.redraw)
+        self.simulates_attackers = self.tracks_aggregator and pauses
         self.poisons_data = isinstance(attack, PoisonsData)
         # Set if the attack only scales a device's own vector.
         self.scale_factor: float | None = None

@@ -7,7 +7,8 @@ prediction therefore does not depend on which devices share its process.
 If the attacked aggregator has states, the attacker tracks them in the same way.
 
 The prediction is exact if every reply is accepted in its own round, the same devices attack in
-every round, and each attacker knows the vectors of the others.
+every round, and each attacker knows the vectors of the others. While an attack on messages pauses,
+the prediction compresses the attackers' honest messages twice.
 """
 
 from collections import defaultdict
@@ -123,9 +124,10 @@ class PredictedUplink(Uplink):
     def next_state(
         self, sent: Vector, server: Callable[[Vector], tuple[Vector, States]] | None = None
     ) -> StateVectors:
-        """Return the states of all devices after the attackers have sent the argument of `deliver`.
+        """Return the states of all devices after the attackers have sent these vectors.
 
-        With a `simulated_server`, the result includes the states of its aggregator.
+        `sent` has one of the shapes that `deliver` accepts. With a `simulated_server`, the result
+        includes the states of its aggregator.
         """
 
         def compute() -> StateVectors:

@@ -177,11 +177,15 @@ class Snapshot:
     def device_states(self) -> DeviceStates:
         """The devices' states; empty if the devices ran in different processes."""
         states = {}
+        # Attackers share a search only if they share their arrays, so equal states become one.
+        attack: _Arrays = {}
         for device, arrays in _group_by_folder(self._arrays_in("devices")).items():
             fields = _group_by_folder(arrays)
+            if "attack" in fields and not _are_equal(attack, fields["attack"]):
+                attack = fields["attack"]
             states[int(device)] = DeviceState(
                 estimator=fields.get("estimator", {}),
-                attack=fields.get("attack", {}),
+                attack=attack if "attack" in fields else {},
                 simulated=fields.get("simulated"),
             )
         return states
@@ -194,6 +198,11 @@ class Snapshot:
             for path, array in self.arrays.items()
             if path.startswith(prefix)
         }
+
+
+def _are_equal(first: _Arrays, second: _Arrays) -> bool:
+    has_same_names = first.keys() == second.keys()
+    return has_same_names and all(np.array_equal(first[name], second[name]) for name in first)
 
 
 def _flatten(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, NDArray[Any]]:

@@ -317,6 +317,13 @@ def test_each_remedy_for_a_dominant_device_works(fix: str) -> None:
     all_warnings(read(f"problem.weights=samples {fix}", tables))
 
 
+@pytest.mark.parametrize(("kind", "count"), [("trimmed-mean", 1), ("history-filter", 0)])
+def test_top_k_gets_no_warning_with_the_filter(kind: str, count: int) -> None:
+    tables = exchanging("devices.tolerate=1", f"aggregator.kind={kind}", rounds=20)
+
+    assert len(all_warnings(read_experiment(tables))) == count
+
+
 class TestFedAvg:
     @pytest.mark.parametrize("tables", [BASE, ATTACKED, BASE | {"aggregator": {"before": []}}])
     def test_is_refused_with_two_lines_that_work(self, tables: dict[str, Any]) -> None:

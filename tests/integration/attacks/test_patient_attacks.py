@@ -9,9 +9,10 @@ from support.notices import codes
 from support.parity import compare_engines
 
 import comlad
-from comlad.algorithms.attacks import View
+from comlad.algorithms.attacks import Oppose, View
 from comlad.algorithms.attacks._planned_drift import PlannedDrift
 from comlad.algorithms.attacks._sleeper import Sleeper
+from comlad.errors import RoundError
 from comlad.experiment.toml_tables import read_experiment
 from comlad_server.monitoring.advice.before import experiment_warnings
 from comlad_server.setup.prepare import prepare
@@ -115,3 +116,61 @@ def test_a_resumed_run_has_the_same_attack(attack: dict[str, Any], tmp_path: Pat
     resumed = comlad.run(tables, out=tmp_path, resume=True, progress=False)
 
     assert np.array_equal(resumed.model, comlad.run(tables, progress=False).model)
+
+
+def test_resumed_attackers_still_share_one_search(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tables = SETTING | {"attack": {"kind": "oppose"}}
+    comlad.run(tables, {"rounds": 3}, out=tmp_path, progress=False)
+    searches = recording(Oppose, monkeypatch)
+
+    comlad.run(tables, out=tmp_path, resume=True, progress=False)
+
+    assert [view.round for view, _ in searches] == [3, 4, 5]
+
+
+def test_a_paused_attack_survives_a_round_that_draws_no_attacker() -> None:
+    devices = {"count": 20, "per_round": 10, "byzantine": 2, "redraw": True}
+
+    run = comlad.run(SETTING | LATE | {"devices": devices}, progress=False)
+
+    assert run.summary["rounds"] == 6
+
+
+@pytest.mark.parametrize("schedule", [{"last": 0}, {}], ids=["paused", "active"])
+def test_a_diverging_run_says_that_it_has_diverged(schedule: dict[str, int]) -> None:
+    tables = {
+        "rounds": 12,
+        "devices": SETTING["devices"],
+        "problem": {"kind": "linear-regression", "dimension": 6},
+        "attack": {"kind": "oppose", "schedule": schedule},
+        "step": {"learning_rate": 1e60},
+    }
+
+    with pytest.raises(RoundError, match="diverged"):
+        comlad.run(tables, progress=False)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_rough"),
+    [
+        ({}, False),
+        ({"schedule": {"first": 2}}, False),
+        ({"schedule": {"turns": 2}}, True),
+        ({"schedule": {"probability": 0.5}}, True),
+        ({"per_round": 18}, True),
+        ({"redraw": True}, True),
+    ],
+)
+def test_warns_if_the_attackers_cannot_track_the_histories(
+    changes: dict[str, Any], is_rough: bool
+) -> None:
+    attack = {"kind": "oppose"} | (changes if "schedule" in changes else {})
+    devices = {"count": 20, "byzantine": 2} | ({} if "schedule" in changes else changes)
+
+    warnings = experiment_warnings(
+        read_experiment(SETTING | {"attack": attack, "devices": devices})
+    )
+
+    assert ("attack-ineffective" in codes(warnings)) == is_rough

@@ -89,6 +89,13 @@ def test_a_simulation_resumes_a_remote_run_with_its_key(tmp_path: Path) -> None:
     assert is_replayed(tmp_path / "out")
 
 
+def test_a_launcher_of_local_devices_gets_the_model_of_a_simulation(tmp_path: Path) -> None:
+    model = serve(tmp_path, has_local_devices=True)
+
+    assert key_in(tmp_path / "out") is None
+    assert np.array_equal(model, comlad.run(TABLES, progress=False).model)
+
+
 @pytest.mark.long
 def test_local_processes_derive_the_key_from_the_seed(tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, TABLES)

@@ -34,7 +34,7 @@ _MEMORY = 0.99
 # norm that is safely above its rounding error, or a tiny number if that norm is 0 too.
 _RESOLUTION = 1e-12
 _SMALLEST_SQUARE = 1e-280
-# A row is dropped unseen if its squared norm exceeds this multiple of the typical squared distance.
+# A row gets no weight if its squared norm exceeds this multiple of the typical squared distance.
 _LARGEST_RATIO = 1e100
 
 

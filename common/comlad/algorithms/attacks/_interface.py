@@ -254,7 +254,7 @@ class StatefulAttack(Protocol):
 
 @runtime_checkable
 class Colludes(Protocol):
-    """An attack whose devices send different vectors, which each of them knows."""
+    """An attack whose devices send different vectors. Each device can compute all of them."""
 
     def all_vectors(self, view: View) -> Vector:
         """Return this round's vectors of the f attackers in order of ID, shape (f, width)."""

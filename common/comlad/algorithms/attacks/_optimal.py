@@ -303,11 +303,11 @@ def aggregator_effect(
 def simulated_server(
     view: View, aggregator: Aggregation, f: int, tolerate: int | None
 ) -> Callable[[Vector], tuple[Vector, States]]:
-    """Return a function that simulates the server for the argument of `Uplink.deliver`.
+    """Return a function that simulates the server's aggregation.
 
-    That function returns the aggregate of the uplink's columns, and the aggregator's next states.
-    It includes error feedback, compression and the aggregator's states, but ignores validation
-    samples, sample weights and the previous aggregate.
+    The function takes the attackers' vector, or their different vectors as rows. It returns the
+    aggregate of the uplink's columns, and the aggregator's next states. It includes error feedback
+    and compression, but ignores validation samples, sample weights and the previous aggregate.
 
     Args:
         view: The attacker's view, which provides the uplink.
@@ -362,7 +362,13 @@ def simulated_server(
             mask=mask,
             key=uplink.aggregator_key,
         )
-        return aggregator.with_states(rows, context)
+        try:
+            return aggregator.with_states(rows, context)
+        except ConfigError as error:
+            if error.code not in ("too-few-replies", "not-finite"):
+                raise
+            # The run has diverged, and the server skips this round too.
+            return np.zeros(column_count), context.states
 
     return server
 

@@ -1,8 +1,6 @@
 """An attack that plans a small bias for every part of the run."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import combinations, islice
 from typing import NamedTuple
 
 import numpy as np
@@ -11,6 +9,7 @@ from comlad.algorithms.aggregation import NearestNeighborMixing
 from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._honest_vectors import unit
 from comlad.algorithms.attacks._interface import Vector, View
+from comlad.algorithms.attacks._neighbors import farthest_neighbors
 from comlad.algorithms.attacks._optimal import Oppose, aggregator_effect
 from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.algorithms.estimators import StateVectors
@@ -27,11 +26,6 @@ _TEMPERATURE = 0.25
 _DIFFERENCE = 0.01
 # The simulated learning rate is halved at most this often.
 _MAX_HALVINGS = 20
-# Against NNM, the attackers try this many groups of honest devices.
-_MAX_GROUPS = 40
-_BALL_ITERATIONS = 40
-# Stay inside a neighborhood, with a margin for rounding and a larger one for ARC's clipping.
-_MARGINS = (0.995, 0.95)
 
 
 class _Point(NamedTuple):
@@ -165,66 +159,3 @@ def _quality_gradient(view: View, final: _Point) -> Vector:
     probabilities = np.exp(label_logits - np.logaddexp.reduce(logits, axis=1))
     gradient = -features.T @ (probabilities[:, None] * errors)
     return np.asarray(gradient.ravel(), final.model.dtype)
-
-
-def farthest_neighbors(view: View, vectors: Vector, direction: Vector, f: int) -> Iterator[Vector]:
-    """Yield the farthest common neighbor of each of several groups of n − 2f honest vectors.
-
-    If such a group mixes in all attackers, the trimmed mean can drop the other f honest vectors.
-
-    Args:
-        view: Provides the aggregated columns, and the honest mean for all other columns.
-        vectors: The aggregated columns of the honest vectors, shape (H, k).
-        direction: The direction in which to go, shape (width,).
-        f: The number of attackers.
-    """
-    columns = view.uplink.columns
-    size = len(vectors) - f
-    if not 0 < size < len(vectors):
-        return
-
-    # Compute in an orthonormal basis of the H + 1 vectors, which is much shorter than a model.
-    spanning = np.vstack([vectors, unit(direction[columns])])
-    basis, coordinates = np.linalg.qr(spanning.T.astype(np.float64))
-    rows = coordinates.T[:-1]
-    heading = coordinates.T[-1]
-
-    leading_first = np.argsort(-rows @ heading, kind="stable")
-    groups = np.array(list(islice(combinations(leading_first, size), _MAX_GROUPS)))
-    distances = np.linalg.norm(rows[:, None] - rows, axis=2)
-    squared_radii = np.sort(distances)[groups, size] ** 2
-    centers, lengths = _farthest_in_balls(rows[groups], squared_radii, heading)
-
-    for margin in _MARGINS:
-        for point in centers + margin * lengths * heading:
-            neighbor = view.honest_vectors.mean.copy()
-            neighbor[columns] = basis @ point
-            yield neighbor
-
-
-def _farthest_in_balls(
-    members: Vector, squared_radii: Vector, heading: Vector
-) -> tuple[Vector, Vector]:
-    """Approximate the farthest point along a unit vector in each of g intersections of m balls.
-
-    Args:
-        members: The centers of the balls, shape (g, m, k).
-        squared_radii: Their squared radii, shape (g, m).
-        heading: The unit vector, shape (k,).
-
-    Returns:
-        A weighted mean of each group's centers, shape (g, k), and the distance from that mean to
-        the farthest point, shape (g, 1).
-    """
-    weights = np.ones(squared_radii.shape)
-    for _ in range(_BALL_ITERATIONS):
-        weights /= weights.sum(axis=1, keepdims=True)
-        centers = weights[:, None] @ members
-        offsets = members - centers
-        slack = squared_radii - np.einsum("gmk,gmk->gm", offsets, offsets)
-        lengths = np.sqrt((weights * slack).sum(axis=1, keepdims=True).clip(min=0))
-
-        # Raise the weights of the balls that do not yet contain the point.
-        excess = lengths**2 - 2 * lengths * (offsets @ heading) - slack
-        weights *= np.exp(np.tanh(excess / (squared_radii.mean() or 1)))
-    return centers[:, 0], lengths

@@ -1,4 +1,4 @@
-"""An attack on aggregators that keep a history: stay inconspicuous, and then spend the trust."""
+"""An attack on aggregators that keep a history: imitate honest noise, and strike at the end."""
 
 from dataclasses import dataclass
 

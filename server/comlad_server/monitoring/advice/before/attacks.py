@@ -103,8 +103,8 @@ def _strike_warnings(experiment: Experiment) -> Iterator[Notice]:
     if has_ended or experiment.evaluation.patience or _has_decayed(experiment.step, strike_round):
         yield _weak_attack_notice(
             f"before the strike in round {strike_round}, attack.schedule or evaluation.patience "
-            "may end the attack, or the learning rate may be nearly zero; also try a lower "
-            "attack.strike_round"
+            "may end the attack, or the learning rate may be nearly zero; also try an earlier "
+            "strike"
         )
 
 
@@ -131,6 +131,18 @@ def _attacked_aggregator_warnings(experiment: Experiment) -> Iterator[Notice]:
             "it simulates the aggregator without its previous aggregate, validation samples or "
             "sample weights; also try an attack.kind that does not simulate it"
         )
+    elif attacked.uses_state and _has_changing_attackers(experiment):
+        yield _weak_attack_notice(
+            "it tracks the aggregator's state only roughly if different devices attack in each "
+            "round; also try an attack.kind that does not simulate the aggregator"
+        )
+
+
+def _has_changing_attackers(experiment: Experiment) -> bool:
+    devices = experiment.devices
+    schedule = experiment.attack_options.schedule or Schedule()
+    is_sampled = devices.participants < devices.member_count
+    return devices.redraw or is_sampled or schedule.turns > 1 or schedule.probability < 1
 
 
 def _retirement_warnings(experiment: Experiment) -> Iterator[Notice]:

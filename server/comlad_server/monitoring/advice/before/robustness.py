@@ -6,7 +6,7 @@ Throughout, f is the number of Byzantine devices that the aggregator tolerates i
 from collections.abc import Iterator
 from math import prod
 
-from comlad.algorithms.aggregation import PreAggregatorCapabilities
+from comlad.algorithms.aggregation import AggregatorCapabilities, PreAggregatorCapabilities
 from comlad.algorithms.compression import first_stage_capabilities, stage_overlaps
 from comlad.errors import Notice
 from comlad.experiment.experiment import Experiment
@@ -85,6 +85,8 @@ def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[Notic
 
     is_top_k = first_stage_capabilities(experiment.compressor).keeps_largest
     is_exposed = is_top_k and sends_model_changes(experiment) and experiment.audit is None
+    # A rule that weights whole vectors leaves no coordinate to the attackers alone.
+    is_exposed &= not AggregatorCapabilities.of(experiment.aggregator.rule).weighs_rows
     only_rescales = all(
         PreAggregatorCapabilities.of(each).sparse for each in experiment.aggregator.before
     )
