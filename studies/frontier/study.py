@@ -25,7 +25,9 @@ HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parents[1] / "examples"
 SEEDS = range(1000, 1005)
 
-SUITE = tuple(standard_attacks())
+# These attacks joined the standard suite after this study.
+LATER_ATTACKS = ("sleeper", "planned-drift")
+SUITE = tuple(attack for attack in standard_attacks() if attack not in LATER_ATTACKS)
 # These attacks were the worst for some method before the suite existed.
 EARLIER = {
     "lone": {"kind": "lone"},

@@ -17,6 +17,7 @@ done
 python -m benchmarks.large_models --evaluate --set devices.overlap=true
 for sites in 5 20; do
   python -m benchmarks.large_models --millions 10 --rounds 6 --sites "$sites" \
-    --set "devices.tolerate=$((sites / 5))"
+    --set "devices.tolerate=$((sites / 5))" \
+    --set 'aggregator={kind = "trimmed-mean", before = [{kind = "arc"}, {kind = "nnm"}]}'
 done
 python -m benchmarks.complete_run

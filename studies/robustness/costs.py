@@ -1,54 +1,82 @@
-"""Print each candidate's CPU time relative to the first, and its memory beyond the replies."""
+"""Print the history filter's CPU time and memory, relative to ARC, NNM and the trimmed mean."""
 
 import time
 import tracemalloc
 
 import numpy as np
-from settings import CANDIDATES
 from threadpoolctl import threadpool_limits
 
-from comlad.algorithms.aggregation import Aggregation, Context, Rows
+from comlad.algorithms.aggregation import (
+    Aggregation,
+    Context,
+    Rows,
+    states_from_arrays,
+    states_to_arrays,
+)
+from comlad.experiment.defense import trimming_aggregator
 
-REPETITIONS = 3
-
-
-def aggregate(name: str, replies: list[np.ndarray]) -> None:
-    """Aggregate as the server does for a large model: in blocks, if the components allow it."""
-    aggregation = Aggregation.from_table(CANDIDATES[name]["aggregator"])
-    context = Context(3 * len(replies) // 10, np.random.default_rng(0))
-    out = np.empty_like(replies[0])
-    if aggregation.accepts_lazy_rows:
-        rows = Rows([(None, reply) for reply in replies], len(out), out.dtype)
-        aggregation.aggregate_lazy_rows(rows, context, out)
-    else:
-        out[:] = aggregation(np.stack(replies), context)
-
-
-def cpu_seconds(name: str, replies: list[np.ndarray]) -> float:
-    start = time.process_time()
-    aggregate(name, replies)
-    return time.process_time() - start
+# The number of devices, of parameters, and of timed rounds.
+SIZES = [
+    (10, 1_000_000, 31),
+    (10, 20_000_000, 5),
+    (100, 200_000, 5),
+    (1000, 20_000, 3),
+    (2000, 650, 1),
+]
 
 
-def peak_models(name: str, replies: list[np.ndarray]) -> float:
-    tracemalloc.start()
-    aggregate(name, replies)
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    return peak / replies[0].nbytes
+class Server:
+    """Aggregates in blocks, and keeps the states, as the server does for a large model."""
+
+    def __init__(self, table: dict, replies: list[np.ndarray]) -> None:
+        self._aggregation = Aggregation.from_table(table)
+        self._replies = replies
+        self._saved = {}
+
+    def aggregate(self) -> None:
+        n = len(self._replies)
+        states = states_from_arrays(self._saved)
+        context = Context(3 * n // 10, np.random.default_rng(0), tuple(range(n)), states=states)
+        out = np.empty_like(self._replies[0])
+        rows = Rows([(None, reply) for reply in self._replies], len(out), out.dtype)
+        _, states = self._aggregation.aggregate_lazy_rows(rows, context, out)
+        self._saved = states_to_arrays(states)
+
+    def cpu_seconds(self) -> float:
+        start = time.process_time()
+        self.aggregate()
+        return time.process_time() - start
+
+    def peak_bytes(self) -> int:
+        """The peak of two rounds, so that it includes the states. The replies do not count."""
+        tracemalloc.start()
+        self.aggregate()
+        self.aggregate()
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        return peak
 
 
 def main() -> None:
     threadpool_limits(1)
     rng = np.random.default_rng(0)
-    for devices, parameters in [(10, 20_000_000), (1000, 20_000)]:
+    print("| Devices | Parameters | Trimming | Filter | Ratio | Trimming | Filter |")
+    print("|--:|--:|--:|--:|--:|--:|--:|")
+    for devices, parameters, rounds in SIZES:
         replies = list(rng.standard_normal((devices, parameters), np.float32))
-        trials = [[cpu_seconds(name, replies) for name in CANDIDATES] for _ in range(REPETITIONS)]
+        servers = [
+            Server(trimming_aggregator(trains_locally=True), replies),
+            Server({"kind": "history-filter", "before": [{"kind": "arc"}]}, replies),
+        ]
+
+        peaks = [f"{server.peak_bytes() / 1e6:.1f} MB" for server in servers]
+        trials = [[server.cpu_seconds() for server in servers] for _ in range(rounds)]
         seconds = np.median(trials, axis=0)
 
-        print(f"{devices:,} devices, {parameters:,} parameters")
-        for name, ratio in zip(CANDIDATES, seconds / seconds[0], strict=True):
-            print(f"  {name}: {ratio:.1f}× the time, {peak_models(name, replies):.1f} models")
+        times = [f"{1000 * each:,.0f} ms" for each in seconds]
+        ratio = f"{seconds[1] / seconds[0]:.2f}×"
+        cells = [f"{devices:,}", f"{parameters:,}", *times, ratio, *peaks]
+        print("|", " | ".join(cells), "|", flush=True)
 
 
 if __name__ == "__main__":

@@ -3,22 +3,12 @@
 from collections import defaultdict
 
 import numpy as np
-from settings import (
-    BASELINE,
-    CANDIDATES,
-    CHOICE,
-    DEFAULTS,
-    HERE,
-    HUNDRED_DEVICES,
-    RARE_WORDS,
-    THIRTY_DEVICES,
-    Setting,
-)
-from study import NO_ATTACK, SEEDS, TUNING_SEED, read_results
+from settings import BASELINE, DEFAULTS, HERE, LOADS, PRESETS, TRIMMING, UNATTACKED, Setting
+from study import DEFAULT_SEEDS, NO_ATTACK, PRESET_SEEDS, read_results
 
 from comlad_cli.output.tables import Table
 
-# A default is recommended if its worst case is within this many points of the baseline.
+# A method is recommended if its worst case is within this many points of the baseline.
 MAX_LOSS = 10
 SETTING = "problem, update, attackers, sites"
 
@@ -40,9 +30,25 @@ class Results:
         return min(self._accuracies[setting, method].items(), key=lambda item: np.mean(item[1]))
 
 
+def both_rules(results: Results, cells: dict[Setting, tuple[str, ...]]) -> Table:
+    """The worst case of each method with the history filter, and with the earlier default."""
+    rows = []
+    for setting, methods in cells.items():
+        baseline = np.mean(results.unattacked(setting, BASELINE))
+        for method in methods:
+            if method.endswith(TRIMMING):
+                continue
+            _, trimming = results.worst(setting, method + TRIMMING)
+            _, filtering = results.worst(setting, method)
+            misses = np.mean(filtering) < baseline - MAX_LOSS
+            filtered = f"**{_with_error(filtering)}**" if misses else _with_error(filtering)
+            rows.append([str(setting), method, f"{baseline:.1f}", _with_error(trimming), filtered])
+    return Table([SETTING, "method", "baseline", "trimming", "filter"], rows, text_columns=2)
+
+
 def overview(results: Results) -> Table:
     rows = []
-    for setting, methods in DEFAULTS.items():
+    for setting, methods in PRESETS.items():
         baseline = np.mean(results.unattacked(setting, BASELINE))
         passed = []
         failed = []
@@ -68,15 +74,6 @@ def details(results: Results, cells: dict[Setting, tuple[str, ...]]) -> Table:
     return Table(header, rows, text_columns=3)
 
 
-def candidates(results: Results) -> Table:
-    methods = [BASELINE, *CANDIDATES]
-    rows = []
-    for setting in (*CHOICE, RARE_WORDS):
-        worst_cases = [results.worst(setting, method) for method in methods]
-        rows.append([str(setting), *(f"{accuracy:.0f}" for _, (accuracy,) in worst_cases)])
-    return Table([SETTING, "baseline", *CANDIDATES], rows, text_columns=1)
-
-
 def _with_error(values: list[float]) -> str:
     error = np.std(values, ddof=1) / np.sqrt(len(values))
     return f"{np.mean(values):.1f} ± {error:.1f}"
@@ -84,13 +81,15 @@ def _with_error(values: list[float]) -> str:
 
 def text() -> str:
     """The contents of tables.md."""
-    results = Results(SEEDS)
-    loads = {THIRTY_DEVICES: ("load 9",), HUNDRED_DEVICES: ("load 9", "load 30")}
+    defaults = Results(DEFAULT_SEEDS)
+    presets = Results(PRESET_SEEDS)
     tables = {
-        "Overview": overview(results),
-        "Aggregators for local steps": candidates(Results((TUNING_SEED,))),
-        "The load of low-bandwidth": details(results, loads),
-        "All cells": details(results, DEFAULTS),
+        "The default defense": both_rules(defaults, DEFAULTS),
+        "Without attackers": both_rules(defaults, UNATTACKED),
+        "The other presets": overview(presets),
+        "The load of low-bandwidth": details(presets, LOADS),
+        "All cells of the default defense": details(defaults, DEFAULTS),
+        "All cells of the other presets": details(presets, PRESETS),
     }
     sections = [f"## {title}\n\n{table.to_markdown().strip()}\n" for title, table in tables.items()]
     introduction = "Test accuracy in percent, ± the standard error. See [the report](README.md).\n"

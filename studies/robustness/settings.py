@@ -3,31 +3,27 @@
 from pathlib import Path
 from typing import NamedTuple
 
+from comlad.experiment.defense import trimming_aggregator
+
 HERE = Path(__file__).resolve().parent
 TASKS = HERE / "tasks.py"
+FASHION = f"{HERE.parent}/load/fashion.py:pooled"
 MLP = f"{HERE.parents[1]}/benchmarks/problems/default_problems.py:mlp"
 
 BASELINE = "mean"
 NO_PRESET = "no preset"
-ARC = {"kind": "arc"}
-NNM = {"kind": "nnm"}
 
-CANDIDATES = {
-    "NNM, trimmed mean": {"aggregator": {"kind": "trimmed-mean", "before": [NNM]}},
-    "ARC, NNM, trimmed mean": {"aggregator": {"kind": "trimmed-mean", "before": [ARC, NNM]}},
-    "ARC, CAF": {"aggregator": {"kind": "caf", "before": [ARC]}},
-    "ARC, Phocas": {"aggregator": {"kind": "phocas", "before": [ARC]}},
-}
-FOR_SHARED_DATA = ("com-lad", "low-bandwidth")
-FOR_GRADIENTS = (NO_PRESET, "byz-dm21")
-FOR_LOCAL_STEPS = (NO_PRESET, "diloco, 4 bits", "robust-fine-tuning")
-MORE_FOR_LOCAL_STEPS = ("streaming-diloco", "sparseloco", "validated-fedavg")
+# The methods that use the default aggregator.
+FOUR_BITS = "diloco, 4 bits"
+DEFENDING_PRESETS = (FOUR_BITS, "streaming-diloco", "robust-fine-tuning")
+# A method with this suffix has the default aggregator of version 0.6.0 instead.
+TRIMMING = ", trimming"
 
 # Any other method is the name of a preset.
 METHODS = {
     BASELINE: {"aggregator": {"kind": "mean"}},
     NO_PRESET: {},
-    "diloco, 4 bits": {"preset": {"kind": "diloco", "bits": 4}},
+    FOUR_BITS: {"preset": {"kind": "diloco", "bits": 4}},
     "com-lad, audits": {"preset": "com-lad", "audit": {}},
     "com-lad, momentum": {
         "preset": "com-lad",
@@ -36,7 +32,6 @@ METHODS = {
         "compressor": {"index": "common"},
     },
     "byz-dm21, CAF": {"preset": "byz-dm21", "aggregator": {"kind": "caf", "before": []}},
-    **CANDIDATES,
     **{
         f"load {load}": {"preset": "low-bandwidth", "coding": {"load": load}}
         for load in (3, 5, 9, 30)
@@ -46,6 +41,7 @@ METHODS = {
 PROBLEMS = {
     "digits": {"kind": "softmax-regression", "data": f"{TASKS}:digits"},
     "table": {"kind": "logistic-regression", "data": f"{TASKS}:table"},
+    "fashion": {"kind": "softmax-regression", "data": FASHION},
     "network": {"kind": "torch", "model": MLP, "data": f"{TASKS}:digits"},
     "rare words": {
         "kind": "logistic-regression",
@@ -57,6 +53,11 @@ PROBLEMS = {
     "script": {"kind": "script"},
 }
 TRAINING_SAMPLES = {"digits": 1350, "network": 1350, "table": 370}
+NON_IID_SPLITS = {
+    "Dirichlet 0.5": {"split": "dirichlet", "alpha": 0.5},
+    "Dirichlet 0.1": {"split": "dirichlet", "alpha": 0.1},
+    "one class each": {"split": "label", "split_among": "all"},
+}
 
 
 def gradients(**sampling) -> dict:
@@ -82,12 +83,16 @@ UPDATES = {
     "batch of 32 with server Adam": gradients(batch_size=32) | SERVER_ADAM,
     "batch of 32 with server momentum": gradients(batch_size=32) | SERVER_MOMENTUM,
     "2 SGD steps": local_steps(2, "sgd", rounds=100),
-    "10 SGD steps": local_steps(10, "sgd", rounds=20),
-    "5 AdamW steps": local_steps(5, "adamw", rounds=20),
-    "10 AdamW steps": local_steps(10, "adamw", rounds=20),
-    "one epoch": {"rounds": 20, "step": {"learning_rate": 1.0}},
-    "15 steps": {"rounds": 20, "step": {"learning_rate": 1.0}, "script": {"steps": 15}},
+    "10 SGD steps": local_steps(10, "sgd", rounds=100),
+    "10 AdamW steps": local_steps(10, "adamw", rounds=100),
+    "10 SGD steps for 20 rounds": local_steps(10, "sgd", rounds=20),
+    "10 AdamW steps for 20 rounds": local_steps(10, "adamw", rounds=20),
+    "20 AdamW steps for 20 rounds": local_steps(20, "adamw", rounds=20),
+    "one epoch": {"rounds": 100, "step": {"learning_rate": 1.0}},
+    "15 steps": {"rounds": 100, "step": {"learning_rate": 1.0}, "script": {"steps": 15}},
 }
+# The default's worker momentum, which a method that names its aggregator has to name too.
+WORKER_MOMENTUM = {"batch of 8": 0.9, "batch of 32": 0.9, "batch of 32 with server Adam": 0.5}
 
 
 class Setting(NamedTuple):
@@ -97,18 +102,23 @@ class Setting(NamedTuple):
     update: str
     attackers: int
     devices: int
-    sites: str = "equal"  # or "unequal", or "weighted" if sample counts also weight the updates
+    sites: str = "equal"  # "unequal", "weighted" by sample counts too, or in `NON_IID_SPLITS`
 
     def __str__(self) -> str:
         return f"{self.problem}, {self.update}, {self.attackers} of {self.devices}, {self.sites}"
 
     def tables(self, method: str) -> dict:
         """The experiment of a method, without its attack."""
+        if method.endswith(TRIMMING):
+            return self._with_trimming(self.tables(method.removesuffix(TRIMMING)))
+
         problem = dict(PROBLEMS[self.problem])
         devices = {"count": self.devices, "byzantine": self.attackers}
         tables = UPDATES[self.update] | METHODS.get(method, {"preset": method})
 
-        if self.sites != "equal":
+        if self.sites in NON_IID_SPLITS:
+            problem |= NON_IID_SPLITS[self.sites]
+        elif self.sites != "equal":
             devices["byzantine"] = list(range(1, self.attackers + 1))
             problem |= self._unequal_keys(method)
             if self.sites == "weighted" or method == "validated-fedavg":
@@ -121,6 +131,13 @@ class Setting(NamedTuple):
         evaluation = {"every": tables["rounds"]}
         return tables | {"problem": problem, "devices": devices, "evaluation": evaluation}
 
+    def _with_trimming(self, tables: dict) -> dict:
+        trains_locally = "local" in tables or self.problem == "script"
+        tables["aggregator"] = trimming_aggregator(trains_locally=trains_locally)
+        if momentum := WORKER_MOMENTUM.get(self.update):
+            tables["estimator"] = {"kind": "momentum", "start": "cold", "momentum": momentum}
+        return tables
+
     def _unequal_keys(self, method: str) -> dict:
         keys = {}
         if self.problem != "script":  # it splits its own data
@@ -131,45 +148,77 @@ class Setting(NamedTuple):
         return keys
 
 
-# The methods that a user would consider in each setting. Shared data is always split equally.
+def _with_trimming(*methods: str) -> tuple[str, ...]:
+    """Each method, followed by its variant with the default aggregator of version 0.6.0."""
+    return tuple(name for method in methods for name in (method, method + TRIMMING))
+
+
+_BOTH_RULES = _with_trimming(NO_PRESET)
+_ALL_WITH_BOTH_RULES = _with_trimming(NO_PRESET, *DEFENDING_PRESETS)
+_TEN_SGD_STEPS = "10 SGD steps"
+_SHORT_SGD = "10 SGD steps for 20 rounds"
+_SHORT_ADAMW = "10 AdamW steps for 20 rounds"
+
+# The default defense and the presets that share its aggregator.
 DEFAULTS = {
-    Setting("digits", "full gradient", 3, 10): (*FOR_GRADIENTS, *FOR_SHARED_DATA),
-    Setting("table", "full gradient", 1, 4): (*FOR_GRADIENTS, *FOR_SHARED_DATA),
+    Setting("digits", "full gradient", 3, 10): _BOTH_RULES,
+    Setting("table", "full gradient", 1, 4): _BOTH_RULES,
+    Setting("digits", "batch of 8", 3, 10): _BOTH_RULES,
+    Setting("digits", "batch of 8", 1, 4, "unequal"): _BOTH_RULES,
+    Setting("table", "batch of 8", 3, 10, "unequal"): _BOTH_RULES,
+    Setting("fashion", "batch of 8", 3, 10): _BOTH_RULES,
+    Setting("network", "batch of 8", 3, 10): _BOTH_RULES,
+    Setting("network", "batch of 32", 1, 4): _BOTH_RULES,
+    Setting("digits", "batch of 32 with server Adam", 3, 10): _BOTH_RULES,
+    Setting("digits", "batch of 32 with server momentum", 3, 10): _BOTH_RULES,
+    Setting("fashion", "batch of 32 with server momentum", 3, 10): _BOTH_RULES,
+    Setting("digits", "2 SGD steps", 3, 10): _BOTH_RULES,
+    Setting("fashion", "2 SGD steps", 3, 10): _ALL_WITH_BOTH_RULES,
+    Setting("fashion", _TEN_SGD_STEPS, 3, 10): _BOTH_RULES,
+    Setting("digits", _TEN_SGD_STEPS, 1, 4, "unequal"): _ALL_WITH_BOTH_RULES,
+    Setting("network", "10 AdamW steps", 1, 4, "unequal"): _BOTH_RULES,
+    Setting("network", "20 AdamW steps for 20 rounds", 3, 10): _BOTH_RULES,
+    Setting("script", "15 steps", 1, 4, "unequal"): _BOTH_RULES,
+    Setting("script", "one epoch", 1, 4, "unequal"): _BOTH_RULES,
+    Setting("fashion", "2 SGD steps", 3, 10, "Dirichlet 0.5"): _BOTH_RULES,
+}
+# The price of a defense on sites whose data differs, if nobody attacks.
+UNATTACKED = dict.fromkeys(
+    [
+        Setting("fashion", _TEN_SGD_STEPS, 3, 10, "Dirichlet 0.5"),
+        Setting("fashion", _TEN_SGD_STEPS, 3, 10, "Dirichlet 0.1"),
+        Setting("fashion", "full gradient", 3, 10, "Dirichlet 0.1"),
+        Setting("fashion", "full gradient", 3, 10, "one class each"),
+        Setting("rare words", _SHORT_SGD, 3, 10),
+    ],
+    _BOTH_RULES,
+)
+
+# The methods with their own aggregators, or with sample weights. Shared data is split equally.
+_FOR_GRADIENTS = ("byz-dm21", "com-lad", "low-bandwidth")
+_FOR_LOCAL_STEPS = ("sparseloco", "validated-fedavg")
+PRESETS = {
+    Setting("digits", "full gradient", 3, 10): _FOR_GRADIENTS,
+    Setting("table", "full gradient", 1, 4): _FOR_GRADIENTS,
     Setting("digits", "batch of 8", 3, 10): (
-        *FOR_GRADIENTS,
-        *FOR_SHARED_DATA,
+        *_FOR_GRADIENTS,
         "com-lad, momentum",
         "com-lad, audits",
         "byz-dm21, CAF",
     ),
-    Setting("digits", "batch of 8", 1, 4, "unequal"): FOR_GRADIENTS,
-    Setting("table", "batch of 8", 3, 10, "unequal"): FOR_GRADIENTS,
-    Setting("network", "batch of 32", 1, 4): (*FOR_GRADIENTS, *FOR_SHARED_DATA),
-    Setting("network", "batch of 32", 3, 10): (NO_PRESET,),
-    Setting("network", "batch of 8", 3, 10): (NO_PRESET,),
-    Setting("digits", "batch of 32 with server Adam", 3, 10): (NO_PRESET,),
-    Setting("digits", "batch of 32 with server momentum", 3, 10): (NO_PRESET,),
-    Setting("digits", "2 SGD steps", 3, 10): (
+    Setting("digits", "batch of 8", 1, 4, "unequal"): ("byz-dm21",),
+    Setting("table", "batch of 8", 3, 10, "unequal"): ("byz-dm21",),
+    Setting("network", "batch of 32", 1, 4): _FOR_GRADIENTS,
+    Setting("digits", _SHORT_SGD, 3, 10): _FOR_LOCAL_STEPS,
+    Setting("digits", _SHORT_SGD, 1, 4, "weighted"): (
         NO_PRESET,
-        "diloco",
-        "robust-fine-tuning",
-        "ARC, CAF",
+        *DEFENDING_PRESETS,
+        *_FOR_LOCAL_STEPS,
     ),
-    Setting("digits", "10 SGD steps", 3, 10): (*FOR_LOCAL_STEPS, *MORE_FOR_LOCAL_STEPS, "diloco"),
-    Setting("digits", "10 SGD steps", 1, 4, "weighted"): (*FOR_LOCAL_STEPS, *MORE_FOR_LOCAL_STEPS),
-    Setting("table", "10 SGD steps", 3, 10, "unequal"): (*FOR_LOCAL_STEPS, *MORE_FOR_LOCAL_STEPS),
-    Setting("network", "10 AdamW steps", 1, 4, "unequal"): (*FOR_LOCAL_STEPS, "validated-fedavg"),
-    Setting("network", "10 AdamW steps", 3, 10): FOR_LOCAL_STEPS,
-    Setting("script", "15 steps", 1, 4, "unequal"): FOR_LOCAL_STEPS,
-    Setting("script", "one epoch", 1, 4, "unequal"): (NO_PRESET,),
+    Setting("table", _SHORT_SGD, 3, 10, "unequal"): _FOR_LOCAL_STEPS,
+    Setting("network", _SHORT_ADAMW, 1, 4, "unequal"): ("validated-fedavg",),
 }
-# The settings in which the aggregators for local steps differ most.
-CHOICE = (
-    Setting("script", "one epoch", 1, 4, "unequal"),
-    Setting("digits", "2 SGD steps", 3, 10),
-    Setting("network", "5 AdamW steps", 3, 10),
-    Setting("network", "5 AdamW steps", 1, 3),
-)
-RARE_WORDS = Setting("rare words", "10 SGD steps", 3, 10)
-THIRTY_DEVICES = Setting("sorted digits", "full gradient", 9, 30)
-HUNDRED_DEVICES = Setting("sorted digits", "full gradient", 30, 100)
+LOADS = {
+    Setting("sorted digits", "full gradient", 9, 30): ("load 9",),
+    Setting("sorted digits", "full gradient", 30, 100): ("load 9", "load 30"),
+}

@@ -12,17 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 import numpy as np
-from settings import (
-    BASELINE,
-    CANDIDATES,
-    CHOICE,
-    DEFAULTS,
-    HERE,
-    HUNDRED_DEVICES,
-    RARE_WORDS,
-    THIRTY_DEVICES,
-    Setting,
-)
+from settings import BASELINE, DEFAULTS, HERE, LOADS, PRESETS, TRIMMING, UNATTACKED, Setting
 from tasks import digits
 from train import new_model
 
@@ -32,11 +22,13 @@ from comlad.errors import RoundError
 
 RESULTS = HERE / "results.csv"
 TUNING_SEED = 11
-SEEDS = (21, 22, 23)
+PRESET_SEEDS = (21, 22, 23)
+DEFAULT_SEEDS = (51, 52, 53)
 
 NO_ATTACK = "none"
 SUITE = tuple(standard_attacks())
-STRONGEST = ("opt-ipm", "whitened-oppose", "late burst")
+# The earlier default faces only these, to save time. That can only flatter it.
+STRONGEST = ("whitened-oppose", "late burst", "sleeper", "planned-drift")
 # The rest of the suite needs the data, which only the script has.
 SCRIPT_ATTACKS = ("sign-flip", "opt-alie", "opt-ipm", "dead-units")
 
@@ -52,25 +44,31 @@ class Run(NamedTuple):
 
 
 def all_runs() -> Iterator[Run]:
-    for setting in CHOICE:
-        yield from _runs(setting, CANDIDATES, STRONGEST, [TUNING_SEED])
-    yield from _runs(RARE_WORDS, CANDIDATES, [], [TUNING_SEED])
     for setting, methods in DEFAULTS.items():
-        yield from _runs(setting, methods, SUITE, SEEDS)
+        yield from _runs(setting, methods, DEFAULT_SEEDS)
+    for setting, methods in UNATTACKED.items():
+        for method, seed in product([BASELINE, *methods], DEFAULT_SEEDS):
+            yield Run(setting, method, NO_ATTACK, seed)
+    for setting, methods in (PRESETS | LOADS).items():
+        yield from _runs(setting, methods, PRESET_SEEDS)
 
+    _, hundred_devices = LOADS
     for method in ("load 3", "load 5", "load 9", "load 30"):
-        yield Run(HUNDRED_DEVICES, method, "whitened-oppose", TUNING_SEED)
-    yield from _runs(THIRTY_DEVICES, ["load 9"], SUITE, SEEDS)
-    yield from _runs(HUNDRED_DEVICES, ["load 9", "load 30"], SUITE, SEEDS)
+        yield Run(hundred_devices, method, "whitened-oppose", TUNING_SEED)
 
 
-def _runs(setting: Setting, methods, attacks, seeds) -> Iterator[Run]:
-    if setting.problem == "script":
-        attacks = SCRIPT_ATTACKS
+def _runs(setting: Setting, methods, seeds) -> Iterator[Run]:
     for seed in seeds:
         yield Run(setting, BASELINE, NO_ATTACK, seed)
-    for method, attack, seed in product(methods, [NO_ATTACK, *attacks], seeds):
-        yield Run(setting, method, attack, seed)
+    for method in methods:
+        for attack, seed in product([NO_ATTACK, *_attacks(setting, method)], seeds):
+            yield Run(setting, method, attack, seed)
+
+
+def _attacks(setting: Setting, method: str) -> tuple[str, ...]:
+    if setting.problem == "script":
+        return SCRIPT_ATTACKS
+    return STRONGEST if method.endswith(TRIMMING) else SUITE
 
 
 def compute(run: Run) -> dict:

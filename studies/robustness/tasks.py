@@ -1,10 +1,14 @@
 """The data that only this study uses."""
 
+import runpy
+from pathlib import Path
+
 import numpy as np
 from sklearn.datasets import load_breast_cancer, load_digits
 
 # The server's samples for validated-fedavg. No method trains on them.
 VALIDATION_SAMPLES = 100
+_FASHION = Path(__file__).resolve().parents[1] / "load/fashion.py"
 
 
 def digits():
@@ -25,6 +29,12 @@ def table():
 def table_validation():
     features, labels = _shuffled(load_breast_cancer())
     return features[:VALIDATION_SAMPLES], labels[:VALIDATION_SAMPLES]
+
+
+def two_classes():
+    """The small Fashion-MNIST, with its even classes against its odd ones."""
+    images, labels, test_images, test_labels = runpy.run_path(str(_FASHION))["pooled"]()
+    return images, labels % 2, test_images, test_labels % 2
 
 
 def rare_words():

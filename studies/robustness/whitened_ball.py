@@ -3,11 +3,10 @@
 from dataclasses import dataclass
 
 import numpy as np
-from planned_drift import farthest_neighbors, softmax
 
 from comlad.algorithms.attacks import Oppose, View
-from comlad.algorithms.attacks._honest_vectors import unit
 from comlad.algorithms.attacks._interface import Vector
+from comlad.algorithms.attacks._neighbors import farthest_neighbors
 from comlad.algorithms.attacks._optimal import aggregator_effect
 from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.algorithms.estimators import StateVectors
@@ -21,7 +20,7 @@ class WhitenedBall(Oppose):
     """Oppose the exact whitened gradient, from the edge of the neighborhoods that NNM mixes.
 
     Unlike `whitened-oppose`, it hides among the server's estimates, after error feedback. It
-    requires softmax regression, and enumerates groups of devices, so it suits small runs.
+    requires softmax regression.
 
     Attacker knowledge: the training data of all subsets, the server's estimates of all honest
     devices, and the aggregator with its f.
@@ -36,13 +35,9 @@ class WhitenedBall(Oppose):
 
     def _most_damaging(self, view: View) -> Vector:
         direction = -self.next_state(view)[_GRADIENT]
-        columns = view.uplink.columns
         estimates = view.uplink.honest.vectors
-        candidates = [self.farthest_along(view, direction, also_signs=True)]
-        for neighbor in farthest_neighbors(estimates, unit(direction[columns]), self.f):
-            candidate = view.honest_vectors.mean.copy()
-            candidate[columns] = neighbor
-            candidates.append(candidate)
+        shifted = self.farthest_along(view, direction, also_signs=True)
+        candidates = [shifted, *farthest_neighbors(view, estimates, direction, self.f)]
 
         effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
         return max(candidates, key=lambda candidate: effect(candidate) @ direction)
@@ -53,8 +48,8 @@ class WhitenedBall(Oppose):
     def _with_gradient(self, view: View) -> StateVectors:
         objective = without_local_steps(view.full_objective)
         features = objective.features[:]
-        probabilities = softmax(features @ view.model.reshape(-1, objective.classes))
-        errors = probabilities - np.eye(objective.classes)[objective.labels]
+        logits = features @ view.model.reshape(-1, objective.classes)
+        errors = objective.derivatives(logits, slice(None))
         gradient = features.T @ errors / len(features)
 
         moment = features.T @ features / len(features)

@@ -3,17 +3,21 @@
 from task import example_tables
 
 from comlad.algorithms.attacks import standard_attacks
+from comlad.experiment.defense import trimming_aggregator
 
 DEFENSES = ("audits", "NNM + trimmed mean", "validated weights", "low-bandwidth")
-ATTACKS = standard_attacks() | {"pruning": {"kind": "../frontier/pruning.py:PruneAndOppose"}}
+# These attacks joined the standard suite after this study.
+LATER_ATTACKS = ("sleeper", "planned-drift")
+SUITE = {name: table for name, table in standard_attacks().items() if name not in LATER_ATTACKS}
+ATTACKS = SUITE | {"pruning": {"kind": "../frontier/pruning.py:PruneAndOppose"}}
 BRIEF_ATTACKS = ("early burst", "late burst", "last-round strike")
-LASTING_ATTACKS = [attack for attack in standard_attacks() if attack not in BRIEF_ATTACKS]
+LASTING_ATTACKS = [attack for attack in SUITE if attack not in BRIEF_ATTACKS]
 ATTACKS_ON_AUDITS = {
     "late burst, alarm only": ATTACKS["late burst"],
     "rollback relay": {"kind": "relay.py:RollbackRelay"},
 }
 # These face only the late burst, and their time is not modeled.
-UNTIMED_DEFENSES = ("default", "ARC + Phocas")
+UNTIMED_DEFENSES = ("default", "ARC + NNM + trimmed mean", "ARC + Phocas")
 LONG_AUDITS = "audits, ten times as long"
 
 
@@ -39,6 +43,8 @@ def experiment(defense: str) -> dict:
     tables["local"]["optimizer"]["stateless"] = False
     if defense == "NNM + trimmed mean":
         tables["aggregator"] = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+    elif defense == "ARC + NNM + trimmed mean":
+        tables["aggregator"] = trimming_aggregator(trains_locally=True)
     elif defense == "ARC + Phocas":
         tables["aggregator"] = {"kind": "phocas", "before": [{"kind": "arc"}]}
     elif defense == "validated weights":

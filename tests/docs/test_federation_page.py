@@ -71,7 +71,7 @@ def test_the_commands_train_on_shards(tmp_path: Path) -> None:
 
     # The page quotes the mean of three seeds, which differ by a few points.
     accuracy = summary_in(example / "out/shards")["sites"]["metrics"]["accuracy"]
-    assert accuracy == pytest.approx(0.94, abs=0.03)
+    assert accuracy == pytest.approx(0.92, abs=0.03)
 
 
 def test_explains_every_failure_reason() -> None:

@@ -23,6 +23,6 @@ def test_shows_the_tables_of_the_raw_results(monkeypatch: pytest.MonkeyPatch) ->
             sys.modules.pop(file.stem, None)
 
     assert tables == read_page(STUDY / "tables.md")
-    overview, candidates, loads, _ = re.findall(r"(?:\|.*\n)+", tables)
-    for table in (overview, candidates, loads):
+    *summaries, _, _ = re.findall(r"(?:\|.*\n)+", tables)
+    for table in summaries:
         assert table in read_page(STUDY / "README.md")

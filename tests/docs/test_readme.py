@@ -22,8 +22,8 @@ METHODS = {
     "LAD": "LAD, load 3",
     "Com-LAD": "Com-LAD, load 3",
     "Byz-DM21": "Byz-DM21, load 1",
+    "Com-LAD + history filter": "Com-LAD + history filter, load 3",
     "Byz-DM21 + LAD": "Byz-DM21 + LAD, load 3",
-    "Com-LAD + momentum": "Com-LAD + momentum, load 3",
     "`low-bandwidth`": "low-bandwidth, load 3",
 }
 VARIANTS = [*METHODS.values()][-3:]
@@ -93,8 +93,9 @@ def test_states_the_accuracy_at_a_high_load() -> None:
 
 
 def test_states_the_accuracy_of_our_variants_on_fashion_mnist() -> None:
-    assert {round(worst_accuracy("load/fashion", method), 1) for method in VARIANTS} == {0.7}
-    assert "Fashion-MNIST, they keep about 70% " in README
+    lowest, *_, highest = sorted(worst_accuracy("load/fashion", method) for method in VARIANTS)
+
+    assert f"Fashion-MNIST, they keep {100 * lowest:.0f}–{highest:.0%} " in README
 
 
 def test_the_combined_example_states_its_worst_cases() -> None:

@@ -75,7 +75,7 @@ def test_states_the_accuracy_under_the_tailored_attacks() -> None:
     combined = tailored(method="Byz-DM21 + LAD, load 3", attack="whitened ball")
     tuned = tailored(method="Com-LAD + momentum, load 3", attack="planned drift, bias 0.02")
     defense = "Com-LAD with momentum, one class per subset"
-    untuned = accuracy("robustness/planned-drift", defense=defense)
+    untuned = accuracy("robustness/planned-drift", defense=defense, bias="0.06")
 
     assert f"take Byz-DM21 + LAD to {combined:.0%}." in PAGE
     assert f"attack leaves {combined:.0%}." in read_page("examples/digits/byz-dm21-with-lad.toml")
@@ -114,7 +114,8 @@ def test_quotes_a_row(file: str, label: str, text: str) -> None:
 @pytest.mark.parametrize(
     ("study", "label", "text"),
     [
-        ("robustness/suite", "nnm + trimmed-mean", "defense an accuracy of {1:.2f}"),
+        ("robustness/suite", "nnm + trimmed-mean", "mean an accuracy of {1:.2f}"),
+        ("robustness/suite", "fltrust, root dataset", "FLTrust keeps {1:.2f}"),
         ("robustness/suite", "LAD, d = 3: nnm + trimmed-mean", "load 3 only {1:.2f}"),
         ("stragglers/stragglers-classes", "wait for all", "lowers the accuracy from {0:.2f}"),
         ("stragglers/stragglers-classes", "deadline", "to {0:.2f}. Reassigning"),

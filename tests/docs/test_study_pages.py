@@ -27,9 +27,12 @@ STUDIES = ROOT / "studies"
         "load/methods",
         "load/methods-tailored",
         "load/methods-tuning",
+        "robustness/backdoors",
         "robustness/momentum",
         "robustness/planned-drift",
+        "robustness/script",
         "robustness/suite",
+        "robustness/two-classes",
         "stragglers/streaming-diloco",
     ],
 )

@@ -27,8 +27,8 @@ EXAMPLES = {
     "LAD, load 3": "lad.toml",
     COM_LAD: "com-lad.toml",
     "Byz-DM21, load 1": "byz-dm21.toml",
+    "Com-LAD + history filter, load 3": "com-lad-with-history.toml",
     "Byz-DM21 + LAD, load 3": "byz-dm21-with-lad.toml",
-    "Com-LAD + momentum, load 3": "com-lad-with-momentum.toml",
     "low-bandwidth, load 3": "low-bandwidth.toml",
 }
 METHODS = ["no defense (mean), load 1", *EXAMPLES]
