@@ -22,7 +22,7 @@ METHODS = {
     "LAD": "LAD, load 3",
     "Com-LAD": "Com-LAD, load 3",
     "Byz-DM21": "Byz-DM21, load 1",
-    "Com-LAD + history filter": "Com-LAD + history filter, load 3",
+    "Com-LAD + history filter": "Com-LAD + history, load 3",
     "Byz-DM21 + LAD": "Byz-DM21 + LAD, load 3",
     "`low-bandwidth`": "low-bandwidth, load 3",
 }

@@ -27,7 +27,7 @@ EXAMPLES = {
     "LAD, load 3": "lad.toml",
     COM_LAD: "com-lad.toml",
     "Byz-DM21, load 1": "byz-dm21.toml",
-    "Com-LAD + history filter, load 3": "com-lad-with-history.toml",
+    "Com-LAD + history, load 3": "com-lad-with-history.toml",
     "Byz-DM21 + LAD, load 3": "byz-dm21-with-lad.toml",
     "low-bandwidth, load 3": "low-bandwidth.toml",
 }
