@@ -42,7 +42,7 @@ _LARGEST_RATIO = 1e100
 class HistoryFilter(NeedsHonestMajority):
     """A weighted mean that drops vectors with an unusual value or an unusual history.
 
-    This rule is comlad's own, and **has no proof of robustness**. It combines CAF (Allouah,
+    This rule is comlad's own, and has no proof of robustness. It combines CAF (Allouah,
     Guerraoui and Stephan, ICML 2025) with the idea of Safeguard SGD (Allen-Zhu, Ebrahimian, Li and
     Alistarh, ICLR 2021), which compares the devices' accumulated gradients. Each step of CAF uses
     either the current vectors or the histories, whichever have the larger top eigenvalue. The
