@@ -38,7 +38,9 @@ def tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 
 def write_shard(host: Path, subset: int, value: float) -> None:
-    np.save(host / f"shards/{subset}.npy", np.full((3, 10), float(value)))
+    # A running device may read the shard at any time, so it must never see half a file.
+    np.save(host / "draft.npy", np.full((3, 10), float(value)))
+    (host / "draft.npy").replace(host / f"shards/{subset}.npy")
 
 
 @pytest.mark.long
