@@ -108,7 +108,7 @@ def test_accepts_the_experiments_in_the_documentation() -> None:
         'preset = "fedavg"\nstep = 0\nlocal = { steps = 2, learning_rate = 1 }',
         'preset.kind = "sparseloco"\nstep = 0\ncompressor.chunk = 64\n'
         'local.optimizer = { kind = "sgd", learning_rate = 1 }',
-        "aggregator.trim = 2\ndevices = { count = 9, tolerate = 1 }",
+        "aggregator.trim = 2\ndevices = { count = 9, tolerate = 3 }",
         "[audit]",
         '[network.groups.ships]\ndevices = "0-2"\noutages = [{ from_s = 1, for_s = 2 }]',
     ],

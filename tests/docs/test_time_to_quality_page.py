@@ -44,4 +44,5 @@ def test_quotes_the_untimed_runs() -> None:
     page = read_page(STUDY / "README.md")
 
     assert f"The test loss is {losses['default']:.3f}," in page
-    assert f"Phocas reaches {losses['ARC + Phocas']:.3f}," in page
+    assert f"Phocas reaches {losses['ARC + Phocas']:.3f}." in page
+    assert f"or {losses['ARC + NNM + trimmed mean']:.3f} after ARC" in page
