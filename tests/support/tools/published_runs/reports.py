@@ -211,11 +211,11 @@ def _report_of(file: Path, topic_directory: Path) -> PublishedReport:
 def _compute(study: Study) -> RunResult:
     """Compute the only run of a study, without a cache."""
     try:
-        with TemporaryDirectory() as scratch:
+        with TemporaryDirectory() as scratch:  # it holds a script's initial model
             (job,) = Runner(study, Path(scratch), RunOptions()).jobs
-        result = compute(job)
-        if not result.has_begun:
-            job.prepare()  # raises the error again, with its code
+            result = compute(job)
+            if not result.has_begun:
+                job.prepare()  # raises the error again, with its code
         return result
     except ConfigError as error:
         _raise_if_not_installed(error)
