@@ -48,7 +48,7 @@ class Sleeper(MaxLoss):
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.strike_round >= rounds:
-            return f"the run ends before the first strike; set attack.rounds = {rounds}"
+            return "the run ends before the first strike; remove attack.rounds"
         return MaxLoss.no_effect(self, devices, rounds)
 
     def __call__(self, view: View) -> Vector:
