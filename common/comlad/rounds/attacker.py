@@ -369,12 +369,9 @@ class _AttackedRound(Interceptor):
 
     def _honest_devices(self) -> list[int]:
         """The honest participants in order of id; empty unless the attacker is omniscient."""
-        secrets = self.attacker.secrets
-        if secrets is None or not self.attacker.is_omniscient:
+        if self.attacker.secrets is None or not self.attacker.is_omniscient:
             return []
-        drawn = draw_participants(secrets.devices, secrets.seed, self.plan.round)
-        participants = drawn or range(secrets.devices.count)
-        return [device for device in participants if device not in self._byzantine]
+        return [device for device in self._participants if device not in self._byzantine]
 
     def _apply(
         self, slots: Sequence[int], honest: Sequence[Vector], honest_vectors: HonestVectors

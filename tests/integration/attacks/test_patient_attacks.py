@@ -108,6 +108,17 @@ def test_attackers_in_separate_processes_track_the_same_histories(
     compare_engines(prepare(read_experiment(SETTING | attack)), tmp_path, per_process=1)
 
 
+def test_paused_attackers_with_error_feedback_agree_across_processes(tmp_path: Path) -> None:
+    paused = {
+        "attack": {"kind": "oppose", "schedule": {"rounds": [0, 1, 4, 5]}},
+        "aggregator": {"kind": "history-filter"},
+        "estimator": {"kind": "ef21"},
+        "compressor": {"kind": "top-k", "keep": 100},
+    }
+
+    compare_engines(prepare(read_experiment(SETTING | paused)), tmp_path, per_process=1)
+
+
 @pytest.mark.parametrize("attack", [SLEEPER, DRIFT], ids=["sleeper", "drift"])
 def test_a_resumed_run_has_the_same_attack(attack: dict[str, Any], tmp_path: Path) -> None:
     tables = SETTING | attack

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ from support.expected_errors import raises
 import comlad
 from comlad.algorithms.aggregation import (
     Aggregation,
+    AggregatorCapabilities,
     Context,
     NormOverflowError,
     Rows,
@@ -183,6 +185,23 @@ def test_lazy_rows_give_the_same_aggregate_histories_and_coefficients(dtype: Any
     np.testing.assert_allclose([*found_states.values()], [*expected_states.values()], atol=1e-6)
     factors, shares = (np.asarray(report.coefficients) for report in lazy.reports or ())
     np.testing.assert_allclose((factors * shares) @ vectors, expected, atol=1e-6)
+
+
+@pytest.mark.parametrize(("dimension", "is_lazy"), [(40, False), (2**15, True)])
+def test_only_a_large_matrix_is_read_as_lazy_rows(dimension: int, is_lazy: bool) -> None:
+    aggregate = Aggregation.aggregate_lazy_rows
+
+    with patch.object(Aggregation, aggregate.__name__, autospec=True, side_effect=aggregate) as spy:
+        DEFAULT.with_states(noise(7, dimension), context(2, range(7)))
+
+    assert spy.called == is_lazy
+
+
+def test_an_aggregator_that_weighs_rows_must_keep_states() -> None:
+    with raises("conflict"):
+        AggregatorCapabilities(weighs_rows=True)
+
+    assert AggregatorCapabilities(weighs_rows=True, uses_state=True).weighs_rows
 
 
 @pytest.mark.parametrize("dimension", [40, LONG])
