@@ -10,7 +10,7 @@ a complete `state_dict`. Its metadata lists both, and neither is part of the vec
 import json
 import re
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from math import prod
 from pathlib import Path
@@ -372,7 +372,7 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
     The result is float32 for float32 input and for half-precision tensors, and otherwise float64.
 
     Raises:
-        ConfigError: The values are not numbers. The error calls the argument `name`.
+        ConfigError: The values are not real numbers. The error calls the argument `name`.
     """
     try:
         if _first_tensor(values) is not None:
@@ -381,26 +381,42 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
             else:
                 values = to_numpy(values)
         array = np.asarray(values)
+        if np.iscomplexobj(array):  # numpy would drop the imaginary parts
+            raise TypeError(f"it has {array.dtype} values")
         if array.dtype == np.float32:
             return array
         return np.asarray(array, np.float64)
     except (TypeError, ValueError) as error:
-        message = f"{name} cannot be converted to an array of numbers: {error}"
+        message = f"{name} cannot be converted to an array of real numbers: {error}"
         raise ConfigError(message, key=name, code="wrong-type") from error
 
 
 def to_type_of(original: object, array: NDArray[Any]) -> Any:
     """Convert a result back to a PyTorch tensor if the input `original` consisted of tensors.
 
-    The tensor is on the device of the input, and has its dtype if that is a floating-point type.
-    For any other input, `array` is returned unchanged.
+    The result is on the device of the first tensor. It has the widest float type of the input, so
+    that a single vector cannot lower its precision. For any other input, `array` is returned
+    unchanged.
     """
     tensor = _first_tensor(original)
     if tensor is None:
         return array
-    dtype = tensor.dtype if tensor.is_floating_point() else None
+    dtype = _widest_float_type(original if isinstance(original, list | tuple) else [original])
     # Copy, because an aggregator may return a row of its input.
     return sys.modules["torch"].tensor(array, dtype=dtype, device=tensor.device)
+
+
+def _widest_float_type(vectors: Sequence[Any]) -> Any:
+    """The widest PyTorch float type among tensors and arrays; float64 if all have integers."""
+    torch = sys.modules["torch"]
+    tensors = [
+        each if is_torch(each) else torch.tensor(to_numpy(each).flat[:0]) for each in vectors
+    ]
+    dtypes = {tensor.dtype for tensor in tensors if tensor.is_floating_point()} or {torch.float64}
+    size = max(dtype.itemsize for dtype in dtypes)
+    widest = [dtype for dtype in dtypes if dtype.itemsize == size]
+    # Of two types with the same size, such as float16 and bfloat16, neither contains the other.
+    return widest[0] if len(widest) == 1 else torch.float32
 
 
 def _first_tensor(values: object) -> Any:

@@ -64,7 +64,7 @@ def aggregate(
 
     Returns:
         The aggregate, shape (Q,). It is a float64 array, or for tensor inputs a detached tensor
-        with the same dtype and device.
+        on the same device. That tensor has the widest float type among the vectors.
 
     Raises:
         ConfigError: The aggregator does not support this n, f or weights, more than f vectors are

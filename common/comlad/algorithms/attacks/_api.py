@@ -79,7 +79,7 @@ def attack(
 
     Returns:
         An array of shape (f, Q), float32 for float32 input and otherwise float64. For tensor
-        inputs, a detached tensor with the same dtype and device.
+        inputs, a detached tensor on the same device, with the widest float type among the vectors.
 
     Raises:
         ConfigError: The attack needs more than vectors (such as data or a compressor), it does not

@@ -109,6 +109,55 @@ def test_and_aggregate_return_tensors_for_tensors(dtype: str) -> None:
     torch.testing.assert_close(median, torch.cat([honest, sent]).median(0).values)
 
 
+@pytest.mark.torch
+@pytest.mark.parametrize("position", [0, -1], ids=["first", "last"])
+@pytest.mark.parametrize(
+    ("single", "others", "widest"),
+    [
+        ("bfloat16", "float32", "float32"),
+        ("float8_e4m3fn", "bfloat16", "bfloat16"),
+        ("bfloat16", "float16", "float32"),  # neither has all values of the other
+        ("float64", "float32", "float64"),
+        ("int64", "float32", "float32"),
+        ("int64", "int64", "float64"),
+    ],
+)
+def test_and_aggregate_return_the_widest_float_type(
+    single: str, others: str, widest: str, position: int
+) -> None:
+    import torch
+
+    common = torch.tensor([1.0001, 1.001, 1.01]).to(getattr(torch, others))
+    vectors = [common] * 10
+    vectors[position] = common.to(getattr(torch, single))
+
+    median = aggregate(vectors, "median", f=1)
+
+    assert median.dtype == attack(vectors, "alie", f=1, z=1.5).dtype == getattr(torch, widest)
+    assert median.tolist() == common.tolist()
+
+
+@pytest.mark.torch
+def test_a_tensor_does_not_lower_the_precision_of_arrays() -> None:
+    import torch
+
+    common = np.array([1.0001, 1.001], np.float32)[::-1]  # PyTorch refuses negative strides
+
+    median = aggregate([torch.ones(2, dtype=torch.bfloat16), common, common], "median", f=1)
+
+    assert median.dtype == torch.float32
+    assert median.tolist() == common.tolist()
+
+
+def test_and_aggregate_refuse_a_complex_vector() -> None:
+    vectors = [*HONEST, HONEST[0] * 1j]
+
+    with raises("wrong-type", "vectors"):
+        aggregate(vectors, "median", f=1)
+    with raises("wrong-type", "honest_vectors"):
+        attack(vectors, "alie", f=1)
+
+
 @pytest.mark.parametrize(
     "expression",
     [
