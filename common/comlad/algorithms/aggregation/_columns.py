@@ -26,6 +26,8 @@ _MAX_NETWORK_ROWS = 12
 _MAX_NETWORK_ROWS_FLOAT32 = 24
 # With more distinct rows than this, exploiting duplicates barely shortens the sorting network.
 MAX_DISTINCT_ROWS = 6
+# Distances are tied if their ratio is between this and its inverse. A center has rounding errors.
+_TIE_RATIO = 1 - 1e-12
 
 
 class _Step(NamedTuple):
@@ -92,8 +94,9 @@ def trimmed_mean_reducer(trim: int, weights: Weights | None = None) -> ColumnRed
 def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -> ColumnReducer:
     """Return a reducer that averages the `count` values nearest to a column's trimmed mean.
 
-    The trimmed mean drops `trim` values at each end. Ties go to the smaller value. With `weights`,
-    shape (n,), row i counts as `weights[i]` values.
+    The trimmed mean drops `trim` values at each end. If a smaller and a larger value are equally
+    near, each counts half. Quantized updates have many such ties, so preferring one side would bias
+    the aggregate. With `weights`, shape (n,), row i counts as `weights[i]` values.
     """
     if weights is None:
         return SortedColumns(lambda columns: _means_of_nearest(columns, trim, count))
@@ -101,13 +104,19 @@ def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -
     trimmed_mean = trimmed_mean_reducer(trim, weights)
 
     def reduce(block: Vectors) -> Floats:
-        distances = np.abs(block - trimmed_mean(block))
-        # `lexsort` sorts by its last key first: by distance, and then by value. Shape (w, n).
-        nearest_first = np.lexsort((block.T, distances.T))
-        shares = first_copies(nearest_first, weights, count) / count
+        offsets = block - trimmed_mean(block)
+        orders = [np.argsort(each.T, kind="stable") for each in tie_broken_distances(offsets)]
+        shares = np.mean([first_copies(order, weights, count) for order in orders], axis=0) / count
         return np.asarray(np.einsum("ji,ij->j", shares, block))
 
     return reduce
+
+
+def tie_broken_distances(offsets: Floats) -> tuple[Floats, Floats]:
+    """Return |offsets| twice: negative offsets win ties in the first, and lose in the second."""
+    negative_wins = np.maximum(offsets, -_TIE_RATIO * offsets)
+    positive_wins = np.maximum(_TIE_RATIO * offsets, -offsets)
+    return negative_wins, positive_wins
 
 
 def column_means(columns: Columns) -> Floats:
@@ -133,21 +142,18 @@ def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
     columns = np.asarray(columns, np.float64)
 
     # The nearest values are consecutive. So of two values that are `count` places apart, only the
-    # nearer one can be included.
+    # nearer one is included, or half of each.
     excluded_count = len(columns) - count
-    lower = columns[:excluded_count]
-    upper = columns[count:]
-    is_lower_nearer = centers - lower <= upper - centers
-    if count < excluded_count:  # the pairs overlap, so a value must win both of its comparisons
-        included = np.ones(columns.shape, dtype=bool)
-        included[:excluded_count] &= is_lower_nearer
-        included[count:] &= ~is_lower_nearer
-        return np.asarray(np.einsum("ij->j", np.where(included, columns, 0)) / count)
+    lower_distances = centers - columns[:excluded_count]
+    upper_distances = columns[count:] - centers
+    is_lower_nearer = lower_distances < _TIE_RATIO * upper_distances
+    is_upper_nearer = upper_distances < _TIE_RATIO * lower_distances
+    lower_shares = 0.5 * is_lower_nearer + 0.5 * ~is_upper_nearer
 
-    # At least half of the values are included: one of each pair, and all unpaired values.
-    nearer = np.where(is_lower_nearer, lower, upper)
-    total: Floats = np.einsum("ij->j", columns[excluded_count:count]) + np.einsum("ij->j", nearer)
-    return total / count
+    shares = np.ones_like(columns)
+    shares[:excluded_count] = lower_shares
+    shares[count:] -= lower_shares
+    return np.asarray(np.einsum("ij,ij->j", shares, columns) / count)
 
 
 def _trimmed_means(columns: Vectors, weights: Weights, trim: int) -> Floats:

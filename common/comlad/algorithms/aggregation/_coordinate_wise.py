@@ -252,8 +252,8 @@ class Median(NeedsHonestMajority, _MeanOfMiddle):
 class MeanAroundMedian(NeedsHonestMajority):
     """The mean of the values nearest to the median ("Meamed", Xie et al., arXiv 1802.10116).
 
-    In every coordinate, it averages the n − f values nearest to the median. Ties go to the smaller
-    value; in ByzFL they depend on the order of the vectors and on the CPU. Requires n > 2f.
+    In every coordinate, it averages the n − f values nearest to the median. Ties are split evenly;
+    in ByzFL they depend on the order of the vectors and on the CPU. Requires n > 2f.
     """
 
     capabilities = AggregatorCapabilities(
@@ -289,8 +289,8 @@ class Phocas(Trimming):
     """The mean of the values nearest to the trimmed mean (Xie et al., arXiv 1805.09682).
 
     In every coordinate, it computes the mean without the b largest and the b smallest values, and
-    then averages the n − b values nearest to that mean. Ties go to the smaller value. The
-    robustness guarantee requires b ≥ f.
+    then averages the n − b values nearest to that mean. Ties are split evenly. The robustness
+    guarantee requires b ≥ f.
     """
 
     capabilities = AggregatorCapabilities(

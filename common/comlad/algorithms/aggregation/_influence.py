@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation._blocks import Floats
-from comlad.algorithms.aggregation._columns import trimmed_mean_reducer
+from comlad.algorithms.aggregation._columns import tie_broken_distances, trimmed_mean_reducer
 from comlad.algorithms.aggregation._copies import Weights, as_factors, order_statistic, total_weight
 from comlad.algorithms.aggregation._distances import norms
 from comlad.algorithms.aggregation._interface import ReportedCoefficients
@@ -120,13 +120,8 @@ def mean_around_coefficients(
 ) -> Floats:
     """The coefficients of the mean of the `count` values that are nearest to the trimmed mean."""
     offsets = block - trimmed_mean_reducer(trim, weights)(block)
-    distances = np.abs(offsets)
-    radius = order_statistic(distances.T, weights, count - 1)
-
-    is_tied = distances == radius
-    is_smaller = offsets < 0  # ties go to the smaller value
-    groups = [distances < radius, is_tied & is_smaller, is_tied & ~is_smaller]
-    return _take_copies(groups, weights, count) / count
+    copies = [_smallest_copies(each, weights, count) for each in tie_broken_distances(offsets)]
+    return np.asarray(np.mean(copies, axis=0) / count)
 
 
 def _smallest_copies(block: Floats, weights: Weights | None, count: int) -> Floats:

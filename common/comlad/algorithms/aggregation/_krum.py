@@ -143,7 +143,7 @@ class Bulyan(Component):
     times, and each run selects one of the remaining vectors. Then, in every coordinate, the θ − 2f
     selected values nearest to their median are averaged. With r vectors remaining, a Krum score
     uses r − f − 2 neighbors, but at least one. Ties between scores are broken at random; ties
-    between values go to the smaller value.
+    between values are split evenly.
 
     Requires n ≥ 4f + 3.
     """

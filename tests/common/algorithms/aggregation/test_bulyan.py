@@ -20,8 +20,10 @@ def bulyan_by_loops(vectors: NDArray[np.float64], f: int) -> list[float]:
     result = []
     for column in vectors[selected].T:
         median = np.median(column)
-        nearest = sorted(column, key=lambda value: (abs(value - median), value))
-        result.append(float(np.mean(nearest[: len(selected) - 2 * f])))
+        smaller_first = sorted(column, key=lambda value: (abs(value - median), value))
+        larger_first = sorted(column, key=lambda value: (abs(value - median), -value))
+        count = len(selected) - 2 * f
+        result.append(float(np.mean([smaller_first[:count], larger_first[:count]])))
     return result
 
 

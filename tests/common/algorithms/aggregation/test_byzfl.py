@@ -63,12 +63,15 @@ def test_meamed_differs_from_byzfl_only_on_ties() -> None:
     f, vectors = INPUTS["integers 12"]
     byzfl = np.array(VALUES["integers 12"]["Meamed"])
 
-    lesser = ours("Meamed", "integers 12")
-    greater = -MeanAroundMedian()(-vectors, context(f))
+    # A slight stretch of the values on one side of the median decides every tie.
+    offsets = vectors - np.median(vectors, axis=0)
+    lesser = MeanAroundMedian()(vectors + 1e-11 * offsets.clip(min=0), context(f))
+    greater = MeanAroundMedian()(vectors + 1e-11 * offsets.clip(max=0), context(f))
 
+    assert ours("Meamed", "integers 12") == pytest.approx((lesser + greater) / 2)
     assert (lesser <= byzfl + 1e-10).all()
     assert (byzfl <= greater + 1e-10).all()
-    assert (lesser < greater).all()
+    assert (lesser < greater - 0.01).all()
 
 
 def test_nnm_breaks_ties_as_byzfl_for_some_draws() -> None:

@@ -89,7 +89,7 @@ def test_is_known_with_equal_sample_weights() -> None:
         ("median", [[3, 0], [1, 4], [9, 9]], [3, 4, 0]),
         ("median", [[2], [2], [9]], [1, 1, 0]),  # equal values share their coefficient
         ("trimmed-mean", [[1], [2], [6], [1e300]], [0, 2, 6, 0]),
-        ("meamed", [[1], [2], [3]], [1, 2, 0]),  # a tie goes to the smaller value
+        ("meamed", [[1], [2], [3]], [0.5, 2, 1.5]),  # 1 and 3 are tied, so each counts half
         ("mean-of-senders", [[8, 0], [4, 0], [0, 3]], [4, 2, 3]),
         ({"kind": "median", "before": [{"kind": "nnm"}]}, [[1], [3], [100]], [1, 3, 0]),
         ({"kind": "mean", "before": [CLIPPING]}, [[1], [2], [1e200]], [1, 2, 2]),

@@ -23,9 +23,11 @@ def means_around(
     for column in vectors.T.tolist():
         values = sorted(map(Fraction, column))
         center = center_of(values)
-        # Sorting is stable: of equally near values the lesser comes first.
-        nearest = sorted(values, key=lambda value: abs(value - center))[:count]
-        result.append(float(sum(nearest) / count))
+        # Sorting is stable, so the smaller value wins a tie in one order, and loses in the other.
+        total = Fraction(0)
+        for order in (values, values[::-1]):
+            total += sum(sorted(order, key=lambda value: abs(value - center))[:count])
+        result.append(float(total / (2 * count)))
     return result
 
 
@@ -77,10 +79,10 @@ class TestPhocas:
 
         assert aggregate == pytest.approx(means_around(vectors, n - f, trimmed_mean(f)), rel=1e-12)
 
-    def test_takes_the_lesser_of_two_equally_near_values(self) -> None:
+    def test_takes_half_of_each_of_two_equally_near_values(self) -> None:
         vectors = np.array([[0.0], [1], [2], [-5], [7]])
 
-        assert Phocas(1)(vectors, context(0)).tolist() == [(0 + 1 + 2 - 5) / 4]
+        assert Phocas(1)(vectors, context(0)).tolist() == [(0 + 1 + 2 - 5 / 2 + 7 / 2) / 4]
 
     @pytest.mark.parametrize("trim", [None, 2, 0.2])
     def test_has_the_parameter_of_the_trimmed_mean(self, trim: float | None) -> None:
