@@ -34,7 +34,7 @@ from comlad_server.setup.prepare import prepare
 # The metrics that the tables of bandwidth.toml name.
 _USUAL_METRICS = ("loss", "accuracy")
 # The table for timed runs that have no target to reach.
-_TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
+_TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds", at="rounds")
 
 
 def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:

@@ -142,7 +142,8 @@ class Cells:
     Attributes:
         values: The names of the metrics, totals or functions that the table shows.
         at: The unit in which the progress of a run is measured, such as "rounds" or "bytes".
-        limit: The progress, in the unit `at`, at which the runs are compared.
+        limit: The progress, in the unit `at`, at which the runs are compared. It is infinite unless
+            the table asks for a common budget, so that each run counts with its own end.
         target: If set, each cell shows the progress that a run needs until its metric stays at this
             value. If None, each cell shows the metric itself.
         rows: The axes whose labels identify a row.
@@ -161,7 +162,7 @@ class Cells:
 
         default_at: Axis = "rounds" if options.target is None else "bytes"
         self.at = options.at or default_at
-        self.limit = self._common_progress()
+        self.limit = math.inf if options.at is None else self._common_budget()
         self.target = self._common_target() if options.target == "common" else options.target
 
         axes = results.study.axes
@@ -293,15 +294,14 @@ class Cells:
             )
         return values
 
-    def _common_progress(self) -> float:
-        """Return the largest progress, in the unit `at`, that all finished runs reach."""
-        ends = []
-        for run in self.results.finished:
-            end = run.axis(self.at)[-1]
-            if self.at == "rounds":  # rounds that only make up for an attack are not progress
-                end -= run.added_rounds
-            ends.append(end)
-        return min(ends, default=0.0)
+    def _common_budget(self) -> float:
+        """The largest progress, in the unit `at`, at which all finished runs have a value.
+
+        A run that has stopped early would not use a larger budget, so it keeps its last value.
+        """
+        runs = self.results.finished
+        longest = max((run.end(self.at) for run in runs), default=0.0)
+        return min((run.end(self.at) for run in runs if not run.stopped_early), default=longest)
 
     def _common_target(self) -> float:
         """The best value that all trained runs keep at their end; NaN if there are no such runs.
@@ -374,7 +374,7 @@ class Cells:
                 return math.inf, cell.failed_runs
             return -cell.mean if self.largest_is_best(column) else cell.mean, 0
 
-        is_read_at_limit = self._is_metric(value) and self.target is None and not self.options.last
+        is_read_at_limit = self._is_metric(value) and self.target is None
         limit = self.limit if is_read_at_limit else math.inf
         # An attack that did not arrive might have been the worst one, so all candidates count.
         marks = marks_of(compared_runs, self.at, limit)

@@ -387,12 +387,10 @@ def _interpolated(
 
     Returns:
         The positions in the given unit, of shape (points,), and the metric at those positions, of
-        shape (runs, points). The positions end where the shortest run ends.
+        shape (runs, points). A run that is shorter than others keeps its last value.
     """
     run_xs = [np.asarray(run.axis(unit), float) for run in runs]
-    common_end = min(run_x[-1] for run_x in run_xs)
-    first_x = run_xs[0]
-    x = np.append(first_x[first_x < common_end], common_end)
+    x = max(run_xs, key=lambda run_x: run_x[-1])
 
     kept_indices = np.unique(np.linspace(0, len(x) - 1, _MAX_POINTS_PER_CURVE).astype(int))
     x = x[kept_indices]

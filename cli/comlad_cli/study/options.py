@@ -25,8 +25,8 @@ class TableOptions:
         columns: The axis whose labels are the columns.
         worst: Each cell shows the worst result over the labels of this axis.
         mean: Each cell shows the mean over the labels of this axis.
-        at: Runs are compared after the same progress in this unit (default: rounds, or bytes if
-            there is a target).
+        at: Runs are compared after the same progress in this unit (default: each at its own end).
+            With a target, this is the unit of the cells (default: bytes).
         target: If set, cells show the progress that a run needs to reach this value of the metric
             and keep it. "common" selects the worst value in the last tenth of any trained run.
         relative_to: The label of a baseline. `target` is then added to the baseline's final value.
@@ -67,9 +67,8 @@ class TableOptions:
             message = "columns cannot be set if value is a list: each value gets its own column"
             raise ConfigError(message, key="columns", code="conflict")
 
-        compares_at_last_round = self.target is None and self.at in (None, "rounds")
-        if self.last > 0 and not compares_at_last_round:
-            message = 'last cannot be combined with target, and requires at = "rounds"'
+        if self.last > 0 and (self.target is not None or self.at is not None):
+            message = "last refers to the end of each run; remove the keys target and at"
             raise ConfigError(message, key="last", code="conflict")
 
         needs_curve = self.last > 0 or self.at is not None

@@ -288,6 +288,8 @@ def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
         return f"{text}, mean over the last {cells.options.last:.0%} of each run's rounds"
     if all(is_reference(value) for value in values):  # a function is not tied to one point in a run
         return text
+    if cells.options.at is None:
+        return f"{text} {_describe_ends(cells.results.finished)}"
 
     amounts = {
         "rounds": f"{cells.limit:.0f} rounds",
@@ -295,7 +297,18 @@ def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
         "traffic": f"{readable_bytes(cells.limit)} of traffic in both directions",
         "seconds": f"{cells.limit:.3g} {cells.results.seconds_name}",
     }
-    return f"{text} after {amounts[cells.at]}"
+    text += f" after {amounts[cells.at]}"
+    if any(run.stopped_early for run in cells.results.finished):
+        text += ", or at an early stop"
+    return text
+
+
+def _describe_ends(runs: Sequence[RunResult]) -> str:
+    """A phrase such as "after 300 rounds", or the range of the rounds if the runs differ."""
+    ends = [run.end("rounds") for run in runs] or [0]
+    if min(ends) == max(ends):
+        return f"after {ends[0]} rounds"
+    return f"at the end of each run, after {min(ends)} to {max(ends)} rounds"
 
 
 def _cost_of_target(cells: Cells, target: float) -> str:

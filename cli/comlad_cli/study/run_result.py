@@ -45,7 +45,7 @@ from comlad_server.records.totals import Totals
 from comlad_server.setup.start import read_start
 
 # Increase this whenever the same experiment gives different results than before.
-_CACHE_VERSION = 12
+_CACHE_VERSION = 13
 _KEY_HEX_DIGITS = 20
 _FIGURE_FIELDS = ("round_bytes", "setup_bytes")
 
@@ -97,7 +97,8 @@ class RunResult:
             compressor's lower bound on them (NaN if it has none). Empty if the run failed.
         model_sha256: The digest of the final model.
         skipped: The number of rounds in which the model took no step.
-        failure: The reason why the run ended early or did not start; None if it finished.
+        failure: The reason why the run failed or did not start; None if it finished.
+        stopped_early: Whether `evaluation.patience` has ended the run, which is then finished.
         verdict: The kind of the run's verdict, such as "diverged"; empty if it has none.
         notices: The warnings that the run produced.
         attack_arrived: The share of the attack's updates that reached the aggregator; None if no
@@ -156,6 +157,7 @@ class RunResult:
     tunneled_hosts: Sequence[str] = field(default_factory=list)
     absences: str = ""
     files: str = ""
+    stopped_early: bool = False
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> RunResult:
@@ -308,6 +310,10 @@ class RunResult:
         if axis == "rounds":
             limit += self.added_rounds
         return float(np.interp(limit, self.axis(axis), values))
+
+    def end(self, axis: str) -> float:
+        """The progress at the last evaluation, in the same terms as the `limit` of `value`."""
+        return self.axis(axis)[-1] - (self.added_rounds if axis == "rounds" else 0)
 
     def reached(self, metric: str, target: float, axis: str, largest: bool) -> float:
         """The rounds, bytes or seconds until a metric reaches a target for the rest of the run.
@@ -579,6 +585,7 @@ class Evaluations:
             model_sha256=summary.model_sha256,
             skipped=summary.skipped.rounds if summary.skipped else 0,
             failure=summary.stopped or _divergence_of(summary) or self._interruption_of(curve),
+            stopped_early=summary.stopped_early,
             verdict=summary.verdict.kind,
             partial_coverage=_partial_coverage(sites) if sites else "",
             notices=_notices_of(summary),

@@ -74,7 +74,7 @@ class Choices:
             table = TableOptions(tune.by)
         # A common target would be set by the worst label of the grid, so compare final values.
         elif table.target == "common":
-            table = replace(table, target=None)
+            table = replace(table, target=None, at=None)
         self.cells = Cells(grid, replace(table, best=tune.best or table.best))
 
         # A label that omits the tuned key gets a default, which can differ between the methods.

@@ -174,7 +174,7 @@ class TestComparison:
         assert self.shown(tmp_path, f'at = "{at}"') == [3, 4]  # both losses after round 2
 
     def test_has_the_bytes_and_seconds_until_there(self, tmp_path: Path) -> None:
-        value = 'value = ["uplink_bytes", "seconds"]'
+        value = 'value = ["uplink_bytes", "seconds"]\nat = "rounds"'
 
         cells = rules(tmp_path, value, mean=self.LONG, median=self.SHORT)
 

@@ -111,8 +111,10 @@ def test_an_attack_without_attackers_must_be_a_control(
 @pytest.mark.parametrize(
     ("schedule", "table", "marks"),
     [
-        ({"first": 2}, {}, ["attack idle"]),  # the table shows the model after the rounds 0 and 1
-        ({"first": 1}, {}, []),
+        # The shorter row sets the budget, so the table shows the model after the rounds 0 and 1.
+        ({"first": 2}, {"at": "rounds"}, ["attack idle"]),
+        ({"first": 1}, {"at": "rounds"}, []),
+        ({"first": 2}, {}, []),
     ],
 )
 def test_a_cell_from_before_the_attack_is_marked(
