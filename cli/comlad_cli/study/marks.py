@@ -44,7 +44,7 @@ def marks_of(runs: Iterable[RunResult], at: str = "rounds", limit: float = math.
 
 
 def _is_attack_idle(run: RunResult, at: str, limit: float) -> bool:
-    """Return True if a run's attack has no effect, or if its schedule begins after `limit`."""
+    """Return True if a run's attack has no effect, or if it begins after `limit`."""
     if _has_warning(run, "attack-changed-nothing"):
         return True
     if not run.attack_start:

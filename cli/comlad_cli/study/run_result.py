@@ -103,7 +103,7 @@ class RunResult:
         notices: The warnings that the run produced.
         attack_arrived: The share of the attack's updates that reached the aggregator; None if no
             attack was active.
-        attack_start: The first round of the attack's schedule; 0 if there are no attackers.
+        attack_start: The number of rounds before the attack began; 0 if the run has no attack.
         caught: A pair [device, round] for each device that an audit excluded.
         added_rounds: The number of rounds that rollbacks and failed audits added to the run.
         subset_gradients: The number of subset gradients that the devices and the server computed.
@@ -590,7 +590,7 @@ class Evaluations:
             partial_coverage=_partial_coverage(sites) if sites else "",
             notices=_notices_of(summary),
             attack_arrived=attack.accepted / attack.expected if attack else None,
-            attack_start=_attack_start(summary.experiment),
+            attack_start=attack.first_round if attack else 0,
             caught=[[finding.device, finding.round] for finding in exclusions],
             added_rounds=max(summary.rounds - summary.experiment["rounds"], 0),
             subset_gradients=audit.subset_gradients.total if audit else 0,
@@ -654,15 +654,6 @@ def _with_rising_bytes(curve: Sequence[CurvePoint]) -> list[CurvePoint]:
             uplink=min(point.uplink, later.uplink), traffic=min(point.traffic, later.traffic)
         )
     return points
-
-
-def _attack_start(experiment: Mapping[str, Any]) -> int:
-    schedule = experiment.get("attack", {}).get("schedule")
-    if not schedule or not experiment["devices"].get("byzantine"):
-        return 0
-    first: int = schedule.get("first", 0)
-    listed = [round for round in schedule.get("rounds") or () if round >= first]
-    return min(listed, default=first)
 
 
 def _divergence_of(summary: Summary) -> str | None:

@@ -5,7 +5,7 @@ import logging
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import chain
 from pathlib import Path
@@ -153,7 +153,10 @@ class Runner:
             labels: jobs[0].experiment() for labels, jobs in self._jobs_by_variant.items()
         }
         self._warn_of_unequal_defaults()
-        self._warn_of_unused_attacks()
+        self._with_unused_attack = list(self._variants_with_unused_attack())
+        for labels in self._with_unused_attack:
+            variant_name = str(self._variants[labels])
+            self._experiment_warnings.append(Occurrence(_UNUSED_ATTACK_WARNING, variant_name))
         self._warn_of_overridden_presets()
         for warning, labels in split_warnings(study, self._experiments):
             self._warnings[warning] = self._variants[labels]
@@ -177,8 +180,8 @@ class Runner:
             )
             self._warnings[warning] = undefended[0]
 
-    def _warn_of_unused_attacks(self) -> None:
-        """Warn about a variant that has an attack but no attackers, unless it is a control.
+    def _variants_with_unused_attack(self) -> Iterator[tuple[str, ...]]:
+        """Yield the labels of each variant with an attack but no attackers, except for controls.
 
         A control has a label that sets `devices.byzantine`, or an attack that other variants use.
         """
@@ -193,7 +196,7 @@ class Runner:
                 continue
             overrides = [self._study.axes[axis][label] for axis, label in variant.labels.items()]
             if not any("byzantine" in tables.get("devices", {}) for tables in overrides):
-                self._experiment_warnings.append(Occurrence(_UNUSED_ATTACK_WARNING, str(variant)))
+                yield labels
 
     def _warn_of_overridden_presets(self) -> None:
         """Warn if the common experiment overrides a preset. An axis does so on purpose.
@@ -313,6 +316,8 @@ class Runner:
                 runs[labels] = [RunResult(failure=failure) for _ in self._study.seeds]
             else:
                 runs[labels] = [results[job.key] for job in self._jobs_by_variant[labels]]
+        for labels in self._with_unused_attack:  # their attack never began
+            runs[labels] = [replace(run, attack_start=run.closed) for run in runs[labels]]
         return StudyResults(
             self._study,
             runs,

@@ -25,6 +25,7 @@ class AttackReplies(Struct, kw_only=True):
     late: int = 0  # the missing updates that arrived after their round had closed
     others_expected: int = 0  # the updates of all other devices in the same rounds
     others_accepted: int = 0
+    first_round: int = 0  # in which an update was expected
 
     def add(self, record: RoundRecord, device_count: int, attacking: Set[int]) -> None:
         """Add the next round, in which the attack is active on the devices in `attacking`."""
@@ -37,6 +38,8 @@ class AttackReplies(Struct, kw_only=True):
 
         attackers = expected & attacking
         rejected = sorted(attackers.intersection(participation.rejected))
+        if not self.expected:
+            self.first_round = record.round
         self.expected += len(attackers)
         self.accepted += len(attackers & accepted)
         self.rejected += len(rejected)

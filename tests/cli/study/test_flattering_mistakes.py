@@ -76,6 +76,65 @@ def test_an_attack_that_sends_honest_updates_gets_a_warning(attack: object, is_i
     assert ("attack-changed-nothing" in codes(finished.summary)) == is_idle
 
 
+# With the seed 0, device 3 takes part in the rounds 2 and 3, but not in 0 and 1.
+SAMPLED = {"devices": {"count": 7, "byzantine": [3], "per_round": 3}}
+STOPS_EARLY = {"evaluation": {"minimize": "loss", "patience": 1, "min_delta": 1e9}}
+
+
+def scheduled(**schedule: Any) -> dict[str, Any]:
+    return {"attack": {"kind": "sign-flip", "schedule": schedule}}
+
+
+@pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("changes", "is_idle"),
+    [
+        pytest.param(SAMPLED | scheduled(rounds=[1]), True, id="not sampled"),
+        pytest.param(SAMPLED | scheduled(rounds=[3]), False, id="sampled"),
+        pytest.param(scheduled(first=4), True, id="after the last round"),
+        pytest.param(scheduled(probability=1e-9), True, id="never drawn"),
+        pytest.param(STOPS_EARLY | scheduled(first=3), True, id="after an early stop"),
+        pytest.param(STOPS_EARLY | {"attack": {"kind": "strike"}}, True, id="strike after a stop"),
+        pytest.param({"attack": {"kind": "strike"}}, False, id="strike"),
+        pytest.param({"attack": {"kind": "sign-flip", "factor": 1}}, True, id="harmless factor"),
+        pytest.param({"devices": {"byzantine": 0}}, False, id="control"),
+        pytest.param({"rounds": 0}, False, id="evaluation"),
+    ],
+)
+def test_a_run_without_a_malicious_update_says_so_in_its_cell(
+    changes: dict[str, Any], is_idle: bool, engine: str, tmp_path: Path
+) -> None:
+    axis = {"x": {"row": changes}}
+    study = read_study({"seeds": 1, "engine": engine, "experiment": EXPERIMENT, "axis": axis})
+
+    results = complete_study(study, tmp_path, RunOptions(jobs=1, hidden=True))
+
+    (run,) = results.finished
+    assert any(notice.code == "attack-changed-nothing" for notice in run.notices) == is_idle
+    assert Cells(results, study.tables[0]).marks == (["attack idle"] if is_idle else [])
+
+
+def test_a_resumed_run_remembers_its_malicious_updates(tmp_path: Path) -> None:
+    experiment = EXPERIMENT | scheduled(rounds=[1])
+    comlad.run(experiment, out=tmp_path, progress=False)
+
+    resumed = comlad.run(experiment, {"rounds": 6}, out=tmp_path, resume=True, progress=False)
+
+    assert "attack-changed-nothing" not in codes(resumed.summary)
+    assert resumed.summary["attack"]["first_round"] == 1
+
+
+def test_an_attack_without_attackers_marks_its_cell_unless_it_is_a_control(tmp_path: Path) -> None:
+    experiment = EXPERIMENT | {"devices": {"count": 7, "tolerate": 2}}
+    axis = {"attack": {"control": {}, "flip": ATTACKERS, "IPM": IPM}}
+    study = read_study({"seeds": 1, "experiment": experiment, "axis": axis})
+
+    results = complete_study(study, tmp_path, RunOptions(jobs=1, hidden=True))
+
+    cells = Cells(results, study.tables[0])
+    assert [row["loss"].marks for row in cells.table.values()] == [[], [], ["attack idle"]]
+
+
 def test_an_attack_that_sends_honest_updates_marks_its_cell(tmp_path: Path) -> None:
     idle = replace(result(accuracy=[0.1, 0.9]), notices=[Notice("attack-changed-nothing", "")])
 
@@ -109,18 +168,21 @@ def test_an_attack_without_attackers_must_be_a_control(
 
 
 @pytest.mark.parametrize(
-    ("schedule", "table", "marks"),
+    ("changes", "table", "marks"),
     [
         # The shorter row sets the budget, so the table shows the model after the rounds 0 and 1.
-        ({"first": 2}, {"at": "rounds"}, ["attack idle"]),
-        ({"first": 1}, {"at": "rounds"}, []),
-        ({"first": 2}, {}, []),
+        (scheduled(first=2), {"at": "rounds"}, ["attack idle"]),
+        (scheduled(first=1), {"at": "rounds"}, []),
+        (SAMPLED, {"at": "rounds"}, ["attack idle"]),
+        ({"attack": {"kind": "strike"}}, {"at": "rounds"}, ["attack idle"]),
+        ({"attack": {"kind": "strike"}, "devices": {"byzantine": 0}}, {"at": "rounds"}, []),
+        (scheduled(first=2), {}, []),
     ],
 )
 def test_a_cell_from_before_the_attack_is_marked(
-    schedule: dict[str, Any], table: dict[str, Any], marks: list[str], tmp_path: Path
+    changes: dict[str, Any], table: dict[str, Any], marks: list[str], tmp_path: Path
 ) -> None:
-    labels = {"short": {"rounds": 2}, "sleeper": {"attack": {"schedule": schedule}}}
+    labels = {"short": {"rounds": 2}, "late": changes}
     study = read_study(
         {"seeds": 1, "experiment": EXPERIMENT, "axis": {"x": labels}, "table": table}
     )

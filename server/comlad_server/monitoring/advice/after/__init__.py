@@ -73,7 +73,7 @@ def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | 
         *lost_state_warnings(result),
     ]
     notices += audit_warnings(result)
-    notices += idle_attack_warnings(result.engine.idle_attack_updates)
+    notices += idle_attack_warnings(prepared, result)
     if result.verdict_inputs.failure is None:
         notices += best_model_warnings(result)
     return replace(

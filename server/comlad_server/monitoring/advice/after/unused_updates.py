@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from comlad.algorithms.attacks import AttackCapabilities
+from comlad.algorithms.attacks import AttackCapabilities, ReportsNoEffect
 from comlad.algorithms.coding import task_mode
 from comlad.errors import Notice
 from comlad.rounds.roles import fixed_attackers
@@ -11,6 +11,7 @@ from comlad_server.records.attack_replies import AttackReplies
 from comlad_server.records.events.text import format_devices
 from comlad_server.records.totals import Totals
 from comlad_server.setup.prepared import PreparedRun
+from comlad_server.training.progress.result import SessionResult
 
 # An attack gets a warning if its share of accepted updates is below this multiple of the other
 # devices' share. The comparison excuses a network that loses the updates of all devices alike.
@@ -49,24 +50,34 @@ def straggler_warnings(run: PreparedRun, totals: Totals) -> Iterator[Notice]:
         )
 
 
-def idle_attack_warnings(count: int) -> list[Notice]:
-    """Warn if the attack has returned `count` updates, and all were honest.
+def idle_attack_warnings(run: PreparedRun, result: SessionResult) -> list[Notice]:
+    """Warn if the experiment has attackers, but the run has ended without a malicious update.
 
     An attack may wait on purpose, so only a whole run shows this.
 
     Warns:
-        attack-changed-nothing: Every update of the attack was equal to the honest one, so the
-            result says nothing about the defense.
-            Fix: Check the keys of [attack], and any condition under which the attack stays honest.
+        attack-changed-nothing: The attackers have sent no malicious update, so the result says
+            nothing about the defense.
+            Fix: Check `[attack]` and its schedule. With `devices.per_round`, schedule more rounds,
+            so that an attacker is sampled in one of them.
     """
-    if not count:
+    experiment = run.experiment
+    rounds = result.totals.rounds
+    if not (experiment.devices.byzantine_count and rounds):
         return []
-    text = (
-        f"all {count} updates of the attack were equal to the honest ones, so the result "
-        "says nothing about the defense; check the attack's parameters, and any "
-        "condition under which it stays honest"
-    )
-    return [Notice("attack-changed-nothing", text)]
+
+    reason = None
+    if result.summary.attack is None:
+        reason = "no attacker took part in a round of attack.schedule; schedule more rounds"
+    elif isinstance(experiment.attack, ReportsNoEffect):
+        reason = experiment.attack.no_effect(experiment.devices.participants, rounds)
+    if reason is None and (count := result.engine.idle_attack_updates):
+        reason = f"all {count} of its updates were equal to the honest ones; check its parameters"
+    if reason is None:
+        return []
+
+    problem = "the attack had no effect, so the result says nothing about the defense"
+    return [Notice("attack-changed-nothing", f"{problem}: {reason}")]
 
 
 def attack_warnings(run: PreparedRun, replies: AttackReplies | None) -> list[Notice]:
