@@ -21,6 +21,7 @@ from comlad_cli.study import result_tables as tables
 from comlad_cli.study.cells import Cells
 from comlad_cli.study.claims import Claim, judge
 from comlad_cli.study.curves import MAX_CURVES, draw_curves
+from comlad_cli.study.derived_settings import describe_derived_settings
 from comlad_cli.study.file import Study, require_free_axis_names, require_known
 from comlad_cli.study.grid import StudyResults
 from comlad_cli.study.marks import MISSING_REPLIES, explain_marks, marks_of
@@ -221,6 +222,8 @@ class StudyReport:
 
         for heading, lines in self._caveats():
             blocks += [heading, "\n".join(lines)]
+        if derived := describe_derived_settings(study):
+            blocks += ["Settings that differ because of defaults or presets:", "\n".join(derived)]
         if warnings := self._warnings():
             blocks += ["Warnings:", "\n".join(f"- {warning}" for warning in warnings)]
         blocks.append(self._footer())

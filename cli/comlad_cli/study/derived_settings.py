@@ -1,0 +1,75 @@
+"""Name the derived settings in which the variants of a study differ.
+
+A setting is *derived* if the study leaves it to a preset or a default. Defaults follow other
+settings. For example, only a variant that names no aggregator gets worker momentum, which can
+matter more than the aggregator.
+"""
+
+from collections.abc import Collection, Sequence
+from itertools import compress
+from typing import Any
+
+from comlad.config.toml import inline_toml
+from comlad.experiment.experiment import Experiment
+from comlad.experiment.toml_tables import write_experiment
+from comlad.problems.datasets import SampleData
+from comlad.rounds.attacker import default_target
+from comlad_cli.study.file import Study, leaves
+
+_Labels = tuple[str, ...]
+
+# By default, these only repeat the server's aggregator and the location of a file.
+_OMITTED_KEYS = ("attack.aggregator.", "devices.directory")
+
+
+def describe_derived_settings(study: Study) -> list[str]:
+    """The items of a Markdown list. Each names some variants, and the settings that they share."""
+    variants = []
+    values: dict[str, list[Any]] = {}  # of each key, in the variants that have this key
+    variants_by_setting: dict[tuple[str, str], list[_Labels]] = {}  # by derived key and value
+    for variant in study.variants():
+        experiment = study.resolve(variant.tables)
+        if experiment is None:  # the report lists it as failed
+            continue
+        labels = tuple(variant.labels.values())
+        variants.append(labels)
+        written = dict(leaves(experiment.chosen))
+        for key, value in _settings_of(experiment).items():
+            values.setdefault(key, []).append(value)
+            if key not in written and not key.startswith(_OMITTED_KEYS):
+                variants_by_setting.setdefault((key, inline_toml(value)), []).append(labels)
+
+    settings_by_name: dict[str, list[str]] = {}
+    for (key, text), selected in variants_by_setting.items():
+        has_several_values = any(value != values[key][0] for value in values[key])
+        # Each kind of attack has its own keys, which would bury the settings of the methods.
+        is_absent_elsewhere = len(values[key]) < len(variants) and not key.startswith("attack.")
+        if has_several_values or is_absent_elsewhere:
+            name = _name_of(selected, variants)
+            settings_by_name.setdefault(name, []).append(f"`{key} = {text}`")
+    return [f"- {name}: {', '.join(settings)}" for name, settings in settings_by_name.items()]
+
+
+def _settings_of(experiment: Experiment) -> dict[str, Any]:
+    """All settings by dotted key, including defaults that are decided only when a run starts."""
+    defaults: dict[str, Any] = {"devices.tolerate": experiment.devices.byzantine_count}
+    if isinstance(experiment.problem, SampleData):
+        defaults["problem.split_among"] = "honest" if experiment.splits_among_honest else "all"
+    if experiment.attack is not None:
+        defaults["attack.replaces"] = default_target(experiment.estimator)
+    return defaults | dict(leaves(write_experiment(experiment)))
+
+
+def _name_of(selected: Collection[_Labels], variants: Sequence[_Labels]) -> str:
+    """Name some of the variants, without the axes that are not needed to tell them apart."""
+    is_shown = [True] * len(variants[0])
+
+    def name(labels: _Labels) -> str:
+        return ", ".join(compress(labels, is_shown))
+
+    others = set(variants).difference(selected)
+    for axis in range(len(is_shown)):
+        is_shown[axis] = False
+        is_ambiguous = not set(map(name, selected)).isdisjoint(map(name, others))
+        is_shown[axis] = is_ambiguous
+    return "; ".join(dict.fromkeys(map(name, selected)))
