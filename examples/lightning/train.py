@@ -43,6 +43,7 @@ def make_trainer():
 
 
 def main():
+    torch.manual_seed(0)
     model = Classifier()
     images, labels = load_digits(return_X_y=True)
     samples = list(zip(torch.tensor(images / 16).float(), labels, strict=True))
@@ -55,6 +56,7 @@ def main():
         train_set = train_set[run.device :: run.device_count]  # comlad
         loader = DataLoader(train_set, batch_size=16, shuffle=True)
         for round in run:  # comlad
+            torch.manual_seed(round.seed)  # comlad
             # A Trainer that has reached max_epochs returns from fit() without training.
             make_trainer().fit(model, loader)
             round.send(samples=len(train_set))  # comlad

@@ -25,6 +25,7 @@ class SingleGpuArguments(TrainingArguments):
 def build_model():
     # On a GPU, transformers would otherwise download kernels from the Hub.
     base = AutoModelForCausalLM.from_pretrained(MODEL, dtype="float32", use_kernels=False)
+    transformers.set_seed(0)  # the adapters start with random weights
     return get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"))
 
 

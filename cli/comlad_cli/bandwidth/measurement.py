@@ -42,11 +42,11 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
     study = bandwidth_study(**options)
     if options["files"]:
         with TemporaryDirectory(prefix="comlad-") as scratch:
-            script_models = ScriptModels(Path(scratch))
+            script_models = ScriptModels(Path(scratch), first_may_be_unseeded=True)
             _check_methods(study, script_models, needs_accuracy=options["accuracy"] is not None)
 
     # Real links change over time, so an earlier measurement cannot stand in for a new one.
-    run_options = RunOptions(hidden=as_json, use_cache=not study.hosts)
+    run_options = RunOptions(hidden=as_json, use_cache=not study.hosts, allows_unseeded_script=True)
     # The tables are chosen after the runs, because only a run shows what a script reports.
     results = complete_study(replace(study, tables=()), out, run_options)
     goal = _choose_goal(results, study.tables[0])

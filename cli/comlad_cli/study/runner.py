@@ -33,7 +33,7 @@ from comlad_cli.study.file import (
 from comlad_cli.study.grid import StudyResults
 from comlad_cli.study.hosts import check_experiments, prepare_hosts, reuse_warning
 from comlad_cli.study.run_result import RunResult, load_result, result_key, save_result, sha256_of
-from comlad_cli.study.script_models import ScriptModels
+from comlad_cli.study.script_models import ScriptModels, UnseededScriptError
 from comlad_cli.study.splits import split_warnings
 from comlad_cli.study.warnings import Occurrence, failure_warning, log_doubts, once_per_code
 from comlad_cli.study.workers import (
@@ -69,6 +69,7 @@ class RunOptions:
         hidden: Whether to hide the progress.
         keep_runs: Whether to keep the output directory of each networked run.
         use_cache: If false, runs are computed again even if they are in the cache.
+        allows_unseeded_script: Whether the first training script may build a random initial model.
     """
 
     jobs: int | None = None
@@ -77,6 +78,7 @@ class RunOptions:
     hidden: bool = False
     keep_runs: bool = False
     use_cache: bool = True
+    allows_unseeded_script: bool = False
 
     def __post_init__(self) -> None:
         require(self.jobs is None or self.jobs >= 1, "--jobs", self.jobs, "must be at least 1")
@@ -109,7 +111,8 @@ class Runner:
         options: Where and how the runs are computed.
 
     Raises:
-        ConfigError: No variant is valid, or any variant has a typo or an unusable component.
+        ConfigError: No variant is valid, or any variant has a typo, an unusable component or an
+            unseeded script.
     """
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
@@ -119,7 +122,9 @@ class Runner:
         self._study = study
         self._options = options
         self._cache_directory = out / "runs"
-        self._script_models = ScriptModels(self._cache_directory)
+        self._script_models = ScriptModels(
+            self._cache_directory, first_may_be_unseeded=options.allows_unseeded_script
+        )
         self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
         self._warnings = confounds(study, self._variants.values())
         self._experiment_warnings: list[Occurrence] = []
@@ -136,8 +141,9 @@ class Runner:
                 ]
             except ConfigError as error:
                 # A study that asks for a removed feature, such as privacy, must not run without it.
-                # A typo is not a result of the method either.
-                if error.code == "removed" or _is_typo(error):
+                # A typo or an unseeded script is not a result of the method either.
+                is_unseeded = isinstance(error, UnseededScriptError)
+                if error.code == "removed" or is_unseeded or _is_typo(error):
                     raise _variant_error(variant, error) from error
                 self._errors_by_variant[labels] = error
 

@@ -111,7 +111,10 @@ class _TopLevelKeys:
     Args:
         rounds: The number of training rounds. With 0, the run only evaluates its initial model.
         name: The name of the run in reports, and of its default output directory, out/NAME.
-        seed: The seed of all random draws: Byzantine devices, tasks, masks, minibatches and data.
+        seed: The seed of comlad's random draws: Byzantine devices, tasks, masks, minibatches, data
+            and the initial model of a built-in problem. A training script must seed its own initial
+            model, and gets `round.seed` for its loop. Secret draws, such as those of networked
+            audits, do not depend on this seed.
         start_from: The initial model, as the output directory of a run, a checkpoint or a .npy file
             (default: the problem's own initial model). "{seed}" in the path is replaced with the
             seed.

@@ -100,7 +100,8 @@ def test_rows_that_differ_only_without_effect_are_tied(
 
     first, second = (each[row] for each in Cells(results, results.study.tables[0]).table.values())
     assert list(first.values) == list(second.values)
-    assert not (first.is_best or second.is_best or differ(first, second))
+    assert first.is_best == second.is_best
+    assert not differ(first, second)
 
 
 @pytest.mark.parametrize("other", ["undefended", "short"])

@@ -17,7 +17,7 @@ from comlad.experiment.files import read_experiment_file
 from comlad_cli.compose import setup
 from comlad_cli.compose.volumes import Volumes
 from comlad_cli.main import main
-from comlad_cli.study.script_models import ScriptModels
+from comlad_cli.study.script_models import ScriptModels, UnseededScriptError
 
 pytestmark = pytest.mark.integration
 
@@ -42,6 +42,7 @@ with comlad.join(model) as run:
         round.report({"first": model["pretrained"][0], "random": model["random"][0]})
         round.send(samples=1)
 """
+SEEDED_SCRIPT = SCRIPT.replace("default_rng()", "default_rng(0)")
 LATE_FROZEN_SCRIPT = """
 import torch
 
@@ -247,6 +248,7 @@ def test_a_check_gives_the_script_a_folder_that_it_deletes() -> None:
 
 @pytest.mark.long
 def test_a_study_shares_one_model_and_takes_it_again_only_if_it_has_changed() -> None:
+    Path("train.py").write_text(SEEDED_SCRIPT)
     Path("study.toml").write_text(STUDY)
 
     def study() -> dict[str, set[float]]:
@@ -266,20 +268,68 @@ def test_a_study_shares_one_model_and_takes_it_again_only_if_it_has_changed() ->
     assert first["first"] == {10 + 2}
     assert len(first["random"]) == 1
     assert repeated == first
-    assert "1" not in starts  # no run was computed again
+    assert starts == "0"  # only to compare its model
     assert changed["first"] == {100 + 2}
     assert len(list(Path("study").rglob("device-1/rounds.txt"))) == 2 * 2  # models × variants
 
 
-@pytest.mark.long
-def test_a_study_notices_new_pretrained_values_in_a_partly_random_tensor(tmp_path: Path) -> None:
-    extended = 'np.append(np.loadtxt("pretrained.txt"), np.random.default_rng().random())'
-    Path("train.py").write_text(SCRIPT.replace('np.loadtxt("pretrained.txt")', extended))
-    experiment = read_experiment_file(Path("experiment.toml"))
-    ScriptModels(tmp_path).file_for(experiment)
-    pretrain(100)
+def write_two_scripts(first: str, second: str) -> list[str]:
+    """Write an experiment for each script, and return the names of their files."""
+    for name, code in (("first", first), ("second", second)):
+        Path(f"{name}.py").write_text(code)
+        text = EXPERIMENT.replace("train.py", f"{name}.py").replace("tuning", name)
+        Path(f"{name}.toml").write_text(text)
+    return ["first.toml", "second.toml"]
 
-    assert weight_in(str(ScriptModels(tmp_path).file_for(experiment))) == 100
+
+def study_of_two_scripts(**changes: Any) -> dict[str, Any]:
+    axis = {
+        name: {"devices": {"command": ["python", f"{name}.py"]}} for name in ("first", "second")
+    }
+    return {"seeds": 1, "experiment": {"from": "first.toml", **changes}, "axis": {"script": axis}}
+
+
+@pytest.mark.parametrize(
+    ("scripts", "unseeded"),
+    [((SCRIPT, SEEDED_SCRIPT), "first"), ((SEEDED_SCRIPT, SCRIPT), "second")],
+    ids=["first", "second"],
+)
+def test_a_study_refuses_an_unseeded_script_before_any_run(
+    scripts: tuple[str, str], unseeded: str
+) -> None:
+    write_two_scripts(*scripts)
+
+    with pytest.raises(ConfigError, match=rf"`python {unseeded}.py` .* torch\.manual_seed"):
+        comlad.study(study_of_two_scripts(), out="study")
+
+    assert not list(Path("study").rglob("*.json"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fix", ["seed", "initial"])
+def test_both_fixes_for_an_unseeded_script_tie_its_rows(fix: str) -> None:
+    code = SEEDED_SCRIPT if fix == "seed" else SCRIPT
+    write_two_scripts(code, code)
+    comlad.save_initial({"pretrained": np.ones(2), "random": np.ones(2)}, "initial.safetensors")
+    problem = {"initial": "initial.safetensors"} if fix == "initial" else {}
+
+    comlad.study(study_of_two_scripts(problem=problem), out="study", jobs=1)
+
+    first, second = json.loads(Path("study/results.json").read_text())["runs"]
+    assert first["failure"] is None
+    assert first["model_sha256"] == second["model_sha256"]
+
+
+@pytest.mark.long
+def test_a_bandwidth_measurement_refuses_to_compare_two_random_models(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    files = write_two_scripts(SCRIPT, SCRIPT)
+
+    with pytest.raises(SystemExit):
+        main(["bandwidth", *files, "--loopback"])
+
+    assert "`python second.py` builds a different initial model" in capsys.readouterr().err
 
 
 @pytest.mark.long
@@ -405,9 +455,10 @@ def test_a_corrected_script_is_no_longer_refused_after_a_restart() -> None:
 def test_a_study_notices_that_pretrained_values_have_become_random(tmp_path: Path) -> None:
     load = 'np.loadtxt("pretrained.txt")'
     optional_load = f'{load} if os.path.exists("pretrained.txt") else np.random.rand(2)'
-    Path("train.py").write_text(SCRIPT.replace(load, optional_load))
+    Path("train.py").write_text(SEEDED_SCRIPT.replace(load, optional_load))
     experiment = read_experiment_file(Path("experiment.toml"))
     ScriptModels(tmp_path).file_for(experiment)
     Path("pretrained.txt").unlink()
 
-    assert weight_in(str(ScriptModels(tmp_path).file_for(experiment))) < 1
+    with pytest.raises(UnseededScriptError):
+        ScriptModels(tmp_path).file_for(experiment)
