@@ -1,11 +1,7 @@
 """Deal a machine's GPUs out among its device processes, without initializing CUDA.
 
-Each process gets CUDA_VISIBLE_DEVICES with its own GPU first, which is the one that "cuda" means.
-The other GPUs follow, so no GPU number becomes invalid, and a script can start several ranks.
-
-Rotating the list would misplace a script that chooses a GPU by number: with `cuda:{device % 2}`,
-two devices would share one of two GPUs. No order suits both kinds of script, so nothing is dealt
-out if the script's code names a GPU.
+Each device sees only its own share in CUDA_VISIBLE_DEVICES, as under Slurm or Ray. Its GPUs are
+numbered from 0, so "cuda" is its own GPU, and no script can take that of a different device.
 """
 
 import os
@@ -14,33 +10,18 @@ import subprocess
 from collections.abc import Sequence
 from functools import cache
 from itertools import takewhile
-from pathlib import Path
 
 from comlad.experiment.experiment import Experiment
 from comlad.problems import Torch
 from comlad.system.gpus import VISIBLE_GPUS, listed_gpus
-from comlad_deploy.script_code import code_of
 
-_NAMED_GPU = re.compile(
-    r"""
-    # A GPU's number follows,
-    (\bcuda:(?=\S) | \.cuda\( | set_device\w*\( | torch\.device\([^(),]*,\s*+ | devices=\[)
-    # unless it is the first GPU, or that of the local rank.
-    (?!0\b | \) | non_blocking | [\w.{(\["']*(?i:local_rank)[})\]"'])
-    # A number is computed from the device's ID.
-    | [%=]\s*[\w.]*cuda\.device_count\(\)(?!\s*[<>=]) | \.to\(([^(),]*%|run\.device\))
-    | CUDA_VISIBLE_DEVICES(=|["']\]\s*=|["']\]?\)?\.split)
-    """,
-    re.VERBOSE,
-)
-_COMMENT = re.compile(r"(^|\s)#\s.*", re.MULTILINE)
 _DRIVER_TIMEOUT_S = 20
 
 
 def gpu_variables(gpus: Sequence[str], position: int, process_count: int) -> dict[str, str]:
     """The environment variables of one of a machine's device processes.
 
-    If there are spare GPUs, each process has several in a row to itself, for its ranks.
+    All processes get the same number of GPUs. They share GPUs only if there are too few.
 
     Args:
         gpus: The result of `visible_gpus`.
@@ -51,15 +32,25 @@ def gpu_variables(gpus: Sequence[str], position: int, process_count: int) -> dic
         return {}
     share = max(len(gpus) // process_count, 1)
     first = position * share % len(gpus)
+    return {VISIBLE_GPUS: ",".join(gpus[first : first + share])}
+
+
+def worker_gpu_variables(gpus: Sequence[str], position: int, worker_count: int) -> dict[str, str]:
+    """The environment variables of one of a study's workers; the arguments are as above.
+
+    A worker sees all GPUs, so that the share of a device does not depend on the number of workers.
+    Each worker's list starts at a different GPU, which spreads the load.
+    """
+    if not gpus:
+        return {}
+    first = position * max(len(gpus) // worker_count, 1) % len(gpus)
     return {VISIBLE_GPUS: ",".join([*gpus[first:], *gpus[:first]])}
 
 
 def local_gpus(experiment: Experiment) -> list[str]:
-    """The GPUs of this machine that an experiment's devices get; empty if its script chooses."""
-    if isinstance(experiment.problem, Torch):
-        return visible_gpus(experiment.problem.gpu_count())
-    gpus = visible_gpus()
-    return [] if gpus and gpu_choice(experiment) else gpus
+    """The GPUs of this machine that an experiment's devices get."""
+    problem = experiment.problem
+    return visible_gpus(problem.gpu_count() if isinstance(problem, Torch) else None)
 
 
 def visible_gpus(count: int | None = None) -> list[str]:
@@ -70,20 +61,8 @@ def visible_gpus(count: int | None = None) -> list[str]:
     """
     if VISIBLE_GPUS not in os.environ:
         return list(_installed_gpus() if count is None else map(str, range(count)))
-    # CUDA ignores the first invalid entry and all later ones, so none may be rotated to the front.
+    # CUDA ignores the first invalid entry and all later ones, so no device may get any of them.
     return list(takewhile(_may_exist, listed_gpus()[:count]))
-
-
-def gpu_choice(experiment: Experiment) -> str | None:
-    """The line of the script's command, settings or local code that chooses a GPU, if any."""
-    command = experiment.devices.command
-    if command is None:
-        return None
-
-    lines = [*command, str(experiment.script)]
-    for file in sorted(code_of(command, Path(experiment.devices.directory or ""))):
-        lines += _COMMENT.sub("", file.read_text("utf-8", errors="replace")).splitlines()
-    return next((line.strip() for line in lines if _NAMED_GPU.search(line)), None)
 
 
 def _may_exist(name: str) -> bool:

@@ -1,17 +1,23 @@
 """Dealing a machine's GPUs out among its devices. tests/integration/gpu has whole runs."""
 
+import math
 import subprocess
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from comlad.experiment.experiment import Experiment
 from comlad.experiment.toml_tables import read_experiment
 from comlad.system.gpus import VISIBLE_GPUS, describe_gpu
-from comlad_deploy.gpus import _installed_gpus, gpu_choice, gpu_variables, local_gpus, visible_gpus
+from comlad_deploy.gpus import (
+    _installed_gpus,
+    gpu_variables,
+    local_gpus,
+    visible_gpus,
+    worker_gpu_variables,
+)
 
 FOUR_GPUS = "".join(f"GPU {gpu}: NVIDIA A100 (UUID: GPU-{gpu}a-b)\n" for gpu in range(4))
 PARTITIONED = """GPU 0: NVIDIA A100 (UUID: GPU-0a-b)
@@ -47,35 +53,41 @@ def dealt(gpus: list[str], process_count: int) -> list[str]:
     return [gpu_variables(gpus, position, process_count)[VISIBLE_GPUS] for position in positions]
 
 
-def with_script(directory: Path, code: str, *arguments: str, **tables: Any) -> Experiment:
+def with_script(directory: Path, code: str) -> Experiment:
     (directory / "train.py").write_text(code)
-    devices = {"count": 2, "command": ["python", "train.py", *arguments]}
-    tables |= {"rounds": 1, "preset": "fedavg", "devices": devices, "problem": {"kind": "script"}}
+    devices = {"count": 2, "command": ["python", "train.py"]}
+    tables = {"rounds": 1, "preset": "fedavg", "devices": devices, "problem": {"kind": "script"}}
     return read_experiment(tables, directory)
 
 
 def test_keeps_the_users_order() -> None:
-    assert dealt(["3", "1", "2"], 4) == ["3,1,2", "1,2,3", "2,3,1", "3,1,2"]
+    assert dealt(["3", "1", "2"], 4) == ["3", "1", "2", "3"]
 
 
 def test_gives_spare_gpus_to_the_ranks_of_each_device() -> None:
-    assert dealt(["0", "1", "2", "3"], 2) == ["0,1,2,3", "2,3,0,1"]
+    assert dealt(["0", "1", "2", "3"], 2) == ["0,1", "2,3"]
 
 
 @pytest.mark.parametrize("gpu_count", range(1, 9))
-def test_balances_the_load_and_hides_no_gpu(gpu_count: int) -> None:
+def test_gives_equal_shares_that_overlap_only_if_gpus_are_scarce(gpu_count: int) -> None:
     gpus = [str(gpu) for gpu in range(gpu_count)]
     for process_count in range(1, 20):
-        lists = [text.split(",") for text in dealt(gpus, process_count)]
+        shares = [text.split(",") for text in dealt(gpus, process_count)]
 
-        loads = Counter(first for first, *_ in lists)
-        assert len(loads) == min(gpu_count, process_count)
-        assert max(loads.values()) - min(loads.values()) <= 1
-        assert all(sorted(each) == gpus for each in lists)
+        loads = Counter(gpu for share in shares for gpu in share)
+        assert {len(share) for share in shares} == {max(gpu_count // process_count, 1)}
+        assert max(loads.values()) == math.ceil(process_count / gpu_count)
+
+
+def test_a_worker_of_a_study_sees_all_gpus_but_starts_with_its_own() -> None:
+    lists = [worker_gpu_variables(list("0123"), worker, 2)[VISIBLE_GPUS] for worker in range(2)]
+
+    assert lists == ["0,1,2,3", "2,3,0,1"]
 
 
 def test_changes_nothing_without_gpus() -> None:
     assert gpu_variables([], position=1, process_count=3) == {}
+    assert worker_gpu_variables([], position=1, worker_count=3) == {}
 
 
 @pytest.mark.parametrize(
@@ -140,61 +152,6 @@ def test_names_a_gpu_as_the_machine_does(monkeypatch: pytest.MonkeyPatch) -> Non
     assert describe_gpu(1) == "GPU 3"
 
 
-@pytest.mark.parametrize(
-    "code",
-    [
-        'model.to("cuda:1")',
-        'model.to(f"cuda:{run.device % 2}")',
-        'model.to("cuda:" + name)',
-        'model.to(f"cuda:{2 * device + local_rank}")',
-        "model.cuda(1)",
-        "model.cuda(device=gpu)",
-        'torch.device("cuda", gpu)',
-        "torch.cuda.set_device(gpu)",
-        "torch.accelerator.set_device_index(gpu)",
-        "model.to(device % torch.cuda.device_count())",
-        "model.to(run.device % 2)",
-        "model.to(run.device)",
-        "count = torch.cuda.device_count(); gpu = run.device % count; model.to(gpu)",
-        'rank = run.device; model.to(f"cuda:{rank}")',
-        'os.environ["CUDA_VISIBLE_DEVICES"] = str(device)',
-        "L.Trainer(devices=[gpu])",
-        'gpu = os.environ["CUDA_VISIBLE_DEVICES"].split(",")[device]',
-    ],
-)
-def test_deals_nothing_to_a_script_that_chooses_its_gpu(code: str, tmp_path: Path) -> None:
-    assert local_gpus(with_script(tmp_path, code)) == []
-
-
-@pytest.mark.parametrize(
-    "code",
-    [
-        "model.cuda()",
-        "batch.cuda(non_blocking=True)",
-        'torch.device("cuda" if torch.cuda.is_available() else "cpu")',
-        'torch.device("cuda:0")',
-        'torch.device("cuda", 0)',
-        "if options.cuda:\n    pass",
-        'model.to(f"cuda:{local_rank}")',
-        'torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))',
-        "torch.cuda.set_device(options.local_rank)",
-        "torch.cuda.set_device(LOCAL_RANK)",
-        'name = f"cuda:{ddp_local_rank}"',
-        'print("GPUs:", torch.cuda.device_count(), os.getenv("CUDA_VISIBLE_DEVICES"))',
-        'model.cuda()  # or "cuda:1", or set CUDA_VISIBLE_DEVICES=1',
-        "site = run.device % 2",
-        "has_gpus = torch.cuda.device_count() >= 2",
-        "share = slice(run.device, None, run.device_count)",
-    ],
-)
-def test_deals_gpus_to_any_other_script(code: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("code", ['model.to("cuda:1")', "n = torch.cuda.device_count()"])
+def test_deals_gpus_to_a_script_whatever_its_code(code: str, tmp_path: Path) -> None:
     assert local_gpus(with_script(tmp_path, code)) == ["0", "1", "2", "3"]
-
-
-def test_finds_a_gpu_in_the_command_the_settings_and_local_modules(tmp_path: Path) -> None:
-    (tmp_path / "hardware.py").write_text('GPU = "cuda:1"')
-
-    assert gpu_choice(with_script(tmp_path, "", "--gpu=cuda:1"))
-    assert gpu_choice(with_script(tmp_path, "", script={"gpu": "cuda:1"}))
-    assert gpu_choice(with_script(tmp_path, "import hardware")) == 'GPU = "cuda:1"'
-    assert not gpu_choice(with_script(tmp_path, ""))

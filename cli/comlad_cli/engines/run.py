@@ -26,7 +26,7 @@ from comlad_cli.engines.inprocess.overheads import aggregation_warnings, setup_s
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_cli.engines.interrupts import defer_interrupts, run_until_signal
 from comlad_deploy.fork_server import ForkServer
-from comlad_deploy.gpus import gpu_choice, local_gpus, visible_gpus
+from comlad_deploy.gpus import local_gpus
 from comlad_deploy.local import check_per_process
 from comlad_deploy.processes import run_processes
 from comlad_deploy.scripts import running_scripts
@@ -139,16 +139,17 @@ def describe_hardware(
 ) -> str | None:
     """The line that says where a run computes; None if it has no GPU to use or to miss."""
     problem = experiment.problem
+    gpus = local_gpus(experiment)
+    dealt_out = f"hardware: GPUs {', '.join(gpus)} are dealt out among the processes"
     if not isinstance(problem, Torch):  # each script also logs its own GPU
-        choice = gpu_choice(experiment) if visible_gpus() else None
-        return choice and f"hardware: GPUs are not dealt out, because the script has {choice!r:.80}"
+        is_dealt_out = experiment.uses_scripts and len(gpus) > 1 and not settings.hosts
+        return f"{dealt_out}; a script sees only its own, from cuda:0" if is_dealt_out else None
     if settings.hosts:  # each host gets its own line
         return f"hardware: the server computes on {problem.describe_hardware()}"
-    gpus = local_gpus(experiment)
     is_one_process = settings.engine == "inprocess" and job_count == 1
     if is_one_process or len(gpus) < 2:
         return f"hardware: computing on {problem.describe_hardware()}"
-    return f"hardware: GPUs {', '.join(gpus)} are dealt out among the processes"
+    return dealt_out
 
 
 def run_prepared(

@@ -43,7 +43,7 @@ from comlad_cli.study.file import Study
 from comlad_cli.study.run_result import Evaluations, RunResult, read_run, result_key
 from comlad_cli.study.waits import WaitQueue, WaitSender, logging_waits
 from comlad_deploy.fork_server import ForkServer, libraries_of
-from comlad_deploy.gpus import gpu_variables
+from comlad_deploy.gpus import worker_gpu_variables
 from comlad_deploy.scripts import running_scripts
 from comlad_server.monitoring.advice.after import after_run
 from comlad_server.monitoring.advice.before import before_run, experiment_warnings
@@ -270,8 +270,9 @@ def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, R
 def worker_processes(count: int, gpus: Sequence[str] = ()) -> Iterator[Submit]:
     """Start `count` local worker processes, and yield a function that submits a job to them.
 
-    Each process gets its share of the cores and of `gpus`. Each also has its own pool, because all
-    jobs of a pool fail if one of its processes dies. A job whose process dies is tried once more.
+    Each process gets its share of the cores, and prefers a different one of `gpus`. Each also has
+    its own pool, because all jobs of a pool fail if one of its processes dies. A job whose process
+    dies is tried once more.
 
     The processes are terminated immediately if the block raises an exception.
     Without `/dev/shm`, which a process pool needs, this process computes one run at a time.
@@ -294,7 +295,7 @@ def worker_processes(count: int, gpus: Sequence[str] = ()) -> Iterator[Submit]:
         if not hasattr(per_thread, "worker"):
             per_thread.worker = next(workers)
         own_cores = _core_share(cores, per_thread.worker, count)
-        variables = gpu_variables(gpus, per_thread.worker, count)
+        variables = worker_gpu_variables(gpus, per_thread.worker, count)
         per_thread.pool = ProcessPoolExecutor(
             max_workers=1,
             mp_context=multiprocessing.get_context("spawn"),  # threads do not survive a fork

@@ -145,14 +145,13 @@ class Agent:
         if request.experiment is not None:
             (self._directory / "experiment.toml").write_text(request.experiment, "utf-8")
         imports = await checks.import_modules(request.modules, self._marking)
-        gpus = visible_gpus(imports.gpu_count)
-        self._gpus = gpus if request.deals_gpus else []
+        self._gpus = visible_gpus(imports.gpu_count)
         self._process_count = request.process_count
         return Prepared(
             public_keys=keys.create_keys(self._directory, request.process_count),
             import_error=imports.error,
             versions=dict(imports.versions),
-            gpu_count=len(gpus),
+            gpu_count=len(self._gpus),
             missing_programs=checks.missing_programs(request.programs),
         )
 

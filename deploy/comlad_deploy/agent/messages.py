@@ -57,7 +57,6 @@ class Prepare(Message, frozen=True):
 
     marker: str  # an environment variable that marks this run's processes on this host
     process_count: int
-    deals_gpus: bool  # false if the training script chooses its own GPU
     experiment: str | None  # the text of experiment.toml, which only attackers need
     modules: list[str]  # to import from the host's own environment
     programs: list[str]

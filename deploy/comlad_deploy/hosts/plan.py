@@ -25,7 +25,6 @@ from comlad_deploy.agent.messages import (
     STATE_DIRECTORY,
     ProcessRequest,
 )
-from comlad_deploy.gpus import gpu_choice
 from comlad_deploy.hosts import files as host_files
 from comlad_deploy.hosts.destination import Destination
 from comlad_deploy.hosts.files import HostFiles
@@ -74,7 +73,6 @@ class HostPlan:
         packages: The packages that the host gets in addition to comlad's dependencies.
         modules: The modules that the host's own Python environment must have.
         programs: The programs that the host must have.
-        deals_gpus: Whether the host deals its GPUs out among the processes.
     """
 
     destination: Destination
@@ -88,7 +86,6 @@ class HostPlan:
     packages: frozenset[str]
     modules: frozenset[str]
     programs: tuple[str, ...]
-    deals_gpus: bool
     placement: Placement
 
     @property
@@ -237,7 +234,6 @@ def _plan_host(
         packages=frozenset(packages),
         modules=frozenset(modules),
         programs=_host_programs(remote, files, has_attackers=bool(attackers)),
-        deals_gpus=not gpu_choice(experiment),
         placement=placement,
     )
 

@@ -180,7 +180,6 @@ class HostSetup:
         request = messages.Prepare(
             marker=self.marker,
             process_count=len(plan.processes),
-            deals_gpus=plan.deals_gpus,
             experiment=plan.attacker_experiment,
             modules=sorted(plan.modules),
             programs=list(plan.programs),

@@ -33,7 +33,7 @@ with comlad.join(model) as run:
     for round in run:
         model.weight.data += 1
         round.send(samples=1)
-name = os.environ.get("{variable}" + "_DEVICES", "0,1,2,3").split(",")[model.weight.device.index]
+name = os.environ["CUDA_VISIBLE_DEVICES"].split(",")[model.weight.device.index]
 pathlib.Path(os.environ["RECORDS"], f"{{device}}-{{local_rank}}.gpu").write_text(name)
 """
 
@@ -46,8 +46,7 @@ def run(machine: Machine, tables: dict[str, Any], *options: str, out: str = "out
 
 
 def script(machine: Machine, gpu: str, count: int, starter: str = "python") -> dict[str, Any]:
-    # The variable's whole name would mark the script as one that chooses its GPU.
-    (machine.directory / "train.py").write_text(SCRIPT.format(gpu=gpu, variable="CUDA_VISIBLE"))
+    (machine.directory / "train.py").write_text(SCRIPT.format(gpu=gpu))
     devices = {"count": count, "command": [*starter.split(), "train.py"]}
     return {
         "name": "script",
@@ -169,19 +168,33 @@ def test_a_script_gets_its_own_gpu(engine: str, tmp_path: Path) -> None:
         assert output.count(f"the script computes on GPU {name}\n") == 1
 
 
-@pytest.mark.parametrize(
-    ("gpu", "expected"),
-    [('"cuda:1"', [1, 1]), ('f"cuda:{device % torch.cuda.device_count()}"', [0, 1])],
-)
-def test_a_script_keeps_the_gpu_that_it_chooses(
-    gpu: str, expected: list[int], tmp_path: Path
-) -> None:
+def test_a_script_that_spreads_devices_over_its_gpus_gets_its_own(tmp_path: Path) -> None:
+    machine = Machine.create(tmp_path, "cuda", 4)
+
+    run(machine, script(machine, "device % torch.cuda.device_count()", count=4))
+
+    assert recorded_gpus(machine) == [0, 1, 2, 3]
+
+
+def test_a_script_cannot_take_the_gpu_of_a_different_device(tmp_path: Path) -> None:
     machine = Machine.create(tmp_path, "cuda", 2)
+    file = write_experiment_file(tmp_path, script(machine, 'f"cuda:{device}"', count=2))
 
-    output = run(machine, script(machine, gpu, count=2))
+    done = machine.comlad("run", file, check=False)
 
-    assert recorded_gpus(machine) == expected
-    assert "hardware: GPUs are not dealt out, because the script has 'model = " in output
+    assert done.returncode == 1
+    assert "a script sees only its own" in done.stdout + done.stderr
+    assert "invalid device ordinal" in done.stderr
+
+
+@needs_posix("the command starts with env")
+def test_a_command_can_place_the_devices_itself(tmp_path: Path) -> None:
+    machine = Machine.create(tmp_path, "cuda", 2)
+    starter = f"env CUDA_VISIBLE_DEVICES={','.join(machine.gpu_names)} python"
+
+    run(machine, script(machine, 'f"cuda:{1 - device}"', count=2, starter=starter))
+
+    assert recorded_gpus(machine) == [1, 0]
 
 
 @pytest.mark.parametrize("engine", ["processes", "inprocess"])
@@ -215,6 +228,19 @@ def test_each_rank_gets_its_own_gpu(tmp_path: Path) -> None:
     assert recorded_gpus(machine) == [0, 1, 2, 3]
 
 
+@needs_posix("the ranks are tested only there")
+def test_ranks_keep_their_gpus_in_a_study_with_a_worker_for_each_gpu(tmp_path: Path) -> None:
+    machine = Machine.create(tmp_path, "cuda", 2).with_variables({"RECORDS": str(tmp_path)})
+    starter = "torchrun --standalone --nproc-per-node=2"
+    tables = script(machine, 'f"cuda:{local_rank}"', count=1, starter=starter)
+    file = write_experiment_file(tmp_path, tables)
+    (tmp_path / "study.toml").write_text(f'experiment.from = "{file.name}"\nseeds = 2\n')
+
+    done = machine.comlad("study", "study.toml", "--jobs=2")
+
+    assert "Failed runs" not in done.stdout
+
+
 @needs_posix("the stand-in for ssh is a shell script")
 def test_a_host_deals_its_gpus_by_the_position_on_that_host(tmp_path: Path) -> None:
     machine = with_hosts(Machine.create(tmp_path, "cuda", 4).only(2, 1, 0))
@@ -226,12 +252,9 @@ def test_a_host_deals_its_gpus_by_the_position_on_that_host(tmp_path: Path) -> N
 
 
 @needs_posix("the stand-in for ssh is a shell script")
-@pytest.mark.parametrize(("gpu", "expected"), [('"cuda"', [0, 1]), ('"cuda:1"', [1, 1])])
-def test_a_host_deals_gpus_to_a_script_unless_it_chooses(
-    gpu: str, expected: list[int], tmp_path: Path
-) -> None:
+def test_a_host_deals_gpus_to_a_script(tmp_path: Path) -> None:
     machine = with_hosts(Machine.create(tmp_path, "cuda", 2))
 
-    run(machine, script(machine, gpu, count=2), "--hosts=a")
+    run(machine, script(machine, "device % torch.cuda.device_count()", count=2), "--hosts=a")
 
-    assert recorded_gpus(machine) == expected
+    assert recorded_gpus(machine) == [0, 1]
