@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
-from support.cluster import run_comlad, summary_in
+from support.cluster import run_comlad, summary_in, write_experiment_file
 from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples, run_script
 
@@ -59,6 +59,42 @@ def test_each_device_saves_the_last_and_the_best_model(tmp_path: Path) -> None:
             expected = load_file(servers / "model.safetensors")["0.weight"]
             np.testing.assert_array_equal(torch.load(Path(folder, own))["0.weight"], expected)
     assert len(summary_in(out)["device_directories"]) == 3
+
+
+# Each step records its round and its learning rate.
+SCHEDULE_SETUP = """
+import math, torch, comlad
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+dataset = [0]
+def train(model, optimizer):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    with open("rates.txt", "a") as file:
+        print(round.number, optimizer.param_groups[0]["lr"], file=file)
+"""
+
+
+def test_the_schedule_reaches_its_end_on_sampled_devices(tmp_path: Path) -> None:
+    (snippet,) = [block for block in code_blocks(PAGE, "python") if "math.cos" in block]
+    (tmp_path / "train.py").write_text(SCHEDULE_SETUP + snippet)
+    devices = {"count": 3, "per_round": 1, "command": ["python", "train.py"]}
+    tables = {
+        "name": "schedule",
+        "rounds": 30,
+        "preset": "fedavg",
+        "devices": devices,
+        "problem": {"kind": "script"},
+    }
+    file = write_experiment_file(tmp_path, tables)
+
+    done = run_comlad("run", str(file), "--engine=inprocess", cwd=tmp_path)
+
+    assert done.returncode == 0, done.stderr
+    rounds, rates = np.loadtxt(tmp_path / "rates.txt").T
+    assert rounds.tolist() == list(range(30))
+    np.testing.assert_allclose(rates, 0.1 * np.cos(np.pi * rounds / 60) ** 2)
+    assert rates[-1] == pytest.approx(0.0003, abs=5e-5)
 
 
 def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:

@@ -177,7 +177,8 @@ class Connector:
         if is_error_page(reason):
             reason = f"a load balancer returned an HTTP error; check its log ({reason})"
         if self._is_admitted:
-            _warn(f"connection to the server lost ({reason}); reconnecting", reason)
+            advice = "if this happens in every round, lower --keepalive"
+            _warn(f"connection to the server lost ({reason}); reconnecting; {advice}", reason)
             if monotonic() - self._admission_changed_s >= _STABLE_S:
                 self._pause_s = 0.0
             self._is_admitted = False
@@ -325,7 +326,7 @@ def _warn(text: str, reason: str) -> None:
         connection-failed: The device cannot reach the server, is not admitted yet, or has lost its
             connection. It keeps trying.
             Fix: If this continues, check the server's log, --server, the keys, the firewall and any
-            proxy.
+            proxy. If a NAT drops idle connections, lower `--keepalive`.
     """
     log_notice(logger, Notice("connection-failed", text), extra={"reason": reason})
 

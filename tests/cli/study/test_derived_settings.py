@@ -20,7 +20,7 @@ EXPERIMENT: dict[str, Any] = {
 MEDIAN = {"aggregator": {"kind": "median"}}
 INTO_MODEL = {
     "estimator": {"kind": "ef14", "into": "model"},
-    "local": {"steps": 2, "learning_rate": 0.1},
+    "local": {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 0.1}},
     "compressor": {"kind": "top-k", "keep": 0.5},
 }
 ATTACKS = {"flip": {}, "ALIE": {"attack": {"kind": "opt-alie"}}, "IPM": {"attack": {"kind": "ipm"}}}
@@ -80,6 +80,10 @@ def test_names_only_the_axes_on_which_a_setting_depends() -> None:
 
     lines = listed(attack=ATTACKS, rule=rules, devices=sampled)
 
-    assert 'aggregator.kind = "history-filter"' in lines["default"]
+    assert list(lines) == [
+        "default, all",
+        "default, some; median, all; median, some",
+        "default, some",
+    ]
     assert 'estimator.kind = "momentum"' in lines["default, all"]
     assert not any("attack.aggregator" in line for line in lines.values())

@@ -94,6 +94,7 @@ def test_nginx_passes_a_run_on(
     simulated = run_simulated(prepare(read_experiment(LARGE)), tmp_path / "simulated")
     assert summary["model_sha256"] == simulated["model_sha256"]
     assert ("connection to the server lost" in caplog.text) == has_limit
+    assert ("lower --keepalive" in caplog.text) == has_limit
 
 
 def test_nginx_passes_on_the_state_of_a_restarted_device(tmp_path: Path) -> None:

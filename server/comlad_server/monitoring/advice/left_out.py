@@ -3,7 +3,7 @@
 from collections.abc import Set
 
 from comlad.errors import Notice
-from comlad_server.records.events.text import format_devices
+from comlad_server.records.events.text import NAT_ADVICE, format_devices
 from comlad_server.records.round_record import RoundRecord
 from comlad_server.records.totals import Totals
 
@@ -49,10 +49,10 @@ class LeftOutDevices:
             devices-left-out: Rounds closed without slow devices, to limit the delay that attackers
                 can cause. Data that only these devices have is underrepresented in the model.
                 Fix: Raise `devices.wait_budget`, or list devices that you trust in
-                `devices.always_await`.
+                `devices.always_await`. If a NAT drops idle connections, lower `--keepalive`.
         """
         text = (
             f"{problem}, to limit the delay; to wait for slow devices, raise [devices] "
-            "wait_budget, or list those that you trust in always_await"
+            f"wait_budget, or list those that you trust in always_await; {NAT_ADVICE}"
         )
         return Notice("devices-left-out", text, devices=tuple(devices))

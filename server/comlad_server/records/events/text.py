@@ -7,6 +7,8 @@ from comlad.errors import inflected, join_names
 # In characters. A warning is the server's own text and ends with the fix, so it may be much longer
 # than text from a peer.
 MAX_WARNING_LENGTH = 1000
+# Behind such a NAT, a device looks slow or silent in every round, and waiting longer does not help.
+NAT_ADVICE = "if a NAT drops idle connections, start comlad-server with a lower --keepalive"
 
 
 def format_devices(devices: Sequence[int]) -> str:

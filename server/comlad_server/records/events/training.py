@@ -13,7 +13,7 @@ from comlad_server.ledger.accounts import Accounts
 from comlad_server.records.coverage import describe_covered, reporters_of
 from comlad_server.records.device_table import device_table
 from comlad_server.records.events.base import Event
-from comlad_server.records.events.text import MAX_WARNING_LENGTH, format_devices
+from comlad_server.records.events.text import MAX_WARNING_LENGTH, NAT_ADVICE, format_devices
 from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.metrics import Metrics, describe_metrics, site_metrics
 from comlad_server.records.round_record import RoundRecord
@@ -131,7 +131,7 @@ class DeadlineMissed(Event, frozen=True, tag="late"):
         deadline-missed: Devices did not reply in time. The round continues without them if it has
             enough replies.
             Fix: To wait longer, raise any `devices.deadline_s`, or list the devices in
-            `devices.always_await`.
+            `devices.always_await`. If a NAT drops idle connections, lower `--keepalive`.
     """
 
     round: int
@@ -148,7 +148,8 @@ class DeadlineMissed(Event, frozen=True, tag="late"):
             text = (
                 f"round {self.round}: no reply from {devices} after {self.waited_s:.0f} s. If "
                 "enough others reply, training continues without a device that is disconnected or "
-                "shows no sign of life for a minute; to wait longer, set [devices] always_await"
+                "shows no sign of life for a minute; to wait longer, set [devices] always_await; "
+                f"{NAT_ADVICE}"
             )
         return Notice("deadline-missed", text, tuple(self.devices))
 

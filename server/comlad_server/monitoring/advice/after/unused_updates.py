@@ -8,7 +8,7 @@ from comlad.errors import Notice
 from comlad.rounds.roles import fixed_attackers
 from comlad_server.monitoring.advice.left_out import LeftOutDevices
 from comlad_server.records.attack_replies import AttackReplies
-from comlad_server.records.events.text import format_devices
+from comlad_server.records.events.text import NAT_ADVICE, format_devices
 from comlad_server.records.totals import Totals
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.progress.result import SessionResult
@@ -25,7 +25,8 @@ def straggler_warnings(run: PreparedRun, totals: Totals) -> Iterator[Notice]:
         devices-mostly-absent: A device's updates were late or missing in most rounds, so the model
             has seen little of its data.
             Fix: Check the device's log and its link. If it is only slow, raise or remove
-            `devices.deadline_s` and `devices.grace`.
+            `devices.deadline_s` and `devices.grace`. If a NAT drops idle connections, lower
+            `--keepalive`.
     """
     devices = run.experiment.devices
     attackers = fixed_attackers(devices, run.experiment.seed)
@@ -45,7 +46,7 @@ def straggler_warnings(run: PreparedRun, totals: Totals) -> Iterator[Notice]:
             "devices-mostly-absent",
             f"{format_devices(rarely_counted)} contributed to at most {highest_count} of "
             f"{totals.rounds} rounds; check the device's log, and if it is only slow, raise or "
-            "remove [devices] deadline_s and grace",
+            f"remove [devices] deadline_s and grace; {NAT_ADVICE}",
             devices=tuple(rarely_counted),
         )
 

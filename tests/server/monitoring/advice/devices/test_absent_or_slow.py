@@ -61,6 +61,14 @@ def test_does_not_call_a_lost_device_slow(lines: list[Line], failure: str) -> No
     assert warnings[1].text.endswith(f"device 2 last counted in round 0 ({failure})")
 
 
+@pytest.mark.parametrize("line", [LEFT_OUT, gone("silent")], ids=["slow", "silent"])
+def test_points_a_device_that_loses_every_update_to_keepalive(line: Line) -> None:
+    """Behind a NAT with a short timeout, a device looks slow or silent in every round."""
+    warnings = closing_warnings([line] * 10)
+
+    assert "--keepalive" in warnings[0].text
+
+
 def test_a_short_outage_leaves_no_warning() -> None:
     assert closing_warnings([{}, {}, LEFT_OUT, gone("silent"), {}]) == []
 
