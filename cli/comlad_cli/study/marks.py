@@ -15,7 +15,7 @@ MISSING_REPLIES = "replies missing"
 TUNNELED = "tunneled"
 _MEANINGS = {
     LOST_ATTACK: "the attack's updates did not all arrive",
-    IDLE_ATTACK: "no malicious update had been sent",
+    IDLE_ATTACK: "the attack had sent no harmful update",
     MOSTLY_SKIPPED: "most rounds were skipped",
     MISSING_REPLIES: "honest devices have missed rounds",
 }

@@ -57,7 +57,7 @@ def idle_attack_warnings(run: PreparedRun, result: SessionResult) -> list[Notice
     An attack may wait on purpose, so only a whole run shows this.
 
     Warns:
-        attack-changed-nothing: The attackers have sent no malicious update, so the result says
+        attack-changed-nothing: The attackers have sent no harmful update, so the result says
             nothing about the defense.
             Fix: Check `[attack]` and its schedule. With `devices.per_round`, schedule more rounds,
             so that an attacker is sampled in one of them.
@@ -77,7 +77,7 @@ def idle_attack_warnings(run: PreparedRun, result: SessionResult) -> list[Notice
     if reason is None:
         return []
 
-    problem = "the attack had no effect, so the result says nothing about the defense"
+    problem = "the attack has sent no harmful update, so the result says nothing about the defense"
     return [Notice("attack-changed-nothing", f"{problem}: {reason}")]
 
 
