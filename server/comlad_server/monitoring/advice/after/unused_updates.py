@@ -52,7 +52,7 @@ def straggler_warnings(run: PreparedRun, totals: Totals) -> Iterator[Notice]:
 
 
 def idle_attack_warnings(run: PreparedRun, result: SessionResult) -> list[Notice]:
-    """Warn if the experiment has attackers, but the run has ended without a malicious update.
+    """Warn if the experiment has attackers, but the run has ended without a harmful update.
 
     An attack may wait on purpose, so only a whole run shows this.
 
