@@ -407,12 +407,14 @@ def to_type_of(original: object, array: NDArray[Any]) -> Any:
 
 
 def _widest_float_type(vectors: Sequence[Any]) -> Any:
-    """The widest PyTorch float type among tensors and arrays; float64 if all have integers."""
+    """The widest PyTorch float type that is needed for these tensors and arrays."""
     torch = sys.modules["torch"]
-    tensors = [
-        each if is_torch(each) else torch.tensor(to_numpy(each).flat[:0]) for each in vectors
-    ]
-    dtypes = {tensor.dtype for tensor in tensors if tensor.is_floating_point()} or {torch.float64}
+    arrays = [to_array("vectors", each) for each in vectors if not is_torch(each)]
+    dtypes = {torch.float32 if array.dtype == np.float32 else torch.float64 for array in arrays}
+    dtypes |= {each.dtype for each in vectors if is_torch(each) and each.is_floating_point()}
+    if not dtypes:  # all tensors have integers
+        return torch.float64
+
     size = max(dtype.itemsize for dtype in dtypes)
     widest = [dtype for dtype in dtypes if dtype.itemsize == size]
     # Of two types with the same size, such as float16 and bfloat16, neither contains the other.

@@ -104,7 +104,7 @@ def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -
     trimmed_mean = trimmed_mean_reducer(trim, weights)
 
     def reduce(block: Vectors) -> Floats:
-        offsets = block - trimmed_mean(block)
+        offsets = np.subtract(block, trimmed_mean(block), dtype=np.float64)
         orders = [np.argsort(each.T, kind="stable") for each in tie_broken_distances(offsets)]
         shares = np.mean([first_copies(order, weights, count) for order in orders], axis=0) / count
         return np.asarray(np.einsum("ji,ij->j", shares, block))

@@ -138,14 +138,15 @@ def test_and_aggregate_return_the_widest_float_type(
 
 
 @pytest.mark.torch
-def test_a_tensor_does_not_lower_the_precision_of_arrays() -> None:
+@pytest.mark.parametrize(("dtype", "widest"), [("f4", "float32"), (">f8", "float64")])
+def test_a_tensor_does_not_lower_the_precision_of_arrays(dtype: str, widest: str) -> None:
     import torch
 
-    common = np.array([1.0001, 1.001], np.float32)[::-1]  # PyTorch refuses negative strides
+    common = np.array([1.0001, 1.001], dtype)[::-1]  # PyTorch refuses such strides and byte orders
 
     median = aggregate([torch.ones(2, dtype=torch.bfloat16), common, common], "median", f=1)
 
-    assert median.dtype == torch.float32
+    assert median.dtype == getattr(torch, widest)
     assert median.tolist() == common.tolist()
 
 
