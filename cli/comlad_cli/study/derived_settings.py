@@ -24,6 +24,8 @@ _OMITTED_KEYS = ("attack.aggregator.", "devices.directory")
 
 def describe_derived_settings(study: Study) -> list[str]:
     """The items of a Markdown list. Each names some variants, and the settings that they share."""
+    # A label that sets a `kind` drops the other keys of that table, which may then have no value.
+    unset = dict.fromkeys(key for key, _ in leaves(study.experiment))
     variants = []
     values: dict[str, list[Any]] = {}  # of each key, in the variants that have this key
     variants_by_setting: dict[tuple[str, str], list[_Labels]] = {}  # by derived key and value
@@ -34,10 +36,11 @@ def describe_derived_settings(study: Study) -> list[str]:
         labels = tuple(variant.labels.values())
         variants.append(labels)
         written = dict(leaves(experiment.chosen))
-        for key, value in _settings_of(experiment).items():
+        for key, value in (unset | _settings_of(experiment)).items():
             values.setdefault(key, []).append(value)
             if key not in written and not key.startswith(_OMITTED_KEYS):
-                variants_by_setting.setdefault((key, inline_toml(value)), []).append(labels)
+                text = f"`{key}` unset" if value is None else f"`{key} = {inline_toml(value)}`"
+                variants_by_setting.setdefault((key, text), []).append(labels)
 
     settings_by_name: dict[str, list[str]] = {}
     for (key, text), selected in variants_by_setting.items():
@@ -46,7 +49,7 @@ def describe_derived_settings(study: Study) -> list[str]:
         is_absent_elsewhere = len(values[key]) < len(variants) and not key.startswith("attack.")
         if has_several_values or is_absent_elsewhere:
             name = _name_of(selected, variants)
-            settings_by_name.setdefault(name, []).append(f"`{key} = {text}`")
+            settings_by_name.setdefault(name, []).append(text)
     return [f"- {name}: {', '.join(settings)}" for name, settings in settings_by_name.items()]
 
 

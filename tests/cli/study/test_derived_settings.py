@@ -74,6 +74,15 @@ def test_names_nothing_that_the_rows_share_or_write(rows: dict[str, Any]) -> Non
     assert listed(x=rows) == {}
 
 
+def test_names_a_common_setting_that_a_new_kind_has_dropped() -> None:
+    experiment = EXPERIMENT | {"aggregator": {"kind": "median", "before": [{"kind": "nnm"}]}}
+    axes = {"rule": {"common": {}, "replaced": MEDIAN}}
+
+    lines = describe_derived_settings(read_study({"experiment": experiment, "axis": axes}))
+
+    assert lines == ["- replaced: `aggregator.before.0.kind` unset"]
+
+
 def test_names_only_the_axes_on_which_a_setting_depends() -> None:
     rules = {"default": {}, "median": MEDIAN}
     sampled = {"all": {}, "some": {"devices": {"per_round": 9}}}  # these get no momentum
