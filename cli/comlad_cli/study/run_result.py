@@ -103,7 +103,7 @@ class RunResult:
         notices: The warnings that the run produced.
         attack_arrived: The share of the attack's updates that reached the aggregator; None if no
             attack was active.
-        attack_start: The number of rounds before the attack began; 0 if the run has no attack.
+        attack_start: The number of rounds before the attack began; 0 without an attack.
         caught: A pair [device, round] for each device that an audit excluded.
         added_rounds: The number of rounds that rollbacks and failed audits added to the run.
         subset_gradients: The number of subset gradients that the devices and the server computed.
@@ -590,7 +590,7 @@ class Evaluations:
             partial_coverage=_partial_coverage(sites) if sites else "",
             notices=_notices_of(summary),
             attack_arrived=attack.accepted / attack.expected if attack else None,
-            attack_start=attack.first_round if attack else 0,
+            attack_start=(attack.first_round or 0) if attack else 0,
             caught=[[finding.device, finding.round] for finding in exclusions],
             added_rounds=max(summary.rounds - summary.experiment["rounds"], 0),
             subset_gradients=audit.subset_gradients.total if audit else 0,

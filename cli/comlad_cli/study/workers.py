@@ -162,19 +162,7 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
         text = "the run has no metric, only bytes and seconds; pass evaluate= to comlad.join"
         notices.append(Notice("run-has-no-metric", f"{text}, or set problem.evaluate"))
 
-    return replace(
-        result,
-        bits=_payload_bits(prepared, result),
-        notices=notices,
-        attack_start=max(result.attack_start, _strike_round(experiment)),
-    )
-
-
-def _strike_round(experiment: Experiment) -> int:
-    """The first harmful round of an attack that waits, such as `sleeper`; otherwise 0."""
-    if not experiment.devices.byzantine_count:
-        return 0
-    return getattr(experiment.attack, "strike_round", 0)
+    return replace(result, bits=_payload_bits(prepared, result), notices=notices)
 
 
 def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]:

@@ -25,10 +25,16 @@ class AttackReplies(Struct, kw_only=True):
     late: int = 0  # the missing updates that arrived after their round had closed
     others_expected: int = 0  # the updates of all other devices in the same rounds
     others_accepted: int = 0
-    first_round: int = 0  # in which an update was expected
+    # The first round in which an attacker could do harm, or would have without a ban.
+    first_round: int | None = None
 
-    def add(self, record: RoundRecord, device_count: int, attacking: Set[int]) -> None:
-        """Add the next round, in which the attack is active on the devices in `attacking`."""
+    def add(
+        self, record: RoundRecord, device_count: int, attacking: Set[int], strike_round: int
+    ) -> None:
+        """Add the next round, in which the attack is active on the devices in `attacking`.
+
+        Before `strike_round`, the attack only prepares its strike.
+        """
         if not attacking:
             return
         participation = record.participation
@@ -38,7 +44,8 @@ class AttackReplies(Struct, kw_only=True):
 
         attackers = expected & attacking
         rejected = sorted(attackers.intersection(participation.rejected))
-        if not self.expected:
+        has_attacker = bool(attackers or attacking & participation.excluded)
+        if self.first_round is None and has_attacker and record.round >= strike_round:
             self.first_round = record.round
         self.expected += len(attackers)
         self.accepted += len(attackers & accepted)

@@ -207,6 +207,10 @@ class PreparedRun(LoadedRun):
     def _secrets(self) -> Secrets:
         return secrets_of(self.experiment)
 
+    @property
+    def strike_round(self) -> int:
+        return getattr(self.experiment.attack, "strike_round", 0)
+
     def attacking_devices(self, round: int) -> Set[int]:
         if self.experiment.attack is None:
             return frozenset()

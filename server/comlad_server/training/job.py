@@ -60,6 +60,10 @@ class Job(Protocol):
     def validation_loss(self) -> ValidationLoss | None:
         """The loss on the server's validation samples; None unless the aggregator uses it."""
 
+    @property
+    def strike_round(self) -> int:
+        """The first harmful round of an attack that waits, such as `sleeper`; otherwise 0."""
+
     def device_group(self) -> DeviceGroup:
         """Create all N devices; raises ConfigError if they cannot run in this process."""
 

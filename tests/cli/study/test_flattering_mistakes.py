@@ -78,6 +78,9 @@ def test_an_attack_that_sends_honest_updates_gets_a_warning(attack: object, is_i
 
 # With the seed 0, device 3 takes part in the rounds 2 and 3, but not in 0 and 1.
 SAMPLED = {"devices": {"count": 7, "byzantine": [3], "per_round": 3}}
+MISSES_LAST_ROUND = {"devices": {"count": 7, "byzantine": [0], "per_round": 3}}  # only rounds 1, 2
+EARLY_DISGUISE = {"kind": "strike", "schedule": {"last": 1}}
+AUDITED = {"audit": {"per_round": 7}, "aggregator": {"kind": "mean"}}
 STOPS_EARLY = {"evaluation": {"minimize": "loss", "patience": 1, "min_delta": 1e9}}
 
 
@@ -96,6 +99,11 @@ def scheduled(**schedule: Any) -> dict[str, Any]:
         pytest.param(STOPS_EARLY | scheduled(first=3), True, id="after an early stop"),
         pytest.param(STOPS_EARLY | {"attack": {"kind": "strike"}}, True, id="strike after a stop"),
         pytest.param({"attack": {"kind": "strike"}}, False, id="strike"),
+        pytest.param({"attack": EARLY_DISGUISE}, True, id="strike after the schedule"),
+        pytest.param(MISSES_LAST_ROUND | {"attack": {"kind": "strike"}}, True, id="strike missed"),
+        pytest.param(
+            AUDITED | {"attack": {"kind": "strike"}}, False, id="banned before the strike"
+        ),
         pytest.param({"attack": {"kind": "sign-flip", "factor": 1}}, True, id="harmless factor"),
         pytest.param({"devices": {"byzantine": 0}}, False, id="control"),
         pytest.param({"rounds": 0}, False, id="evaluation"),
@@ -112,6 +120,16 @@ def test_a_run_without_a_malicious_update_says_so_in_its_cell(
     (run,) = results.finished
     assert any(notice.code == "attack-changed-nothing" for notice in run.notices) == is_idle
     assert Cells(results, study.tables[0]).marks == (["attack idle"] if is_idle else [])
+
+
+def test_a_failed_run_does_not_blame_its_attack(tmp_path: Path) -> None:
+    changes = scheduled(first=3) | {"step": {"learning_rate": 1e300}}
+    study = read_study({"seeds": 1, "experiment": EXPERIMENT | changes})
+
+    (run,) = complete_study(study, tmp_path, RunOptions(jobs=1, hidden=True)).runs[()]
+
+    assert run.verdict == "diverged"
+    assert "attack-changed-nothing" not in [notice.code for notice in run.notices]
 
 
 def test_a_resumed_run_remembers_its_malicious_updates(tmp_path: Path) -> None:

@@ -283,7 +283,8 @@ class Progress:
             record = structs.replace(record, stops_early=True)
         attackers = self._attackers.in_round(record.round)
         self._totals.add(record, attackers, self._coordinator.devices.per_round)
-        self.attack.add(record, self._totals.devices, self._job.attacking_devices(record.round))
+        attacking = self._job.attacking_devices(record.round)
+        self.attack.add(record, self._totals.devices, attacking, self._job.strike_round)
         return record
 
     def problems_after(self, record: RoundRecord) -> list[Event]:

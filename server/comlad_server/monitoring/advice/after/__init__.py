@@ -73,8 +73,8 @@ def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | 
         *lost_state_warnings(result),
     ]
     notices += audit_warnings(result)
-    notices += idle_attack_warnings(prepared, result)
     if result.verdict_inputs.failure is None:
+        notices += idle_attack_warnings(prepared, result)
         notices += best_model_warnings(result)
     return replace(
         on_verdict,

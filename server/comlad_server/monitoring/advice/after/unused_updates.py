@@ -59,17 +59,18 @@ def idle_attack_warnings(run: PreparedRun, result: SessionResult) -> list[Notice
     Warns:
         attack-changed-nothing: The attackers have sent no harmful update, so the result says
             nothing about the defense.
-            Fix: Check `[attack]` and its schedule. With `devices.per_round`, schedule more rounds,
-            so that an attacker is sampled in one of them.
+            Fix: Check `[attack]` and its schedule. It must start before an early stop. With
+            `devices.per_round`, it must last until an attacker is sampled.
     """
     experiment = run.experiment
     rounds = result.totals.rounds
     if not (experiment.devices.byzantine_count and rounds):
         return []
 
+    replies = result.summary.attack
     reason = None
-    if result.summary.attack is None:
-        reason = "no attacker took part in a round of attack.schedule; schedule more rounds"
+    if replies is None or replies.first_round is None:
+        reason = "no attacker took part in its rounds; let it start earlier, and last longer"
     elif isinstance(experiment.attack, ReportsNoEffect):
         reason = experiment.attack.no_effect(experiment.devices.participants, rounds)
     if reason is None and (count := result.engine.idle_attack_updates):
