@@ -11,6 +11,7 @@ import pytest
 from comlad.experiment.experiment import Experiment
 from comlad.experiment.toml_tables import read_experiment
 from comlad.system.gpus import VISIBLE_GPUS, describe_gpu
+from comlad_cli.engines.run import RunSettings, describe_hardware
 from comlad_deploy.gpus import (
     _installed_gpus,
     gpu_variables,
@@ -155,3 +156,13 @@ def test_names_a_gpu_as_the_machine_does(monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.parametrize("code", ['model.to("cuda:1")', "n = torch.cuda.device_count()"])
 def test_deals_gpus_to_a_script_whatever_its_code(code: str, tmp_path: Path) -> None:
     assert local_gpus(with_script(tmp_path, code)) == ["0", "1", "2", "3"]
+
+
+def test_names_the_local_gpus_only_if_the_scripts_run_here(tmp_path: Path) -> None:
+    experiment = with_script(tmp_path, "")
+
+    local = describe_hardware(experiment, RunSettings("processes"))
+    remote = describe_hardware(experiment, RunSettings("processes", hosts=("a",)))
+
+    assert "GPUs 0, 1, 2, 3 are dealt out" in str(local)
+    assert remote is None

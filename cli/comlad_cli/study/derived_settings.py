@@ -18,8 +18,8 @@ from comlad_cli.study.file import Study, leaves
 
 _Labels = tuple[str, ...]
 
-# By default, these only repeat the server's aggregator and the location of a file.
-_OMITTED_KEYS = ("attack.aggregator.", "devices.directory")
+# By default, these keys only repeat those of the server's aggregator.
+_OMITTED_PREFIX = "attack.aggregator."
 
 
 def describe_derived_settings(study: Study) -> list[str]:
@@ -38,7 +38,7 @@ def describe_derived_settings(study: Study) -> list[str]:
         written = dict(leaves(experiment.chosen))
         for key, value in (unset | _settings_of(experiment)).items():
             values.setdefault(key, []).append(value)
-            if key not in written and not key.startswith(_OMITTED_KEYS):
+            if key not in written and not key.startswith(_OMITTED_PREFIX):
                 text = f"`{key}` unset" if value is None else f"`{key} = {inline_toml(value)}`"
                 variants_by_setting.setdefault((key, text), []).append(labels)
 

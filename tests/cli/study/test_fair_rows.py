@@ -19,6 +19,7 @@ from comlad_cli.study.options import TableOptions
 from comlad_cli.study.report import StudyReport
 from comlad_cli.study.result_tables import caption
 from comlad_cli.study.runner import RunOptions
+from comlad_cli.study.tuning import Choices
 
 EXPERIMENT: dict[str, Any] = {
     "rounds": 8,
@@ -157,6 +158,30 @@ def test_only_runs_that_did_not_stop_limit_a_budget(
     cells = Cells(results, TableOptions(at=at))
 
     assert [row["loss"].mean for row in cells.table.values()] == expected
+
+
+@pytest.mark.parametrize("table", ["", 'target = "common"\nat = "seconds"'])
+def test_tuning_does_not_prefer_a_fast_start_because_of_a_short_row(
+    table: str, tmp_path: Path
+) -> None:
+    axes = "[axis.row]\nlong = {}\nshort = {}\n[axis.rate]\nfast = {}\nsteady = {}"
+    study = study_of(tmp_path, f'{axes}\n[tune]\naxis = "rate"\n[table]\n{table}').tuning()
+    losses = {"fast": [9, 4, 3], "steady": [9, 6, 1]}
+    lengths = {"long": 3, "short": 2}
+
+    grid = made_up(study, lambda row, rate, _: result(loss=losses[rate][: lengths[row]]))
+
+    assert Choices(grid).labels() == {("long",): "steady", ("short",): "fast"}
+
+
+@pytest.mark.parametrize("at", [None, "rounds"])
+def test_rounds_that_an_audit_has_added_are_no_progress(at: Any, tmp_path: Path) -> None:
+    repaired = replace(result(loss=[9, 8, 7, 6, 1]), added_rounds=2)
+
+    cells = Cells(made_up(study_of(tmp_path), lambda _: repaired), TableOptions(at=at))
+
+    assert cells.table[()]["loss"].mean == 1
+    assert caption(cells).startswith("Loss after 2 rounds:")
 
 
 def test_a_curve_ends_at_the_value_of_its_cell(tmp_path: Path) -> None:
