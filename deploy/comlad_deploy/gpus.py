@@ -18,33 +18,26 @@ from comlad.system.gpus import VISIBLE_GPUS, listed_gpus
 _DRIVER_TIMEOUT_S = 20
 
 
-def gpu_variables(gpus: Sequence[str], position: int, process_count: int) -> dict[str, str]:
-    """The environment variables of one of a machine's device processes.
+def gpu_variables(
+    gpus: Sequence[str], position: int, process_count: int, *, shows_all: bool = False
+) -> dict[str, str]:
+    """The environment variables of one of a machine's processes.
 
     All processes get the same number of GPUs. They share GPUs only if there are too few.
 
     Args:
         gpus: The result of `visible_gpus`.
         position: The position of the process on its machine, from 0.
-        process_count: The number of device processes on the machine.
+        process_count: The number of such processes on the machine.
+        shows_all: Whether the other GPUs follow the process's share. A study's worker needs them,
+            so that the share of its devices does not depend on the number of workers.
     """
     if not gpus:
         return {}
     share = max(len(gpus) // process_count, 1)
     first = position * share % len(gpus)
-    return {VISIBLE_GPUS: ",".join(gpus[first : first + share])}
-
-
-def worker_gpu_variables(gpus: Sequence[str], position: int, worker_count: int) -> dict[str, str]:
-    """The environment variables of one of a study's workers; the arguments are as above.
-
-    A worker sees all GPUs, so that the share of a device does not depend on the number of workers.
-    Each worker's list starts at a different GPU, which spreads the load.
-    """
-    if not gpus:
-        return {}
-    first = position * max(len(gpus) // worker_count, 1) % len(gpus)
-    return {VISIBLE_GPUS: ",".join([*gpus[first:], *gpus[:first]])}
+    rotated = [*gpus[first:], *gpus[:first]]
+    return {VISIBLE_GPUS: ",".join(rotated if shows_all else rotated[:share])}
 
 
 def local_gpus(experiment: Experiment) -> list[str]:

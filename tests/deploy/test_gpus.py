@@ -17,7 +17,6 @@ from comlad_deploy.gpus import (
     gpu_variables,
     local_gpus,
     visible_gpus,
-    worker_gpu_variables,
 )
 
 FOUR_GPUS = "".join(f"GPU {gpu}: NVIDIA A100 (UUID: GPU-{gpu}a-b)\n" for gpu in range(4))
@@ -81,14 +80,14 @@ def test_gives_equal_shares_that_overlap_only_if_gpus_are_scarce(gpu_count: int)
 
 
 def test_a_worker_of_a_study_sees_all_gpus_but_starts_with_its_own() -> None:
-    lists = [worker_gpu_variables(list("0123"), worker, 2)[VISIBLE_GPUS] for worker in range(2)]
+    lists = [gpu_variables(list("0123"), worker, 2, shows_all=True) for worker in range(2)]
 
-    assert lists == ["0,1,2,3", "2,3,0,1"]
+    assert [each[VISIBLE_GPUS] for each in lists] == ["0,1,2,3", "2,3,0,1"]
 
 
 def test_changes_nothing_without_gpus() -> None:
     assert gpu_variables([], position=1, process_count=3) == {}
-    assert worker_gpu_variables([], position=1, worker_count=3) == {}
+    assert gpu_variables([], position=1, process_count=3, shows_all=True) == {}
 
 
 @pytest.mark.parametrize(
@@ -156,6 +155,14 @@ def test_names_a_gpu_as_the_machine_does(monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.parametrize("code", ['model.to("cuda:1")', "n = torch.cuda.device_count()"])
 def test_deals_gpus_to_a_script_whatever_its_code(code: str, tmp_path: Path) -> None:
     assert local_gpus(with_script(tmp_path, code)) == ["0", "1", "2", "3"]
+
+
+def test_does_not_speak_of_dealing_out_a_single_gpu(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(VISIBLE_GPUS, "2")
+
+    assert describe_hardware(with_script(tmp_path, ""), RunSettings("processes")) is None
 
 
 def test_names_the_local_gpus_only_if_the_scripts_run_here(tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ matter more than the aggregator.
 """
 
 from collections.abc import Collection, Sequence
-from itertools import compress
 from typing import Any
 
 from comlad.config.toml import inline_toml
@@ -65,14 +64,15 @@ def _settings_of(experiment: Experiment) -> dict[str, Any]:
 
 def _name_of(selected: Collection[_Labels], variants: Sequence[_Labels]) -> str:
     """Name some of the variants, without the axes that are not needed to tell them apart."""
-    is_shown = [True] * len(variants[0])
-
-    def name(labels: _Labels) -> str:
-        return ", ".join(compress(labels, is_shown))
-
     others = set(variants).difference(selected)
-    for axis in range(len(is_shown)):
-        is_shown[axis] = False
-        is_ambiguous = not set(map(name, selected)).isdisjoint(map(name, others))
-        is_shown[axis] = is_ambiguous
-    return "; ".join(dict.fromkeys(map(name, selected)))
+    axes = list(range(len(variants[0])))
+    for axis in tuple(axes):
+        remaining = [each for each in axes if each != axis]
+        if set(_names(selected, remaining)).isdisjoint(_names(others, remaining)):
+            axes = remaining
+    return "; ".join(dict.fromkeys(_names(selected, axes)))
+
+
+def _names(variants: Collection[_Labels], axes: Sequence[int]) -> list[str]:
+    """Name each variant by its labels on the axes at these positions."""
+    return [", ".join(labels[axis] for axis in axes) for labels in variants]

@@ -43,7 +43,7 @@ from comlad_cli.study.file import Study
 from comlad_cli.study.run_result import Evaluations, RunResult, read_run, result_key
 from comlad_cli.study.waits import WaitQueue, WaitSender, logging_waits
 from comlad_deploy.fork_server import ForkServer, libraries_of
-from comlad_deploy.gpus import worker_gpu_variables
+from comlad_deploy.gpus import gpu_variables
 from comlad_deploy.scripts import running_scripts
 from comlad_server.monitoring.advice.after import after_run
 from comlad_server.monitoring.advice.before import before_run, experiment_warnings
@@ -283,7 +283,7 @@ def worker_processes(count: int, gpus: Sequence[str] = ()) -> Iterator[Submit]:
         if not hasattr(per_thread, "worker"):
             per_thread.worker = next(workers)
         own_cores = _core_share(cores, per_thread.worker, count)
-        variables = worker_gpu_variables(gpus, per_thread.worker, count)
+        variables = gpu_variables(gpus, per_thread.worker, count, shows_all=True)
         per_thread.pool = ProcessPoolExecutor(
             max_workers=1,
             mp_context=multiprocessing.get_context("spawn"),  # threads do not survive a fork

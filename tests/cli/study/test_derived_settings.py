@@ -83,6 +83,17 @@ def test_names_a_common_setting_that_a_new_kind_has_dropped() -> None:
     assert lines == ["- replaced: `aggregator.before.0.kind` unset"]
 
 
+def test_names_no_setting_of_an_attack_if_there_is_none() -> None:
+    experiment = {key: value for key, value in EXPERIMENT.items() if key != "attack"}
+    experiment["devices"] = {"count": 10}
+    axes = {"estimator": {"plain": {}, "into the model": INTO_MODEL}}
+
+    lines = describe_derived_settings(read_study({"experiment": experiment, "axis": axes}))
+
+    assert lines
+    assert not any("attack." in line for line in lines)
+
+
 def test_names_only_the_axes_on_which_a_setting_depends() -> None:
     rules = {"default": {}, "median": MEDIAN}
     sampled = {"all": {}, "some": {"devices": {"per_round": 9}}}  # these get no momentum

@@ -113,7 +113,10 @@ def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -
 
 
 def tie_broken_distances(offsets: Floats) -> tuple[Floats, Floats]:
-    """Return |offsets| twice: negative offsets win ties in the first, and lose in the second."""
+    """Return the absolute offsets from a center twice, each with the shape of `offsets`.
+
+    In a tie, the negative offset is slightly nearer in the first array, and farther in the second.
+    """
     negative_wins = np.maximum(offsets, -_TIE_RATIO * offsets)
     positive_wins = np.maximum(_TIE_RATIO * offsets, -offsets)
     return negative_wins, positive_wins

@@ -129,16 +129,9 @@ def _smallest_copies(block: Floats, weights: Weights | None, count: int) -> Floa
     if count == 0:
         return np.zeros(block.shape)
     threshold = order_statistic(block.T, weights, count - 1)
-    return _take_copies([block < threshold, block == threshold], weights, count)
-
-
-def _take_copies(groups: list[NDArray[np.bool_]], weights: Weights | None, count: int) -> Floats:
-    """Take `count` copies from each column, group by group, and evenly within a group."""
-    factors = as_factors(weights, len(groups[0]))[:, None]
-    taken = np.zeros(groups[0].shape)
-    for is_member in groups:
-        copies = factors * is_member
-        available = copies.sum(axis=0)
-        needed = np.clip(count - taken.sum(axis=0), 0, available)
-        taken += copies * (needed / np.maximum(available, 1))
-    return taken
+    factors = as_factors(weights, len(block))[:, None]
+    below = factors * (block < threshold)
+    tied = factors * (block == threshold)
+    # The values at the threshold share the remaining copies.
+    tied_share = (count - below.sum(axis=0)) / np.maximum(tied.sum(axis=0), 1)
+    return np.asarray(below + tied * tied_share.clip(0, 1))
