@@ -21,7 +21,7 @@ from comlad.algorithms.coding import possible_subsets
 from comlad.algorithms.optimizers import LocalStep, Optimizer
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.plugins.copies import fresh_copy, plugins_in
-from comlad.problems import FiniteSumObjective, Objective, ObjectiveCapabilities, PartialObjective
+from comlad.problems import FiniteSumObjective, Objective
 from comlad.rng import keyed_numbers
 from comlad.rounds.stages.local_steps import optimizer_tensors
 from comlad.rounds.stages.local_update import LocalUpdate
@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 # An odd number of coordinates, so that the tail after the full SIMD registers is covered too.
 _PROBED_COORDINATES = 1023
-# To save memory, a longer model repeats its values, and only a part of its gradient is computed.
+# To save memory, a longer model repeats its values.
 _MAX_DISTINCT_VALUES = 2**19 - 1
 _BLAS_NAMES = {"openblas": "OpenBLAS", "mkl": "MKL", "blis": "BLIS", "flexiblas": "FlexiBLAS"}
 
@@ -77,12 +77,6 @@ class ArithmeticProbe:
             sampled = cast("FiniteSumObjective", objective)
             first_samples = np.arange(min(batch_size, sampled.sizes[subset]))
             return sampled.sampled_gradients(model, subsets, [first_samples])
-        if (
-            len(model) > _MAX_DISTINCT_VALUES
-            and ObjectiveCapabilities.of(objective).partial_gradients
-        ):
-            partial = cast("PartialObjective", objective)
-            return partial.gradients_at(model, subsets, np.arange(_PROBED_COORDINATES))
         return objective.gradients(model, subsets)
 
 

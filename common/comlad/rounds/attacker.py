@@ -30,7 +30,6 @@ from comlad.algorithms.compression import (
     Compressor,
     Draws,
     Payload,
-    first_stage_capabilities,
     matches_its_bytes,
 )
 from comlad.algorithms.estimators import (
@@ -38,7 +37,6 @@ from comlad.algorithms.estimators import (
     StateVectors,
     Vector,
     keeps_own_model,
-    sends_gradients,
 )
 from comlad.arrays.memory import read_only
 from comlad.errors import (
@@ -111,25 +109,14 @@ def device_group(
         ConfigError: An omniscient attacker cannot read the data of all devices.
     """
     group = DeviceGroup(method, tuple(keys), tuple(keys.values()))
-    if attack is not None:
-        attacker = _Attacker(method, attack, options or AttackOptions(), secrets)
-        # Load the data now, so that the first round does not wait for it.
-        if attacker.is_omniscient and secrets is not None:
-            method = attacker.full_method
-        group = replace(group, method=method, attacker=attacker)
-        if attacker.scale_factor is None:  # any attack other than scaling needs whole gradients
-            return group
+    if attack is None:
+        return group
 
-    # Lazy gradients compute only the coordinates that the compressor reads.
-    if sends_gradients(method.estimator) and _is_data_independent(method):
-        lazy_method = replace(method, local=method.local.with_lazy_gradients())
-        return replace(group, method=lazy_method)
-    return group
-
-
-def _is_data_independent(method: DeviceMethod) -> bool:
-    """Return True if the compressor reads only the coordinates that it draws."""
-    return first_stage_capabilities(method.compressor).data_independent
+    attacker = _Attacker(method, attack, options or AttackOptions(), secrets)
+    # Load the data now, so that the first round does not wait for it.
+    if attacker.is_omniscient and secrets is not None:
+        method = attacker.full_method
+    return replace(group, method=method, attacker=attacker)
 
 
 def honest_attack_updates(group: DeviceGroup) -> int:

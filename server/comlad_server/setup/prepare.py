@@ -299,9 +299,8 @@ def _check_custom_components(experiment: Experiment, objective: Objective) -> No
     It is also raised if a component declares its capabilities incorrectly.
     """
     _check_declarations(experiment, objective)
-    with error_context("[problem]"):
-        _require_both(objective, "gradients_at", "gradients")
-        if experiment.sampling.batch_size is not None:
+    if experiment.sampling.batch_size is not None:
+        with error_context("[problem]"):
             _require_both(objective, "gradients", "sampled_gradients", "with [sampling] batch_size")
     with error_context("[aggregator]"):
         for component in (experiment.aggregator.rule, *experiment.aggregator.before):

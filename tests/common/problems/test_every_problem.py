@@ -119,22 +119,6 @@ class TestEveryProblem:
         assert PROBLEMS.read(PROBLEMS.write(problem)) == problem
 
 
-PARTIAL = [table for table in TABLES if hasattr(objective_of(table), "gradients_at")]
-
-
-@pytest.mark.parametrize("table", PARTIAL, ids=name_of)
-@pytest.mark.parametrize("dimension", [12, 9000])
-def test_some_coordinates_have_the_bits_of_all(table: dict[str, Any], dimension: int) -> None:
-    objective: Any = objective_of(table | {"dimension": dimension})
-    model = somewhere(objective)
-    subsets = np.array([4, 0, 1])
-    kept = np.flatnonzero(fresh_rng().random(dimension) < 0.4)
-
-    some = objective.gradients_at(model, subsets, kept)
-
-    assert some.tobytes() == objective.gradients(model, subsets)[:, kept].tobytes()
-
-
 @pytest.mark.parametrize("table", SAMPLED, ids=name_of)
 class TestFiniteSumObjectives:
     @pytest.mark.parametrize("max_size", [1, 40])

@@ -144,14 +144,3 @@ def test_rejects_invalid_parameters(parameters: dict[str, Any], key: str) -> Non
 def test_rejects_invalid_data(key: list[Any], subsets: list[Any]) -> None:
     with raises("invalid-value"):
         Quadratic().objective(Data({"key": np.array(key), "subsets": np.array(subsets)}))
-
-
-def test_the_first_coordinates_alone_have_the_bits_of_the_whole_gradient() -> None:
-    problem = Quadratic(dimension=20_000)
-    objective = problem.objective(problem.load(3, 0))
-    model = np.ones(20_000)
-    subsets = np.arange(3)
-
-    first = objective.gradients_at(model, subsets, np.arange(1000))
-
-    assert (first == objective.gradients(model, subsets)[:, :1000]).all()

@@ -85,17 +85,6 @@ def test_do_not_depend_on_the_other_devices_of_the_process(changes: dict[str, An
         assert same(alone, payload)
 
 
-def test_need_only_the_sent_coordinates_of_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
-    prepared = small("problem.dimension=20000")
-    plan = first_plan(prepared)
-    expected = payloads_for(prepared, plan)[3]
-
-    monkeypatch.setattr(type(prepared.objective), "gradients", None)
-    (payload,), _ = device_messages(only(prepared, 3), plan.assignment_for([3]), {})
-
-    assert same(payload, expected)
-
-
 def test_are_the_coded_gradients_without_attack_and_compression() -> None:
     prepared = small("devices.byzantine=0", compressor=FLOAT64)
     plan = first_plan(prepared)

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.plugins.capabilities import Capabilities, need, promise, shortcut
+from comlad.plugins.capabilities import Capabilities, need, promise
 
 Indices = NDArray[np.intp]
 
@@ -23,8 +23,6 @@ class CodingCapabilities(Capabilities):
     """The declaration of a `Coding`.
 
     Attributes:
-        coordinate_wise: Each coded coordinate depends, bit for bit, only on the same coordinate of
-            the gradients. `encode` then receives only the coordinates that are sent.
         has_task_mode: `load` and `tasks` mean the same as in `Cyclic`. With rotating tasks, the
             server advances the tasks of round 0 instead of using each round's draw.
         cyclic_subsets: In addition, the code draws and assigns the subsets as `Cyclic` does. With
@@ -35,7 +33,6 @@ class CodingCapabilities(Capabilities):
             order before it divides by d. A device then keeps a running sum instead of d gradients.
     """
 
-    coordinate_wise: bool = shortcut(bypasses=["encode"])
     has_task_mode: bool = need(requires=["load", "tasks"])
     cyclic_subsets: bool = promise(requires=["load", "tasks"])
     averages: bool = promise()

@@ -196,8 +196,6 @@ class CompressorCapabilities(Capabilities):
         reads_index_batches: `read_indices_batch(codes, dimension, masks)` replaces `read_indices`.
         draws_batches: Random sparsification may draw the indices of all devices at once, without
             calling `draw_indices`.
-        data_independent: The compressor uses only `len(vector)` and a single `vector[indices]`, so
-            a device may compute just those coordinates of its gradient.
         lazy_input: The compressor only indexes and slices its input, which may be a `LazyVector`.
         computes_in_float32: `compress` first rounds its input to float32, so a chain need not
             convert the kept values to float64.
@@ -235,7 +233,6 @@ class CompressorCapabilities(Capabilities):
     reads_batches: bool = shortcut(bypasses=["read"], requires=["read_batch"])
     reads_index_batches: bool = shortcut(bypasses=["read_indices"], requires=["read_indices_batch"])
     draws_batches: bool = promise()
-    data_independent: bool = shortcut(bypasses=["compress", "compress_batch", "_select"])
     lazy_input: bool = promise()
     computes_in_float32: bool = promise()
     separable: bool = promise()

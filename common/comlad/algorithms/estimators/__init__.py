@@ -32,7 +32,6 @@ from comlad.algorithms.estimators._interface import (
     aggregates_messages,
     fingerprint,
     learns_from_messages,
-    sends_gradients,
 )
 from comlad.algorithms.estimators._unbiased import (
     ByzDashaPage,
@@ -68,7 +67,6 @@ __all__ = [
     "lazy_residual",
     "lazy_start_model",
     "learns_from_messages",
-    "sends_gradients",
     "supports_blocks",
 ]
 

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, ClassVar, Self, cast
+from typing import Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,22 +28,13 @@ from comlad.algorithms.estimators import (
     StateVectors,
     Vector,
 )
-from comlad.problems import (
-    FiniteSumObjective,
-    Objective,
-    ObjectiveCapabilities,
-    PartialObjective,
-    rounding_bound,
-)
+from comlad.problems import FiniteSumObjective, Objective, rounding_bound
 from comlad.rounds.stages.local_steps import Local, LocalTraining, map_rows
 from comlad.rounds.stages.running_sums import gradients_at_once, needs_running_sum, running_sums
 from comlad.rounds.stages.task_batch import Minibatches, TaskBatch
 
 # The gradient of each device, and the new state of its optimizer or script, if any.
 LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
-
-# From this number of parameters on, computing only the coordinates that are sent saves time.
-_MIN_LAZY_DIMENSION = 2**14
 
 
 @dataclass(frozen=True, eq=False)
@@ -60,9 +51,6 @@ class LocalUpdate:
     device_count: int
     minibatches: Minibatches = field(default_factory=Minibatches)
     settings: Local = field(default_factory=Local)
-
-    # A stage that computes anything but the plain gradient must turn this off.
-    may_defer_gradients: ClassVar[bool] = True
 
     @property
     def update_objective(self) -> Objective:
@@ -131,23 +119,6 @@ class LocalUpdate:
         """Adjust the compressed updates of these devices before they are sent."""
         return payloads
 
-    def with_lazy_gradients(self) -> LocalUpdate:
-        """Return an equivalent stage that computes only the coordinates that the caller reads.
-
-        The result is `self` if there is no such stage, or if it saves no time for a small model.
-        """
-        can_defer = (
-            self.may_defer_gradients
-            and self.objective.dimension >= _MIN_LAZY_DIMENSION
-            and self.minibatches.size is None
-            and not len(self.objective.initial_buffers())
-            and ObjectiveCapabilities.of(self.objective).partial_gradients
-            and CodingCapabilities.of(self.coding).coordinate_wise
-        )
-        if not can_defer:
-            return self
-        return _LazyGradients(self.objective, self.coding, self.device_count)
-
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
         """The coded gradient of each device at a model, shape (M, width)."""
         subsets = batch.subsets.ravel()
@@ -188,8 +159,6 @@ class LocalUpdate:
 class GradientPairs(LocalUpdate):
     """Also computes the gradient of the same samples at the previous model (variance reduction)."""
 
-    may_defer_gradients = False
-
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         gradients, optimizer_states = super()._updates(batch, states)
         # Use a fresh copy of the buffers, so that the pass at an old model does not update them.
@@ -211,8 +180,6 @@ class GradientPairs(LocalUpdate):
 
 class PseudoGradients(LocalUpdate):
     """Takes K plain SGD steps on each subset, and encodes each sum of K gradients (FedAvg)."""
-
-    may_defer_gradients = False
 
     @cached_property
     def update_objective(self) -> LocalTraining:
@@ -284,58 +251,6 @@ class ModelChanges(PseudoGradients):
         results = map_rows(train, len(states), self.objective.threads)
         updates, optimizer_states = zip(*results, strict=True)
         return list(updates), optimizer_states
-
-
-class _LazyGradients(LocalUpdate):
-    """Defers each gradient until the sparsifier has chosen the coordinates that it sends.
-
-    Only those coordinates are computed, which is 4.5 times as fast if 1% of them are kept.
-    """
-
-    may_defer_gradients = False
-
-    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        device_count, subsets_per_device = batch.subsets.shape
-        # If devices may share subsets, it is faster to compute each whole gradient once.
-        if device_count > 1 and subsets_per_device > 1:
-            return super().__call__(batch, states)
-
-        gradients = []
-        for row in range(device_count):
-            vector = cast("Vector", _LazyVector(self, batch, row))
-            gradients.append(LocalGradient(batch.model, vector))
-        return gradients, _no_states(device_count)
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _LazyVector:
-    """Stands for `factor` times a device's coded gradient, which is computed when indexed.
-
-    Apart from indexing, it supports only `len` and multiplication by a scalar.
-    """
-
-    stage: LocalUpdate
-    batch: TaskBatch
-    row: int
-    factor: float = 1.0
-
-    __array_ufunc__ = None  # makes numpy scalars defer to __rmul__
-
-    def __len__(self) -> int:
-        return len(self.batch.model)
-
-    def __rmul__(self, factor: float) -> _LazyVector:
-        return replace(self, factor=factor * self.factor)
-
-    def __getitem__(self, indices: NDArray[Any]) -> Vector:
-        stage = self.stage
-        subsets = self.batch.subsets[self.row]
-        objective = cast("PartialObjective", stage.objective)
-        gradients = objective.gradients_at(self.batch.model, subsets, indices)
-        rows = np.arange(len(subsets))[np.newaxis]
-        task = self.batch.tasks[[self.row]]
-        values: Vector = stage.coding.encode(gradients, rows, task, stage.device_count)[0]
-        return values if self.factor == 1 else self.factor * values
 
 
 def _no_states(count: int) -> Sequence[StateVectors]:

@@ -120,8 +120,6 @@ class ScriptUpdate(LocalUpdate):
     The script combines its subsets itself, so the gradient code only assigns them.
     """
 
-    may_defer_gradients = False
-
     scripts: Scripts  # empty until the program that starts the scripts adds them
 
     @property

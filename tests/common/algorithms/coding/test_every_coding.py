@@ -12,7 +12,6 @@ from support.samples import fresh_rng, name_of
 from comlad.algorithms.coding import (
     CODINGS,
     Coding,
-    CodingCapabilities,
     DecodableCoding,
     ReceivedVectors,
 )
@@ -101,21 +100,6 @@ class TestEveryCoding:
             row = np.arange(subsets.shape[1])[None]
             alone = coding.encode(own, row, tasks[slot : slot + 1], N)
             assert alone.tobytes() == together[slot].tobytes()
-
-    @pytest.mark.parametrize("kept", [[4], [0, 2, 3]])
-    def test_coordinates_have_the_same_bits_alone_if_the_code_says_so(
-        self, table: dict[str, Any], kept: list[int]
-    ) -> None:
-        coding = CODINGS.read(table)
-        gradients = fresh_rng().normal(0, 1, (N, 5))
-        tasks, permutation = coding.draw(N, fresh_rng())
-        subsets = coding.subsets(tasks, permutation)
-
-        coded = coding.encode(gradients, subsets, tasks, N)
-
-        if CodingCapabilities.of(coding).coordinate_wise:
-            part = coding.encode(gradients[:, kept], subsets, tasks, N)
-            assert part.tobytes() == coded[:, kept].tobytes()
 
     def test_configuration_round_trip(self, table: dict[str, Any]) -> None:
         coding = CODINGS.read(table)

@@ -2,7 +2,6 @@
 
 import tracemalloc
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -20,7 +19,6 @@ from comlad.algorithms.compression import (
     RandomSparsification,
     RoundRobin,
     TopK,
-    chain_stages,
     compress_all,
     encode_indices,
     mask_for,
@@ -131,31 +129,6 @@ def test_accepts_an_empty_batch() -> None:
 def test_rejects_a_batch_with_malformed_indices(codes: list[bytes], code: Any) -> None:
     with raises(code, "indices", MessageError):
         read_all(TopK(4), [(bytes(16), indices) for indices in codes], 6, [None, None])
-
-
-@dataclass
-class LazyVector:
-    vector: Any
-    accesses: int = 0
-
-    def __len__(self) -> int:
-        return len(self.vector)
-
-    def __getitem__(self, indices: Any) -> Any:
-        self.accesses += 1
-        return self.vector[indices]
-
-
-@pytest.mark.parametrize("compressor", DATA_INDEPENDENT, ids=repr)
-def test_data_independent_sparsifiers_index_a_vector_once(compressor: Compressor) -> None:
-    vectors = list(fresh_rng().normal(size=(3, 100)))
-    lazy: list[Any] = [LazyVector(vector) for vector in vectors]
-
-    payloads = compress_all(compressor, lazy, shared_draws(3))
-
-    assert CompressorCapabilities.of(chain_stages(compressor)[0]).data_independent
-    assert [vector.accesses for vector in lazy] == [1, 1, 1]
-    assert contents(payloads) == contents(compress_all(compressor, vectors, shared_draws(3)))
 
 
 @pytest.mark.parametrize("method", ["compress", "draw_indices", "read", "read_indices"])

@@ -1,6 +1,5 @@
 """Round-robin sparsification."""
 
-from dataclasses import replace
 from itertools import product
 from math import ceil
 
@@ -11,7 +10,6 @@ from support.simulated_rounds import simulate
 
 from comlad.algorithms.compression import RoundRobin
 from comlad.rng import keyed_numbers
-from comlad.rounds.attacker import device_group
 
 
 @pytest.mark.parametrize(("length", "count"), [(1, 1), (10, 7), (1000, 74), (12, 3)])
@@ -61,38 +59,3 @@ def test_a_run_changes_different_coordinates_in_each_round() -> None:
     prepared = small(compressor={"kind": "round-robin", "keep": 2}, estimator={"kind": "ef14"})
 
     assert [np.count_nonzero(state.model) for state, _ in simulate(prepared)] == [2, 4, 6]
-
-
-@pytest.mark.parametrize("kind", ["round-robin", "random-sparsification", "top-k"])
-def test_lazy_gradients_do_not_change_the_result_of_a_chain(
-    kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    prepared = small(
-        problem={"kind": "quadratic", "dimension": 100},
-        coding={"load": 1},
-        estimator={"kind": "plain", "biased": True},
-        compressor=[{"kind": kind, "keep": 9}, {"kind": "qsgd", "levels": 3}],
-    )
-    expected = [state.model for state, _ in simulate(prepared)]
-
-    monkeypatch.setattr("comlad.rounds.stages.local_update._MIN_LAZY_DIMENSION", 1)
-
-    is_lazy = prepared.device_group().method.local is not prepared.method.local
-    assert is_lazy == (kind != "top-k")
-    assert np.array_equal([state.model for state, _ in simulate(prepared)], expected)
-
-
-def test_a_custom_compress_method_gets_whole_gradients_even_through_a_subclass(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("comlad.rounds.stages.local_update._MIN_LAZY_DIMENSION", 1)
-    custom = type("Custom", (RoundRobin,), {"compress": lambda *_: None})
-    subclass = type("Subclass", (custom,), {"draw_indices": lambda *_: None})
-    method = small(problem={"kind": "quadratic", "dimension": 100}, coding={"load": 1}).method
-
-    methods = [replace(method, compressor=kind(9)) for kind in (RoundRobin, custom, subclass)]
-
-    is_lazy = [
-        device_group(each, {0: bytes(16)}).method.local is not each.local for each in methods
-    ]
-    assert is_lazy == [True, False, False]
