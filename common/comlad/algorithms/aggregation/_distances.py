@@ -2,8 +2,7 @@
 
 The n vectors x_i, of dimension Q, are the rows of a matrix. Many aggregators return a weighted sum
 of the rows. They find its coefficients from the n×n Gram matrix of inner products, so only two
-passes read all n×Q values. For many short vectors (`is_tall`), the n×n matrices are stored in
-factored form, or computed in blocks of rows.
+passes read all n×Q values.
 
 The vectors are *clustered* if a majority of them are much closer to each other than to the origin.
 Their distances would then be lost to rounding, so they are centered first.
@@ -12,8 +11,7 @@ The argument `weights` is the sample count of each row, shape (n,), or None for 
 majority means more than half of the total weight.
 """
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,67 +45,8 @@ _CLUSTER_NORM_RATIO = 1.03
 _SMALLEST_SQUARE = 1e-280
 # Sums and small multiples of squared norms up to this value do not overflow.
 _LARGEST_SQUARE = 1e300
-# Up to this many vectors, n×n matrices are small, and are always computed whole.
-MAX_DENSE_GRAM_ROWS = 1000
-# The number of rows in a block. Matrix products with fewer rows are slower.
-_BLOCK_ROWS = 192
-# `FactoredGram.blocks` can save half of its products by storing up to n²/4 entries. It does so only
-# up to this ratio n/Q, at which those entries take 2.5 times the memory of the n×Q vectors.
-_MAX_RATIO_FOR_SYMMETRY = 10
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class FactoredGram:
-    """The Gram matrix Y Yᵀ, stored as its factor Y.
-
-    Multiplying it with a vector never builds the n×n matrix, but `np.asarray` does.
-
-    Args:
-        factor: Y, the vectors after any centering, shape (n, Q).
-        squared_norms: The squared norm of each row of Y, shape (n,).
-    """
-
-    factor: Floats
-    squared_norms: Floats
-
-    __array_ufunc__ = None  # makes `array @ self` call __rmatmul__
-
-    def diagonal(self) -> Floats:
-        return self.squared_norms
-
-    def __array__(self, dtype: None = None, copy: bool | None = None) -> Floats:
-        return self.factor @ self.factor.T  # type: ignore[no-any-return]
-
-    def __matmul__(self, vector: Floats) -> Floats:
-        return self.factor @ (vector @ self.factor)  # type: ignore[no-any-return]
-
-    __rmatmul__ = __matmul__
-
-    def blocks(self) -> Iterator[tuple[slice, Floats]]:
-        """Yield the Gram matrix in blocks of shape (m, n), each with its slice of rows.
-
-        An entry that overflows is infinite or NaN.
-        """
-        factor = self.factor
-        n, dimension = factor.shape
-        # The matrix is symmetric, so the entries left of a block's diagonal are the transposes of
-        # entries that earlier blocks have computed. Reusing them saves half of the products.
-        uses_symmetry = n <= _MAX_RATIO_FOR_SYMMETRY * dimension
-        # Maps the first row of each remaining block to the parts of it that are already known.
-        left_parts: dict[int, list[Floats]] = {start: [] for start in range(0, n, _BLOCK_ROWS)}
-
-        for start in range(0, n, _BLOCK_ROWS):
-            rows = slice(start, start + _BLOCK_ROWS)
-            first_column = start if uses_symmetry else 0
-            with np.errstate(over="ignore", invalid="ignore"):
-                block = factor[rows] @ factor[first_column:].T
-            if uses_symmetry:
-                block = np.hstack([*left_parts.pop(start), block])
-                for later_start, parts in left_parts.items():
-                    later_rows = slice(later_start, later_start + _BLOCK_ROWS)
-                    # Copy the part, because the caller may overwrite the block.
-                    parts.append(block[:, later_rows].T.copy())
-            yield rows, block
+# With more rows than this, the Gram matrix is summed over square blocks.
+_MAX_NARROW_BLOCK_ROWS = 1000
 
 
 @np.errstate(over="ignore", invalid="ignore")
@@ -147,7 +86,7 @@ def central_row(gram: Floats, weights: Weights | None = None) -> tuple[int, floa
 
 def finite_gram(
     vectors: Matrix, weights: Weights | None = None, order: NDArray[np.intp] | None = None
-) -> tuple[NDArray[np.intp], Floats | FactoredGram]:
+) -> tuple[NDArray[np.intp], Floats]:
     """Compute the Gram matrix of the rows whose squared norms do not overflow.
 
     Args:
@@ -161,7 +100,7 @@ def finite_gram(
     Raises:
         NormOverflowError: The squared norms of at least half of the rows overflow.
     """
-    gram = _gram(vectors, weights)
+    gram = inner_products(vectors, weights)
     is_in_range = gram.diagonal() < _LARGEST_SQUARE
     if order is None:
         rows = np.flatnonzero(is_in_range)
@@ -172,9 +111,6 @@ def finite_gram(
     weight_in_range = total_weight(select_weights(weights, rows), len(rows))
     if weight_in_range <= total_weight(weights, len(vectors)) // 2:
         raise NormOverflowError("the squared norms of at least half of the vectors overflow")
-
-    if isinstance(gram, FactoredGram):
-        return rows, FactoredGram(gram.factor[rows], gram.squared_norms[rows])
     return rows, gram[np.ix_(rows, rows)]
 
 
@@ -189,40 +125,21 @@ def squared_distances(vectors: Matrix, weights: Weights | None = None) -> Floats
 
     The rounding error is about 1e-16 times the squared norms.
     """
+    return _distances(inner_products(vectors, weights))
+
+
+def distance_order(vectors: Matrix, weights: Weights | None = None) -> Floats:
+    """A matrix whose rows sort like those of `squared_distances`, with the diagonal entry first."""
     gram = inner_products(vectors, weights)
-    return _distances(gram, gram.diagonal().copy(), slice(0, len(gram)))
-
-
-def distance_blocks(
-    vectors: Matrix, weights: Weights | None = None, *, for_ranking_only: bool = False
-) -> Iterator[tuple[slice, Floats]]:
-    """Yield the matrix `squared_distances` in blocks, so that it need not fit in memory.
-
-    Args:
-        vectors: The matrix, shape (n, Q).
-        weights: The sample count of each row, or None.
-        for_ranking_only: If true, the entries of a row need not be the distances. They only
-            sort in the same order, with the diagonal entry first.
-
-    Yields:
-        A slice of m consecutive rows, and their entries, shape (m, n).
-    """
-    n = len(vectors)
-    gram = _gram(vectors, weights)
     squared_norms = gram.diagonal().copy()
-    can_omit_row_norm = for_ranking_only and max(squared_norms.tolist()) < _LARGEST_SQUARE
-    blocks = gram.blocks() if isinstance(gram, FactoredGram) else [(slice(0, n), gram)]
-
-    for rows, block in blocks:
+    if max(squared_norms.tolist()) < _LARGEST_SQUARE:
         # ‖x_i‖² is the same throughout row i, so ‖x_j‖² − 2 ⟨x_i, x_j⟩ has the same order.
-        if can_omit_row_norm:
-            distances = np.multiply(block, -2, out=block)
-            distances += squared_norms
-        else:
-            distances = _distances(block, squared_norms, rows)
-        if for_ranking_only:
-            _fill_diagonal(distances, rows, n, -np.inf)
-        yield rows, distances
+        keys: Floats = np.multiply(gram, -2, out=gram)
+        keys += squared_norms
+    else:
+        keys = _distances(gram)
+    np.fill_diagonal(keys, -np.inf)
+    return keys
 
 
 def median_and_squared_distances(vectors: Matrix, weights: Weights | None) -> tuple[Floats, Floats]:
@@ -298,7 +215,7 @@ def _sum_squares(squares: Callable[[slice], Floats], vectors: Matrix) -> Floats:
         return sum_over_blocks(squares, vectors, width)
 
 
-def squared_distances_to_mean(gram: Floats | FactoredGram, coefficients: Floats) -> Floats:
+def squared_distances_to_mean(gram: Floats, coefficients: Floats) -> Floats:
     """Compute ‖x_i − Σ a_j x_j‖² for all i, shape (n,), for coefficients a_j that sum to 1."""
     products_with_mean = gram @ coefficients
     squares: Floats = gram.diagonal() - 2 * products_with_mean + coefficients @ products_with_mean
@@ -327,50 +244,18 @@ def norms(vectors: Matrix) -> Floats:
     return result
 
 
-def _gram(vectors: Matrix, weights: Weights | None) -> Floats | FactoredGram:
-    """The Gram matrix, which is factored if the vectors form a tall matrix."""
-    if is_tall(vectors):
-        return _factored_gram(vectors, weights)
-    return inner_products(vectors, weights)
-
-
-def _factored_gram(vectors: Matrix, weights: Weights | None) -> FactoredGram:
-    """Like `inner_products`, but clustered vectors are centered on their coordinate-wise median.
-
-    Finding the central row would take all n² distances. The median is robust too, and it equals
-    any vector that a majority shares.
-    """
-    factor = np.ascontiguousarray(vectors[:, :], np.float64)
+def _distances(gram: Floats) -> Floats:
+    """Compute squared distances from a Gram matrix, which is overwritten."""
+    squared_norms = gram.diagonal().copy()
     with np.errstate(over="ignore", invalid="ignore"):
-        median, squares_to_median = median_and_squared_distances(vectors, weights)
-        half = total_weight(weights, len(vectors)) // 2
-        squared_radius = order_statistic(squares_to_median, weights, half)
-        if squared_radius <= _CLUSTER_THRESHOLD * (median @ median):
-            return FactoredGram(factor - median, squares_to_median)
-        return FactoredGram(factor, np.einsum("ij,ij->i", factor, factor))
-
-
-def _distances(block: Floats, squared_norms: Floats, rows: slice) -> Floats:
-    """Compute squared distances from rows of the Gram matrix, which are overwritten."""
-    with np.errstate(over="ignore", invalid="ignore"):
-        distances: Floats = squared_norms[rows, None] + squared_norms
-        distances -= np.multiply(block, 2, out=block)  # exactly 2 ⟨x_i, x_j⟩
+        distances: Floats = squared_norms[:, None] + squared_norms
+        distances -= np.multiply(gram, 2, out=gram)  # exactly 2 ⟨x_i, x_j⟩
         if not distances.min() >= 0:  # negative or NaN
             np.maximum(distances, 0, out=distances)  # keeps NaN
         if not np.isfinite(squared_norms).all():
             distances[np.isnan(distances)] = np.inf
-    _fill_diagonal(distances, rows, len(squared_norms), 0)
+    np.fill_diagonal(distances, 0)
     return distances
-
-
-def _fill_diagonal(block: Floats, rows: slice, n: int, value: float) -> None:
-    """Set the entries of a block that lie on the diagonal of the whole n×n matrix.
-
-    The block holds the given `rows` of that matrix. It must be C-contiguous, because `reshape`
-    would otherwise return a copy.
-    """
-    # In the flattened block, each diagonal entry comes n + 1 places after the previous one.
-    block.reshape(-1)[rows.start :: n + 1] = value
 
 
 def _may_be_clustered(gram: Floats) -> bool:
@@ -397,15 +282,10 @@ def _products(vectors: Matrix, center: int | None = None) -> Floats:
         return np.asarray(np.dot(block, block.T))  # unlike @, it releases the GIL for few rows
 
     # Each block adds an n×n matrix to the sum, so blocks of many rows must be wide.
-    width = _block_columns(vectors) if len(vectors) <= MAX_DENSE_GRAM_ROWS else len(vectors)
+    width = _block_columns(vectors) if len(vectors) <= _MAX_NARROW_BLOCK_ROWS else len(vectors)
     return sum_over_blocks(products, vectors, width)
 
 
 def _block_columns(vectors: Matrix) -> int:
     """Return the number of columns for which a block has about `_BLOCK_VALUES` values."""
     return max(_BLOCK_VALUES // len(vectors), 1)
-
-
-def is_tall(vectors: Matrix) -> bool:
-    """Return True for many short vectors: n exceeds `MAX_DENSE_GRAM_ROWS`, and n ≥ 2Q."""
-    return len(vectors) > MAX_DENSE_GRAM_ROWS and len(vectors) >= 2 * vectors.shape[1]

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from comlad.algorithms.aggregation._blocks import Floats, Vectors, map_column_blocks
 from comlad.algorithms.aggregation._columns import mean_around_reducer
 from comlad.algorithms.aggregation._copies import first_copies
-from comlad.algorithms.aggregation._distances import distance_blocks, squared_distances
+from comlad.algorithms.aggregation._distances import squared_distances
 from comlad.algorithms.aggregation._influence import mean_around_coefficients
 from comlad.algorithms.aggregation._interface import AggregatorCapabilities, Component, Context
 from comlad.config.fields import PositiveInt
@@ -59,17 +59,16 @@ class _KrumScores(Component):
         weights = context.weights
         neighbor_count = self._neighbor_count(n, context.f)
 
-        scores = np.empty(len(vectors))
-        for rows, distances in distance_blocks(vectors, weights):
-            if weights is None:
-                scores[rows] = _scores(distances, neighbor_count)
-            else:
-                # A vector with weight w counts as w copies. Take one copy more than there are
-                # neighbors, because the nearest copy is the vector itself.
-                nearest_first = np.argsort(distances, kind="stable")
-                copies = first_copies(nearest_first, weights, neighbor_count + 1)
-                # Mask the other distances, because 0 · inf would be NaN.
-                scores[rows] = (copies / n * np.where(copies > 0, distances, 0)).sum(axis=1)
+        distances = squared_distances(vectors, weights)
+        if weights is None:
+            return context.ascending(_scores(distances, neighbor_count))
+
+        # A vector with weight w counts as w copies. Take one copy more than there are neighbors,
+        # because the nearest copy is the vector itself.
+        nearest_first = np.argsort(distances, kind="stable")
+        copies = first_copies(nearest_first, weights, neighbor_count + 1)
+        # Mask the other distances, because 0 · inf would be NaN.
+        scores = (copies / n * np.where(copies > 0, distances, 0)).sum(axis=1)
         return context.ascending(scores)
 
 

@@ -17,9 +17,8 @@ either `Vectors` or a lazy matrix.
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
 from typing import Literal
 
 import numpy as np
@@ -27,7 +26,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation._blocks import Floats, Matrix, Vectors, map_column_blocks
 from comlad.algorithms.aggregation._copies import first_copies, order_statistic
-from comlad.algorithms.aggregation._distances import distance_blocks, is_tall, norms
+from comlad.algorithms.aggregation._distances import distance_order, norms
 from comlad.algorithms.aggregation._interface import (
     ColumnTransform,
     Component,
@@ -37,6 +36,9 @@ from comlad.algorithms.aggregation._interface import (
 )
 from comlad.config.checks import require
 from comlad.config.fields import PositiveInt
+
+# Bucketing always reports its coefficients for up to this many vectors.
+_MAX_REPORTED_ROWS = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,53 +75,38 @@ class NearestNeighborMixing(Component):
     def __call__(self, vectors: Vectors, context: Context) -> Vectors:
         # Draw even if there are no ties, because the aggregator may use the generator next.
         order = context.rng.permutation(len(vectors))
-        row_blocks = self._mixing_blocks(vectors, context, lambda: order)
-        if not is_tall(vectors):
-            # There is a single block, which is the whole mixing matrix.
-            matrices = [coefficients for _, coefficients in row_blocks]
-            context.report_coefficients(matrices[0])
-            return map_column_blocks(Mixing(matrices[0]), vectors)
-
-        # With many short vectors, the n×n mixing matrix is large, so apply a few rows at a time.
-        # For the same reason, it is not reported.
-        mixed = np.empty(vectors.shape, vectors.dtype)
-        for rows, coefficients in row_blocks:
-            np.matmul(coefficients, vectors, out=mixed[rows])
-        return mixed
+        return map_column_blocks(self._mixing(vectors, context, lambda: order), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        # Most rounds have no ties, so draw the order only if it is needed, and at most once.
-        # Skipping the draw is safe here: only coordinate-wise aggregators, which draw nothing,
-        # follow a column transform.
-        draw_order = cache(lambda: context.rng.permutation(len(vectors)))
-        row_blocks = self._mixing_blocks(vectors, context, draw_order)
-        matrix = np.vstack([coefficients for _, coefficients in row_blocks])
-        context.report_coefficients(matrix)
-        return Mixing(matrix)
+        # Most rounds have no ties, so draw the order only if it is needed. Skipping the draw is
+        # safe: only coordinate-wise aggregators, which draw nothing, follow a column transform.
+        return self._mixing(vectors, context, lambda: context.rng.permutation(len(vectors)))
 
-    def _mixing_blocks(
+    def _mixing(
         self, vectors: Matrix, context: Context, draw_order: Callable[[], NDArray[np.intp]]
-    ) -> Iterator[tuple[slice, Vectors]]:
-        """Yield the n×n mixing matrix in blocks of shape (m, n), each with its slice of rows.
+    ) -> Mixing:
+        """Compute and report the n×n mixing matrix.
 
         Row i holds the coefficients with which the vectors are averaged into output i. `draw_order`
         returns the permutation of the vectors that breaks ties.
         """
         n = self._checked_count(vectors, context)  # the total weight, if there are weights
         neighbor_count = n - context.f
+        distances = distance_order(vectors, context.weights)
+        if context.weights is None:
+            share = vectors.dtype.type(1 / neighbor_count)
+            is_neighbor = _mark_smallest(distances, neighbor_count, draw_order)
+            coefficients = is_neighbor * share  # 0 for the vectors that are not neighbors
+        else:
+            order = draw_order()
+            shuffled_positions = np.argsort(distances[:, order], kind="stable")
+            nearest_first = order[shuffled_positions]
+            copies = first_copies(nearest_first, context.weights, neighbor_count)
+            coefficients = (copies / neighbor_count).astype(vectors.dtype)
+
+        context.report_coefficients(coefficients)
         # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
-        for rows, distances in distance_blocks(vectors, context.weights, for_ranking_only=True):
-            if context.weights is None:
-                share = vectors.dtype.type(1 / neighbor_count)
-                is_neighbor = _mark_smallest(distances, neighbor_count, draw_order)
-                coefficients = is_neighbor * share  # 0 for the vectors that are not neighbors
-                yield rows, coefficients
-            else:
-                order = draw_order()
-                shuffled_positions = np.argsort(distances[:, order], kind="stable")
-                nearest_first = order[shuffled_positions]
-                copies = first_copies(nearest_first, context.weights, neighbor_count)
-                yield rows, (copies / neighbor_count).astype(vectors.dtype)
+        return Mixing(coefficients)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -213,7 +200,9 @@ class Bucketing(Component):
             return np.copy
         order = context.rng.permutation(n)
         buckets = [order[start : start + self.size] for start in range(0, n, self.size)]
-        if context.reports is not None and not is_tall(vectors):
+        # For thousands of short vectors, the report would take far more memory than they do.
+        is_affordable = n <= _MAX_REPORTED_ROWS or n < 2 * vectors.shape[1]
+        if context.reports is not None and is_affordable:
             context.report_coefficients(_averaging_matrix(buckets, n))
 
         def bucket_means(block: Vectors) -> Vectors:

@@ -19,11 +19,9 @@ from comlad.algorithms.aggregation._coordinate_wise import Median
 from comlad.algorithms.aggregation._copies import (
     as_factors,
     median_of,
-    order_statistic,
     select_weights,
 )
 from comlad.algorithms.aggregation._distances import (
-    FactoredGram,
     central_row,
     finite_gram,
     median_and_squared_distances,
@@ -63,8 +61,7 @@ class GeometricMedian(NeedsHonestMajority):
     Args:
         iterations: The maximum number of iterations.
         smoothing: ν (default: 1e-6 times the radius of the smallest ball that is centered on a
-            vector and contains more than half of the vectors). With more than 1,000 vectors and
-            n ≥ 2Q, the ball is centered on the coordinate-wise median.
+            vector and contains more than half of the vectors).
         start: The initial z: the coordinate-wise "median", or "zero" as in ByzFL. From "zero",
             vectors at the origin slow down the first iterations.
     """
@@ -91,22 +88,20 @@ class GeometricMedian(NeedsHonestMajority):
         return Median().kappa(n, f) if is_exact else math.inf
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        n = self._checked_count(vectors, context)
+        self._checked_count(vectors, context)
         # `rows` are the vectors whose squared norm is finite; `gram` covers only those.
         rows, gram = finite_gram(vectors, context.weights)
-        if self.start == "median" or isinstance(gram, FactoredGram):
-            _, squared_to_median = median_and_squared_distances(vectors, context.weights)
 
         # Find a small ball that contains more than half of the vectors.
-        if isinstance(gram, FactoredGram):  # finding the central row would take n² distances
-            center = int(squared_to_median[rows].argmin())
-            squared_radius = float(order_statistic(squared_to_median, context.weights, n // 2))
-        else:
-            center, squared_radius = central_row(gram, select_weights(context.weights, rows))
+        center, squared_radius = central_row(gram, select_weights(context.weights, rows))
         if squared_radius == 0 and self.smoothing is None:  # most vectors are equal
             return context.select(rows[center], vectors)
 
-        distances_to_start = norms(vectors) if self.start == "zero" else np.sqrt(squared_to_median)
+        if self.start == "zero":
+            distances_to_start = norms(vectors)
+        else:
+            _, squared_to_median = median_and_squared_distances(vectors, context.weights)
+            distances_to_start = np.sqrt(squared_to_median)
         weights = self._weiszfeld_weights(
             gram,
             distances=distances_to_start[rows],
@@ -116,7 +111,7 @@ class GeometricMedian(NeedsHonestMajority):
         return context.combine(weights, vectors, rows)
 
     def _weiszfeld_weights(
-        self, gram: Floats | FactoredGram, *, distances: Floats, copies: Floats, smoothing: float
+        self, gram: Floats, *, distances: Floats, copies: Floats, smoothing: float
     ) -> Floats:
         """Run the Weiszfeld iterations, and return the coefficients of the final z, shape (n,).
 
@@ -342,7 +337,7 @@ class CAF(NeedsHonestMajority):
         n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         weights = as_factors(context.weights, len(vectors))[rows]
-        weights = filter_weights([np.asarray(gram)], weights, min_total=n - 2 * context.f)
+        weights = filter_weights([gram], weights, min_total=n - 2 * context.f)
         return context.combine(weights / weights.sum(), vectors, rows)
 
 

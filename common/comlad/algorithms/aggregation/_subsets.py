@@ -299,7 +299,7 @@ class SMEA(NeedsHonestMajority):
         # A subset has no finite eigenvalue if the norm of one of its vectors overflows.
         rows, gram = finite_gram(vectors, order=tie_order)
         size = min(n - context.f, len(rows))
-        chosen = rows[_subset_with_smallest_top_eigenvalue(np.asarray(gram), size)]
+        chosen = rows[_subset_with_smallest_top_eigenvalue(gram, size)]
         return context.mean_of_first(vectors, chosen, count=len(chosen))
 
     def weights_objection(self) -> str | None:

@@ -1,6 +1,5 @@
-"""Aggregators on many short vectors, compared with naive twins and with whole n×n matrices."""
+"""Aggregators on many short vectors, compared with naive twins."""
 
-import tracemalloc
 from collections.abc import Callable
 from typing import Any
 
@@ -12,13 +11,10 @@ from support.samples import context, fresh_rng
 
 from comlad.algorithms.aggregation import (
     Aggregation,
-    Context,
     NearestNeighborMixing,
     Rows,
-    _distances,
-    aggregate,
 )
-from comlad.algorithms.aggregation._distances import distance_blocks, inner_products
+from comlad.algorithms.aggregation._distances import inner_products, squared_distances
 from comlad.algorithms.aggregation._krum import MultiKrum
 from comlad.algorithms.aggregation._reweighting import GeometricMedian
 
@@ -28,17 +24,11 @@ Array = NDArray[Any]
 N = 1003
 F = 200
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
-RULES = [NNM, "geometric-median", "krum", "multi-krum", "faba", "maximum-correntropy"]
 # Each maps standard normal vectors to the input, whose first F rows are Byzantine.
 INPUTS: dict[str, Callable[[Array], Array]] = {
     "normal": lambda x: x,
-    "float32": lambda x: x.astype(np.float32),
     "clustered": lambda x: x + 1e6,
     "huge beside a cluster": lambda x: np.vstack([1e30 * x[:F], x[F:] + 1e6]),
-    "overflowing": lambda x: np.vstack([1e300 * x[:F], x[F:]]),
-    "tiny": lambda x: np.vstack([1e-200 * x[:F], x[F:] + 1]),
-    "duplicated": lambda x: np.vstack([np.tile(x[0], (F, 1)), x[F:]]),
-    "huge and duplicated": lambda x: np.vstack([np.tile(1e20 * x[0], (F, 1)), x[F:]]),
     "equal majority": lambda x: np.vstack([x[:F], np.tile(x[-1], (N - F, 1))]),
 }
 
@@ -52,7 +42,6 @@ def naive_distances(vectors: Array) -> Array:
     return np.array([np.einsum("ij,ij->i", each, each) for each in differences])
 
 
-# With 101 coordinates, blocks are mirrored across the diagonal; with 6 they are recomputed.
 @pytest.mark.parametrize("dimension", [6, 101])
 class TestNaiveTwins:
     @pytest.mark.parametrize(
@@ -66,10 +55,7 @@ class TestNaiveTwins:
     def test_distances(self, dimension: int, name: str) -> None:
         vectors = INPUTS[name](normal(dimension))
 
-        blocks = [block for _, block in distance_blocks(vectors)]
-
-        assert len(blocks) > 1
-        np.testing.assert_allclose(np.vstack(blocks), naive_distances(vectors), rtol=1e-11)
+        np.testing.assert_allclose(squared_distances(vectors), naive_distances(vectors), rtol=1e-11)
 
     @pytest.mark.long
     @pytest.mark.parametrize("f", [0, 100, 451, N - 1])
@@ -103,45 +89,6 @@ class TestNaiveTwins:
         np.testing.assert_allclose(result, point, rtol=1e-12)
 
 
-@pytest.mark.parametrize("rule", RULES, ids=str)
-@pytest.mark.parametrize("name", INPUTS)
-@pytest.mark.parametrize("weights", [None, 1 + np.arange(N) % 3], ids=["unweighted", "weighted"])
-@pytest.mark.long
-def test_agrees_with_the_whole_matrix(
-    rule: Any, name: str, weights: Array | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    vectors = INPUTS[name](normal(101))
-    vectors.flags.writeable = False
-
-    blocked = aggregate(vectors, rule, 0.25, weights=weights, rng=0)
-
-    monkeypatch.setattr(_distances, "MAX_DENSE_GRAM_ROWS", N)
-    whole = aggregate(vectors, rule, 0.25, weights=weights, rng=0)
-    assert np.isfinite(blocked).all()
-    np.testing.assert_allclose(blocked, whole, 1e-13, 1e-6 if name == "float32" else 1e-9)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("weights", [None, 1 + np.arange(N) % 3], ids=["unweighted", "weighted"])
-def test_breaks_ties_in_the_same_order_in_every_block(
-    weights: Array | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    vectors = np.sign(normal(8))
-    nnm = NearestNeighborMixing()
-
-    def contexts(seed: int) -> Context:
-        return Context(F, fresh_rng(seed), weights=weights)
-
-    mixed = nnm(vectors, contexts(0))
-    reseeded = nnm(vectors, contexts(1))
-    transformed = nnm.column_transform(vectors, contexts(0))(vectors)
-
-    monkeypatch.setattr(_distances, "MAX_DENSE_GRAM_ROWS", N)
-    np.testing.assert_allclose(mixed, nnm(vectors, contexts(0)), atol=1e-13)
-    np.testing.assert_allclose(mixed, transformed, atol=1e-13)
-    assert np.abs(mixed - reseeded).max() > 1e-3
-
-
 def test_geometric_median_is_exactly_the_vector_of_a_majority() -> None:
     vectors = INPUTS["equal majority"](normal(6))
 
@@ -169,27 +116,3 @@ def test_sums_the_gram_matrix_of_many_long_vectors_over_wide_blocks() -> None:
 
     exact = vectors.astype(np.float64)
     np.testing.assert_allclose(inner_products(vectors), exact @ exact.T, atol=1e-10)
-
-
-def test_caf_expands_the_factored_matrix(monkeypatch: pytest.MonkeyPatch) -> None:
-    vectors = normal(3, n=30)
-    whole = aggregate(vectors, "caf", 5)
-
-    monkeypatch.setattr(_distances, "MAX_DENSE_GRAM_ROWS", 10)
-
-    np.testing.assert_allclose(aggregate(vectors, "caf", 5), whole, atol=1e-12)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("rule", RULES, ids=str)
-def test_stores_no_square_matrix(rule: Any) -> None:
-    vectors = normal(10, n=4000)
-
-    tracemalloc.start()
-    try:
-        aggregate(vectors, rule, 0.1, rng=0)
-        peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-
-    assert peak < 8 * len(vectors) ** 2 / 3
