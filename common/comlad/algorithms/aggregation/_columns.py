@@ -7,7 +7,7 @@ element-wise minimum and maximum of two rows, so it advances all w columns at on
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import cache
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -23,22 +23,9 @@ Columns = Floats | list[NDArray[np.floating]]
 
 # Up to this many vectors, a sorting network on whole rows is faster than sorting each column.
 _MAX_NETWORK_ROWS = 12
-_MAX_NETWORK_ROWS_FLOAT32 = 24
-# With more distinct rows than this, exploiting duplicates barely shortens the sorting network.
-MAX_DISTINCT_ROWS = 6
+_MAX_NETWORK_ROWS_FLOAT32 = 32
 # Distances are tied if their ratio is between this and its inverse. A center has rounding errors.
 _TIE_RATIO = 1 - 1e-12
-
-
-class _Step(NamedTuple):
-    """One operation of a sorting network: the minimum or the maximum of two rows.
-
-    `first` and `second` identify the rows by their truth tables; see `_truth_tables`.
-    """
-
-    function: np.ufunc
-    first: int
-    second: int
 
 
 class _Comparison(NamedTuple):
@@ -57,18 +44,12 @@ class SortedColumns:
     Args:
         reduce: Maps the sorted and trimmed columns to one number per column, shape (w,).
         trim: The number of values that are dropped at each end before `reduce`.
-        copies: If set, row i of a block stands for `copies[i]` equal rows. The block then has at
-            most `MAX_DISTINCT_ROWS` rows.
     """
 
     reduce: Callable[[Columns], Floats]
     trim: int = 0
-    copies: tuple[int, ...] | None = None
 
     def __call__(self, block: Vectors) -> Floats:
-        if self.copies is not None:
-            return self.reduce(_sort_copies(block, self.copies, self.trim))
-
         max_rows = _MAX_NETWORK_ROWS_FLOAT32 if block.dtype == np.float32 else _MAX_NETWORK_ROWS
         # The network is slow for narrow blocks, because each comparison takes two numpy calls.
         if len(block) > max_rows or block.shape[1] < WIDE_BLOCK_COLUMNS:
@@ -222,70 +203,6 @@ def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
         if is_high_used:
             rows[high] = np.maximum(first, second)
     return rows[trim : len(rows) - trim]
-
-
-def _sort_copies(block: NDArray[Any], copies: tuple[int, ...], trim: int) -> list[NDArray[Any]]:
-    """Sort each column as if row i were repeated `copies[i]` times, and trim both ends.
-
-    The returned rows may share memory with each other and with the block.
-    """
-    steps, results = _steps_for_repeated_rows(copies, trim)
-    rows = dict(zip(_truth_tables(len(block)), block, strict=True))
-    for result, (function, first, second) in steps.items():
-        rows[result] = function(rows[first], rows[second])
-    return [rows[result] for result in results]
-
-
-@lru_cache(maxsize=2**8)
-def _steps_for_repeated_rows(
-    copies: tuple[int, ...], trim: int
-) -> tuple[dict[int, _Step], list[int]]:
-    """Simplify the sorting network for an input in which row i is repeated `copies[i]` times.
-
-    Every intermediate row is identified by its truth table: its values for all inputs of zeros and
-    ones. Two min/max expressions that agree on zeros and ones agree on all numbers (Knuth, TAOCP 3,
-    5.3.4, Theorem Z), so each distinct table needs to be computed only once.
-
-    Returns:
-        A dictionary that maps a truth table to the step that computes it, in execution order, and
-        the truth tables of the sorted and trimmed rows.
-    """
-    inputs = _truth_tables(len(copies))
-    rows = []
-    for table, count in zip(inputs, copies, strict=True):
-        rows.extend([table] * count)
-
-    steps: dict[int, _Step] = {}
-    for low, high in _network(len(rows)):
-        first = rows[low]
-        second = rows[high]
-        rows[low] = first & second  # the truth table of their minimum
-        rows[high] = first | second  # the truth table of their maximum
-        steps.setdefault(rows[low], _Step(np.minimum, first, second))
-        steps.setdefault(rows[high], _Step(np.maximum, first, second))
-    results = rows[trim : len(rows) - trim]
-
-    # Walk backward to find the steps on which the results depend.
-    used = set(results).difference(inputs)
-    for result, step in reversed(steps.items()):
-        if result in used:
-            used |= {step.first, step.second}.difference(inputs)
-    used_steps = {result: step for result, step in steps.items() if result in used}
-    return used_steps, results
-
-
-@cache
-def _truth_tables(n: int) -> list[int]:
-    """Return the truth table of each of n input rows, as a bitmask with 2^n bits.
-
-    Bit c of table i is the value of row i in input number c, which is the i-th binary digit of c.
-    The minimum of two rows is then the AND of their tables, and the maximum is the OR.
-    """
-    tables = []
-    for row in range(n):
-        columns_with_one = [column for column in range(2**n) if (column >> row) & 1]
-        tables.append(sum(1 << column for column in columns_with_one))
-    return tables
 
 
 @cache

@@ -118,17 +118,6 @@ class Mixing:
     def __call__(self, block: Vectors) -> Vectors:
         return self.weights @ block  # type: ignore[no-any-return]
 
-    def deduplicated(self) -> tuple[Mixing, tuple[int, ...]]:
-        """Return the mixing with only its distinct rows, and the multiplicity of each of them.
-
-        The rows are sorted by ascending multiplicity. Duplicates are common in high dimensions.
-        There, vectors are nearly orthogonal, so a distance depends mainly on the two norms. Most
-        vectors therefore choose the same neighbors, namely those with the smallest norms.
-        """
-        distinct_rows, multiplicities = np.unique(self.weights, axis=0, return_counts=True)
-        order = multiplicities.argsort(kind="stable")
-        return Mixing(distinct_rows[order]), tuple(multiplicities[order].tolist())
-
 
 def _mark_smallest(
     distances: Floats, count: int, draw_order: Callable[[], NDArray[np.intp]]

@@ -18,7 +18,6 @@ from comlad.algorithms.aggregation._blocks import (
 from comlad.algorithms.aggregation._columns import (
     _MAX_NETWORK_ROWS,
     _MAX_NETWORK_ROWS_FLOAT32,
-    MAX_DISTINCT_ROWS,
     Columns,
     SortedColumns,
     _needed_comparisons,
@@ -121,21 +120,6 @@ def test_ignores_the_same_numpy_errors_in_threads() -> None:
         sums = map_column_blocks(SortedColumns(lambda columns: np.sum(columns, axis=0)), vectors)
 
     assert np.isinf(sums).all()
-
-
-@pytest.mark.parametrize("distinct", range(1, MAX_DISTINCT_ROWS + 1))
-def test_sorts_copies_like_the_matrix_that_has_them(distinct: int) -> None:
-    rng = fresh_rng(distinct)
-    block = rng.integers(-4, 5, (distinct, 3000)).astype(np.float32)
-    block.flags.writeable = False
-
-    for copies in rng.integers(1, 8, (8, distinct)).tolist():
-        whole = np.sort(block.repeat(copies, axis=0), axis=0)
-        trim = int(rng.integers((len(whole) + 1) // 2))
-
-        found = SortedColumns(np.array, trim, tuple(copies))(block)
-
-        assert np.array_equal(found, whole[trim : len(whole) - trim])
 
 
 def test_the_median_of_one_vector_is_a_new_array() -> None:

@@ -2,6 +2,7 @@
 
 import tracemalloc
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,7 +18,14 @@ from support.samples import (
 )
 from support.simulated_rounds import simulate
 
-from comlad.algorithms.aggregation import Aggregation, Context, Rows
+from comlad.algorithms.aggregation import (
+    Aggregation,
+    Context,
+    NearestNeighborMixing,
+    Rows,
+    _columns,
+)
+from comlad.algorithms.aggregation._preaggregators import Mixing
 from comlad.errors import MessageError
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.setup.prepared import PreparedRun
@@ -92,6 +100,40 @@ def test_mixed_rows_give_the_aggregate_of_their_matrix(
     found, _ = aggregation.aggregate_lazy_rows(rows, context, np.empty(matrix.shape[1]))
 
     np.testing.assert_allclose(found, aggregation(matrix, context), atol=1e-13)
+
+
+@pytest.mark.parametrize(("rule", "trim"), [("trimmed-mean", 9), ("median", 14)])
+@pytest.mark.parametrize("spare", [0, -1], ids=["just enough equal rows", "one too few"])
+def test_sorts_only_if_trimming_leaves_different_rows(
+    rule: str, trim: int, spare: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # With all other rows above them, trimming leaves only the equal rows if there are n − trim.
+    n = 30
+    equal_count = n - trim + spare
+    matrix = np.arange(float(n))[:, None]
+    mixing = np.eye(n)[np.maximum(np.arange(n) - equal_count + 1, 0)]
+    monkeypatch.setattr(NearestNeighborMixing, "column_transform", lambda *_: Mixing(mixing))
+    expected = Aggregation.of(rule)(mixing @ matrix, Context(9, fresh_rng))
+    sort = Mock(wraps=_columns._sort)
+    monkeypatch.setattr(_columns, "_sort", sort)
+    rows = Rows([(None, row) for row in matrix], 1, matrix.dtype)
+
+    aggregation = Aggregation.of(NNM | {"kind": rule})
+    found, _ = aggregation.aggregate_lazy_rows(rows, Context(9, fresh_rng), np.empty(1))
+
+    assert found == expected
+    assert sort.called == (spare < 0)
+
+
+def test_sign_flipping_needs_no_sorting(monkeypatch: pytest.MonkeyPatch) -> None:
+    matrix = 3 + fresh_rng().normal(size=(30, 100))
+    matrix[:9] *= -2
+    rows = Rows([(None, row) for row in matrix], 100, matrix.dtype)
+    monkeypatch.delattr(_columns, "_sort")
+
+    found, _ = Aggregation.of(NNM).aggregate_lazy_rows(rows, Context(9, fresh_rng), np.empty(100))
+
+    assert found == pytest.approx(matrix[9:].mean(axis=0))
 
 
 @pytest.mark.parametrize(
