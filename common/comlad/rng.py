@@ -24,6 +24,8 @@ from numpy.typing import NDArray
 
 # Philox computes this many 64-bit numbers at a time, and buffers them.
 _PHILOX_BUFFER_LENGTH = 4
+# Up to this share of all indices, sorting random indices is faster than tossing a coin for each.
+_MAX_SPARSE_FRACTION = 1 / 32
 
 
 class RandomStream(IntEnum):
@@ -137,6 +139,36 @@ def keyed_numbers(key: bytes, count: int) -> NDArray[np.uint64]:
     numpy increments the counter before using it, so the first four numbers belong to counter 1.
     """
     return Philox(_Key(key)).random_raw(count)  # type: ignore[arg-type]  # numpy's stubs
+
+
+def long_subset(rng: Generator, length: int, count: int) -> NDArray[np.intp]:
+    """Draw `count` distinct indices below `length` uniformly at random, in ascending order.
+
+    It draws slightly too many indices, and then drops a random surplus. Both steps treat all
+    indices alike, so every subset is exactly equally likely.
+
+    The time is linear in `length`. In contrast, `rng.choice` shuffles an array of all indices,
+    which takes several times longer per index once that array exceeds the cache.
+    """
+    chosen = _candidates(rng, length, count)
+    while len(chosen) < count:  # rare for a long vector
+        chosen = _candidates(rng, length, count)
+
+    surplus = rng.choice(len(chosen), len(chosen) - count, replace=False, shuffle=False)
+    return np.delete(chosen, surplus)
+
+
+def _candidates(rng: Generator, length: int, count: int) -> NDArray[np.intp]:
+    """Draw ascending indices below `length`, usually a few more than `count`."""
+    if count <= _MAX_SPARSE_FRACTION * length:
+        # On average, fewer than 2% of these draws are repeats.
+        drawn = np.sort(rng.integers(length, size=count + count // 16))
+        return drawn[np.diff(drawn, prepend=-1) > 0]
+
+    # Toss a biased coin for each index, using one random byte.
+    words = rng.bit_generator.random_raw(length // 8 + 1)  # much faster than `rng.bytes`
+    tosses = words.astype("<u8", copy=False).view(np.uint8)[:length]
+    return np.flatnonzero(tosses <= 256 * count // length)
 
 
 class _Key(ISeedSequence):

@@ -29,6 +29,7 @@ from comlad.rng import (
     RandomStream,
     device_generator,
     device_key,
+    long_subset,
     server_generator,
 )
 
@@ -113,7 +114,9 @@ def sparsify(vector: Floats, keep: int, rng: Generator) -> Floats:
 
 def draw_coordinates(dimension: int, keep: int, rng: Generator) -> NDArray[np.intp]:
     """Draw Q̂ of Q coordinates uniformly at random."""
-    # Both methods have the same distribution. The engines choose the faster one in the same way.
+    # All methods have the same distribution. The engines choose among them in the same way.
     if dimension <= 256:
         return np.argsort(rng.random(dimension))[:keep]
-    return rng.choice(dimension, keep, replace=False, shuffle=False)
+    if dimension <= 2**20:
+        return rng.choice(dimension, keep, replace=False, shuffle=False)
+    return long_subset(rng, dimension, keep)

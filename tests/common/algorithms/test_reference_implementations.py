@@ -45,6 +45,7 @@ class Case:
 
     rounds: int = 4
     dimension: int = 50
+    samples: int = 45
     keep: int = 20
     byzantine: tuple[int, ...] = (1, 4)
     attack: str = "sign-flip"
@@ -59,7 +60,11 @@ class Case:
             "seed": self.seed,
             "rounds": self.rounds,
             "devices": {"count": DEVICES, "byzantine": list(self.byzantine)},
-            "problem": {"kind": "least-squares", "samples": 45, "dimension": self.dimension},
+            "problem": {
+                "kind": "least-squares",
+                "samples": self.samples,
+                "dimension": self.dimension,
+            },
             "aggregator": self.aggregator,
             "step": {"learning_rate": self.learning_rate, "inverse_time": self.decay},
         }
@@ -172,6 +177,14 @@ VARIATIONS: dict[str, Table] = {
     "decaying learning rate": {"decay": 0.5},
     "long vector": {"dimension": 300, "keep": 90},
 }
+# Masks are drawn differently at this size, and all vectors are processed in blocks. NNM is left
+# out, because BLAS may round its products differently in blocks than in a whole matrix.
+LARGE: Table = {
+    "dimension": 2**20 + 1,
+    "samples": 2 * DEVICES,
+    "rounds": 2,
+    "aggregator": {"kind": "trimmed-mean"},
+}
 METHODS: dict[str, Case] = {
     "com-lad": ComLad(),
     "byz-dm21": ByzDm21(),
@@ -188,6 +201,8 @@ CASES: dict[str, Case] = {
     for method, variations in VARIATIONS_BY_METHOD.items()
     for variation in variations
 } | {
+    "com-lad, a million parameters": ComLad(**LARGE, keep=300_000),
+    "byz-dm21, a million parameters": ByzDm21(**LARGE, keep=100_000),
     "com-lad, load 1": ComLad(load=1),
     "com-lad, load N": ComLad(load=DEVICES),
     "byz-dm21, one sample": ByzDm21(batch_size=1),

@@ -1,17 +1,21 @@
+from collections import Counter
 from itertools import combinations
 from typing import Any
 
 import numpy as np
 import pytest
+from scipy.stats import chisquare
 from support.expected_errors import raises
 from support.samples import dense, draws, fresh_rng, kept_indices
 
 from comlad.algorithms.compression import Draws, RandomSparsification, mask_scope
+from comlad.rng import long_subset
 
 pytestmark = pytest.mark.central
 
 VECTOR = np.array([3.0, -1.0, 0.5, 10.0, 0.0, -7.0, 2.0, 2.0])
 DRAWS = 6000
+LONG = 2**20 + 1
 SETS = list(combinations(range(5), 2))
 KEY = bytes(range(16))
 
@@ -44,16 +48,42 @@ def test_keeps_the_coordinates_with_the_smallest_draws_of_a_short_vector(dimensi
         assert sparsifier.draw_indices(dimension, draws()).tolist() == kept_indices(payload)
 
 
-def test_keeps_a_sorted_sample_of_a_long_vector() -> None:
-    sample = fresh_rng().choice(257, 200, replace=False, shuffle=False)
+@pytest.mark.parametrize("dimension", [257, 2**20])
+def test_keeps_numpys_sample_of_a_medium_vector(dimension: int) -> None:
+    rng = fresh_rng()
+    sample = rng.choice(dimension, 200, replace=False, shuffle=False)
     source = draws()
 
-    payload = RandomSparsification(200).compress(np.ones(257), source)
+    payload = RandomSparsification(200).compress(np.ones(dimension), source)
 
     assert kept_indices(payload) == sorted(sample)
-    rng = fresh_rng()
-    rng.choice(257, 200, replace=False, shuffle=False)
     assert source.rng.random() == rng.random()  # stage 2 of a chain continues here
+
+
+@pytest.mark.parametrize("count", [1, LONG // 32, LONG // 4, LONG - 1, LONG])
+def test_keeps_distinct_coordinates_from_all_parts_of_a_long_vector(count: int) -> None:
+    indices = RandomSparsification(count).draw_indices(LONG, draws())
+
+    assert len(indices) == count
+    assert (np.diff(indices, prepend=-1, append=LONG) > 0).all()
+    # The count in a part is hypergeometric, so its variance is below its mean.
+    per_part = np.bincount(16 * indices // LONG, minlength=16)
+    assert np.abs(per_part - count / 16).max() < 5 * np.sqrt(count / 16)
+
+
+@pytest.mark.parametrize(("length", "count"), [(2, 1), (5, 1), (5, 2), (6, 3), (9, 2)])
+@pytest.mark.parametrize("sparse_fraction", [0, 1], ids=["coins", "sorted draws"])
+def test_the_method_for_long_vectors_draws_every_subset_equally_often(
+    length: int, count: int, sparse_fraction: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On tiny vectors, repeated attempts are common, and so is a surplus of coins.
+    monkeypatch.setattr("comlad.rng._MAX_SPARSE_FRACTION", sparse_fraction)
+    rng = fresh_rng()
+
+    counts = Counter(tuple(long_subset(rng, length, count).tolist()) for _ in range(DRAWS))
+
+    assert counts.keys() == set(combinations(range(length), count))
+    assert chisquare(list(counts.values())).pvalue > 0.001
 
 
 def test_scales_the_kept_values() -> None:
