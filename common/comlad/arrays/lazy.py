@@ -11,7 +11,7 @@ import mmap
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -77,6 +77,28 @@ class LazyVector:
     def to_array(self) -> NDArray[Any]:
         """Compute all values into a new array."""
         return self.write_to(np.empty(self.length, self.dtype))
+
+
+def elementwise(
+    formula: Callable[..., NDArray[Any]], *operands: NDArray[Any] | float
+) -> NDArray[Any]:
+    """Return `formula(*operands)`, where the formula treats each coordinate independently.
+
+    The operands are numbers or vectors of shape (Q,), and the last one is a vector. Long vectors
+    are read in blocks. Only the result then takes memory: temporary arrays are small, and an
+    operand that maps a file does not stay resident.
+    """
+    length = len(cast("NDArray[Any]", operands[-1]))
+    if length <= _BLOCK_VALUES:
+        return formula(*operands)
+    sources = [LazyVector.of(each) if isinstance(each, np.ndarray) else each for each in operands]
+
+    def compute(block: slice) -> NDArray[Any]:
+        parts = [each[block] if isinstance(each, LazyVector) else each for each in sources]
+        return formula(*parts)
+
+    dtype = compute(slice(0, 0)).dtype
+    return LazyVector(length, dtype, compute).to_array()
 
 
 def indices_within(indices: NDArray[Any], block: slice) -> slice:

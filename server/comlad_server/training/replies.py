@@ -12,6 +12,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.algorithms.aggregation import WholeRows
 from comlad.algorithms.compression import (
     NO_ATTACHMENTS,
     Attachments,
@@ -23,16 +24,26 @@ from comlad.algorithms.compression import (
     read_encoded,
     read_signs,
 )
-from comlad.algorithms.estimators import ServerContext, Vector, aggregates_messages, fingerprint
+from comlad.algorithms.estimators import (
+    ServerContext,
+    StateVectors,
+    Vector,
+    aggregates_messages,
+    fingerprint,
+)
 from comlad.arrays.blocks import blocks
-from comlad.arrays.memory import release
+from comlad.arrays.memory import release, spooled
 from comlad.errors import MessageError, Status
 from comlad.rounds.buffers import EncodedBuffers, decode_buffers
 from comlad.rounds.plan import LastAccepted, RoundPlan, ServerState
 from comlad_server.coordinator import Cohort, Coordinator, ReplyStatus, inputs
 from comlad_server.training.stages.method import Method
 from comlad_server.training.stages.optimizer import is_finite
-from comlad_server.training.stages.vectors import DenseVectors, RoundVectors
+from comlad_server.training.stages.vectors import (
+    DenseVectors,
+    LazyVectors,
+    RoundVectors,
+)
 
 # A device id, and the bytes of its values and of its indices.
 Reply = tuple[int, Buffer, bytes]
@@ -251,47 +262,69 @@ class Updates:
             changes that are valid only if the model steps.
         """
         vectors = self.collector.take(devices)
-        return vectors, self._reconstruct(state, devices, vectors)
+        states = dict(state.estimator_states)
+        checksums = dict.fromkeys(devices, 0)
+        layout = self._method.state
+        if not aggregates_messages(layout.estimator):
+            vectors, checksums = self._reconstruct(vectors, devices, states, state.aggregate)
+        if not (layout.is_stateful or layout.needs_last_accepted):
+            return vectors, state
+
+        # With Byz-VR-MARINA, a device that missed a step restarts from an empty state.
+        accepted = {} if layout.estimator.uses_previous else dict(state.last_accepted)
+        for device, state_checksum in checksums.items():
+            checksum = self.checksums.get(device, state_checksum)
+            accepted[device] = LastAccepted(next_round=self._plan.round + 1, checksum=checksum)
+        return vectors, replace(state, estimator_states=states, last_accepted=accepted)
 
     def buffers_of(self, devices: Sequence[int]) -> list[Vector]:
         """The buffers that came with the update of each of these devices, shape (B,)."""
         return [self.buffers[device] for device in devices]
 
     def _reconstruct(
-        self, state: ServerState, devices: Sequence[int], vectors: RoundVectors
-    ) -> ServerState:
-        """Run the server's half of the estimator; advance `estimator_states` and `last_accepted`.
+        self,
+        messages: RoundVectors,
+        devices: Sequence[int],
+        states: dict[int, StateVectors],
+        previous: Vector | None,
+    ) -> tuple[RoundVectors, dict[int, int]]:
+        """Run the server's half of the estimator, which consumes `messages` and updates `states`.
 
-        An estimator with a server half replaces each row of the matrix `vectors` by its estimate of
-        that device's gradient. A device without an accepted reply keeps its state.
+        Returns:
+            The estimate of each device's gradient, and the checksums of the new states by device.
+            If an estimate is not finite, its device keeps its state and has no checksum. Its reply
+            therefore does not become its last accepted one.
         """
-        layout = self._method.state
-        estimator = layout.estimator
-        states = dict(state.estimator_states)
-        checksums = dict.fromkeys(devices, 0)
-        has_server_half = not aggregates_messages(estimator)
-        if has_server_half:
-            assert isinstance(vectors, DenseVectors)  # see `round_aggregator`
-            context = ServerContext(self._plan.full_round, state.aggregate)
-            for row, device in zip(vectors.rows, devices, strict=True):
-                row[:], new_state = estimator.reconstruct(row, states.get(device, {}), context)
-                if not np.isfinite(row).all():
-                    # Such a state would never be finite again. Without an entry in `checksums`, the
-                    # reply does not become the device's last accepted one.
-                    del checksums[device]
-                    continue
+        assert isinstance(messages, DenseVectors | LazyVectors)  # see `round_aggregator`
+        method = self._method
+        estimator = method.estimator
+        context = ServerContext(self._plan.full_round, previous)
+        received = messages.rows
+        is_matrix = isinstance(received, np.ndarray)
+        rows = received if isinstance(received, np.ndarray) else received.drain()
+
+        estimates = []
+        checksums = {}
+        for row, device in zip(rows, devices, strict=True):
+            estimate, new_state = estimator.reconstruct(row, states.get(device, {}), context)
+            # An estimate that a state keeps anyway needs no row of its own.
+            if is_matrix or not _is_in_state(estimate, new_state, method.dtype):
+                row[:] = estimate
+                estimate = row if is_matrix else spooled(row)
+            estimates.append(estimate)
+            if is_finite(estimate):  # otherwise the state would never be finite again
                 checksums[device] = fingerprint(new_state, estimator.replicated) or 0
                 if new_state:
                     states[device] = new_state
-        if not (layout.is_stateful or layout.needs_last_accepted):
-            return state
 
-        # With Byz-VR-MARINA, a device that missed a step restarts from an empty state.
-        accepted = {} if estimator.uses_previous else dict(state.last_accepted)
-        for device, state_checksum in checksums.items():
-            checksum = self.checksums.get(device, state_checksum)
-            accepted[device] = LastAccepted(next_round=self._plan.round + 1, checksum=checksum)
-        return replace(state, estimator_states=states, last_accepted=accepted)
+        if is_matrix:
+            return messages, checksums
+        return DenseVectors(WholeRows(estimates, method.width, method.dtype)), checksums
+
+
+def _is_in_state(vector: Vector, state: StateVectors, dtype: np.dtype[np.floating]) -> bool:
+    """Return True if a vector is one of the arrays of a state, and has this type."""
+    return any(vector is each for each in state.values()) and vector.dtype == dtype
 
 
 def _has_nonzero(values: Vector) -> bool:

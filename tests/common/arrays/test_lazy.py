@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from comlad.arrays import lazy
-from comlad.arrays.lazy import LazyVector
+from comlad.arrays.lazy import LazyVector, elementwise
 
 
 @pytest.mark.parametrize(
@@ -34,3 +34,15 @@ def test_reads_a_file_without_keeping_its_pages(tmp_path: Path) -> None:
     (mapping,) = [entry for entry in psutil.Process().memory_maps() if entry.path == str(path)]
     assert mapping.rss < array.nbytes / 4
     assert np.array_equal(copy, array)
+
+
+@pytest.mark.parametrize("first", [0.5, np.arange(23.0), np.arange(23, dtype=np.float32)])
+def test_a_formula_has_the_same_result_in_blocks(
+    first: float | np.ndarray, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lazy, "_BLOCK_VALUES", 5)
+    last = np.linspace(0, 1, 23, dtype=np.float32)
+
+    result = elementwise(lambda a, b: 0.3 * a - b, first, last)
+
+    assert result.tobytes() == (0.3 * first - last).tobytes()

@@ -67,7 +67,7 @@ def test_rows_are_in_the_order_of_ids(
 
     vectors = replies.updates.collector.take(sorted(arrived))
     assert isinstance(vectors, DenseVectors)
-    assert vectors.rows.tolist() == [[i] * 6 for i in sorted(arrived)]
+    assert vectors.rows[:, :].tolist() == [[i] * 6 for i in sorted(arrived)]
 
 
 @pytest.mark.parametrize("indices", [[0, 0, 0], [2, 1, 3], [-1, 0, 1], [0, 1, 6], [0, 1], None])

@@ -10,7 +10,7 @@ of f. κ is the robustness coefficient, which `CertifiedAggregator` defines.
 """
 
 from comlad.algorithms.aggregation._api import aggregate, aggregate_buffers, trimmed_averages
-from comlad.algorithms.aggregation._blocks import Matrix, Rows, Vectors
+from comlad.algorithms.aggregation._blocks import Matrix, Rows, Vectors, WholeRows
 from comlad.algorithms.aggregation._coordinate_wise import (
     Mean,
     MeanAroundMedian,
@@ -102,6 +102,7 @@ __all__ = [
     "UsesTrustedDevice",
     "Vectors",
     "Weighting",
+    "WholeRows",
     "aggregate",
     "aggregate_buffers",
     "check_byzantine_bound",

@@ -22,6 +22,7 @@ from comlad.algorithms.compression._interface import (
 )
 from comlad.algorithms.compression._intervals import Intervals, magnitude_intervals
 from comlad.algorithms.compression._sparse_encoding import BaseSparsifier, Vectors, as_matrix
+from comlad.arrays.blocks import blocks
 from comlad.config.checks import require
 from comlad.config.fields import PositiveInt
 from comlad.errors import MessageError
@@ -145,8 +146,9 @@ def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
     # Viewed as integers, non-negative floats keep their order, and NaN is larger than all of them.
     keys = np.abs(rows).view(f"i{rows.itemsize}")
     max_count = int(counts.max())
-    largest = np.partition(keys, -max_count, axis=1)[:, -max_count:]
-    largest = np.sort(largest, axis=1)
+    keys.partition(-max_count, axis=1)  # in place, because a row can be as large as the model
+    largest = np.sort(keys[:, -max_count:], axis=1)
+    np.abs(rows, out=keys.view(rows.dtype))  # restores the order
     # The threshold of row i is its `counts[i]`-th largest key.
     thresholds = largest[np.arange(len(rows)), -counts]
     thresholds = thresholds[:, None]
@@ -154,8 +156,10 @@ def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
     is_chosen = keys >= thresholds
     # If several keys equal a threshold, keep only as many of them as the row has places for.
     if np.count_nonzero(is_chosen) > counts.sum():
-        is_tied = keys == thresholds
         places_for_ties = counts - (largest > thresholds).sum(axis=1)
-        has_place = is_tied.cumsum(axis=1) <= places_for_ties[:, None]
-        is_chosen &= ~is_tied | has_place
+        for block in blocks(rows.shape[1]):
+            is_tied = keys[:, block] == thresholds
+            tie_counts = is_tied.cumsum(axis=1)
+            is_chosen[:, block] &= ~is_tied | (tie_counts <= places_for_ties[:, None])
+            places_for_ties -= tie_counts[:, -1]
     return np.flatnonzero(is_chosen)

@@ -23,6 +23,7 @@ from comlad.algorithms.aggregation import (
     SharedMask,
     SparseAggregator,
     Vectors,
+    WholeRows,
     states_to_arrays,
 )
 from comlad.algorithms.estimators import Vector
@@ -173,10 +174,15 @@ class RoundAggregator:
                 assert_never(vectors)
 
     def _aggregate_dense(
-        self, vectors: Vectors, context: Context, needs_distances: bool
+        self, vectors: Vectors | WholeRows, context: Context, needs_distances: bool
     ) -> Aggregate:
-        values, states = self.aggregation.with_states(vectors, context)
-        result = Aggregate(values, state=states_to_arrays(states))
+        if isinstance(vectors, WholeRows):
+            out = self._empty_aggregate()
+            values, states = self.aggregation.aggregate_whole_rows(vectors, context, out)
+        else:
+            values, states = self.aggregation.with_states(vectors, context)
+        is_scratch = isinstance(vectors, WholeRows)
+        result = Aggregate(values, is_scratch=is_scratch, state=states_to_arrays(states))
         if not needs_distances:
             return result
         return result._replace(measures=measure_matrix(self.aggregation, vectors, values, context))

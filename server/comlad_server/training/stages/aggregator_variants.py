@@ -67,14 +67,12 @@ def round_aggregator(
         return _DecodingAggregator(
             **decoder_settings, coding=coding, rounding=rounding, shares_mask=shares_mask
         )
-    if not aggregates_messages(estimator):
-        return dense
 
     settings = vars(dense)
     aggregation = dense.aggregation
     first_stage = chain_stages(compressors[0])[0]
-    is_always_compressed = len(compressors) == 1
-    if isinstance(first_stage, Sparsifier) and is_always_compressed:
+    gets_only_payloads = len(compressors) == 1 and aggregates_messages(estimator)
+    if isinstance(first_stage, Sparsifier) and gets_only_payloads:
         if is_masked and _can_aggregate_mask(aggregation, first_stage):
             stage = _mask_stage(dense, compressors[0])
             return stage(**settings, compressor=compressors[0])
@@ -195,6 +193,7 @@ class _DecodingAggregator(RoundAggregator):
 
     def _combine(self, vectors: RoundVectors, inputs: AggregatorInput) -> Aggregate:
         assert isinstance(vectors, DenseVectors)  # this class keeps the default collector
+        assert isinstance(vectors.rows, np.ndarray)
         devices = inputs.context.devices or ()
         received = ReceivedVectors(
             vectors=vectors.rows,

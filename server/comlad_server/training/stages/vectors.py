@@ -13,7 +13,7 @@ from typing import Protocol
 
 import numpy as np
 
-from comlad.algorithms.aggregation import Rows, Vectors
+from comlad.algorithms.aggregation import Rows, Vectors, WholeRows
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Vector
 from comlad.arrays.memory import reserve, spooled
@@ -25,9 +25,9 @@ _MIN_SPOOLED_WIDTH = 2**18
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DenseVectors:
-    """A matrix of shape (n, width)."""
+    """A matrix of shape (n, width). Long estimates stay in the estimator's states instead."""
 
-    rows: Vectors
+    rows: Vectors | WholeRows
 
 
 @dataclass(frozen=True, slots=True, eq=False)

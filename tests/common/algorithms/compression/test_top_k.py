@@ -1,3 +1,4 @@
+import tracemalloc
 from contextlib import nullcontext
 from itertools import combinations, product
 from typing import Any
@@ -31,6 +32,22 @@ def test_keeps_the_first_of_equal_magnitudes(keep: int, kept: list[int]) -> None
     vector = np.array([1.0, -2.0, 2.0, 0.0, -2.0])
 
     assert kept_indices(TopK(keep).compress(vector, draws())) == kept
+
+
+def test_breaks_the_ties_of_a_long_vector_by_index_without_copies() -> None:
+    vector = np.ones(2**20, np.float32)
+    vector[-3:] = -2
+    keep = 40_000  # the kept ties span two blocks
+
+    tracemalloc.start()
+    try:
+        payload = TopK(keep).compress(vector, draws())
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+    assert kept_indices(payload) == [*range(keep - 3), *range(2**20 - 3, 2**20)]
+    assert peak < 1.75 * vector.nbytes  # the magnitudes, a flag for each, and the payload
 
 
 def test_keeps_zeros_of_a_zero_vector() -> None:

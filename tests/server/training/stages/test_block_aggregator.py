@@ -27,9 +27,10 @@ from comlad.algorithms.aggregation import (
 )
 from comlad.algorithms.aggregation._preaggregators import Mixing
 from comlad.errors import MessageError
+from comlad.rounds.plan import ServerState
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.setup.prepared import PreparedRun
-from comlad_server.training.round import aggregate_and_step, plan_round
+from comlad_server.training.round import RoundOutcome, aggregate_and_step, plan_round
 
 pytestmark = pytest.mark.central
 
@@ -154,6 +155,93 @@ def test_a_run_is_bit_identical_to_one_with_a_matrix(
     prepared = experiment(1000, **tables)
 
     assert run(prepared) == run(with_dense_aggregator(prepared))
+
+
+def without_matrix_and_blocks(prepared: PreparedRun, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """The results of a run in which the server has a matrix, and estimators use whole vectors."""
+    monkeypatch.setattr("comlad.arrays.lazy._BLOCK_VALUES", 2**30)
+    return models_and_states(with_dense_aggregator(prepared))
+
+
+def models_and_states(prepared: PreparedRun) -> list[Any]:
+    return [(state.model.tobytes(), state.last_accepted) for state, _ in simulate(prepared)]
+
+
+TOP_K = {"kind": "top-k", "keep": 0.1}
+RAND_K = {"kind": "random-sparsification", "keep": 0.3}
+DM21 = {"estimator": {"kind": "byz-dm21"}, "compressor": TOP_K}
+STATEFUL: dict[str, dict[str, Any]] = {
+    **{
+        kind: {"estimator": {"kind": kind}, "compressor": TOP_K}
+        for kind in ("ef21", "ef21-sgdm", "byz-dm21", "byz-vr-dm21", "ef14")
+    },
+    **{
+        kind: {"estimator": {"kind": kind, "probability": 0.01}, "compressor": RAND_K}
+        for kind in ("byz-vr-marina", "byz-dasha-page")
+    },
+    "momentum": {"estimator": {"kind": "momentum"}, "compressor": RAND_K},
+    "diana": {"estimator": {"kind": "diana"}, "compressor": RAND_K},
+    "rosdhb": {"estimator": {"kind": "rosdhb"}, "compressor": RAND_K | {"index": "common"}},
+    "warm start": {"estimator": {"kind": "ef21", "start": "warm"}, "compressor": TOP_K},
+    "clipping": DM21 | {"aggregator": NNM | {"before": [{"kind": "arc"}, {"kind": "nnm"}]}},
+    "bucketing": DM21 | {"aggregator": {"kind": "median", "before": [{"kind": "bucketing"}]}},
+    "history filter": DM21 | {"aggregator": {"kind": "history-filter"}},
+    "mean": DM21 | {"aggregator": {"kind": "mean"}},
+}
+
+
+@pytest.mark.parametrize("tables", STATEFUL.values(), ids=STATEFUL)
+def test_blocks_do_not_change_the_run_of_an_estimator(
+    tables: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = experiment(2**18 + 77, **tables)
+
+    assert models_and_states(prepared) == without_matrix_and_blocks(prepared, monkeypatch)
+
+
+def overflowing_rounds(prepared: PreparedRun) -> list[tuple[ServerState, RoundOutcome]]:
+    """Two rounds, in the second of which the estimate of device 0 overflows."""
+    state = initial_state(prepared)
+    rounds = []
+    for _ in range(2):
+        replies = replies_to(prepared, plan_round(prepared.method, state))
+        for device, value in enumerate([1e308, 1.0, 2.0, 3.0, 4.0]):
+            replies.accept(device, np.full(len(state.model), value).tobytes(), b"")
+        tally = replies.coordinator.close()
+        state, outcome = aggregate_and_step(state, replies, tally, influence_seed=1)
+        rounds.append((state, outcome))
+    return rounds
+
+
+def test_drops_a_long_estimate_that_overflows_as_a_matrix_does() -> None:
+    prepared = experiment(2**18, estimator={"kind": "ef21"})
+
+    (first, _), (second, outcome) = overflowing_rounds(prepared)
+
+    _, (expected, expected_outcome) = overflowing_rounds(with_dense_aggregator(prepared))
+    assert outcome.skipped is None
+    assert np.array_equal(second.model, expected.model)
+    assert outcome.influences == pytest.approx(expected_outcome.influences)
+    assert second.estimator_states[0] is first.estimator_states[0]
+    assert [second.last_accepted[device].next_round for device in (0, 1)] == [1, 2]
+
+
+def test_a_round_allocates_one_vector_for_each_estimate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad.algorithms.aggregation._blocks.available_cores", lambda: 1)
+    prepared = experiment(2**21, estimator={"kind": "ef21"})
+    state = initial_state(prepared)
+    tracemalloc.start()
+    try:
+        replies = replies_to(prepared, plan_round(prepared.method, state))
+        for device in range(5):
+            replies.accept(device, np.ones(2**21).tobytes(), b"")
+        aggregate_and_step(state, replies, replies.coordinator.close())
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+    # Each of the five replies is freed when its estimate exists. A matrix would take five more.
+    assert peak < 7.5 * state.model.nbytes
 
 
 @pytest.mark.parametrize(

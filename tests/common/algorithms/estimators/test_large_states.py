@@ -1,0 +1,43 @@
+"""A large state maps a file, and no estimator brings it into memory."""
+
+import sys
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+
+from comlad.algorithms.estimators import (
+    ESTIMATORS,
+    LAST_MODEL,
+    CompressionBounds,
+    Estimator,
+    LocalGradient,
+    StateVectors,
+    fingerprint,
+)
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the process's mappings")
+
+VECTOR = np.ones(2**22, np.float32)
+
+
+def run_round(estimator: Estimator, state: StateVectors) -> StateVectors:
+    local = LocalGradient(VECTOR, VECTOR, at_last_model=VECTOR if state else None)
+    residual, state = estimator.residual(*estimator.update(local, state))
+    return estimator.commit(residual, VECTOR, state)
+
+
+@pytest.mark.parametrize("kind", list(ESTIMATORS))
+def test_reads_its_state_without_keeping_the_pages(kind: str, tmp_path: Path) -> None:
+    estimator = ESTIMATORS.read({"kind": kind}).resolved(CompressionBounds("identity"))
+    path = tmp_path / "vector.npy"
+    np.save(path, VECTOR)
+    names = run_round(estimator, {}).keys() - {LAST_MODEL}
+    state = {name: np.asarray(np.load(path, mmap_mode="r")) for name in names}
+
+    fingerprint(state, estimator.replicated)
+    run_round(estimator, state)
+
+    mappings = [entry for entry in psutil.Process().memory_maps() if entry.path == str(path)]
+    assert sum(mapping.rss for mapping in mappings) < VECTOR.nbytes / 2
