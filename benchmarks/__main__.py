@@ -8,6 +8,9 @@ from comlad.errors import ConfigError
 
 # The heading of each topic's section, and the function that yields its table.
 _TOPICS = {
+    "papers": ("The papers' methods on ResNet-18", "benchmarks.papers:measure"),
+    "overheads": ("Overheads of the papers' methods", "benchmarks.overheads:measure_overheads"),
+    "memory-reuse": ("Reusing memory", "benchmarks.overheads:measure_memory_reuse"),
     "many-devices": ("Many devices", "benchmarks.scaling:measure_many_devices"),
     "connections": ("Many connections", "benchmarks.connections:measure"),
     "events": ("Single events", "benchmarks.connections:measure_events"),

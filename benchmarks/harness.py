@@ -47,7 +47,11 @@ class WatchedServer:
     memory = 0  # resident bytes
     peak_memory = 0
     result_bytes = 0  # the size of the output directory, counting hard links once
-    round_seconds: Sequence[float] = ()
+    round_lines: Sequence[dict[str, Any]] = ()  # the contents of rounds.jsonl
+
+    @property
+    def round_seconds(self) -> list[float]:
+        return [line["seconds"] for line in self.round_lines]
 
     def observe(self, event: Event) -> None:
         """Record an event from the server's standard output, and measure the process."""
@@ -72,6 +76,7 @@ def run(
     per_process: int = 1,
     server: WatchedServer | None = None,
     options: tuple[str, ...] = ("--checkpoint-every", "0"),
+    state: Path | None = None,
 ) -> dict[str, Any]:
     """Run an experiment with a server process and device processes, and return its summary.
 
@@ -82,18 +87,25 @@ def run(
         per_process: The number of devices in each device process.
         server: If given, it receives the measurements of the server process.
         options: The command-line options of comlad-server.
+        state: The directory of the devices' states (default: they stay in memory).
     """
     prepared = prepare(read_experiment(tables))
     watch = (server or WatchedServer()).observe
     with TemporaryDirectory() as name:
         directory = Path(name)
         work = run_processes(
-            prepared, directory, per_process, watch, server_options=options, fresh_interpreters=True
+            prepared,
+            directory,
+            per_process,
+            watch,
+            server_options=options,
+            state=state,
+            fresh_interpreters=True,
         )
         summary = asyncio.run(work)
         if server is not None:
             lines = (directory / "rounds.jsonl").read_text().splitlines()
-            server.round_seconds = [json.loads(line)["seconds"] for line in lines]
+            server.round_lines = [json.loads(line) for line in lines]
             server.result_bytes = _directory_bytes(directory)
     return summary.to_json()
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.bare_loop import bare_round
+from benchmarks.bare_loop import bare_costs
 from benchmarks.harness import Rows, WatchedServer, in_new_process, run
 from benchmarks.problems import float32_problem
 
@@ -61,7 +61,7 @@ def measure_large_models() -> Rows:
         rounds = summary["rounds"]
         down = summary["bytes"]["down"]["message"] // rounds // _PROCESSES
         up = summary["bytes"]["up"]["message"] // rounds // _PROCESSES
-        baseline = in_new_process(bare_round, down, up, _PROCESSES, rounds - 1)
+        baseline = in_new_process(bare_costs, down, up, _PROCESSES, rounds - 1).seconds
         yield label, devices, dimension, seconds, baseline, server.peak_memory / 1e6
 
 

@@ -12,9 +12,13 @@ from comlad.problems import Data, Objective
 
 @dataclass
 class Float32Quadratic(Objective):
-    """The problem f_k(x) = (k + 1)/2 · ‖x‖² from a random x_0, and its own objective."""
+    """The problem f_k(x) = (k + 1)/2 · ‖x‖² from a random x_0, and its own objective.
+
+    With `is_iid`, every f_k is f_0.
+    """
 
     dimension: int = 1
+    is_iid: bool = False
     dtype = np.dtype(np.float32)
 
     def load(self, subsets: int, seed: int) -> Data:
@@ -27,7 +31,8 @@ class Float32Quadratic(Objective):
         return rng.random(self.dimension, np.float32)
 
     def gradients(self, model: NDArray[Any], subsets: NDArray[np.intp]) -> NDArray[Any]:
-        return np.outer((subsets + 1).astype(np.float32), model)
+        curvatures = np.ones_like(subsets) if self.is_iid else subsets + 1
+        return np.outer(curvatures.astype(np.float32), model)
 
     def loss(self, model: NDArray[Any]) -> float:
         return float(model @ model) / 2

@@ -1,10 +1,11 @@
 # Run with `make results-performance`.
-# Duration: 45 minutes
+# Duration: 80 minutes
 # Environment: bench
-# Needs: Linux, an idle machine, 24 GB of memory and 30 GB of disk space
+# Needs: Linux with network namespaces, an idle machine, 24 GB of memory and 30 GB of disk space
 set -eu
 
 # Updates the sections of README.md that end with a date.
+make .venv/.flower
 python -m benchmarks --out studies/performance/README.md
 
 # These print the numbers of the other sections.

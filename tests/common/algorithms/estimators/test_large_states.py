@@ -28,7 +28,7 @@ def run_round(estimator: Estimator, state: StateVectors) -> StateVectors:
     return estimator.commit(residual, VECTOR, state)
 
 
-@pytest.mark.parametrize("kind", list(ESTIMATORS))
+@pytest.mark.parametrize("kind", ESTIMATORS.builtin)
 def test_reads_its_state_without_keeping_the_pages(kind: str, tmp_path: Path) -> None:
     estimator = ESTIMATORS.read({"kind": kind}).resolved(CompressionBounds("identity"))
     path = tmp_path / "vector.npy"

@@ -1,0 +1,124 @@
+"""The overheads of the papers' methods, and the gains from reusing memory.
+
+Gradients cost almost nothing here. Every figure is a ratio to a baseline from the same job.
+"""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+from benchmarks.harness import Rows
+from benchmarks.problems import float32_problem
+from benchmarks.round_costs import RoundCosts, round_costs
+
+_Tables = dict[str, Any]
+
+_REPEATS = 3
+_NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+# Python runs one of these at the start of every process, as `sitecustomize`.
+_WITHOUT_POOL = """
+from comlad.arrays import memory
+memory._take_block = lambda size, take=memory._take_block: memory.empty_pool() or take(size)
+"""
+_WITHOUT_MALLOPT = """
+from comlad.system import allocator
+allocator._mallopt = lambda parameter, value: None
+"""
+
+
+def measure_overheads() -> Rows:
+    yield "", "relative to", "devices", "parameters", "ratio", "target"
+    for devices, dimension in ((3, 24_000_000), (5, 6_000_000)):
+        ratio = com_lad_device_ratio(devices, dimension)
+        yield "CPU time of a Com-LAD device", "no compression", devices, dimension, ratio, "2.0"
+
+    for devices, dimension in ((6, 9_000_000), (3, 14_000_000)):
+        server, device = byz_dm21_memory_ratios(devices, dimension)
+        yield "memory of a Byz-DM21 device", "5 models", devices, dimension, device, "2.3"
+        yield "memory of its server", "N + 2 models", devices, dimension, server, "2.4"
+
+    for devices, dimension in ((30, 1_000_000), (14, 3_000_000)):
+        ratio = nnm_server_ratio(devices, dimension)
+        yield "server CPU time, NNM + trimmed mean", "the mean", devices, dimension, ratio, "1.8"
+
+
+def com_lad_device_ratio(devices: int, dimension: int) -> float:
+    """A Com-LAD device's CPU time, divided by that of the same job without compression."""
+    tables = _experiment(devices, dimension, rounds=6) | {"preset": "com-lad"}
+    dense = tables | {"preset": "lad"}
+    _, device = _cpu_ratios(lambda: round_costs(tables), lambda: round_costs(dense))
+    return device
+
+
+def byz_dm21_memory_ratios(devices: int, dimension: int) -> tuple[float, float]:
+    """The peak memory of server and device, less that of a tiny run, divided by their minimum."""
+    idle, loaded = (
+        round_costs(_experiment(devices, size, rounds=5) | {"preset": "byz-dm21"})
+        for size in (1000, dimension)
+    )
+    model_bytes = 4 * dimension
+    server_floor = (devices + 2) * model_bytes  # the estimates, the model and the aggregate
+    device_floor = 5 * model_bytes  # the state of three vectors, the model and a gradient
+    server = loaded.server.peak_bytes - idle.server.peak_bytes
+    device = loaded.device.peak_bytes - idle.device.peak_bytes
+    return server / server_floor, device / device_floor
+
+
+def nnm_server_ratio(devices: int, dimension: int) -> float:
+    """The server's CPU time with NNM and the trimmed mean, divided by that with the mean."""
+    tables = _experiment(devices, dimension, rounds=10)
+    tables["devices"] = {"count": devices, "byzantine": 3 * devices // 10, "deadline_s": 600.0}
+    tables["attack"] = {"kind": "sign-flip"}
+    tables["problem"]["is_iid"] = True
+    tables["compressor"] = {"kind": "random-sparsification", "keep": 0.3}
+
+    def costs(aggregator: _Tables) -> RoundCosts:
+        return round_costs(tables | {"aggregator": aggregator}, per_process=devices)
+
+    server, _ = _cpu_ratios(lambda: costs(_NNM), lambda: costs({"kind": "mean"}))
+    return server
+
+
+def measure_memory_reuse() -> Rows:
+    yield "switched off", "devices", "parameters", "server CPU, off / on", "device CPU, off / on"
+    for label, code, devices, dimension, rounds in (
+        ("array pool", _WITHOUT_POOL, 4, 12_000_000, 10),
+        ("malloc settings", _WITHOUT_MALLOPT, 4, 2_000_000, 40),
+    ):
+        tables = _experiment(devices, dimension, rounds) | {"preset": "lad", "coding": {"load": 1}}
+        yield label, devices, dimension, *_slowdowns(tables, code)
+
+
+def _slowdowns(tables: _Tables, code: str) -> tuple[float, float]:
+    """The factors by which some start-up code raises the CPU time of server and device."""
+
+    def costs_after_code() -> RoundCosts:
+        with TemporaryDirectory() as directory, patch.dict(os.environ, PYTHONPATH=directory):
+            Path(directory, "sitecustomize.py").write_text(code)
+            return round_costs(tables)
+
+    return _cpu_ratios(costs_after_code, lambda: round_costs(tables))
+
+
+def _cpu_ratios(
+    measure: Callable[[], RoundCosts], baseline: Callable[[], RoundCosts]
+) -> tuple[float, float]:
+    """The median ratio of CPU times for the server and for a device. The runs alternate."""
+    pairs = [(measure(), baseline()) for _ in range(_REPEATS)]
+    server = median(costs.server.cpu_seconds / base.server.cpu_seconds for costs, base in pairs)
+    device = median(costs.device.cpu_seconds / base.device.cpu_seconds for costs, base in pairs)
+    return server, device
+
+
+def _experiment(devices: int, dimension: int, rounds: int) -> _Tables:
+    return {
+        "rounds": rounds,
+        "devices": {"count": devices, "tolerate": 1, "deadline_s": 600.0},
+        "problem": {"kind": f"{float32_problem.__file__}:Float32Quadratic", "dimension": dimension},
+        "step": {"learning_rate": 0.001},
+        "evaluation": {"every": 10**6},
+    }
