@@ -84,24 +84,28 @@ def nnm_server_ratio(devices: int, dimension: int) -> float:
 
 
 def measure_memory_reuse() -> Rows:
-    yield "switched off", "devices", "parameters", "server CPU, off / on", "device CPU, off / on"
-    for label, code, devices, dimension, rounds in (
-        ("array pool", _WITHOUT_POOL, 4, 12_000_000, 10),
-        ("malloc settings", _WITHOUT_MALLOPT, 4, 2_000_000, 40),
+    yield "switched off", "aggregator", "devices", "parameters", "server", "device"
+    for label, code, aggregator, devices, dimension, rounds in (
+        ("array pool", _WITHOUT_POOL, "mean", 4, 12_000_000, 8),
+        ("array pool", _WITHOUT_POOL, "NNM + trimmed mean", 4, 12_000_000, 6),
+        ("malloc settings", _WITHOUT_MALLOPT, "mean", 14, 431_080, 40),
+        ("malloc settings", _WITHOUT_MALLOPT, "NNM + trimmed mean", 14, 431_080, 40),
     ):
-        tables = _experiment(devices, dimension, rounds) | {"preset": "lad", "coding": {"load": 1}}
-        yield label, devices, dimension, *_slowdowns(tables, code)
+        tables = _experiment(devices, dimension, rounds)
+        tables["aggregator"] = {"kind": "mean"} if aggregator == "mean" else _NNM
+        yield label, aggregator, devices, dimension, *_slowdowns(tables, code)
 
 
 def _slowdowns(tables: _Tables, code: str) -> tuple[float, float]:
     """The factors by which some start-up code raises the CPU time of server and device."""
+    per_process = tables["devices"]["count"] // 2
 
     def costs_after_code() -> RoundCosts:
         with TemporaryDirectory() as directory, patch.dict(os.environ, PYTHONPATH=directory):
             Path(directory, "sitecustomize.py").write_text(code)
-            return round_costs(tables)
+            return round_costs(tables, per_process)
 
-    return _cpu_ratios(costs_after_code, lambda: round_costs(tables))
+    return _cpu_ratios(costs_after_code, lambda: round_costs(tables, per_process))
 
 
 def _cpu_ratios(
