@@ -166,9 +166,9 @@ def _candidates(rng: Generator, length: int, count: int) -> NDArray[np.intp]:
         return drawn[np.diff(drawn, prepend=-1) > 0]
 
     # Toss a biased coin for each index, using one random byte.
-    words = rng.bit_generator.random_raw(length // 8 + 1)  # much faster than `rng.bytes`
+    words = rng.integers(2**64, size=length // 8 + 1, dtype=np.uint64)  # faster than `rng.bytes`
     tosses = words.astype("<u8", copy=False).view(np.uint8)[:length]
-    return np.flatnonzero(tosses <= 256 * count // length)
+    return np.flatnonzero(tosses <= 256 * (count + count // 64) // length)
 
 
 class _Key(ISeedSequence):

@@ -54,8 +54,8 @@ def collect_less_often(connections: int) -> None:
 def keep_freed_memory() -> None:
     """Keep freed arrays of up to 32 MiB for the next round.
 
-    Otherwise the kernel maps and zeroes every message and vector again, which takes two thirds of
-    the server's time per round with 13 dense updates of 431,080 float32 values.
+    Otherwise the kernel maps and zeroes every message and vector again, at a cost that
+    `python -m benchmarks --only memory-reuse` measures.
     """
     _mallopt(_MMAP_THRESHOLD, MAX_KEPT_BYTES)  # take smaller blocks from the heap
     _mallopt(_TRIM_THRESHOLD, 2**30)  # shrink the heap only if 1 GiB is free at its end

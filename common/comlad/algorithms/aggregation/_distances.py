@@ -21,7 +21,6 @@ from comlad.algorithms.aggregation._blocks import (
     Matrix,
     Rows,
     Vectors,
-    WholeRows,
     map_column_blocks,
     sum_over_blocks,
 )
@@ -226,8 +225,6 @@ def squared_distances_to_mean(gram: Floats, coefficients: Floats) -> Floats:
 def norms(vectors: Matrix) -> Floats:
     """‖x_i‖₂ of all rows, shape (n,); accurate even if the squared_norms overflow or underflow."""
     with np.errstate(over="ignore", under="ignore"):
-        if isinstance(vectors, WholeRows):
-            return np.concatenate([norms(vector[None]) for vector in vectors.vectors])
         if isinstance(vectors, Rows):
             width = _block_columns(vectors)
             starts = range(0, vectors.shape[1], width)

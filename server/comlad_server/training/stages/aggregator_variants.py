@@ -55,7 +55,7 @@ def round_aggregator(
     Args:
         dense: The default stage, whose settings the selected stage inherits.
         coding: The gradient code. If it can be decoded, a decoder replaces the aggregator.
-        estimator: The gradient estimator. If it transforms the messages, the vectors are dense.
+        estimator: The gradient estimator. If it transforms the messages, they cannot stay sparse.
         compressors: Every compressor that a device may use, starting with the configured one.
         rounding: The relative rounding error of a received vector, which a decoder tolerates.
     """
@@ -78,6 +78,8 @@ def round_aggregator(
             return stage(**settings, compressor=compressors[0])
         if _can_aggregate_sparse(aggregation, first_stage, dense.width):
             return _SparseAggregator(**settings)
+    if not aggregates_messages(estimator) and aggregation.clips and dense.dtype == np.float64:
+        return dense  # blocks would change the last bits of the clipped estimates
     if dense.width >= _MIN_LONG_WIDTH and aggregation.accepts_lazy_rows:
         return _BlockAggregator(**settings)
     return dense

@@ -25,7 +25,7 @@ _MIN_SPOOLED_WIDTH = 2**18
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DenseVectors:
-    """A matrix of shape (n, width). Long estimates stay in the estimator's states instead."""
+    """A matrix of shape (n, width). For the estimates of long vectors, it is a list of rows."""
 
     rows: Vectors | WholeRows
 

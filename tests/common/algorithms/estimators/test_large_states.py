@@ -1,6 +1,7 @@
 """A large state maps a file, and no estimator brings it into memory."""
 
 import sys
+import zlib
 from pathlib import Path
 
 import numpy as np
@@ -41,3 +42,8 @@ def test_reads_its_state_without_keeping_the_pages(kind: str, tmp_path: Path) ->
 
     mappings = [entry for entry in psutil.Process().memory_maps() if entry.path == str(path)]
     assert sum(mapping.rss for mapping in mappings) < VECTOR.nbytes / 2
+
+
+@pytest.mark.parametrize("vector", [VECTOR, np.array(1.5)], ids=["long", "scalar"])
+def test_the_fingerprint_is_the_checksum_of_all_bytes(vector: np.ndarray) -> None:
+    assert fingerprint({"a": vector}, ["a"]) == zlib.crc32(vector.tobytes())

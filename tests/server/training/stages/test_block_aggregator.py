@@ -18,6 +18,7 @@ from support.samples import (
 )
 from support.simulated_rounds import simulate
 
+from benchmarks.problems import float32_problem
 from comlad.algorithms.aggregation import (
     Aggregation,
     Context,
@@ -31,6 +32,7 @@ from comlad.rounds.plan import ServerState
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.round import RoundOutcome, aggregate_and_step, plan_round
+from comlad_server.training.stages.vectors import DenseCollector, LazyCollector
 
 pytestmark = pytest.mark.central
 
@@ -183,7 +185,6 @@ STATEFUL: dict[str, dict[str, Any]] = {
     "diana": {"estimator": {"kind": "diana"}, "compressor": RAND_K},
     "rosdhb": {"estimator": {"kind": "rosdhb"}, "compressor": RAND_K | {"index": "common"}},
     "warm start": {"estimator": {"kind": "ef21", "start": "warm"}, "compressor": TOP_K},
-    "clipping": DM21 | {"aggregator": NNM | {"before": [{"kind": "arc"}, {"kind": "nnm"}]}},
     "bucketing": DM21 | {"aggregator": {"kind": "median", "before": [{"kind": "bucketing"}]}},
     "history filter": DM21 | {"aggregator": {"kind": "history-filter"}},
     "mean": DM21 | {"aggregator": {"kind": "mean"}},
@@ -197,6 +198,22 @@ def test_blocks_do_not_change_the_run_of_an_estimator(
     prepared = experiment(2**18 + 77, **tables)
 
     assert models_and_states(prepared) == without_matrix_and_blocks(prepared, monkeypatch)
+
+
+def test_clips_long_float32_estimates_without_a_matrix() -> None:
+    problem = {"kind": f"{float32_problem.__file__}:Float32Quadratic", "dimension": 2**18 + 77}
+    aggregator = NNM | {"before": [{"kind": "arc"}, {"kind": "nnm"}]}
+    prepared = experiment(0, problem=problem, aggregator=aggregator, **DM21)
+
+    assert isinstance(prepared.method.aggregator.new_collector((), b""), LazyCollector)
+    assert models_and_states(prepared) == models_and_states(with_dense_aggregator(prepared))
+
+
+def test_clips_long_float64_estimates_in_a_matrix() -> None:
+    # The norms of lazy rows differ in their last bits, and float64 would keep that difference.
+    prepared = experiment(2**18, aggregator=NNM | {"before": [{"kind": "arc"}]}, **DM21)
+
+    assert isinstance(prepared.method.aggregator.new_collector((), b""), DenseCollector)
 
 
 def overflowing_rounds(prepared: PreparedRun) -> list[tuple[ServerState, RoundOutcome]]:

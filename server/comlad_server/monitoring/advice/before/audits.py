@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from comlad.algorithms.aggregation import AggregatorCapabilities, PreAggregatorCapabilities
+from comlad.algorithms.aggregation import AggregatorCapabilities
 from comlad.algorithms.coding import DecodableCoding
 from comlad.errors import Notice
 from comlad.experiment.experiment import Experiment
@@ -28,9 +28,8 @@ def _clipping_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn if nothing limits the norm of an update that has not been audited."""
     aggregator = experiment.aggregator
     is_mean = AggregatorCapabilities.of(aggregator.rule).averages
-    has_clipping = any(PreAggregatorCapabilities.of(step).clips for step in aggregator.before)
     has_decoder = isinstance(experiment.coding, DecodableCoding)
-    if is_mean and not has_clipping and not has_decoder:
+    if is_mean and not aggregator.clips and not has_decoder:
         yield undefended_notice(
             "[audit] with an unclipped mean: one update with a large norm can ruin the "
             'model before its sender is caught; set aggregator.before = [{ kind = "arc" }]',
