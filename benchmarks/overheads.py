@@ -57,8 +57,9 @@ def com_lad_device_ratio(devices: int, dimension: int) -> float:
 def byz_dm21_memory_ratios(devices: int, dimension: int) -> tuple[float, float]:
     """The peak memory of server and device, less that of a tiny run, divided by their minimum."""
     idle, loaded = (
-        round_costs(_experiment(devices, size, rounds=5) | {"preset": "byz-dm21"})
-        for size in (1000, dimension)
+        round_costs(_experiment(devices, size, rounds) | {"preset": "byz-dm21"})
+        # The server reports only a few rounds per second, so the tiny run needs many.
+        for size, rounds in ((1000, 300), (dimension, 5))
     )
     model_bytes = 4 * dimension
     server_floor = (devices + 2) * model_bytes  # the estimates, the model and the aggregate
