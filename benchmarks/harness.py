@@ -199,7 +199,7 @@ def markdown(rows: Rows) -> str:
 def with_table(document: str, title: str, table: str) -> str:
     """Replace a section of a Markdown document from its table on, or append a new section."""
     # The group extends from the section's first table row to the next heading, or to the end.
-    pattern = rf"^## {re.escape(title)}\n.*?^(\|.*?)\s*(?=^## |\Z)"
+    pattern = rf"^## {re.escape(title)}\n.*?^(\|.*?)\s*(?=^##+ |\Z)"
     match = re.search(pattern, document, flags=re.MULTILINE | re.DOTALL)
     if match is None:
         return f"{document}\n## {title}\n\n{table}\n"

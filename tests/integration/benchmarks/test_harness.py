@@ -36,6 +36,12 @@ def test_replaces_one_table_and_keeps_the_descriptions_and_the_other_tables() ->
     assert with_table(page, "C", "| new |") == page + "\n## C\n\n| new |\n"
 
 
+def test_keeps_a_subsection_after_the_table() -> None:
+    page = "## A\n\n| old |\n\n### Details\n\nText.\n"
+
+    assert with_table(page, "A", "| new |") == page.replace("old", "new")
+
+
 def test_every_section_names_its_commit() -> None:
     stamp = (
         r"Measured on [\d-]+ with \d+ cores of .+, at commit ([0-9a-f]{7,40}(-dirty)?|unknown)\."
