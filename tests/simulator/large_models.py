@@ -1,7 +1,8 @@
 """Treat the tiny model of some seeds as a large one, whose first evaluation takes a while.
 
 The programs then reuse the memory of their vectors, and devices keep running sums. They also map
-their state files, and write a script's snapshots with direct I/O.
+their state files, and write a script's snapshots with direct I/O. Estimators and the aggregator
+work in blocks, and the server keeps its estimates without a matrix.
 """
 
 import time
@@ -47,6 +48,8 @@ def sometimes_large(
     with (
         patch.object(RoundRecorder, "_finish_evaluation", finish_as_own_work),
         patch("comlad.arrays.memory.MAX_KEPT_BYTES", 16),
+        patch("comlad.arrays.lazy._BLOCK_VALUES", 3),
+        patch("comlad_server.training.stages.aggregator_variants._MIN_LONG_WIDTH", 1),
         patch("comlad.rounds.stages.running_sums._MAX_VALUES_AT_ONCE", 1),
         patch("comlad_device.storage.state_files._MAPPED_BYTES", 16),
         patch.object(Progress, "initial_evaluation", slow_evaluation),

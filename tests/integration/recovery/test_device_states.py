@@ -10,7 +10,9 @@ from support.cluster import PATIENCE_S, devices, read_rounds, wait_until
 from support.loopback import LoopbackServer, loopback_server
 from support.parity import replay
 
+import comlad
 from comlad.experiment.toml_tables import read_experiment
+from comlad_server.records.round_record import model_sha256
 from comlad_server.setup.prepare import prepare
 
 pytestmark = pytest.mark.integration
@@ -86,3 +88,31 @@ def test_a_restarted_device_fetches_its_state_from_the_server(tmp_path: Path) ->
     assert summary["faults"]["rejected"] == 0
     assert summary["loss"]["final"] < summary["loss"]["initial"]
     assert summary["model_sha256"] == replay(experiment, server.out, summary["rounds"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("estimator", ["byz-dm21", "byz-vr-dm21"])
+def test_a_killed_device_resumes_from_its_mapped_states(estimator: str, tmp_path: Path) -> None:
+    # Above 4 MiB, a state maps a file, and both sides work in blocks.
+    experiment = {
+        "rounds": 10**6,
+        "devices": {"count": 3, "tolerate": 1, "quorum": 3, "deadline_s": PATIENCE_S},
+        "problem": {"kind": "quadratic", "dimension": 600_000},
+        "preset": "byz-dm21",
+        "estimator": {"kind": estimator},
+        "step": {"learning_rate": 0.1},
+    }
+    options = ("--state", tmp_path / "state")
+
+    with loopback_server(experiment, tmp_path) as server, server.devices([0, 1]):
+        with devices(server.address, 2, options=options) as (first,):
+            wait_until(lambda: len(server.rounds()) > 2, "some rounds")
+            first.kill()
+        closed = len(server.rounds())
+        with devices(server.address, 2, options=options):
+            wait_until(lambda: len(server.rounds()) > closed + 2, "further rounds")
+            summary = server.stop()
+
+    # An uninterrupted run has the same model only if the device's momenta have survived.
+    uninterrupted = comlad.run(experiment | {"rounds": summary["rounds"]}, progress=False)
+    assert summary["model_sha256"] == model_sha256(uninterrupted.model)
