@@ -1,6 +1,6 @@
 """The overheads of the papers' methods, and the gains from reusing memory.
 
-Gradients cost almost nothing here. Every figure is a ratio to a baseline from the same job.
+Gradients cost almost nothing here. Every figure is a ratio to a baseline.
 """
 
 import os
@@ -22,7 +22,11 @@ _NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 # Python runs one of these at the start of every process, as `sitecustomize`.
 _WITHOUT_POOL = """
 from comlad.arrays import memory
-memory._take_block = lambda size, take=memory._take_block: memory.empty_pool() or take(size)
+take_block = memory._take_block
+def take_new_block(size):
+    memory.empty_pool()
+    return take_block(size)
+memory._take_block = take_new_block
 """
 _WITHOUT_MALLOPT = """
 from comlad.system import allocator

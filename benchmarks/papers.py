@@ -9,7 +9,8 @@ from benchmarks.bare_loop import bare_costs
 from benchmarks.harness import Rows, WatchedServer, in_new_process, run
 from benchmarks.problems import resnet
 from benchmarks.round_costs import RoundCosts, round_costs
-from comlad.links.link import packet_bytes
+from comlad.links.link import Rate, packet_bytes
+from comlad.links.table import PROFILES
 
 _DEVICES = 5
 _BYZANTINE = 1
@@ -35,9 +36,7 @@ _METHODS: dict[str, dict[str, Any]] = {
     "Com-LAD, 4-bit downlink": {"preset": "com-lad", "downlink": {"bits": 4}},
 }
 _WITH_BARE_LOOP = ("LAD", "Com-LAD", "Byz-DM21")
-# The rate in each direction, and the round-trip time, of the profile "lte".
-_LTE_BYTES_PER_S = 12e6 / 8
-_LTE_RTT_S = 0.07
+_LTE = PROFILES["lte"]
 
 
 def measure() -> Rows:
@@ -58,9 +57,7 @@ def measure() -> Rows:
     for label, method in _METHODS.items():
         yield label, *_cells(costs[label]), _seconds_on_lte(method)
     for label, loop in bare.items():
-        ip_bytes = packet_bytes(round(loop.bytes_down + loop.bytes_up))
-        lte_seconds = ip_bytes / _LTE_BYTES_PER_S + _LTE_RTT_S
-        yield f"bare gRPC, {label}'s bytes", *_cells(loop), lte_seconds
+        yield f"bare gRPC, {label}'s bytes", *_cells(loop), _transfer_seconds_on_lte(loop)
     yield "Flower's trimmed mean alone", flower_seconds, "", flower_bytes / 1e6, "", "", "", ""
 
 
@@ -80,6 +77,14 @@ def _seconds_on_lte(method: dict[str, Any]) -> float:
     server = WatchedServer()
     run(_EXPERIMENT | method | {"rounds": 2, "network": {"profile": "lte"}}, server=server)
     return server.round_seconds[1]
+
+
+def _transfer_seconds_on_lte(costs: RoundCosts) -> float:
+    """The time to download and then upload the bytes of a round, at the link's full rate."""
+    seconds = _LTE.rtt_ms / 1000
+    for rate, size in ((_LTE.downlink, costs.bytes_down), (_LTE.uplink, costs.bytes_up)):
+        seconds += packet_bytes(round(size)) / Rate.parse("rate", rate).bytes_per_s
+    return seconds
 
 
 def _flower_trimmed_mean() -> tuple[float, float]:

@@ -15,14 +15,23 @@ from comlad_server.network.round_recorder import RoundRecorder
 from comlad_server.records.metrics import Metrics
 from comlad_server.training.progress.progress import Progress
 
+_LARGE_SHARE = 0.2
+
+
+def selecting_stages(seed: int) -> AbstractContextManager[object]:
+    """The context in which a run must be prepared, because that selects its aggregator stage."""
+    if _generator(seed).random() >= _LARGE_SHARE:
+        return nullcontext()
+    return patch("comlad_server.training.stages.aggregator_variants._MIN_LONG_WIDTH", 1)
+
 
 @contextmanager
 def sometimes_large(
     seed: int, own_work: Callable[[], AbstractContextManager[None]]
 ) -> Iterator[None]:
     """`own_work` tells the oracles when the server waits for its evaluation instead of a device."""
-    rng = Random(f"large model {seed}")
-    if rng.random() >= 0.2:
+    rng = _generator(seed)
+    if rng.random() >= _LARGE_SHARE:
         yield
         return
 
@@ -49,9 +58,13 @@ def sometimes_large(
         patch.object(RoundRecorder, "_finish_evaluation", finish_as_own_work),
         patch("comlad.arrays.memory.MAX_KEPT_BYTES", 16),
         patch("comlad.arrays.lazy._BLOCK_VALUES", 3),
-        patch("comlad_server.training.stages.aggregator_variants._MIN_LONG_WIDTH", 1),
+        selecting_stages(seed),
         patch("comlad.rounds.stages.running_sums._MAX_VALUES_AT_ONCE", 1),
         patch("comlad_device.storage.state_files._MAPPED_BYTES", 16),
         patch.object(Progress, "initial_evaluation", slow_evaluation),
     ):
         yield
+
+
+def _generator(seed: int) -> Random:
+    return Random(f"large model {seed}")

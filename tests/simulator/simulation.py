@@ -20,7 +20,7 @@ from simulator.datasets import changing_datasets, checking_datasets
 from simulator.directories import replace_directory_sometimes
 from simulator.endings import crash_after_last_round
 from simulator.faults import World, inject_faults
-from simulator.large_models import sometimes_large
+from simulator.large_models import selecting_stages, sometimes_large
 from simulator.machine import StuckError, is_alive, virtual_machine
 from simulator.methods import prepare_in
 from simulator.oracles import Oracles
@@ -85,7 +85,8 @@ def _simulate(seed: int) -> Result:
 
 
 async def _run(scenario: Scenario, disks: Path, trace: Trace, coverage: Coverage) -> str | None:
-    prepared = prepare_in(disks, scenario.tables, scenario.dimension)
+    with selecting_stages(scenario.tables["seed"]):
+        prepared = prepare_in(disks, scenario.tables, scenario.dimension)
     oracles = Oracles(scenario, prepared.experiment.devices, trace, coverage)
     server = Server(prepared, disks / "server", oracles, trace)
     devices = [Device(site, server, disks / site.name, oracles, trace) for site in scenario.sites]

@@ -11,11 +11,13 @@ from support.samples import context, fresh_rng
 
 from comlad.algorithms.aggregation import (
     Aggregation,
+    Context,
     NearestNeighborMixing,
     Rows,
 )
 from comlad.algorithms.aggregation._distances import inner_products, squared_distances
 from comlad.algorithms.aggregation._krum import MultiKrum
+from comlad.algorithms.aggregation._preaggregators import Bucketing
 from comlad.algorithms.aggregation._reweighting import GeometricMedian
 
 pytestmark = pytest.mark.central
@@ -116,3 +118,16 @@ def test_sums_the_gram_matrix_of_many_long_vectors_over_wide_blocks() -> None:
 
     exact = vectors.astype(np.float64)
     np.testing.assert_allclose(inner_products(vectors), exact @ exact.T, atol=1e-10)
+
+
+@pytest.mark.parametrize(
+    ("shape", "is_reported"), [((1000, 3), True), ((1001, 500), False), ((1001, 501), True)]
+)
+def test_bucketing_reports_no_matrix_that_dwarfs_the_vectors(
+    shape: tuple[int, int], is_reported: bool
+) -> None:
+    reporting = Context(F, fresh_rng(), reports=[])
+
+    Bucketing()(np.ones(shape), reporting)
+
+    assert bool(reporting.reports) == is_reported

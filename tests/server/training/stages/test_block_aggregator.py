@@ -1,6 +1,7 @@
 """Long vectors are aggregated in blocks of columns, with the same result as a matrix."""
 
 import tracemalloc
+from collections.abc import Sequence
 from typing import Any
 from unittest.mock import Mock
 
@@ -24,6 +25,7 @@ from comlad.algorithms.aggregation import (
     Context,
     NearestNeighborMixing,
     Rows,
+    WholeRows,
     _columns,
 )
 from comlad.algorithms.aggregation._preaggregators import Mixing
@@ -32,7 +34,7 @@ from comlad.rounds.plan import ServerState
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.training.round import RoundOutcome, aggregate_and_step, plan_round
-from comlad_server.training.stages.vectors import DenseCollector, LazyCollector
+from comlad_server.training.stages.vectors import DenseCollector, DenseVectors, LazyCollector
 
 pytestmark = pytest.mark.central
 
@@ -214,6 +216,57 @@ def test_clips_long_float64_estimates_in_a_matrix() -> None:
     prepared = experiment(2**18, aggregator=NNM | {"before": [{"kind": "arc"}]}, **DM21)
 
     assert isinstance(prepared.method.aggregator.new_collector((), b""), DenseCollector)
+
+
+@pytest.mark.parametrize("rule", ["trimmed-mean", "history-filter"])
+@pytest.mark.parametrize("n", [10, 13])
+def test_whole_rows_have_the_bits_of_their_matrix(rule: str, n: int) -> None:
+    matrix = 3 + fresh_rng().standard_normal((n, 70_001), np.float32)
+    matrix[:3] *= -2  # so that other lazy rows would not be sorted
+    rows = WholeRows(list(matrix), matrix.shape[1], matrix.dtype)
+    aggregation = Aggregation.of(NNM | {"kind": rule})
+    context = Context(3, fresh_rng, devices=tuple(range(n)))
+
+    found, _ = aggregation.aggregate_whole_rows(rows, context, np.empty(matrix.shape[1]))
+
+    assert np.array_equal(found, aggregation(matrix, context))
+
+
+def estimates_of(prepared: PreparedRun) -> tuple[Sequence[Any], ServerState]:
+    """The server's long estimates and its new state, after replies that are all ones."""
+    state = initial_state(prepared)
+    replies = replies_to(prepared, plan_round(prepared.method, state))
+    for device in range(5):
+        replies.accept(device, np.ones(len(state.model)).tobytes(), b"")
+    vectors, new_state = replies.updates.take(state, range(5))
+    assert isinstance(vectors, DenseVectors)
+    assert isinstance(vectors.rows, WholeRows)
+    return vectors.rows.vectors, new_state
+
+
+def test_spools_the_estimates_that_no_state_keeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    spooled = Mock(side_effect=np.copy)
+    monkeypatch.setattr("comlad_server.training.replies.spooled", spooled)
+
+    estimates, state = estimates_of(experiment(2**18, estimator={"kind": "ef21"}))
+    assert estimates[0] is state.estimator_states[0]["estimate"]
+    assert not spooled.called
+
+    estimates_of(experiment(2**18, estimator={"kind": "diana"}))
+    assert spooled.call_count == 5
+
+
+def test_converts_an_estimate_of_a_different_type(monkeypatch: pytest.MonkeyPatch) -> None:
+    def reconstruct(_: Any, decoded: Any, *__: Any) -> Any:
+        estimate = decoded.astype(np.float32)
+        return estimate, {"estimate": estimate}
+
+    prepared = experiment(2**18, estimator={"kind": "ef21"})
+    monkeypatch.setattr(type(prepared.method.estimator), "reconstruct", reconstruct)
+
+    estimates, _ = estimates_of(prepared)
+
+    assert estimates[0].dtype == np.float64
 
 
 def overflowing_rounds(prepared: PreparedRun) -> list[tuple[ServerState, RoundOutcome]]:
