@@ -10,6 +10,7 @@ from comlad.errors import ConfigError
 _TOPICS = {
     "papers": ("The papers' methods on ResNet-18", "benchmarks.papers:measure"),
     "overheads": ("Overheads of the papers' methods", "benchmarks.overheads:measure_overheads"),
+    "masks": ("Drawing a mask", "benchmarks.overheads:measure_masks"),
     "memory-reuse": ("Reusing memory", "benchmarks.overheads:measure_memory_reuse"),
     "many-devices": ("Many devices", "benchmarks.scaling:measure_many_devices"),
     "connections": ("Many connections", "benchmarks.connections:measure"),

@@ -1,19 +1,25 @@
 """The overheads of the papers' methods, and the gains from reusing memory.
 
-Gradients cost almost nothing here. Every figure is a ratio to a baseline.
+Gradients cost almost nothing here, so the figures show the cost of comlad and gRPC alone.
 """
 
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.harness import Rows
+import numpy as np
+
+from benchmarks.harness import Rows, median_seconds
 from benchmarks.problems import float32_problem
 from benchmarks.round_costs import RoundCosts, round_costs
+from comlad.algorithms.compression import Draws, RandomSparsification
+from comlad.rng import keyed_generator
+from comlad.system.allocator import keep_freed_memory
 
 _Tables = dict[str, Any]
 
@@ -36,18 +42,23 @@ allocator._mallopt = lambda parameter, value: None
 
 def measure_overheads() -> Rows:
     yield "", "relative to", "devices", "parameters", "ratio", "target"
-    for devices, dimension in ((3, 24_000_000), (5, 6_000_000)):
-        ratio = com_lad_device_ratio(devices, dimension)
-        yield "CPU time of a Com-LAD device", "no compression", devices, dimension, ratio, "2.0"
+    for size in ((3, 24_000_000), (5, 6_000_000)):
+        cells = _against(com_lad_device_ratio(*size), target=2.0)
+        yield "CPU time of a Com-LAD device", "no compression", *size, *cells
 
-    for devices, dimension in ((6, 9_000_000), (3, 14_000_000)):
-        server, device = byz_dm21_memory_ratios(devices, dimension)
-        yield "memory of a Byz-DM21 device", "5 models", devices, dimension, device, "2.3"
-        yield "memory of its server", "N + 2 models", devices, dimension, server, "2.4"
+    for size in ((6, 9_000_000), (3, 14_000_000)):
+        server, device = byz_dm21_memory_ratios(*size)
+        yield "memory of a Byz-DM21 device", "5 models", *size, *_against(device, target=2.3)
+        yield "memory of a Byz-DM21 server", "N + 2 models", *size, *_against(server, target=2.4)
 
-    for devices, dimension in ((30, 1_000_000), (14, 3_000_000)):
-        ratio = nnm_server_ratio(devices, dimension)
-        yield "server CPU time, NNM + trimmed mean", "the mean", devices, dimension, ratio, "1.8"
+    for size in ((30, 1_000_000), (14, 3_000_000)):
+        cells = _against(nnm_server_ratio(*size), target=1.8)
+        yield "server CPU time, NNM + trimmed mean", "the mean", *size, *cells
+
+
+def _against(ratio: float, target: float) -> tuple[float, str]:
+    """The table cells of a ratio and of its upper limit."""
+    return ratio, str(target) if ratio <= target else f"**{target}, missed**"
 
 
 def com_lad_device_ratio(devices: int, dimension: int) -> float:
@@ -86,6 +97,27 @@ def nnm_server_ratio(devices: int, dimension: int) -> float:
 
     server, _ = _cpu_ratios(lambda: costs(_NNM), lambda: costs({"kind": "mean"}))
     return server
+
+
+def measure_masks() -> Rows:
+    keep_freed_memory()  # as on a device
+    yield "parameters", "1% kept", "30% kept", "30% kept, numpy"
+    for dimension in (1_000_000, 2_000_000, 10_000_000, 100_000_000):
+        seconds = median_seconds(_mask_draws(dimension), repeat=5)
+        yield dimension, *(1e9 * each / dimension for each in seconds)
+
+
+def _mask_draws(dimension: int) -> list[Callable[[], object]]:
+    """Functions that draw ascending indices: with comlad for two fractions, and with numpy."""
+    rng = keyed_generator(bytes(16))
+    draws = Draws(lambda: rng)
+
+    def with_numpy() -> object:
+        indices = rng.choice(dimension, round(0.3 * dimension), replace=False, shuffle=False)
+        return np.sort(indices.astype(np.uint32))
+
+    sparsifiers = (RandomSparsification(0.01), RandomSparsification(0.3))
+    return [*(partial(each.draw_indices, dimension, draws) for each in sparsifiers), with_numpy]
 
 
 def measure_memory_reuse() -> Rows:

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.bare_loop import bare_costs
@@ -74,8 +75,10 @@ def _bare_loop(like: RoundCosts) -> RoundCosts:
 
 def _seconds_on_lte(method: dict[str, Any]) -> float:
     """The duration of the second round if every device has its own emulated link."""
+    tables = _EXPERIMENT | method | {"rounds": 2, "network": {"profile": "lte"}}
     server = WatchedServer()
-    run(_EXPERIMENT | method | {"rounds": 2, "network": {"profile": "lte"}}, server=server)
+    with TemporaryDirectory(dir=".") as state:  # as in `round_costs`
+        run(tables, server=server, state=Path(state).absolute())
     return server.round_seconds[1]
 
 

@@ -63,7 +63,7 @@ _STAGE_COSTS: dict[type, _StageCost] = {
     ScaledSign: _StageCost(encode=14, decode=7),
     StochasticQuantization: _StageCost(encode=27, decode=8),
     TernGrad: _StageCost(encode=31, decode=8),
-    RandomSparsification: _StageCost(encode=115, decode=11),
+    RandomSparsification: _StageCost(encode=42, decode=11),
     RoundRobin: _StageCost(encode=13, decode=9),
     TopK: _StageCost(encode=39, decode=11, scan=5.7),
 }
