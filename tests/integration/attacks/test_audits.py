@@ -101,7 +101,8 @@ def test_keeps_the_other_devices_of_a_process_without_a_key(tmp_path: Path) -> N
 
 @pytest.mark.long
 def test_the_seed_does_not_predict_the_draws(tmp_path: Path) -> None:
-    prepared = prepare(read_experiment(HONEST | {"rounds": 25, "audit": {}}))
+    # The default fills the server's idle time, so a loaded machine would audit every reply.
+    prepared = prepare(read_experiment(HONEST | {"rounds": 25, "audit": {"per_round": 1}}))
 
     for name in "ab":
         run_on_loopback(prepared, tmp_path / name, 5)
