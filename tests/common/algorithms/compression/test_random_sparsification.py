@@ -9,7 +9,7 @@ from support.expected_errors import raises
 from support.samples import dense, draws, fresh_rng, kept_indices
 
 from comlad.algorithms.compression import Draws, RandomSparsification, mask_scope
-from comlad.rng import long_subset
+from comlad.rng import _candidates, long_subset
 
 pytestmark = pytest.mark.central
 
@@ -84,6 +84,15 @@ def test_the_method_for_long_vectors_draws_every_subset_equally_often(
 
     assert counts.keys() == set(combinations(range(length), count))
     assert chisquare(list(counts.values())).pvalue > 0.001
+
+
+def test_one_attempt_suffices_for_a_long_vector() -> None:
+    # The fraction is just below 64/256. Without a margin, half of the attempts would fall short.
+    rng = fresh_rng()
+
+    lengths = [len(_candidates(rng, LONG, LONG // 4)) for _ in range(20)]
+
+    assert min(lengths) >= LONG // 4
 
 
 def test_scales_the_kept_values() -> None:

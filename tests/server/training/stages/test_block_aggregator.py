@@ -211,11 +211,14 @@ def test_clips_long_float32_estimates_without_a_matrix() -> None:
     assert models_and_states(prepared) == models_and_states(with_dense_aggregator(prepared))
 
 
-def test_clips_long_float64_estimates_in_a_matrix() -> None:
+@pytest.mark.parametrize(("tables", "collector"), [(DM21, DenseCollector), ({}, LazyCollector)])
+def test_clips_long_float64_vectors_in_a_matrix_only_if_they_are_estimates(
+    tables: dict[str, Any], collector: type
+) -> None:
     # The norms of lazy rows differ in their last bits, and float64 would keep that difference.
-    prepared = experiment(2**18, aggregator=NNM | {"before": [{"kind": "arc"}]}, **DM21)
+    prepared = experiment(2**18, aggregator=NNM | {"before": [{"kind": "arc"}]}, **tables)
 
-    assert isinstance(prepared.method.aggregator.new_collector((), b""), DenseCollector)
+    assert isinstance(prepared.method.aggregator.new_collector((), b""), collector)
 
 
 @pytest.mark.parametrize("rule", ["trimmed-mean", "history-filter"])
