@@ -42,8 +42,10 @@ from _pytest.runner import runtestprotocol
 
 from support.tools.mutations import Function, Mutant, mutants_of
 
+AGGREGATION = "common/comlad/algorithms/aggregation"
 SERVER = "server/comlad_server"
 DEVICE = "device/comlad_device"
+STUDY = "cli/comlad_cli/study"
 # The code that keeps the promises of a run.
 AREAS = {
     "ledger": [f"{SERVER}/ledger", f"{SERVER}/network/socket_counters"],
@@ -76,6 +78,25 @@ AREAS = {
         f"{DEVICE}/connection/round_decoder.py",
         f"{SERVER}/training/inbox.py",
         f"{SERVER}/training/replies.py",
+    ],
+    "history-filter": [
+        f"{AGGREGATION}/_history_filter.py",
+        f"{AGGREGATION}/_reweighting.py",
+        f"{AGGREGATION}/_sketch.py",
+    ],
+    "study-tables": [
+        f"{STUDY}/absences.py",
+        f"{STUDY}/cells.py",
+        f"{STUDY}/marks.py",
+        f"{STUDY}/result_tables.py",
+    ],
+    "saved-model": [
+        "common/comlad/system/run_directory.py",
+        f"{DEVICE}/script/_late_weights.py",
+        f"{DEVICE}/script/model/classification.py",
+        f"{DEVICE}/script/model/frozen_copies.py",
+        f"{DEVICE}/script/model/unsent.py",
+        f"{SERVER}/storage/result_files.py",
     ],
 }
 EQUIVALENT_MUTANTS = Path(__file__).with_name("equivalent_mutants")
