@@ -82,6 +82,7 @@ def test_ends_with_a_server_that_is_killed(tmp_path: Path) -> None:
     status = json.loads(last.removeprefix(b"data: "))["status"]
     assert status["state"] == "stopped"
     assert "killed" in status["reason"]
+    assert not (server.out / "dashboard.html").exists()  # a different run may have taken over
 
 
 @pytest.mark.long

@@ -43,7 +43,7 @@ def main(link: socket.socket, listener: socket.socket) -> None:
     with server.serving(listener):
         run.follow()
         try:
-            if directory is not None and not run.has_lost_directory:
+            if directory is not None and run.owns_directory:
                 write_dashboard(directory)
                 # From here on, the SIGTERM of `Dashboard.hurry` may end the wait for a browser.
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)

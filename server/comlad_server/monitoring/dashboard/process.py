@@ -204,9 +204,9 @@ class RunLink:
         self.is_over.set()
 
     @property
-    def has_lost_directory(self) -> bool:
-        """True if the run has ended because its directory was moved or replaced."""
-        return not self._state.get("is_ours", True)
+    def owns_directory(self) -> bool:
+        """True if the run still had its directory at its end. A killed run cannot confirm that."""
+        return bool(self._state.get("is_ours", False))
 
     def is_healthy(self) -> bool:
         return bool(self._fetch_state()["is_healthy"])
