@@ -8,12 +8,17 @@ ROUNDS ?= 100
 TORCH ?= 2.16.0
 # An additional index for PyTorch. https://download.pytorch.org/whl/cpu has the small CPU builds.
 TORCH_INDEX ?=
-FROM_TORCH_INDEX := $(addprefix --extra-index-url ,$(TORCH_INDEX))
+# Like pip, take each package from the index that has the right version.
+FROM_TORCH_INDEX := $(addprefix --index-strategy unsafe-best-match --index ,$(TORCH_INDEX))
 FLWR ?= 1.47.0
 NVFLARE ?= 2.9.0
 # The tested versions of all packages except PyTorch. make CONSTRAINTS= installs the newest ones.
 CONSTRAINTS ?= constraints.txt
-INSTALL := -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
+PINS := $(addprefix --constraint ,$(CONSTRAINTS))
+INSTALL := -m pip install --quiet $(PINS)
+# The optional environments use the uv in .venv, which downloads and unpacks a package only once.
+UV_INSTALL := $(BIN)/uv pip install --quiet --python
+TORCH_PACKAGES := $(PINS) --group pretrained torch==$(TORCH) $(FROM_TORCH_INDEX)
 TESTS ?= tests
 SEEDS ?= 20000
 COMMIT ?= HEAD
@@ -105,8 +110,7 @@ constraints: $(VENV)/.python
 	  $(addprefix --group ,dev checks docs release pretrained) $(if $(UPGRADE),--upgrade) \
 	  --custom-compile-command "make constraints" --output-file constraints.txt
 
-dist: $(VENV)/.python
-	$(BIN)/python $(INSTALL) --group release
+dist: $(VENV)/.release
 	rm -rf dist
 	$(BIN)/python -m build
 	$(BIN)/twine check --strict dist/*
@@ -167,7 +171,7 @@ else
 endif
 
 # uv sync removes the packages that it was not asked for. A missing program repeats its installation.
-$(BIN)/pytest $(BIN)/pre-commit $(BIN)/torchrun:
+$(BIN)/pytest $(BIN)/pre-commit $(BIN)/torchrun $(BIN)/twine:
 
 $(VENV)/.python: $(BIN)/pip
 	$(BIN)/python -m pip install --quiet --upgrade "pip>=25.1"
@@ -187,39 +191,44 @@ $(VENV)/.checks: $(VENV)/.dev $(BIN)/pre-commit
 	@touch $@
 
 $(VENV)/.torch: $(VENV)/.dev $(BIN)/torchrun
-	$(BIN)/python $(INSTALL) --group pretrained torch==$(TORCH) $(FROM_TORCH_INDEX)
+	$(UV_INSTALL) $(VENV) $(TORCH_PACKAGES)
+	@touch $@
+
+# Fill uv's cache without changing .venv, so that the download can overlap with other work.
+$(VENV)/.torch-download: $(VENV)/.lab
+	$(UV_INSTALL) $(VENV) $(TORCH_PACKAGES) --target $@.tmp
+	rm -rf $@.tmp
 	@touch $@
 
 # The installers are not pinned, because users have their newest versions.
-$(VENV)/.installers: $(VENV)/.dev
-	$(BIN)/python $(INSTALL) --group installers
+$(VENV)/.release: $(VENV)/.lab $(BIN)/twine
+	$(UV_INSTALL) $(VENV) $(PINS) --group release --group installers
 	@touch $@
 
 $(VENV)/.examples: $(VENV)/.torch
-	$(BIN)/python $(INSTALL) --group examples
+	$(UV_INSTALL) $(VENV) $(PINS) --group examples
 	@touch $@
 
 # Flower's dependencies conflict with the versions in .venv.
-$(VENV)-flower/.installed: $(SOURCES)
-	$(PYTHON) -m venv $(VENV)-flower
-	$(VENV)-flower/bin/python -m pip install --quiet --editable ".[flower]" \
-	  "flwr[simulation]==$(FLWR)" pytest pytest-timeout
+$(VENV)-flower/.installed: $(SOURCES) | $(VENV)/.lab
+	$(PYTHON) -m venv --without-pip $(VENV)-flower
+	$(UV_INSTALL) $(VENV)-flower --editable ".[flower]" "flwr[simulation]==$(FLWR)" \
+	  pytest pytest-timeout
 	@touch $@
 
 $(VENV)-flower/.nvflare: $(VENV)-flower/.installed
-	$(VENV)-flower/bin/python -m pip install --quiet nvflare==$(NVFLARE)
+	$(UV_INSTALL) $(VENV)-flower nvflare==$(NVFLARE)
 	@touch $@
 
 # The oldest supported versions, to simulate other hosts. PyTorch 2.9 needs Python 3.14.
-$(VENV)-oldest/.numpy:
-	$(PYTHON) -m venv $(VENV)-oldest
-	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile \
-	  msgspec protobuf psutil scikit-learn tomli-w xxhash \
+$(VENV)-oldest/.numpy: | $(VENV)/.lab
+	$(PYTHON) -m venv --without-pip $(VENV)-oldest
+	$(UV_INSTALL) $(VENV)-oldest msgspec protobuf psutil scikit-learn tomli-w xxhash \
 	  "numpy==2.3.2; python_version == '3.14'" "numpy==2.5.2; python_version == '3.15'"
 	@touch $@
 
 $(VENV)-oldest/.torch: $(VENV)-oldest/.numpy
-	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile safetensors torch==2.9.0
+	$(UV_INSTALL) $(VENV)-oldest safetensors torch==2.9.0
 	@touch $@
 
 .venv-arm64/.installed .venv-windows/.installed: .venv-%/.installed: \
@@ -227,18 +236,17 @@ $(VENV)-oldest/.torch: $(VENV)-oldest/.numpy
 	PATH="$(abspath $(BIN)):$$PATH" tests/integration/platforms/install.sh $*
 	@touch $@
 
-$(VENV)-docs/.installed: $(VENV)/.python pyproject.toml $(CONSTRAINTS)
-	$(PYTHON) -m venv $(VENV)-docs
-	$(VENV)-docs/bin/python -m pip install --quiet --upgrade "pip>=25.1"
-	$(VENV)-docs/bin/python $(INSTALL) --group docs
+$(VENV)-docs/.installed: $(VENV)/.lab
+	$(PYTHON) -m venv --without-pip $(VENV)-docs
+	$(UV_INSTALL) $(VENV)-docs $(PINS) --group docs
 	@touch $@
 
 # Skip ByzFL's dependencies, which only its plots and its benchmark need.
 $(VENV)/.bench: $(VENV)/.torch
-	$(BIN)/python -m pip install --quiet --no-deps --group byzfl
+	$(UV_INSTALL) $(VENV) --no-deps --group byzfl
 	@touch $@
 
 # The comparison with Flower runs in Flower's environment.
-$(VENV)/.flower: $(VENV)/.python $(VENV)-flower/.installed
-	$(VENV)-flower/bin/python -m pip install --quiet scikit-learn
+$(VENV)/.flower: $(VENV)-flower/.installed
+	$(UV_INSTALL) $(VENV)-flower scikit-learn
 	@touch $@
