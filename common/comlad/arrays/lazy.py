@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.arrays.blocks import blocks
-from comlad.system.allocator import can_drop_pages, drop_pages
+from comlad.system.allocator import drop_pages
 
 # This size keeps the operands in the CPU cache, and makes Python's overhead per block negligible.
 _BLOCK_VALUES = 2**17
@@ -115,12 +115,11 @@ def unmap_pages(vector: NDArray[Any]) -> None:
 
 
 def _read_only_file(vector: NDArray[Any]) -> mmap.mmap | None:
-    """The file that a vector maps; None if there is none, or if the system cannot unmap pages."""
+    """The file that a vector maps; None if there is none, or if it is writable."""
     source = vector.base
     if not isinstance(source, np.memmap) or source.mode != "r":
         return None
-    is_supported = isinstance(source.base, mmap.mmap) and can_drop_pages()
-    return source.base if is_supported else None  # type: ignore[return-value]
+    return source.base if isinstance(source.base, mmap.mmap) else None
 
 
 def _read_mapped(vector: NDArray[Any], file: mmap.mmap, block: slice) -> NDArray[Any]:

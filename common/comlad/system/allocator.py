@@ -93,10 +93,6 @@ def map_temporary_file(directory: Path, size: int) -> mmap.mmap:
         return mmap.mmap(file.fileno(), size)
 
 
-def can_drop_pages() -> bool:
-    return hasattr(mmap, "MADV_DONTNEED")
-
-
 def drop_pages(file: mmap.mmap, *start_and_length: int) -> None:
     """Remove the pages of a mapped file from memory until they are read again, if possible."""
     with suppress(AttributeError, OSError):
