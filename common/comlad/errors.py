@@ -229,11 +229,9 @@ def brief(value: object) -> str:
     if isinstance(shape, tuple) and shape:
         return f"an array of shape {tuple(shape)}"
 
-    formatter = reprlib.Repr()
-    formatter.maxlevel = 3
-    formatter.maxlist = 10
-    formatter.maxstring = _MAX_VALUE_LENGTH
-    formatter.maxother = _MAX_VALUE_LENGTH
+    formatter = reprlib.Repr(
+        maxlevel=3, maxlist=10, maxstring=_MAX_VALUE_LENGTH, maxother=_MAX_VALUE_LENGTH
+    )
     try:
         text = formatter.repr(value)
     except ValueError:  # Python refuses to format an integer with thousands of digits

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted
 from comlad.algorithms.aggregation import Aggregation, Aggregator, UsesTrustedDevice
-from comlad.arrays.tensors import BUFFERS
+from comlad.arrays.tensors import BUFFERS, is_torch
 from comlad.config.checks import install_advice, require
 from comlad.errors import ConfigError, MessageError, Notice, log_notice
 
@@ -189,7 +189,7 @@ def _to_builtin(number: float | None) -> Any:
 
 def _to_type_of(template: Any, array: NDArray[Any]) -> Any:
     """Convert an array to a tensor if the template is a PyTorch tensor."""
-    if hasattr(template, "new_tensor"):
+    if is_torch(template):
         return template.new_tensor(array)
     return np.asarray(array)
 

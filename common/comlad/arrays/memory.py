@@ -16,6 +16,7 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from comlad.arrays.blocks import blocks
 from comlad.errors import Notice, log_notice
 from comlad.system.allocator import MAX_KEPT_BYTES, drop_pages, map_temporary_file
 
@@ -95,14 +96,10 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
         indices: The positions to replace, shape (k,).
         values: The new values at these positions, shape (k,).
     """
-    if vector.nbytes < MAX_KEPT_BYTES:
-        copy = vector.copy()
-        copy[indices] = values
-        return copy
-
-    copy = pooled(vector)
+    is_pooled = is_large(vector.size, vector.dtype)
+    copy = pooled(vector) if is_pooled else vector.copy()
     copy[indices] = values
-    copy.flags.writeable = False
+    copy.flags.writeable = not is_pooled
     return copy
 
 
@@ -198,8 +195,7 @@ def spooled(vector: NDArray[Any]) -> NDArray[Any]:
 
     # Copy in parts, so that the whole copy is never in memory.
     copy = np.frombuffer(reserve(vector.nbytes), vector.dtype)
-    for start in range(0, len(vector), _MIN_SPOOLED_BYTES):
-        part = slice(start, start + _MIN_SPOOLED_BYTES)
+    for part in blocks(len(vector), _MIN_SPOOLED_BYTES):
         copy[part] = vector[part]
         release(copy)
     return copy

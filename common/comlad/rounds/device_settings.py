@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cache
-from math import comb, inf
+from math import ceil, comb, inf
 from typing import Literal
 
 from comlad.algorithms.aggregation import (
@@ -281,7 +281,7 @@ class Devices(Validated):
     @property
     def byzantine_per_round(self) -> int:
         """The mean number of Byzantine updates in a round, rounded up but kept a minority."""
-        mean = _ceil_divide(self.byzantine_count * self.participants, self.member_count)
+        mean = ceil(Fraction(self.byzantine_count * self.participants, self.member_count))
         return min(mean, max(self._minority, 1))
 
     @property
@@ -463,7 +463,3 @@ def _draw_counts(pool: int, f: int, drawn: int) -> Iterator[tuple[int, int]]:
         # The ratio of consecutive counts is much faster than `comb`, and every pool needs them.
         draw_count *= k * (pool - f - drawn + k)
         draw_count //= (f - k + 1) * (drawn - k + 1)
-
-
-def _ceil_divide(numerator: int, denominator: int) -> int:
-    return (numerator + denominator - 1) // denominator

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import batched
 
 from comlad.config.checks import require
 from comlad.errors import ConfigError
@@ -103,10 +104,6 @@ def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Grou
     everyone = frozenset(devices.members)
     is_redrawn = devices.redraw and devices.byzantine_count > 0
     byzantine = everyone if is_redrawn else byzantine_devices(devices, seed)
-    honest_groups = _chunks(sorted(everyone - byzantine), per_process)
-    byzantine_groups = _chunks(sorted(byzantine & everyone), per_process)
-    return honest_groups, byzantine_groups
-
-
-def _chunks(ids: list[int], size: int) -> _Groups:
-    return tuple(tuple(ids[start : start + size]) for start in range(0, len(ids), size))
+    honest_groups = batched(sorted(everyone - byzantine), per_process, strict=False)
+    byzantine_groups = batched(sorted(byzantine & everyone), per_process, strict=False)
+    return tuple(honest_groups), tuple(byzantine_groups)

@@ -31,6 +31,7 @@ from comlad.algorithms.aggregation._copies import (
     select_weights,
     total_weight,
 )
+from comlad.arrays.blocks import blocks
 from comlad.errors import ConfigError, ErrorCode
 
 # Block sizes that keep temporary arrays in the cache.
@@ -226,9 +227,8 @@ def norms(vectors: Matrix) -> Floats:
     """‖x_i‖₂ of all rows, shape (n,); accurate even if the squared_norms overflow or underflow."""
     with np.errstate(over="ignore", under="ignore"):
         if isinstance(vectors, Rows):
-            width = _block_columns(vectors)
-            starts = range(0, vectors.shape[1], width)
-            block_norms = [norms(vectors[:, start : start + width]) for start in starts]
+            column_blocks = blocks(vectors.shape[1], _block_columns(vectors))
+            block_norms = [norms(vectors[:, columns]) for columns in column_blocks]
             return np.asarray(np.hypot.reduce(block_norms))
 
         squared_norms = np.einsum("ij,ij->i", vectors, vectors, dtype=np.float64)

@@ -14,6 +14,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from comlad.algorithms.aggregation._blocks import Floats, Indices, Vectors, weighted_sum
 from comlad.algorithms.aggregation._copies import first_copies, total_weight
+from comlad.arrays.memory import read_only
 from comlad.arrays.named_tensors import NO_MODEL, NamedTensors, TensorSource, unavailable_tensors
 from comlad.config.fields import Validated
 from comlad.errors import ConfigError
@@ -445,8 +446,7 @@ def states_from_arrays(arrays: _Arrays) -> States:
     """The read-only state of each device by ID, from the result of `states_to_arrays`."""
     if "states" not in arrays:
         return {}
-    rows = arrays["states"].view()
-    rows.flags.writeable = False
+    rows = read_only(arrays["states"])
     return dict(zip(arrays["devices"].tolist(), rows, strict=True))
 
 

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.arrays.blocks import blocks
 from comlad.errors import ConfigError, MessageError
 from comlad.plugins.capabilities import Capabilities, need, promise, shortcut
 
@@ -380,11 +381,9 @@ def compress_all(
         return list(map(compressor.compress, vectors, draws, strict=True))
 
     compress_batch = cast("Any", compressor).compress_batch
-    batch_size = max(_BATCH_COORDINATES // len(vectors[0]), 1)
     payloads: list[Payload] = []
-    for start in range(0, len(vectors), batch_size):
-        end = start + batch_size
-        payloads.extend(compress_batch(vectors[start:end], draws[start:end]))
+    for batch in blocks(len(vectors), _BATCH_COORDINATES // len(vectors[0])):
+        payloads.extend(compress_batch(vectors[batch], draws[batch]))
     return payloads
 
 
