@@ -45,6 +45,8 @@ def unknown_name_error(
     name: str,
     known: Iterable[str],
     table: str = "",
+    *,
+    key: str = "",
 ) -> ConfigError:
     """Build the error for an unknown name, with a suggestion.
 
@@ -57,8 +59,9 @@ def unknown_name_error(
         name: The name that the user wrote.
         known: The names that are valid in its place.
         table: The table that contains an unknown key.
+        key: The key of the error. It defaults to the unknown key or option, or else to "kind".
     """
-    key = name if category in ("key", "option") else "kind"
+    key = key or (name if category in ("key", "option") else "kind")
     full_name = f"{table}.{name}" if table else name
     if replacement := REMOVED.get((category, full_name)):
         return _removal_error(category, name, replacement, key=key)

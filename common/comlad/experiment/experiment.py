@@ -418,6 +418,4 @@ class Experiment:
 
 
 def _without(counts: Mapping[int, int], devices: Collection[int]) -> Mapping[int, int]:
-    if not devices:
-        return counts
     return {device: count for device, count in counts.items() if device not in devices}

@@ -127,9 +127,7 @@ def _parts(value: Any) -> tuple[Any, ...]:  # noqa: PLR0911 (one case for each k
 
 def _function_parts(function: FunctionType) -> Iterator[Any]:
     yield function.__code__
-    for cell in function.__closure__ or ():  # a library's decorator keeps the user's function here
-        with suppress(ValueError):  # the variable has no value yet
-            yield cell.cell_contents
+    yield from enclosed_values(function)  # a library's decorator keeps the user's function here
     if _is_installed(function.__globals__.get("__name__", "")):
         return
 
@@ -141,6 +139,13 @@ def _function_parts(function: FunctionType) -> Iterator[Any]:
         if isinstance(value, ModuleType) and not _is_installed(value.__name__):
             # Include attributes such as settings.WIDTH, which a notebook may have assigned.
             yield tuple(vars(value).get(attribute) for attribute in function.__code__.co_names)
+
+
+def enclosed_values(function: FunctionType) -> Iterator[object]:
+    """The values of the variables in a function's closure."""
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # the variable has no value yet
+            yield cell.cell_contents
 
 
 def _global_names(code: CodeType) -> Iterator[str]:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from comlad.plugins.files import reloaded_class
+from comlad.plugins.live_functions import enclosed_values
 
 _OWN_PACKAGES = ("comlad", "comlad_server")
 _PICKLE_PROTOCOL = 5  # passes arrays without a copy
@@ -167,14 +168,8 @@ def _shared_values(cls: type) -> dict[Variable, object]:
             values[Variable(f"an argument of {function.__name__}", function.__module__)] = defaults
         if function.__closure__ or vars(function):
             variable = Variable(f"a variable of {function.__qualname__}", function.__module__)
-            values[variable] = (*_enclosed_values(function), *vars(function).values())
+            values[variable] = (*enclosed_values(function), *vars(function).values())
     return values
-
-
-def _enclosed_values(function: FunctionType) -> Iterator[object]:
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # the variable has no value yet
-            yield cell.cell_contents
 
 
 def _attributes(plugin: object) -> dict[str, object]:
@@ -230,7 +225,7 @@ class _StatePickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, FunctionType):
-            return int, (id(value),), list(_enclosed_values(value))
+            return int, (id(value),), list(enclosed_values(value))
         try:
             return value.__reduce_ex__(_PICKLE_PROTOCOL)
         except Exception:  # for example a lock or an open file

@@ -225,9 +225,7 @@ class Trigger(Validated):
             elif column in names:
                 indices.append(names.index(column))
             else:
-                error = unknown_name_error("column", column, names)
-                error.key = "columns"
-                raise error
+                raise unknown_name_error("column", column, names, key="columns")
         return indices
 
 

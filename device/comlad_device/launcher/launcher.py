@@ -12,7 +12,7 @@ from comlad.config.arguments import format_ids
 from comlad.errors import ConfigError
 from comlad.rounds.stages.failure import Failure
 from comlad.system.programs import find_program
-from comlad_device.launcher.process import ScriptError, ScriptProcess
+from comlad_device.launcher.process import ScriptError, ScriptProcess, new_failure
 
 
 def identity_variables(devices: Sequence[int], device_count: int) -> dict[str, str]:
@@ -57,7 +57,7 @@ class ScriptLauncher:
         self.current: ScriptProcess | None = None
         self._watched: ScriptProcess | None = None  # the script whose exit completes `failure`
         self.join_options: dict[str, Any] = {}
-        self.failure = _new_failure()
+        self.failure = new_failure()
 
     def check_command(self) -> None:
         """Raise ConfigError now if a later `start` would not find the program."""
@@ -105,12 +105,12 @@ class ScriptLauncher:
                 self.current.wait()
         finally:
             self.current = None
-            self.failure = _new_failure()
+            self.failure = new_failure()
 
     def stop(self, reason: str) -> None:
         """End the script after a failure; see `ScriptProcess.stop`."""
         self._end_current(reason)
-        self.failure = _new_failure()
+        self.failure = new_failure()
 
     def close(self) -> None:
         """Start no further script, and never kill the current one, which has been told to exit."""
@@ -141,9 +141,3 @@ class ScriptLauncher:
     def _report_failure(self, script: ScriptProcess, failure: Future[str]) -> None:
         if script is self._watched:
             self.failure.set_result(failure.result())
-
-
-def _new_failure() -> Future[str]:
-    failure: Future[str] = Future()
-    failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
-    return failure

@@ -88,8 +88,7 @@ class ScriptProcess:
         **options: Any,
     ) -> None:
         # Completes with the reason if the script leaves before it has the final model.
-        self.failure: Future[str] = Future()
-        self.failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
+        self.failure: Future[str] = new_failure()
         self.reports = FailureReports(shares_errors=shares_errors)
         self.version = ""  # known after `join_options`
         self._listener, invitation = listen()
@@ -548,6 +547,13 @@ class ScriptProcess:
         if not is_expected and not self.failure.done():
             self.failure.set_result(reason)
         self._inbox.put(None)
+
+
+def new_failure() -> Future[str]:
+    """A future for the reason of a script's failure, which a waiting task cannot cancel."""
+    failure: Future[str] = Future()
+    failure.set_running_or_notify_cancel()
+    return failure
 
 
 def log_late_attacker_failure(reason: str) -> None:

@@ -85,7 +85,9 @@ def test_the_rows_must_fit_the_samples(dataset: Arrays) -> None:
 
 def test_has_the_format_of_a_local_copy() -> None:
     scales = Scales(np.array([1.0, 2, 3]), np.array([4.0, 5, 6]))
-    copy_format = CopyFormat("y", "site", ("no", "yes"), scales, Scales.single(7.0, 8.0))
+    copy_format = CopyFormat(
+        "y", "site", ("no", "yes"), scales, Scales(np.array([7.0]), np.array([8.0]))
+    )
     digests = DatasetDigest(1, b"a" * 32), DatasetDigest(2, b"b" * 32)
 
     index = sent(DatasetIndex(ROWS, {}, *digests, copy_format))
