@@ -7,8 +7,8 @@ computation. A thread therefore reads the signals from the interpreter's wakeup 
 import os
 import signal
 import socket
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cache
 from threading import Event, Lock, Thread, Timer, current_thread, local, main_thread
 
@@ -30,27 +30,30 @@ _STDERR = 2
 POSTPONE_EXIT = Lock()
 
 
-@contextmanager
-def handle_signals(handler: Callable[[int], object] = lambda _: None) -> Iterator[None]:
+def handle_signals(
+    handler: Callable[[int], object] = lambda _: None,
+) -> AbstractContextManager[None]:
     """Call `handler` with the signal number on SIGINT, SIGTERM and SIGHUP inside the block.
 
     Under nohup, SIGHUP stays ignored. Outside the main thread, this does nothing.
     """
-    if current_thread() is not main_thread():  # only the main thread can handle signals
-        yield
-        return
+    if current_thread() is main_thread():
+        accept_sigterm()
+    return replacing_handlers(_NAMES, handler)
 
-    accept_sigterm()
-    previous_handlers = {}
-    for number in _SIGNALS:
-        is_under_nohup = number.name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN
-        if not is_under_nohup:
-            previous_handlers[number] = signal.signal(number, lambda received, _: handler(received))
-    try:
+
+@contextmanager
+def replacing_handlers(names: Collection[str], handler: Callable[[int], object]) -> Iterator[None]:
+    """Like `handle_signals`, for those of the named signals that this system has."""
+    with ExitStack() as stack:
+        for number in signal.Signals:
+            if number.name not in names or current_thread() is not main_thread():
+                continue
+            is_under_nohup = number.name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN
+            if not is_under_nohup:
+                previous = signal.signal(number, lambda received, _: handler(received))
+                stack.callback(signal.signal, number, previous)
         yield
-    finally:
-        for number, previous in previous_handlers.items():
-            signal.signal(number, previous)
 
 
 @contextmanager

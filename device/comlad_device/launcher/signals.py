@@ -18,13 +18,14 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from queue import SimpleQueue
-from threading import Event, Thread, current_thread, main_thread
+from threading import Event, Thread
 
 import psutil
 
 from comlad.system.programs import OWN_GROUP, SIGNAL_POLL_S, accept_sigterm
+from comlad.system.signals import replacing_handlers
 from comlad.system.watchdog import end_marked_processes, marked_processes
 from comlad_device import INTERRUPTED
 from comlad_device.launcher.launcher import ScriptLauncher
@@ -67,7 +68,7 @@ class SignalForwarder:
         with ExitStack() as stack:
             canary = _Canary()
             stack.callback(canary.close)
-            stack.enter_context(_queueing(self._received, _TERMINATIONS + _WARNINGS))
+            stack.enter_context(replacing_handlers(_TERMINATIONS + _WARNINGS, self._enqueue))
             accept_sigterm()
             Thread(target=self._forward_all, args=[canary], daemon=True).start()
             try:
@@ -76,6 +77,9 @@ class SignalForwarder:
                 while self._scripts.is_closed and not self._script_has_ended.is_set():
                     self._script_has_ended.wait(SIGNAL_POLL_S)
                 self._received.put(None)
+
+    def _enqueue(self, number: int) -> None:
+        self._received.put(signal.Signals(number))
 
     def _forward_all(self, canary: _Canary) -> None:
         while (number := self._received.get()) is not None:
@@ -157,23 +161,7 @@ class _Canary:
         return None
 
 
-@contextmanager
-def ignoring_signals(*, terminations: bool) -> Iterator[None]:
+def ignoring_signals(*, terminations: bool) -> AbstractContextManager[None]:
     """Survive warnings, and optionally terminations, in a device that has started no script."""
     names = _WARNINGS + _TERMINATIONS if terminations else _WARNINGS
-    with _queueing(SimpleQueue(), names):
-        yield
-
-
-@contextmanager
-def _queueing(queue: SimpleQueue[signal.Signals | None], names: Sequence[str]) -> Iterator[None]:
-    """Put these signals into a queue during the block. Under nohup, SIGHUP stays ignored."""
-    with ExitStack() as stack:
-        for number in signal.Signals:
-            if number.name not in names or current_thread() is not main_thread():
-                continue
-            if number.name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN:
-                continue
-            previous = signal.signal(number, lambda each, _: queue.put(signal.Signals(each)))
-            stack.callback(signal.signal, number, previous)
-        yield
+    return replacing_handlers(names, lambda _: None)
