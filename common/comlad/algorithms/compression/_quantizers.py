@@ -15,7 +15,6 @@ Communication-Efficient Distributed Training: Compressive and Cyclic Gradient Co
 
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from dataclasses import dataclass
 from math import copysign, inf, isfinite, log, nan, sqrt
 from typing import Annotated, Any, ClassVar, Literal
@@ -28,8 +27,6 @@ from comlad.algorithms.compression._interface import (
     CompressorCapabilities,
     Draws,
     Indices,
-    Masks,
-    Message,
     Payload,
     Preserved,
     alpha_from_delta,
@@ -63,8 +60,6 @@ class Quantizer(Validated, ABC):
 
     __slots__ = ()
 
-    capabilities = CompressorCapabilities(reads_batches=True)
-
     @abstractmethod
     def _bits(self, dimension: int) -> int:
         """Return the number of bits in the payload of a vector, including any scales."""
@@ -88,18 +83,12 @@ class Quantizer(Validated, ABC):
             MessageError: `values` has the wrong size or an invalid encoding, or `indices` is not
                 empty.
         """
-        return self.read_batch([(values, indices)], dimension, [mask])[0]
-
-    def read_batch(self, sent: Sequence[Message], dimension: int, masks: Masks) -> list[Payload]:
         expected_size = self.max_bytes(dimension)
-        payloads = []
-        for values, indices in sent:
-            if len(values) != expected_size:
-                raise wrong_size("values", len(values), expected_size)
-            if indices:
-                raise wrong_size("indices", len(indices), 0)
-            payloads.append(Payload(self._read_values(values, dimension), values))
-        return payloads
+        if len(values) != expected_size:
+            raise wrong_size("values", len(values), expected_size)
+        if indices:
+            raise wrong_size("indices", len(indices), 0)
+        return Payload(self._read_values(values, dimension), values)
 
     def max_bytes(self, dimension: int) -> int:
         return ceil_div(self._bits(dimension), 8)
