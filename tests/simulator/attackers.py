@@ -11,8 +11,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import NamedTuple
 
+from support.reply_samples import DECLINED
+
 from comlad.v1 import training_pb2 as pb
-from comlad.wire.control import DECLINED, WORKING
+from comlad.wire.control import WORKING
 from comlad.wire.diagnostics import is_diagnostics, is_utilization
 from comlad_server.training.inbox import ends_reply
 from simulator.delays import STAY_AWAY_AT_RESUME, TRICKLE_FINAL_MODEL, Delays

@@ -8,6 +8,7 @@ from typing import Any
 from comlad.algorithms.coding import Cyclic
 from comlad.algorithms.compression import Payload
 from comlad.rounds.plan import Assignment, RoundPlan
+from comlad.v1 import training_pb2 as pb
 from comlad.wire.arrays import encode_dataset
 from comlad.wire.control import parse_response
 from comlad.wire.replies import encode_reply, reply_messages
@@ -19,6 +20,8 @@ from support.samples import FLOAT64, small
 
 # `small`, prepared only once for the same assignments. A test must not change the result.
 shared_run = cache(small)
+# A Declined message without a reason.
+DECLINED = pb.TrainRequest(declined=pb.Declined()).SerializeToString()
 
 
 def reply_to(plan: RoundPlan | Assignment, payloads: Sequence[Payload | None]) -> bytes:

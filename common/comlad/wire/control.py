@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
+from comlad.algorithms.aggregation import is_sample_count
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.rounds.arithmetic import Arithmetic
 from comlad.rounds.evaluation import MetricReport
@@ -20,11 +21,7 @@ PROTOCOL = 6
 # The size limit of a Join or Ready message. It is enough for half a million device ids.
 MAX_JOIN_BYTES = 2**21
 PROCESS_KEY_BYTES = 16
-# The serialized messages that have no fields.
 WORKING = pb.TrainRequest(working=pb.Working()).SerializeToString()
-DECLINED = pb.TrainRequest(declined=pb.Declined()).SerializeToString()
-# The largest sample count. Larger integers are not exact in float64 or in most JSON parsers.
-_MAX_SAMPLES = 2**53
 _SHA256_BYTES = 32
 _MAX_METRICS = 32
 _MAX_NAME_BYTES = 64
@@ -157,7 +154,7 @@ def _parse_samples(counts: Sequence[int], slots: int, *, is_required: bool) -> t
     if counts or is_required:
         require_size(key, len(counts), slots, unit="entries")
     for count in counts:
-        if not 1 <= count <= _MAX_SAMPLES:
+        if not is_sample_count(count):
             raise MessageError(f"{key} must be from 1 to 2^53, but contains {count}", key=key)
     return tuple(counts)
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.arrays.memory import read_only
 from comlad.errors import MessageError
 from comlad.problems import Arrays
 from comlad.problems.datasets import CopyFormat, Scales
@@ -180,10 +181,8 @@ def _sample_count(arrays: Arrays) -> int:
 
 
 def _take(arrays: Arrays, positions: NDArray[Any]) -> Arrays:
-    samples = {name: arrays[name][positions] for name in SAMPLE_ARRAYS}
-    for array in samples.values():
-        array.flags.writeable = False  # like the arrays of a download
-    return samples
+    # The arrays are read-only, like those of a download.
+    return {name: read_only(arrays[name][positions]) for name in SAMPLE_ARRAYS}
 
 
 def _malformed(reason: str) -> MessageError:

@@ -10,10 +10,8 @@ from typing import NamedTuple
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad.wire.pieces import field_head, parse_event
+from comlad.wire.pieces import parse_event, starts_with_event
 
-_DIAGNOSTICS_TAG = field_head(pb.TrainRequest.DIAGNOSTICS_FIELD_NUMBER, size=0)[:-1]
-_UTILIZATION_TAG = field_head(pb.TrainRequest.UTILIZATION_FIELD_NUMBER, size=0)[:-1]
 _MAX_BYTES = 32  # of either message
 # A longer period is implausible, and could make a sum of periods overflow.
 _MAX_ELAPSED_S = 1e9
@@ -35,7 +33,7 @@ def encode_diagnostics(diagnostics: Diagnostics) -> bytes:
 
 def is_diagnostics(data: bytes) -> bool:
     """Return True if a serialized TrainRequest looks like a Diagnostics message."""
-    return len(data) <= _MAX_BYTES and data[: len(_DIAGNOSTICS_TAG)] == _DIAGNOSTICS_TAG
+    return len(data) <= _MAX_BYTES and starts_with_event(data, "diagnostics")
 
 
 def parse_diagnostics(data: bytes) -> Diagnostics:
@@ -72,7 +70,7 @@ def encode_utilization(utilization: Utilization) -> bytes:
 
 def is_utilization(data: bytes) -> bool:
     """Return True if a serialized TrainRequest looks like a Utilization message."""
-    return len(data) <= _MAX_BYTES and data[: len(_UTILIZATION_TAG)] == _UTILIZATION_TAG
+    return len(data) <= _MAX_BYTES and starts_with_event(data, "utilization")
 
 
 def parse_utilization(data: bytes) -> Utilization:

@@ -12,7 +12,7 @@ The compressed bytes depend on the build of zlib. Only the decoded arrays are th
 """
 
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from math import log2, prod
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.compression import Buffer
+from comlad.arrays.blocks import blocks
 from comlad.problems import Arrays
 from comlad.v1 import dataset_pb2 as pb
 from comlad.wire.pieces import as_field, total_size
@@ -72,7 +73,7 @@ class _Column(NamedTuple):
         """The bytes of the codes, shape (width, n), with the least significant ones first."""
         planes = np.empty((self.width, len(self.bits)), np.uint8)
         codes: NDArray[np.integer[Any]]
-        for part in _steps(len(self.bits)):
+        for part in blocks(len(self.bits), _STEP):
             if self.table is None:
                 codes = self.bits[part] - np.int64(self.offset).astype(self.bits.dtype)
             else:
@@ -197,7 +198,7 @@ def _tabulated(bits: _Bits) -> _Column:
     """A column with a table, or with the bit patterns as codes if too many of them differ."""
     max_length = min(len(bits) // _MIN_USES_PER_ENTRY, _MAX_TABLE_LENGTH)
     table = bits[:0]
-    for part in _steps(len(bits)):
+    for part in blocks(len(bits), _STEP):
         values = np.concatenate([table, bits[part]])
         values.sort()  # much faster than np.unique, which hashes integers
         table = values[np.append(True, values[1:] != values[:-1])]
@@ -244,7 +245,7 @@ def _decode_columns(
     for column, bits in zip(columns, matrix.T, strict=True):
         planes = [_inflate(views.of(plane), length) for plane in column.planes]
         table = np.frombuffer(column.table, unsigned)
-        for part in _steps(length):
+        for part in blocks(length, _STEP):
             codes = planes[-1][part].astype(unsigned)
             for plane in reversed(planes[:-1]):
                 codes <<= 8
@@ -297,11 +298,6 @@ def _sample(values: NDArray[Any]) -> NDArray[Any]:
         return values
     parts = np.array_split(values, _SAMPLE_WINDOWS)
     return np.concatenate([part[:_WINDOW_LENGTH] for part in parts])
-
-
-def _steps(length: int) -> Iterator[slice]:
-    for start in range(0, length, _STEP):
-        yield slice(start, start + _STEP)
 
 
 def _width_of(largest_code: int) -> int:

@@ -138,8 +138,8 @@ def parse_event(data: bytes, event: str, max_bytes: int) -> pb.TrainRequest:
 def starts_with_event(request: Buffer, event: str) -> bool:
     """Return True if a serialized TrainRequest starts with this event, such as "report"."""
     number = pb.TrainRequest.DESCRIPTOR.fields_by_name[event].number
-    tag = field_head(number, size=0)[:1]
-    return request[:1] == tag
+    tag = field_head(number, size=0)[:-1]
+    return request[: len(tag)] == tag
 
 
 def require_size(field: str, actual: int, *allowed: int, unit: str = "bytes") -> None:

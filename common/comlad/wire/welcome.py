@@ -11,7 +11,7 @@ from typing import Any
 
 from comlad.algorithms.attacks import Attack, ChecksDevices
 from comlad.algorithms.coding import CODINGS, Coding, possible_subsets
-from comlad.algorithms.compression import COMPRESSORS, Compressor, chain_compressors
+from comlad.algorithms.compression import COMPRESSORS, RUN_KEY_BYTES, Compressor, chain_compressors
 from comlad.algorithms.estimators import ESTIMATORS, Estimator
 from comlad.config.fields import read_fields
 from comlad.errors import ConfigError, MessageError
@@ -45,7 +45,6 @@ from comlad.wire.round_fields import decode_permutation
 from comlad.wire.run_id import UNRECORDED_RUN_ID, check_run_id
 
 _RANDOM_KEY_BYTES = 16
-_ROUND_ROBIN_KEY_BYTES = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +224,7 @@ def decode_welcome(
         raise MessageError(reason, key="Welcome.digest_subsets")
     check_run_id(message.run_id)
     require_size("Welcome.initial_key", len(message.initial_key), 0, _RANDOM_KEY_BYTES)
-    require_size("Welcome.round_robin_key", len(message.round_robin_key), 0, _ROUND_ROBIN_KEY_BYTES)
+    require_size("Welcome.round_robin_key", len(message.round_robin_key), 0, RUN_KEY_BYTES)
     if message.permutation:
         decode_permutation(message.permutation, message.device_count, "Welcome.permutation")
 

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 from support.connection_parts import parts_of
 from support.expected_errors import raises
-from support.reply_samples import reply_to
+from support.reply_samples import DECLINED, reply_to
 from support.samples import small, sparse_payload
 
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
-from comlad.wire.control import DECLINED, encode_report
+from comlad.wire.control import encode_report
 from comlad_server.coordinator import inputs
 from comlad_server.ledger.byte_count import MessagePart, OutgoingMessage
 from comlad_server.network.connections.assembly import Connections
