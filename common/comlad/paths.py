@@ -14,7 +14,7 @@ import shlex
 from collections.abc import Sequence
 from pathlib import PurePath, PurePosixPath, PureWindowsPath
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, brief
 
 # On Windows, a backslash separates directories, and a colon selects a drive or a data stream. The
 # rest are wildcards, the pipe, control characters, and surrogates, which UTF-8 cannot encode.
@@ -23,7 +23,6 @@ _FORBIDDEN_CHARACTER = re.compile(r'[\\:*?"<>|\x00-\x1f\x7f-\x9f\ud800-\udfff]')
 _RESERVED_NAME = re.compile(
     r"(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE
 )
-_MAX_QUOTED_LENGTH = 200
 # The characters that end a word or start a quotation in cmd.exe or in PowerShell.
 _SPECIAL_ON_WINDOWS = re.compile(r"[\s&|<>^(),;'\"]")
 
@@ -80,7 +79,7 @@ def peer_path(text: str, *, subject: str, fix: str, key: str = "") -> PurePosixP
     """
     if not _is_portable(text):
         problem = "must stay inside its directory, and be a valid name on both POSIX and Windows"
-        raise ConfigError(f"{subject} {text[:_MAX_QUOTED_LENGTH]!r} {problem}; {fix}", key=key)
+        raise ConfigError(f"{subject} {brief(text)} {problem}; {fix}", key=key)
     return PurePosixPath(text)
 
 

@@ -34,14 +34,13 @@ from comlad.arrays.named_tensors import NamedTensors
 from comlad.arrays.tensors import BUFFERS, is_buffer, total_size, views
 from comlad.config.checks import invalid_value_error, require
 from comlad.config.fields import Fraction, PositiveInt, Validated
-from comlad.errors import ConfigError, MessageError, Notice, RoundError
+from comlad.errors import ConfigError, MessageError, Notice, RoundError, brief
 
-__all__ = ["GlobalModel", "RobustAveraging", "check_buffers", "quoted", "read_array"]
+__all__ = ["GlobalModel", "RobustAveraging", "check_buffers", "read_array"]
 
 # The supported numpy dtype kinds.
 _FLOAT_KINDS = "f"
 _INTEGER_KINDS = "iub"
-_MAX_QUOTED_LENGTH = 200
 
 Arrays = Mapping[str, NDArray[Any]]
 Metrics = Mapping[str, int | float | list[int] | list[float]]
@@ -113,7 +112,7 @@ class GlobalModel:
         if missing := self._arrays.keys() - arrays.keys():
             raise MessageError(f"array {min(missing)!r} is missing", code="missing")
         if unknown := arrays.keys() - self._arrays.keys():
-            name = quoted(min(unknown))
+            name = brief(min(unknown))
             raise MessageError(f"array {name} is not in the global model", code="unknown-name")
 
         update = np.empty(total_size(self._parameters), self._dtype)
@@ -470,9 +469,9 @@ def read_array(name: str, sent: Any) -> NDArray[Any]:
 
     `numpy.load` would first allocate whatever size the header claims.
     """
-    subject = f"array {quoted(name)}"
+    subject = f"array {brief(name)}"
     if sent.stype != "numpy.ndarray":
-        message = f"{subject} is serialized as {quoted(sent.stype)}, expected 'numpy.ndarray'"
+        message = f"{subject} is serialized as {brief(sent.stype)}, expected 'numpy.ndarray'"
         raise MessageError(message, code="wrong-type")
 
     file = BytesIO(sent.data)
@@ -494,7 +493,7 @@ def read_array(name: str, sent: Any) -> NDArray[Any]:
             shape, dtype, buffer=sent.data, offset=header_size, order="F" if is_fortran else "C"
         )
     except Exception as error:  # the header is parsed as Python, which can fail in many ways
-        raise MessageError(f"{subject} is not a valid .npy file: {quoted(str(error))}") from error
+        raise MessageError(f"{subject} is not a valid .npy file: {brief(str(error))}") from error
 
 
 def check_buffers(buffers: str) -> None:
@@ -507,13 +506,6 @@ def check_buffers(buffers: str) -> None:
         ) from error
 
 
-def quoted(text: str) -> str:
-    """Quote, escape and truncate a client's text for a log line."""
-    if len(text) > _MAX_QUOTED_LENGTH:
-        text = f"{text[:_MAX_QUOTED_LENGTH]}…"
-    return repr(text)
-
-
 def _check_shape_and_dtype(name: str, sent: NDArray[Any], current: NDArray[Any]) -> None:
     """Raise MessageError unless an array has the shape and the kind of dtype of the global one."""
     if sent.shape != current.shape:
@@ -521,5 +513,5 @@ def _check_shape_and_dtype(name: str, sent: NDArray[Any], current: NDArray[Any])
         raise MessageError(message, code="wrong-size")
     allowed_kinds = _FLOAT_KINDS if current.dtype.kind in _FLOAT_KINDS else _INTEGER_KINDS
     if sent.dtype.kind not in allowed_kinds:
-        message = f"array {name!r} has dtype {quoted(str(sent.dtype))}, expected {current.dtype}"
+        message = f"array {name!r} has dtype {brief(str(sent.dtype))}, expected {current.dtype}"
         raise MessageError(message, code="wrong-type")

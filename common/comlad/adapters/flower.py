@@ -7,11 +7,11 @@ from typing import Any, Literal
 
 from numpy.random import Generator
 
-from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted, read_array
+from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers, read_array
 from comlad.algorithms.aggregation import Aggregation, Aggregator, tolerated_count
 from comlad.arrays.tensors import BUFFERS
 from comlad.config.checks import install_advice, require
-from comlad.errors import ConfigError, MessageError, Notice, log_notice
+from comlad.errors import ConfigError, MessageError, Notice, brief, log_notice
 
 try:
     from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -180,7 +180,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         for reply in replies:
             node = reply.metadata.src_node_id
             if reply.has_error():  # includes nodes that disconnected
-                averaging.warn_about(node, f"it failed with {quoted(str(reply.error.reason))}")
+                averaging.warn_about(node, f"it failed with {brief(str(reply.error.reason))}")
                 continue
             try:
                 self._accept(averaging, node, reply.content, is_training=is_training)

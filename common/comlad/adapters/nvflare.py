@@ -9,11 +9,11 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted
+from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers
 from comlad.algorithms.aggregation import Aggregation, Aggregator, UsesTrustedDevice
 from comlad.arrays.tensors import BUFFERS, is_torch
 from comlad.config.checks import install_advice, require
-from comlad.errors import ConfigError, MessageError, Notice, log_notice
+from comlad.errors import ConfigError, MessageError, Notice, brief, log_notice
 
 try:
     from nvflare.apis.dxo import from_shareable
@@ -202,7 +202,7 @@ def _arrays(params: object) -> dict[str, NDArray[Any]]:
     try:
         return {str(name): _array(value) for name, value in params.items()}
     except (TypeError, ValueError, RuntimeError) as error:
-        message = f"params must be arrays: {quoted(str(error))}"
+        message = f"params must be arrays: {brief(str(error))}"
         raise MessageError(message, key="params", code="wrong-type") from error
 
 
