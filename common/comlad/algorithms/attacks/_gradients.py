@@ -4,7 +4,17 @@ import numpy as np
 from numpy.random import Generator, Philox
 
 from comlad.algorithms.attacks._interface import Vector, View
+from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.problems import FiniteSumObjective, Objective
+
+
+def mean_gradient(
+    view: View, model: Vector, max_samples: int, rng: Generator | None = None
+) -> Vector:
+    """Estimate the gradient of the mean loss at a model, shape (Q,); see `subset_gradients`."""
+    objective = without_local_steps(view.full_objective)
+    gradients = subset_gradients(view, objective, model, max_samples, rng)
+    return np.asarray(gradients.mean(axis=0))
 
 
 def subset_gradients(

@@ -6,11 +6,10 @@ import numpy as np
 from numpy.random import Generator, Philox
 
 from comlad.algorithms.aggregation import Aggregation
-from comlad.algorithms.attacks._gradients import subset_gradients
+from comlad.algorithms.attacks._gradients import mean_gradient
 from comlad.algorithms.attacks._honest_vectors import unit
 from comlad.algorithms.attacks._interface import Vector, View
 from comlad.algorithms.attacks._optimal import Oppose, aggregator_effect
-from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.algorithms.attacks._strike import clipping_radius
 from comlad.algorithms.estimators import StateVectors
 from comlad.config.fields import PositiveInt
@@ -79,7 +78,6 @@ class MaxLoss(Oppose):
         """The update that locally maximizes the loss if the server averages, shape (Q,)."""
 
         def ascend() -> Vector:
-            objective = without_local_steps(view.full_objective)
             radius = clipping_radius(view)
             learning_rate = _learning_rate(view)
             rng = Generator(Philox(view.round))  # the same samples for all attackers
@@ -90,8 +88,8 @@ class MaxLoss(Oppose):
             for _ in range(_ITERATIONS):
                 mean = self._mean_with(view, repetitions * radius * direction)
                 model = view.model - learning_rate * mean
-                gradients = subset_gradients(view, objective, model, self.batch_size, rng)
-                direction = unit(direction - unit(gradients.mean(axis=0)))
+                gradient = mean_gradient(view, model, self.batch_size, rng)
+                direction = unit(direction - unit(gradient))
             return radius * direction
 
         key = (self, "update", *map(id, view.state.values()))

@@ -17,11 +17,11 @@ import numpy as np
 from numpy.random import Generator, Philox
 
 from comlad.algorithms.aggregation import Aggregation, Context, SharedMask, States
-from comlad.algorithms.attacks._gradients import subset_gradients
+from comlad.algorithms.attacks._gradients import mean_gradient
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.algorithms.attacks._line_search import maximize, refine
-from comlad.algorithms.attacks._poisoning import Backdoor, without_local_steps
+from comlad.algorithms.attacks._poisoning import Backdoor
 from comlad.algorithms.attacks._simulated import simulated
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.config.checks import error_context, require
@@ -235,9 +235,7 @@ class Oppose(SearchingAttack):
 
     def gradient(self, view: View) -> Vector:
         """Estimate the gradient of the mean loss at the global model, shape (Q,)."""
-        objective = without_local_steps(view.full_objective)
-        gradients = subset_gradients(view, objective, view.model, self.batch_size)
-        return np.asarray(gradients.mean(axis=0))
+        return mean_gradient(view, view.model, self.batch_size)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import numpy as np
 
 from comlad.algorithms.aggregation import NearestNeighborMixing
-from comlad.algorithms.attacks._gradients import subset_gradients
+from comlad.algorithms.attacks._gradients import mean_gradient
 from comlad.algorithms.attacks._honest_vectors import unit
 from comlad.algorithms.attacks._interface import Vector, View
 from comlad.algorithms.attacks._neighbors import farthest_neighbors
@@ -141,8 +141,7 @@ class PlannedDrift(Oppose):
 
     def _gradient_at(self, view: View, model: Vector) -> Vector:
         """The gradient of the mean loss, from the same samples throughout a round."""
-        objective = without_local_steps(view.full_objective)
-        return np.asarray(subset_gradients(view, objective, model, self.batch_size).mean(axis=0))
+        return mean_gradient(view, model, self.batch_size)
 
 
 def _quality_gradient(view: View, final: _Point) -> Vector:

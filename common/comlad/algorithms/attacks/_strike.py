@@ -4,11 +4,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.algorithms.attacks._gradients import subset_gradients
+from comlad.algorithms.attacks._gradients import mean_gradient
 from comlad.algorithms.attacks._honest_vectors import unit
 from comlad.algorithms.attacks._interface import Vector, View
 from comlad.algorithms.attacks._optimal import Oppose, aggregator_effect
-from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.algorithms.estimators import StateVectors
 from comlad.config.fields import NonNegativeInt
 
@@ -109,11 +108,8 @@ class _Forecast:
 
     def _uphill_after(self, update: Vector) -> Vector:
         """The direction of the gradient at the next model, if the attackers send this update."""
-        view = self._view
-        objective = without_local_steps(view.full_objective)
         model = self._model_without_attackers - self._own_coefficient * update
-        gradients = subset_gradients(view, objective, model, self._batch_size)
-        return unit(gradients.mean(axis=0))
+        return unit(mean_gradient(self._view, model, self._batch_size))
 
 
 def _step_coefficients(view: View) -> Vector:

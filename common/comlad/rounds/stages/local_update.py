@@ -92,7 +92,7 @@ class LocalUpdate:
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         rows = self._coded_gradients(batch, batch.model)
         gradients = [LocalGradient(batch.model, row, full_round=batch.full_round) for row in rows]
-        return gradients, _no_states(len(rows))
+        return gradients, [{}] * len(rows)  # there is no optimizer
 
     def start_in_background(self, batch: TaskBatch, states: Sequence[StateVectors]) -> bool:
         """Begin the work of a later call without waiting; return False if the stage cannot."""
@@ -251,8 +251,3 @@ class ModelChanges(PseudoGradients):
         results = map_rows(train, len(states), self.objective.threads)
         updates, optimizer_states = zip(*results, strict=True)
         return list(updates), optimizer_states
-
-
-def _no_states(count: int) -> Sequence[StateVectors]:
-    """The optimizer states of this many devices that have no optimizer."""
-    return [{}] * count
