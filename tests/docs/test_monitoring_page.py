@@ -6,6 +6,7 @@ from support.paths import ROOT
 from support.run_events import metric_labels
 
 from comlad_server.records.events.base import Event
+from comlad_server.records.events.devices import ProcessEvent
 
 PAGE = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
 
@@ -19,5 +20,6 @@ def test_has_all_events() -> None:
 
     rows = [line.split("|")[2] for line in table.splitlines()[2:]]
 
-    logged = {each.name() for each in Event.__subclasses__() if each.message is not Event.message}
+    events = [*Event.__subclasses__(), *ProcessEvent.__subclasses__()]
+    logged = {each.name() for each in events if each.message is not Event.message}
     assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*logged, "round"}

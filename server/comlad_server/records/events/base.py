@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any, ClassVar, Self
 
 import msgspec
-import numpy as np
 from msgspec import Struct, structs
 
 from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
+from comlad_server.records.json_values import to_json_values
 
 logger = logging.getLogger("comlad_server")
 
@@ -62,7 +62,7 @@ class Event(Struct, frozen=True, tag_field="event", omit_defaults=True):
 
     def to_json(self) -> dict[str, Any]:
         """The name and the fields, for the JSON log and for --json."""
-        fields: dict[str, Any] = msgspec.to_builtins(self, enc_hook=_plain_number)
+        fields: dict[str, Any] = to_json_values(self)
         return fields
 
     @classmethod
@@ -94,7 +94,3 @@ def parse_event(line: str | bytes) -> Event:
     fields = json.loads(line)
     classes = {each.name(): each for each in Event.__subclasses__() if each.in_json_output}
     return classes[fields["event"]].from_json(fields)
-
-
-def _plain_number(number: np.generic) -> object:
-    return number.item()

@@ -14,10 +14,18 @@ from comlad_server.records.events.script_versions import versions_notice
 from comlad_server.records.events.text import MAX_WARNING_LENGTH, format_devices
 
 
-class DevicesJoined(Event, frozen=True, tag="joined"):
-    """A device process has joined. Its version and role are only claims."""
+class ProcessEvent(Event, frozen=True):
+    """An event that a device process can cause at will, so the log limits its rate."""
 
     devices: list[int]
+
+    def rate_limit_key(self) -> Hashable:
+        return self.devices[0]
+
+
+class DevicesJoined(ProcessEvent, frozen=True, tag="joined"):
+    """A device process has joined. Its version and role are only claims."""
+
     address: str
     version: str
     role: str
@@ -28,27 +36,19 @@ class DevicesJoined(Event, frozen=True, tag="joined"):
             f"{self.version} and role {self.role}"
         )
 
-    def rate_limit_key(self) -> Hashable:
-        return self.devices[0]
 
-
-class DevicesReady(Event, frozen=True, tag="ready"):
+class DevicesReady(ProcessEvent, frozen=True, tag="ready"):
     """A device process has finished its setup, and now receives rounds."""
 
-    devices: list[int]
     peer: str
 
     def message(self) -> str:
         return f"{format_devices(self.devices)} ready"
 
-    def rate_limit_key(self) -> Hashable:
-        return self.devices[0]
 
-
-class SetupAbandoned(Event, frozen=True, tag="not_ready"):
+class SetupAbandoned(ProcessEvent, frozen=True, tag="not_ready"):
     """A device process has disconnected before it was ready."""
 
-    devices: list[int]
     peer: str
 
     def message(self) -> Notice:
@@ -58,27 +58,18 @@ class SetupAbandoned(Event, frozen=True, tag="not_ready"):
         )
         return _disconnection_notice(text, self.devices)
 
-    def rate_limit_key(self) -> Hashable:
-        return self.devices[0]
 
-
-class DevicesDisconnected(Event, frozen=True, tag="gone"):
+class DevicesDisconnected(ProcessEvent, frozen=True, tag="gone"):
     """A device process has disconnected after it was ready."""
-
-    devices: list[int]
 
     def message(self) -> Notice:
         text = f"{format_devices(self.devices)} disconnected"
         return _disconnection_notice(text, self.devices)
 
-    def rate_limit_key(self) -> Hashable:
-        return self.devices[0]
 
-
-class ConnectionReplaced(Event, frozen=True, tag="replaced"):
+class ConnectionReplaced(ProcessEvent, frozen=True, tag="replaced"):
     """A new connection has taken over the devices of an older one."""
 
-    devices: list[int]
     address: str
     previous: str  # the address of the older connection
 
@@ -88,9 +79,6 @@ class ConnectionReplaced(Event, frozen=True, tag="replaced"):
             f"connection from {self.previous}"
         )
         return _disconnection_notice(text, self.devices)
-
-    def rate_limit_key(self) -> Hashable:
-        return self.devices[0]
 
 
 def _disconnection_notice(text: str, devices: list[int]) -> Notice:
@@ -178,25 +166,20 @@ class SampleCountChanged(Event, frozen=True, tag="samples"):
         return f"device {self.device} now claims {claim}; rounds.jsonl has all its counts"
 
 
-class ScriptVersionReported(Event, frozen=True, tag="version"):
+class ScriptVersionReported(ProcessEvent, frozen=True, tag="version"):
     """Devices have stated the version of their training script."""
 
-    devices: list[int]
     sites: str  # the devices with their names, as in "device 2 (Lyon)"
     version: str
 
     def message(self) -> str:
         return f"{self.sites} reports the script version {self.version}"
 
-    def rate_limit_key(self) -> Hashable:
-        return self.devices[0]
 
-
-class ScriptVersionChanged(Event, frozen=True, tag="version_changed"):
+class ScriptVersionChanged(ProcessEvent, frozen=True, tag="version_changed"):
     """Devices have rejoined with a different version of their script."""
 
     previous: str
-    devices: list[int]
     sites: str
     version: str
 
@@ -204,18 +187,11 @@ class ScriptVersionChanged(Event, frozen=True, tag="version_changed"):
         text = f"{self.sites} has changed its script version from {self.previous} to {self.version}"
         return versions_notice(text, self.devices)
 
-    def rate_limit_key(self) -> Hashable:
-        return self.devices[0]
 
-
-class ScriptVersionsDiffer(Event, frozen=True, tag="versions_differ"):
+class ScriptVersionsDiffer(ProcessEvent, frozen=True, tag="versions_differ"):
     """The devices that have just joined reveal that the script versions differ."""
 
-    devices: list[int]
     notice: Notice
-
-    def rate_limit_key(self) -> Hashable:
-        return self.devices[0]
 
     def message(self) -> Notice:
         return replace(self.notice, devices=tuple(self.devices))
@@ -228,7 +204,7 @@ class ScriptVersionsDiffer(Event, frozen=True, tag="versions_differ"):
         return dict(event=self.name(), devices=self.devices, reason=self.notice.text)
 
 
-class ScriptFailed(Event, frozen=True, tag="site_failed"):
+class ScriptFailed(ProcessEvent, frozen=True, tag="site_failed"):
     """A training script has failed, or has skipped a round.
 
     Warns:
@@ -236,7 +212,6 @@ class ScriptFailed(Event, frozen=True, tag="site_failed"):
             Fix: Read the script's output at that site, and restart the device if it has exited.
     """
 
-    devices: list[int]
     sites: str
     is_final: bool  # whether the last round has closed
     reason: FailureReason
