@@ -28,10 +28,9 @@ from comlad_server.monitoring.dashboard.headline import headline
 from comlad_server.monitoring.dashboard.method import method_name
 from comlad_server.monitoring.dashboard.traffic import traffic_view
 from comlad_server.records.events.text import MAX_WARNING_LENGTH
-from comlad_server.records.joins import ROLES_CODE
 from comlad_server.records.json_values import to_json_values
 from comlad_server.records.metrics import site_metrics
-from comlad_server.records.outcome import Influence
+from comlad_server.records.outcome import Influence, describe_attackers
 from comlad_server.records.reader import RunReader, saved_devices, translate_read_errors
 from comlad_server.records.round_line import ReplyMeasures
 from comlad_server.records.round_record import RoundRecord
@@ -181,10 +180,10 @@ class RunContents:
             startup = read_startup_report(run.directory)
             method = method_name(run.directory, run.experiment)
             attackers = devices.byzantine_count if byzantine is None else byzantine
-            influence = self._influence(typed_status, attackers)
+            attackers_text = self._describe_attackers(typed_status, attackers)
             comparison = compare_with_baselines(run, typed_status)
             return {
-                "headline": headline(method, typed_status, influence, comparison),
+                "headline": headline(method, typed_status, attackers_text, comparison),
                 "comparison": to_json_values(comparison),
                 "experiment": {
                     key: value for key, value in run.experiment.items() if key != "seed"
@@ -202,13 +201,11 @@ class RunContents:
                 "device_table": describe_devices(typed_status, means),
             }
 
-    def _influence(self, status: RunStatus, attackers: Collection[int] | int) -> Influence | None:
-        """The attackers' influence; None if the configured attackers are not the real ones."""
+    def _describe_attackers(self, status: RunStatus, attackers: Collection[int] | int) -> str:
         run = self.reader
+        influence = Influence.of(status.devices, attackers, run.totals.rollbacks, run.experiment)
         notices = run.summary.notices if run.summary else status.server_warnings
-        if any(notice.code == ROLES_CODE for notice in notices):
-            return None
-        return Influence.of(status.devices, attackers, run.totals.rollbacks, run.experiment)
+        return describe_attackers(influence, notices, status.metrics)
 
     def _warnings(self, at_start: Sequence[Notice], status: RunStatus) -> list[str]:
         """The distinct warnings about the settings, the course of the run, and its result."""

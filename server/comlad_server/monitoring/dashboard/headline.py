@@ -1,11 +1,8 @@
-"""The sentence with which the dashboard opens: the method, its result, and the attackers' part."""
+"""The text with which the dashboard opens: the method, its result, and the attackers' part."""
 
-from comlad.errors import counted
 from comlad.rounds.evaluation import SITE_PREFIX
 from comlad_server.monitoring.dashboard.baselines import Comparison, main_metric
-from comlad_server.records.coverage import format_share
 from comlad_server.records.metric_names import format_score, in_words, is_share
-from comlad_server.records.outcome import Influence
 from comlad_server.records.status import RunState, RunStatus
 
 _FAILURES = {
@@ -14,13 +11,10 @@ _FAILURES = {
     "skipped": "has skipped too many rounds",
 }
 _WEAK_RESULTS = {"worse": "has made the model worse", "not-improved": "has not improved the model"}
-_SUCCESS_RATE = "attack_success_rate"
 
 
-def headline(
-    method: str, status: RunStatus, influence: Influence | None, comparison: Comparison | None
-) -> str:
-    """State the outcome of a run so far. `influence` is None if the attackers are unknown."""
+def headline(method: str, status: RunStatus, attackers: str, comparison: Comparison | None) -> str:
+    """State the outcome of a run so far. `attackers` is the result of `describe_attackers`."""
     score = _describe_score(status)
     if not status.rounds and status.state == RunState.FINISHED:
         return f"The evaluated model has {score}." if score else "The evaluation has finished."
@@ -31,7 +25,7 @@ def headline(
 
     if score and comparison:
         score += _describe_undefended(status, comparison)
-    return f"{subject} {_describe_result(status, score)}{_describe_attackers(status, influence)}."
+    return f"{subject} {_describe_result(status, score)}. Attackers: {attackers}."
 
 
 def _describe_result(status: RunStatus, score: str) -> str:
@@ -74,31 +68,3 @@ def _describe_undefended(status: RunStatus, comparison: Comparison) -> str:
     if status.state == RunState.FINISHED:
         return f" ({undefended.score_text} without a defense)"
     return f" (a run without a defense ends at {undefended.score_text})"
-
-
-def _describe_attackers(status: RunStatus, influence: Influence | None) -> str:
-    if influence is None:
-        return ", but the devices' stated roles differ from the configured attackers"
-    devices = counted(influence.devices, "device")
-    if not influence.attackers:
-        return f", with {devices} and no configured attacker"
-
-    attackers = counted(influence.attackers, "attacker")
-    if influence.is_redrawn:
-        text = f", with {attackers} among {devices}, redrawn in every round"
-    elif influence.share is None:
-        text = f", with {attackers} among {devices}"
-    else:
-        verb = "gets" if influence.attackers == 1 else "get"
-        share = format_share(influence.share)
-        text = f", while {attackers} among {devices} {verb} {share} of the influence"
-        if influence.is_sampled:
-            text += " in sampled rounds"
-        if influence.is_since_rollback:
-            text += " after the last rollback"
-
-    # A backdoor leaves the accuracy high.
-    success_rate = status.metrics.get(_SUCCESS_RATE)
-    if success_rate is not None:
-        text += f", and the attack's success rate is {format_score(_SUCCESS_RATE, success_rate)}"
-    return text

@@ -53,7 +53,8 @@ def test_follows_the_verdict(run: RunFiles, kind: Any, result: str) -> None:
     run.finish(verdict=to_json_values(Verdict.of(kind, "")))
 
     # No round has measured the influence.
-    assert view_of(run)["headline"] == f"Median {result}, with 1 attacker among 3 devices."
+    attackers = "1 of 3 devices; influence not measured"
+    assert view_of(run)["headline"] == f"Median {result}. Attackers: {attackers}."
 
 
 @pytest.mark.parametrize(
@@ -62,11 +63,11 @@ def test_follows_the_verdict(run: RunFiles, kind: Any, result: str) -> None:
         ("waiting", {}, "is waiting for devices"),
         ("training", {}, "has no measured result yet"),
         ("training", {"loss": None}, "has no measured result yet"),
-        ("training", {"loss": 0.25}, "is at loss 0.25,"),
+        ("training", {"loss": 0.25}, "is at loss 0.25."),
         ("finished", {}, "has finished without a measured result"),
         ("finished", {"site_dice": 0.5}, "reaches dice 0.5 according to the devices"),
         ("finished", {"site_accuracy": 93.0}, "reaches accuracy 93 according"),
-        ("finished", {"accuracy": 0.9, "attack_success_rate": 1.0}, "success rate is 100.0%"),
+        ("finished", {"accuracy": 0.9, "attack_success_rate": 1.0}, "attack success rate 100%"),
     ],
 )
 def test_states_only_measured_results(
@@ -78,9 +79,12 @@ def test_states_only_measured_results(
 @pytest.mark.parametrize(
     ("devices", "ending"),
     [
-        (ATTACKED, "while 1 attacker among 3 devices gets 20% of the influence in sampled rounds."),
-        ({"count": 3}, "with 3 devices and no configured attacker."),
-        ({"count": 3, "byzantine": 1, "redraw": True}, "3 devices, redrawn in every round."),
+        (ATTACKED, "1 of 3 devices, with 20% of the influence in sampled rounds."),
+        ({"count": 3}, "Attackers: none configured."),
+        (
+            {"count": 3, "byzantine": 1, "redraw": True},
+            "3 devices, redrawn in every round; influence not measured.",
+        ),
     ],
 )
 def test_describes_the_attackers(run: RunFiles, devices: dict[str, Any], ending: str) -> None:
@@ -94,14 +98,14 @@ def test_mentions_no_sample_if_every_round_is_measured(run: RunFiles) -> None:
     run.configure(devices=ATTACKED, evaluation={"distances": 1})
     run.add(MEASURED)
 
-    assert view_of(run)["headline"].endswith("gets 20% of the influence.")
+    assert view_of(run)["headline"].endswith("with 20% of the influence.")
 
 
 def test_states_no_influence_if_different_devices_attack(run: RunFiles) -> None:
     run.add(MEASURED)
     run.finish(warnings=["roles"], notices=[{"code": ROLES_CODE, "text": "roles"}])
 
-    assert view_of(run)["headline"].endswith("differ from the configured attackers.")
+    assert view_of(run)["headline"].endswith("differ from devices.byzantine.")
 
 
 @pytest.mark.parametrize(
