@@ -255,14 +255,10 @@ class DeviceRecords(Struct):
         elif self.disconnected:
             self.disconnected = set()
 
-        if participation.samples or participation.steps:
-            self._add_claimed_counts(participation)
-        if record.versions or record.mismatched_builds or record.utilization:
-            self._add_process_facts(record)
-        if participation.recovered:
-            self.add_lost_states(participation.recovered)
-        if participation.reports:
-            self.add_reports(participation.reports)
+        self._add_claimed_counts(participation)
+        self._add_process_facts(record)
+        self.add_lost_states(participation.recovered)
+        self.add_reports(participation.reports)
         if record.weights:
             self._set_weights(record.weights)
 
@@ -319,18 +315,15 @@ class DeviceRecords(Struct):
             if failure.reason == FailureReason.UNSAVED_STATE:
                 self[device].sums.has_unsaved_state = True
             elif failure.reason == FailureReason.SILENT and device not in self.disconnected:
-                self._backdate_absence(device)
+                # At first, it looked slow. Count it as absent since its last update instead.
+                sums = self[device].sums
+                sums.left_out = max(sums.left_out - sums.missed, 0)
         self.disconnected = {
             device for device, failure in failures.items() if failure.reason.is_absence
         }
         for device in participation.left_out - self.disconnected:
             self[device].sums.left_out += 1
         return failures
-
-    def _backdate_absence(self, device: int) -> None:
-        """Count a silent device as absent since its last update. At first, it looked slow."""
-        sums = self[device].sums
-        sums.left_out = max(sums.left_out - sums.missed, 0)
 
     def _add_claimed_counts(self, participation: Participation) -> None:
         records = self.records

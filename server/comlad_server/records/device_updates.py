@@ -117,15 +117,13 @@ def _add_lengths(
     for device, norm in _relative(norms).items():
         updates = devices[device]
         updates.norms.append(norm)
-        if len(updates.norms) > _RECENT_COUNT:
-            del updates.norms[0]
+        del updates.norms[:-_RECENT_COUNT]
 
     for device, distance in _relative(_measured(record, "distance")).items():
         updates = devices[device]
         updates.is_measured = True
         updates.distances.append(distance)
-        if len(updates.distances) > _RECENT_COUNT:
-            del updates.distances[0]
+        del updates.distances[:-_RECENT_COUNT]
 
 
 def _measured(record: RoundRecord, name: str) -> dict[int, float]:
@@ -142,6 +140,4 @@ def _relative(values: Mapping[int, float]) -> dict[int, float]:
     if typical == 0:
         return {}
     ratios = {device: value / typical for device, value in values.items()}
-    if max(ratios.values()) > _MAX_RATIO:
-        return {device: min(ratio, _MAX_RATIO) for device, ratio in ratios.items()}
-    return ratios
+    return {device: min(ratio, _MAX_RATIO) for device, ratio in ratios.items()}

@@ -306,8 +306,7 @@ def _from_line(line: RoundLine) -> RoundRecord:
         metrics["loss"] = line.loss
     if line.accuracy is not UNSET:
         metrics["accuracy"] = line.accuracy
-    if line.metrics:
-        metrics.update(line.metrics)
+    metrics.update(line.metrics)
 
     failures = {}
     for device, failure in line.failures.items():

@@ -346,8 +346,7 @@ class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
 
         weights = self.weights
         if weights is not None:
-            texts = tuple(notice.text for notice in advice.weight_notices)
-            weights = replace(weights, notices=tuple(advice.weight_notices), warnings=texts)
+            weights = replace(weights, notices=tuple(advice.weight_notices))
 
         advised = replace(self, verdict=verdict, site_table=rows, weights=weights)
         return advised.with_warnings(advice.notices)
@@ -363,8 +362,7 @@ class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
     def with_warnings(self, warnings: Sequence[Notice]) -> Self:
         """Return a copy with further warnings."""
         notices = (*self.notices, *warnings)
-        texts = tuple(notice.text for notice in notices)
-        return replace(self, notices=notices, warnings=texts)
+        return replace(self, notices=notices)
 
     def final_metrics(self) -> Metrics:
         """The server's last metrics of the model, by name."""

@@ -91,8 +91,8 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         self.seconds += record.seconds
         if record.round == 0 or self.simulated_seconds is not None:
             self.simulated_seconds = record.simulated_seconds
-        if record.phases:
-            _accumulate(self.phases, record.phases)
+        for phase, seconds in record.phases.items():
+            self.phases[phase] = self.phases.get(phase, 0) + seconds
 
         if record.skipped is not None:
             self.skipped += 1
@@ -100,12 +100,10 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         if record.decode_failed:
             self.decode_failed += 1
         self.stopped_early = record.stops_early
-        if self.excluded or participation.excluded:
-            self.excluded = sorted(participation.excluded)
+        self.excluded = sorted(participation.excluded)
 
         # Audits come before the metrics, because a rollback resets `metric_ranges`.
-        if participation.audit is not None or participation.rollback is not None:
-            self._add_audits(participation)
+        self._add_audits(participation)
         if record.metrics:
             self._add_metrics(record.metrics)
         if record.sites:
@@ -125,11 +123,6 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
 
     def set_membership(self, membership: Membership) -> None:
         """Note the membership of the next round, and make room for any new devices."""
-        is_unchanged = (
-            membership.count == self.id_count and list(membership.retired) == self.retired
-        )
-        if is_unchanged:
-            return
         if membership.count > self.devices:
             self.devices = membership.count
             self.by_device.grow_to(self.devices)
@@ -327,8 +320,3 @@ def describe_membership_change(change: MembershipChange) -> str:
 @lru_cache(maxsize=16)  # so that all rows share their keys
 def _bytes_column(direction: str, layer: str) -> str:
     return f"{direction}_{layer}_bytes"
-
-
-def _accumulate(sums: dict[str, Any], numbers: Mapping[str, float]) -> None:
-    for name, number in numbers.items():
-        sums[name] = sums.get(name, 0) + number

@@ -315,9 +315,6 @@ class Curve:
         )
         for _, group in ranges:
             indices = list(group)
-            if len(indices) == 1:
-                kept.update(indices)
-                continue
             for name in self._metrics or ("update_norm",):
                 values = [rows[i].get(name, math.nan) for i in indices]
                 kept.update(_notable_indices(indices, values))
@@ -326,16 +323,13 @@ class Curve:
 
 def _notable_indices(indices: list[int], values: list[float]) -> list[int]:
     """The indices of the last missing value, of the first minimum and of the last maximum."""
-    notable = []
-    if any(map(math.isnan, values)):
-        gaps = [i for i, value in zip(indices, values, strict=True) if math.isnan(value)]
-        notable.append(gaps[-1])
-        indices = [i for i, value in zip(indices, values, strict=True) if not math.isnan(value)]
-        values = [value for value in values if not math.isnan(value)]
-    if values:
-        notable.append(indices[values.index(min(values))])
-        notable.append(indices[::-1][values[::-1].index(max(values))])
-    return notable
+    gaps = [i for i, value in zip(indices, values, strict=True) if math.isnan(value)]
+    known = {i: value for i, value in zip(indices, values, strict=True) if not math.isnan(value)}
+    if not known:
+        return gaps[-1:]
+    lowest = min(known, key=known.__getitem__)
+    highest = max(reversed(known), key=known.__getitem__)
+    return [*gaps[-1:], lowest, highest]
 
 
 def _selection(summary: Summary | None) -> dict[str, Any]:
