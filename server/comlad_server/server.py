@@ -6,7 +6,6 @@ import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import NamedTuple
 
 import grpc
 
@@ -41,23 +40,14 @@ from comlad_server.records.notices import RunNotices
 from comlad_server.records.reader import RunReader
 from comlad_server.records.summary import Summary
 from comlad_server.setup.prepared import PreparedRun
-from comlad_server.storage.checkpoints import Checkpoint, find_checkpoint
-from comlad_server.storage.output_directory import finished_summary
+from comlad_server.storage.output_directory import find_earlier_run
 from comlad_server.storage.result_files import ResultFiles, restore_models
 from comlad_server.storage.run_file import new_secret_key
-from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
 
 # Time that open calls get to finish when the server stops.
 _GRACE_S = 5.0
-
-
-class _EarlierRun(NamedTuple):
-    """The run that --resume continues."""
-
-    checkpoint: Checkpoint | None = None  # set if the run is unfinished
-    summary: Summary | None = None  # set if the run is finished
 
 
 async def run_program(
@@ -112,7 +102,9 @@ async def serve(
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
 
-    checkpoint, earlier_summary = _find_earlier_run(prepared, options)
+    checkpoint, earlier_summary = find_earlier_run(
+        options.out, prepared, resume=options.resume, resume_from=options.resume_from
+    )
 
     experiment = prepared.experiment
     tracker = StatusTracker(experiment, checkpoint, annotate=with_device_advice)
@@ -233,21 +225,6 @@ class _Endpoint:
     def _cancel_monitors(self) -> None:
         for monitor in reversed(self._monitors):
             monitor.cancel()
-
-
-def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _EarlierRun:
-    """Find the run that --resume continues. Without one, both fields are None."""
-    if not options.resume:
-        return _EarlierRun()
-
-    if options.resume_from is None:
-        summary = finished_summary(options.out, prepared)
-        if summary is not None:
-            return _EarlierRun(summary=summary)
-
-    checkpoint = find_checkpoint(options.out, prepared, options.resume_from)
-    check_changes_are_used(checkpoint, prepared.experiment)
-    return _EarlierRun(checkpoint=checkpoint)
 
 
 async def _wait_for_calls() -> None:

@@ -58,15 +58,18 @@ from comlad_server.setup.checks import check_weights
 from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.audit_files import write_audits
-from comlad_server.storage.checkpoints import Checkpoint, find_checkpoint
-from comlad_server.storage.output_directory import check_no_results, finished_summary, summary_in
+from comlad_server.storage.checkpoints import Checkpoint
+from comlad_server.storage.output_directory import (
+    check_no_results,
+    find_earlier_run,
+    summary_in,
+)
 from comlad_server.storage.result_files import (
     ResultFiles,
     identify_run,
     restore_models,
     write_summary,
 )
-from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
 
@@ -204,17 +207,13 @@ def _start_or_resume(
     watch: Observer,
     start_notices: Sequence[Notice],
 ) -> Summary:
-    if settings.resume and settings.resume_from is None:
-        summary = finished_summary(directory, prepared)
-        if summary:
-            restored = restore_models(directory, prepared, summary)
-            log_notice(logger, RunAlreadyFinished(str(directory), tuple(restored)).message())
-            return summary
-
-    resumed = None
-    if settings.resume:
-        resumed = find_checkpoint(directory, prepared, settings.resume_from)
-        check_changes_are_used(resumed, prepared.experiment)
+    resumed, summary = find_earlier_run(
+        directory, prepared, resume=settings.resume, resume_from=settings.resume_from
+    )
+    if summary is not None:
+        restored = restore_models(directory, prepared, summary)
+        log_notice(logger, RunAlreadyFinished(str(directory), tuple(restored)).message())
+        return summary
     if not settings.overwrite:
         check_no_results(directory, resumed, resume=settings.resume)
 

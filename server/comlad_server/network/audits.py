@@ -20,7 +20,6 @@ from comlad_server.storage.audit_files import (
     read_case,
     read_findings,
     read_key,
-    read_tolerance,
     write_audit,
 )
 from comlad_server.training.hooks import Work
@@ -92,9 +91,8 @@ class AuditEnforcement(ServerHook):
 
         for ban in standing_bans(sanctions.findings):
             if ban.kind == "wrong" and ban not in in_checkpoint:  # it may be provisional
-                case, scale = read_case(self._directory, ban)
-                has_tolerance = read_tolerance(self._directory, ban) > 0
-                auditor.inherit_mismatch(case, scale, has_tolerance=has_tolerance)
+                case, scale, tolerance = read_case(self._directory, ban)
+                auditor.inherit_mismatch(case, scale, has_tolerance=tolerance > 0)
             if ban in findings and (key := read_key(self._directory, ban)):
                 self._keys[ban.device] = key
                 sanctions.shared_certificates[ban.device] = key.devices
@@ -153,7 +151,7 @@ class AuditEnforcement(ServerHook):
         # Write first, so that a server that dies from here on finds the bans when it resumes.
         findings = write_audit(self._owned.checked(), self._auditor, self._keys)
         for finding in findings:
-            self._announce(finding)
+            self._observe(AuditFailed.of(finding))
         if any(finding.lifts_ban for finding in findings):
             self._restore_certificates(read_findings(self._directory))
         self._enforce_final_bans()
@@ -166,9 +164,6 @@ class AuditEnforcement(ServerHook):
             is_lifted = finding.is_ban and finding not in standing
             if is_lifted and (key := read_key(self._directory, finding)):
                 self._peers.restore_caught(key.serial_number, finding)
-
-    def _announce(self, finding: Finding) -> None:
-        self._observe(AuditFailed.of(finding))
 
     def _enforce_final_bans(self) -> None:
         for ban in self._auditor.sanctions.final_bans:

@@ -116,8 +116,8 @@ def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
         return DeviceKey(int(key["serial"], 16), frozenset(key["devices"]))
 
 
-def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
-    """Read a finding's wrong reply, and the scale against which it was compared."""
+def read_case(directory: Path, finding: Finding) -> tuple[Case, float, float]:
+    """Read a finding's wrong reply, and the scale and the tolerance of its comparison."""
     folder = _finding_folder(directory, finding)
     with translate_read_errors(folder):
         contents = json.loads((folder / "finding.json").read_bytes())
@@ -128,14 +128,7 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
 
         values = {"model_round": finding.round, **contents}
         case = Case.join(finding.device, values, _read_npz(data))
-        return case, contents["scale"]
-
-
-def read_tolerance(directory: Path, finding: Finding) -> float:
-    """Read the rounding error that the audit of a wrong reply allowed; 0 for an exact audit."""
-    file = _finding_folder(directory, finding) / "finding.json"
-    with translate_read_errors(file):
-        return float(json.loads(file.read_bytes())["tolerance"])
+        return case, contents["scale"], float(contents["tolerance"])
 
 
 def remove_audits(directory: Path) -> None:
