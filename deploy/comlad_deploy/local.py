@@ -87,7 +87,7 @@ def local_devices(
         attack-command-not-slowed: `network.compute_s` does not slow down an external attacker.
             Fix: If its timing matters, add a delay to the program in `attack.command`.
     """
-    check_local_devices(prepared)
+    check_local_devices(prepared.experiment)
     experiment = prepared.experiment
     external = attacker_ids(experiment) if isinstance(experiment.attack, ExternalAttack) else []
 

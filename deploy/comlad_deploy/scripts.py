@@ -106,7 +106,7 @@ def running_scripts(
         yield
         return
 
-    check_local_devices(prepared)
+    check_local_devices(experiment)
     run = run or RunInfo.new().continued(experiment, from_round=0)
     description = _description_of(experiment, run.id, run.script_history[-1])
     failures = ScriptFailures(experiment, strict=strict)

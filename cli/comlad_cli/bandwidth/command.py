@@ -4,11 +4,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from comlad.config.checks import require_packages
+from comlad.config.checks import require, require_packages
 from comlad.config.overrides import Override
 from comlad.errors import ConfigError
 from comlad_cli.bandwidth.estimate import estimate_bandwidth, is_model_path
-from comlad_cli.bandwidth.links import require_distinct_links
 from comlad_cli.subcommands import BANDWIDTH_OUT, STUDY_PACKAGES
 
 # The options that only apply to training runs.
@@ -30,7 +29,10 @@ def bandwidth(
     if parameters is not None:
         models.append(parameters)
 
-    ignores_network = models or options["links"] or options["loopback"]
+    links = options["links"]
+    require(len(set(links)) == len(links), "--link", list(links), "must not repeat a link")
+
+    ignores_network = models or links or options["loopback"]
     if ignores_network and any(override.path[0] == "network" for override in overrides):
         problem = "an estimate, --link and --loopback replace [network], so --set cannot change it"
         raise ConfigError(f"{problem}; describe the link with --link", key="--set", code="conflict")
@@ -47,8 +49,6 @@ def bandwidth(
             message = f"--{name} does not apply to an estimate, which runs no training; remove it"
             raise ConfigError(message, key=f"--{name}", code="conflict")
 
-    links = options["links"]
-    require_distinct_links(links)
     return estimate_bandwidth(
         models[0], devices, links, files=experiments, overrides=overrides, as_json=as_json
     )

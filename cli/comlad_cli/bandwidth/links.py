@@ -1,6 +1,5 @@
 """Read the links that the options of `comlad bandwidth` describe."""
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +9,6 @@ from comlad.config.overrides import Override, with_overrides
 from comlad.config.toml import read_toml
 from comlad.experiment.paths import with_absolute_paths
 from comlad.links.table import Network
-
-
-def require_distinct_links(links: Sequence[str]) -> None:
-    """Raise ConfigError if a value of --link is repeated."""
-    require(len(set(links)) == len(links), "--link", list(links), "must not repeat a link")
 
 
 def network_table(link: str) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from comlad.problems import as_launcher
 from comlad.rounds.evaluation import SITE_PREFIX
 from comlad_cli.bandwidth.comparison import Goal, comparison_json, print_comparison
 from comlad_cli.bandwidth.files import files_by_label, read_method
-from comlad_cli.bandwidth.links import network_table, require_distinct_links
+from comlad_cli.bandwidth.links import network_table
 from comlad_cli.study.cells import Cells
 from comlad_cli.study.command import Changes, complete_study, report_results
 from comlad_cli.study.file import Study, study_file
@@ -26,6 +26,7 @@ from comlad_cli.study.options import Best, TableOptions
 from comlad_cli.study.report import StudyReport
 from comlad_cli.study.runner import RunOptions
 from comlad_cli.study.script_models import ScriptModels
+from comlad_deploy.hosts.destination import parse_hosts
 from comlad_deploy.local import check_can_run
 from comlad_server.setup.checks import check_weights
 from comlad_server.setup.features.scripts import check_local_devices
@@ -106,7 +107,6 @@ def bandwidth_study(
     Raises:
         ConfigError: The options conflict, or the experiments differ in their seed or network.
     """
-    require_distinct_links(links)
     metric, goal = _requested_goal(accuracy, loss=target)
     has_goal = goal is not None
     if loopback and (links or has_goal):
@@ -124,13 +124,7 @@ def bandwidth_study(
     if rounds is not None:
         require(rounds >= 1, "--rounds", rounds, "must be at least 1")
         new_rounds.append(Override("rounds", rounds))
-    changes = Changes(new_rounds, seed=seed)
-    if hosts is not None:
-        from comlad_deploy.hosts.destination import (
-            parse_hosts,  # most measurements need not load cryptography
-        )
-
-        changes = replace(changes, hosts=parse_hosts(hosts))
+    changes = Changes(new_rounds, seed=seed, hosts=parse_hosts(hosts))
     study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
 
     axes = dict(study.axes)
@@ -176,7 +170,7 @@ def _check_methods(study: Study, script_models: ScriptModels, *, needs_accuracy:
 @as_launcher()
 def _check_method(experiment: Experiment, *, is_local: bool, needs_accuracy: bool) -> None:
     prepared = prepare(experiment)
-    check_local_devices(prepared)
+    check_local_devices(experiment)
     check_weights(prepared)
     if is_local:  # hosts are checked before their first run
         check_can_run(prepared)

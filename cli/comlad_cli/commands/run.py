@@ -27,6 +27,7 @@ from comlad_cli.engines.replay import (
 )
 from comlad_cli.engines.run import RunSettings, check_ready, describe_hardware, run_prepared
 from comlad_cli.output.progress import progress
+from comlad_deploy.hosts.destination import parse_hosts
 from comlad_deploy.script_model import with_script_model
 from comlad_server.monitoring.console.closing import NewSummary, closing_lines
 from comlad_server.records.events.base import Event, Observer
@@ -68,13 +69,7 @@ def run_file(
         as_json: Whether to print only the summary, as JSON.
         options: Fields of `RunSettings`.
     """
-    settings = RunSettings(**options)
-    if hosts is not None:
-        from comlad_deploy.hosts.destination import (
-            parse_hosts,  # most runs need not load cryptography
-        )
-
-        settings = replace(settings, hosts=parse_hosts(hosts))
+    settings = RunSettings(hosts=parse_hosts(hosts), **options)
     if settings.resume_from is not None:
         settings = replace(settings, resume=True)
     _check_options(settings, replay)

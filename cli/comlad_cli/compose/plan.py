@@ -31,6 +31,7 @@ from comlad.paths import is_path
 from comlad_cli.compose.files import share_experiment
 from comlad_cli.compose.volumes import Variables, Volumes
 from comlad_server.setup.checks import check_weights
+from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
@@ -308,9 +309,7 @@ def _check_supported(plan: Plan) -> None:
         if experiment.network is not None:
             message = "containers do not emulate [network]; remove the table, or use comlad run"
             raise ConfigError(message, key="network", code="conflict")
-        if experiment.uses_scripts and experiment.devices.command is None:
-            message = 'the containers need a script; set devices.command = ["python", "train.py"]'
-            raise ConfigError(message, key="devices.command", code="missing")
+        check_local_devices(experiment)
         attack = experiment.attack
         command = attack.command if isinstance(attack, ExternalAttack) else ()
         if any(word.startswith("~/") for word in command):

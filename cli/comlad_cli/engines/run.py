@@ -125,7 +125,7 @@ def check_ready(prepared: PreparedRun, settings: RunSettings) -> list[Notice]:
     Raises:
         ConfigError: The devices cannot start, or the attackers may hold half of the weight.
     """
-    check_local_devices(prepared)
+    check_local_devices(prepared.experiment)
     weight_warnings = []
     if settings.participation is None:  # a replay uses the recorded weights, which need no check
         check_weights(prepared)

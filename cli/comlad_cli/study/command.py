@@ -20,6 +20,7 @@ from comlad_cli.study.file import Study, Tables, find_study, read_study
 from comlad_cli.study.grid import StudyResults
 from comlad_cli.study.runner import Runner, RunOptions, UnfinishedShardsError
 from comlad_cli.study.tuning import Choices
+from comlad_deploy.hosts.destination import parse_hosts
 
 if TYPE_CHECKING:  # worker processes import this module too, and need no matplotlib
     from comlad_cli.study.report import StudyReport
@@ -126,18 +127,10 @@ def run_studies(
         raise unknown_name_error("command", "study DIR", known=())
 
     options = RunOptions(jobs=jobs, on=on, shard=shard)
-    changes = Changes(**settings)
-    if hosts is not None:
-        if changes.engine == "inprocess" or on is not None:
-            message = (
-                "--hosts cannot be combined with --engine inprocess or --on; remove one of them"
-            )
-            raise ConfigError(message, key="--hosts", code="conflict")
-        from comlad_deploy.hosts.destination import (
-            parse_hosts,  # most studies need not load cryptography
-        )
-
-        changes = replace(changes, hosts=parse_hosts(hosts))
+    changes = Changes(hosts=parse_hosts(hosts), **settings)
+    if changes.hosts and (changes.engine == "inprocess" or on is not None):
+        message = "--hosts cannot be combined with --engine inprocess or --on; remove one of them"
+        raise ConfigError(message, key="--hosts", code="conflict")
 
     for path in map(find_study, paths):
         study = changes.read_checked(path)

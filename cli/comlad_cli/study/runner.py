@@ -47,6 +47,7 @@ from comlad_cli.study.workers import (
 from comlad_deploy.gpus import local_gpus
 from comlad_deploy.namespaces import check_requirements
 from comlad_server.records.metrics import describe_metrics
+from comlad_server.setup.features.scripts import check_local_devices
 
 logger = logging.getLogger(__name__)
 
@@ -427,9 +428,7 @@ def _check_own_devices(experiment: Experiment, study: Study) -> None:
         experiment.check_compatibility(study.engine)  # only the processes engine can start it
     if not study.hosts:  # otherwise the program need not exist on this machine
         experiment.check_attack_program()
-    if experiment.uses_scripts and experiment.devices.command is None:
-        message = 'the devices need a script; set devices.command, such as ["python", "train.py"]'
-        raise ConfigError(message, key="devices.command", code="missing")
+    check_local_devices(experiment)
 
 
 def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant]:

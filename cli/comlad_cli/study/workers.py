@@ -88,7 +88,7 @@ class RunJob:
         with as_launcher(self.engine == "processes"):
             prepared = prepare(self.experiment())
 
-        check_local_devices(prepared)
+        check_local_devices(prepared.experiment)
         check_weights(prepared)
         network = prepared.experiment.network
         if network is not None:

@@ -63,8 +63,11 @@ class Destination:
         return host if self.user is None else f"{self.user}@{host}"
 
 
-def parse_hosts(text: str) -> tuple[str, ...]:
+def parse_hosts(text: str | None) -> tuple[str, ...]:
     """Split the value of --hosts into its entries; raises ConfigError if one is invalid."""
+    if text is None:
+        return ()
+
     entries = tuple(entry.strip() for entry in text.split(","))
     counts = Counter(Destination.parse(entry).name for entry in entries)
     for name, count in counts.items():

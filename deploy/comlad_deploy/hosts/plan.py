@@ -189,7 +189,7 @@ def _check_experiment(prepared: PreparedRun, options: DeviceOptions) -> None:
     require_real_links(experiment)
     check_per_process(experiment, options.per_process)
     experiment.check_compatibility("processes")
-    check_local_devices(prepared)
+    check_local_devices(experiment)
 
 
 def _groups_on(devices: Sequence[int], groups: Groups) -> Groups:

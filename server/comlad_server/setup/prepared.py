@@ -164,7 +164,7 @@ class PreparedRun(LoadedRun):
         secrets = secrets_of(self.experiment)
         experiment.check_compatibility("inprocess")
         experiment.check_attack_program()
-        check_local_devices(self)
+        check_local_devices(experiment)
         attack = experiment.attack
         keys = dict(enumerate(secrets.keys))
         assert not isinstance(attack, ExternalAttack)

@@ -7,6 +7,7 @@ from msgspec import structs
 from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.algorithms.compression import Attachments, Buffer
 from comlad.errors import ConfigError, MessageError
+from comlad.experiment.experiment import Experiment
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds.plan import ServerState
 from comlad_server.coordinator import Coordinator, Membership, inputs
@@ -15,9 +16,9 @@ from comlad_server.setup.loaded import LoadedRun
 from comlad_server.training.hooks import RoundHook
 
 
-def check_local_devices(run: LoadedRun) -> None:
+def check_local_devices(experiment: Experiment) -> None:
     """Raise ConfigError if the devices run scripts, but no command starts them."""
-    if run.experiment.uses_scripts and run.experiment.devices.command is None:
+    if experiment.uses_scripts and experiment.devices.command is None:
         message = (
             '[problem] kind = "script" needs a script for each device; set devices.command = '
             '["python", "train.py"], or start comlad-server and the scripts yourself'
