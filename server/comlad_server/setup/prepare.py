@@ -374,8 +374,10 @@ def _check_state(estimator: Estimator, objective: Objective, width: int) -> None
 
     size = estimator.state_size
     if len(server_state) > size.server or len(device_state) > size.device:
-        fix = f"declare StateSize(server={len(server_state)}, device={len(device_state)})"
-        message = f"declares state_size = {size}, but keeps more vectors; {fix}"
+        message = (
+            f"declares state_size = {size}, but keeps more vectors ({len(server_state)} on the "
+            f"server, {len(device_state)} on a device); declare them in state_size"
+        )
         raise ConfigError(message, code="mismatch")
 
     is_full_round = False

@@ -19,8 +19,7 @@ _EVALUATIONS_UNTIL_WARNING = 3
 def selection_warnings(problems: SelectionProblemsFound) -> Iterator[Notice]:
     """The problems of the selection so far. The log shows each kind once during a run."""
     if problems.unscored >= _EVALUATIONS_UNTIL_WARNING:
-        effect = "the run can neither select a best model nor stop early so far"
-        yield _missing_metric_notice(effect, SITE_PREFIX + problems.metric, problems.reported_names)
+        yield _missing_metric_notice(SITE_PREFIX + problems.metric, problems.reported_names)
     if problems.ignored:
         yield _ignored_evaluations_notice(problems.ignored, problems.last_absent)
 
@@ -34,12 +33,11 @@ def best_model_warnings(result: SessionResult) -> Iterator[Notice]:
         return
 
     if selection.best is None:
-        yield _missing_metric_notice("there is no best model", monitored, latest.get("metrics", ()))
+        yield _missing_metric_notice(monitored, latest.get("metrics", ()))
     elif selection.site_metric is None:
         return
     elif result.totals.rounds > 0 and not result.has_scored_rounds:
-        effect = "best/ is simply the last model"
-        yield _missing_metric_notice(effect, monitored, result.reported_names)
+        yield _missing_metric_notice(monitored, result.reported_names)
     else:
         is_best_latest = selection.best.rounds == latest.get("rounds")
         already_named = result.review.uncovered() if is_best_latest else ()
@@ -64,7 +62,7 @@ def _coverage_warnings(selection: Selection, already_named: Collection[int]) -> 
         yield partial_metrics_notice(text, absent)
 
 
-def _missing_metric_notice(effect: str, metric: str, reported: Collection[str]) -> Notice:
+def _missing_metric_notice(metric: str, reported: Collection[str]) -> Notice:
     """The warning about rounds without a score, given the names that the devices have reported.
 
     Warns:
@@ -76,9 +74,9 @@ def _missing_metric_notice(effect: str, metric: str, reported: Collection[str]) 
     names = ", ".join(SITE_PREFIX + printable(name) for name in sorted(reported))
     return Notice(
         "monitored-metric-missing",
-        f"{effect}, because the rounds had too few finite values of {metric} (site metrics: "
-        f"{names or 'none'}); check its name and its computation, and in a script, return it from "
-        "comlad.join(model, evaluate=function)",
+        "the run can neither select a best model nor stop early, because the rounds had too few "
+        f"finite values of {metric} (site metrics: {names or 'none'}); check its name and its "
+        "computation, and in a script, return it from comlad.join(model, evaluate=function)",
     )
 
 

@@ -130,10 +130,7 @@ class JoinReview:
             duplicate-processes: Two processes ran the same device at the same time.
                 Fix: Stop one of them, or give each its own --device and key.
         """
-        by_addresses: dict[tuple[str, ...], list[int]] = defaultdict(list)
-        for device, record in sorted(records.items()):
-            if record.duplicates:
-                by_addresses[record.duplicates].append(device)
+        by_addresses = _group_devices(records, by=lambda record: record.duplicates)
         if not by_addresses:
             return None
 
@@ -181,14 +178,14 @@ def unsaved_joins_warning(event: JoinsNotSaved) -> Notice:
     return Notice("joins-not-saved", text)
 
 
-def _group_devices[T: (AttackMismatch, VersionMismatch)](
+def _group_devices[T](
     records: _Records, by: Callable[[JoinRecord], tuple[T, ...]]
 ) -> dict[tuple[T, ...], list[int]]:
-    """Group the devices that have the same mismatches. Devices without any are left out."""
+    """Group the devices that have the same findings. Devices without any are left out."""
     groups = defaultdict(list)
     for device, record in sorted(records.items()):
-        if mismatches := by(record):
-            groups[mismatches].append(device)
+        if findings := by(record):
+            groups[findings].append(device)
     return groups
 
 
