@@ -159,16 +159,15 @@ class Dispatcher:
         if self._coordinator.next_wakeup() <= self.clock():
             self.wake()
 
-    async def wait_for_change(self, timeout_s: float | None = None) -> bool:
-        """Return True after a change, or False after the timeout; raises RoundError if stopped."""
+    async def wait_for_change(self, timeout_s: float | None) -> None:
+        """Return after a change or after the timeout; raises RoundError if stopped."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
         except TimeoutError:
-            return False
+            return
         self._changed.clear()
         self.raise_if_stopped()
-        return True
 
     def wake(self) -> None:
         """Announce a change: for example, a stream has joined or left, or the round may close."""

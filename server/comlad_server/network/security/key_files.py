@@ -5,6 +5,7 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -104,8 +105,7 @@ async def wait_for_clock(directory: Path) -> None:
             certificate becomes valid.
             Fix: Correct the clock, or wait until it has synchronized.
     """
-    poll_count = 0
-    while True:
+    for poll_count in count():
         keys = read_keys(directory, SERVER_IDENTITY)
         now = datetime.now(UTC)
         path = keys.directory / "cert.pem"
@@ -120,7 +120,6 @@ async def wait_for_clock(directory: Path) -> None:
                 f"{now:%Y-%m-%d %H:%M} UTC; waiting",
             )
             log_notice(logger, notice)
-        poll_count += 1
         await asyncio.sleep(_CLOCK_POLL_S)
 
 
