@@ -3,7 +3,7 @@
 import atexit
 import os
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Buffer, Mapping, Sequence
 from dataclasses import fields, replace
 from functools import cache, partial
 from tempfile import mkdtemp
@@ -19,7 +19,13 @@ from numpy.typing import NDArray
 from comlad import save_initial
 from comlad.algorithms.aggregation import Context, Rows
 from comlad.algorithms.attacks import Attack
-from comlad.algorithms.compression import Draws, Payload, encode_indices
+from comlad.algorithms.compression import (
+    NO_ATTACHMENTS,
+    Attachments,
+    Draws,
+    Payload,
+    encode_indices,
+)
 from comlad.errors import ConfigError
 from comlad.experiment.secrets import secrets_of
 from comlad.experiment.toml_tables import read_experiment
@@ -260,6 +266,19 @@ def kept_indices(payload: Payload) -> list[int]:
     return list(payload.indices.tolist())
 
 
+def accept(
+    replies: Replies,
+    device: int,
+    values: Buffer,
+    indices: bytes,
+    attached: Attachments = NO_ATTACHMENTS,
+) -> None:
+    """Accept a single reply, or raise the error that `accept_all` finds."""
+    errors = replies.accept_all([(device, values, indices)], [attached])
+    if errors:
+        raise errors[0]
+
+
 def accepted_vectors(replies: Replies) -> dict[int, NDArray[Any]]:
     """The vectors for the aggregator by device id; they are taken from the replies."""
     devices = sorted(replies.cohort.accepted)
@@ -284,7 +303,7 @@ def close_with(
     """Close a round with these replies, and reject this number of other devices' replies."""
     replies = replies_to(prepared, plan)
     for device, payload in payloads.items():
-        replies.accept(device, payload.value_bytes, payload.index_bytes)
+        accept(replies, device, payload.value_bytes, payload.index_bytes)
     for device in sorted(replies.cohort.missing)[:rejected]:
         replies.coordinator.handle(inputs.ReplyRejected(device, "malformed"))
     replies.coordinator.handle(inputs.Claimed(samples or {}))

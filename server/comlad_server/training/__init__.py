@@ -5,7 +5,7 @@ A `Session` opens and closes the rounds of a run. Without its messages, one roun
     cohort = coordinator.open(state.round)
     plan = plan_round(method, state, cohort.participants)
     replies = Replies(method, plan, coordinator)
-    replies.accept(device, payload.value_bytes, payload.index_bytes)    # for each device
+    replies.accept_all([(device, payload.value_bytes, payload.index_bytes), ...])
     state, outcome = aggregate_and_step(state, replies, coordinator.close())
 
 A round knows the stages of a `Method` and the `Coordinator`, but not the experiment. Results are

@@ -84,14 +84,6 @@ class Replies:
         self._finds_nonzero = finds_nonzero
         self._ignored: set[int] = set()  # the devices whose reply was dropped without an error
 
-    def accept(
-        self, device: int, values: Buffer, indices: bytes, attached: Attachments = NO_ATTACHMENTS
-    ) -> None:
-        """Accept a single reply, or raise the error that `accept_all` finds."""
-        errors = self.accept_all([(device, values, indices)], [attached])
-        if errors:
-            raise errors[0]
-
     def accept_all(
         self, replies: Sequence[Reply], attachments: Sequence[Attachments] = ()
     ) -> dict[int, Exception]:

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
-from support.samples import FLOAT64, script_problem, tables
+from support.samples import FLOAT64, accept, script_problem, tables
 from support.summaries import session_summary
 
 from comlad.errors import ConfigError
@@ -189,7 +189,7 @@ def test_training_needs_more_than_f_nonzero_senders_in_the_whole_run(
         opened = session.open_round()
         for device in range(7):
             update = np.full_like(session.state.model, device == sender)
-            opened.replies.accept(device, update.tobytes(), b"")
+            accept(opened.replies, device, update.tobytes(), b"")
         session.progress.record(session.close_round(opened))
 
     assert (session_summary(session)["verdict"]["kind"] == "untrained") == is_untrained

@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.samples import first_plan, small
+from support.samples import accept, first_plan, small
 
 from comlad.config.overrides import parse_overrides
 from comlad.experiment.toml_tables import changed_tables
@@ -36,7 +36,7 @@ def test_krum_withstands_a_missing_device_even_if_the_weights_are_equal(last: in
     payloads, _ = device_messages(prepared.device_group(), plan.assignment_for(range(7)), {})
     for device, payload in enumerate(payloads[:6]):
         assert payload is not None
-        replies.accept(device, payload.value_bytes, payload.index_bytes)
+        accept(replies, device, payload.value_bytes, payload.index_bytes)
 
     _, outcome = aggregate_and_step(ServerState(0, plan.model), replies, coordinator.close())
 

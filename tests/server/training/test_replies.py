@@ -14,6 +14,7 @@ import pytest
 from support.reply_samples import shared_run
 from support.samples import (
     GOOD,
+    accept,
     accepted_vectors,
     draws,
     first_plan,
@@ -63,7 +64,7 @@ def test_rows_are_in_the_order_of_ids(
     replies = replies_to(prepared, replace(first_plan(prepared), participants=participants))
 
     for device in arrived:
-        replies.accept(device, np.full(6, float(device)).tobytes(), b"")
+        accept(replies, device, np.full(6, float(device)).tobytes(), b"")
 
     vectors = replies.updates.collector.take(sorted(arrived))
     assert isinstance(vectors, DenseVectors)
@@ -76,7 +77,7 @@ def test_checks_the_indices_of_a_custom_compressor(indices: list[int] | None) ->
     replies = replies_read_by(lambda *_: read)
 
     with pytest.raises(MessageError):
-        replies.accept(0, b"", b"")
+        accept(replies, 0, b"", b"")
 
 
 def test_values_must_be_finite_in_the_type_of_the_aggregator() -> None:
@@ -84,9 +85,9 @@ def test_values_must_be_finite_in_the_type_of_the_aggregator() -> None:
     vars(prepared.method)["dtype"] = np.dtype(np.float32)  # as for a neural network
     replies = first_replies(prepared)
 
-    replies.accept(0, np.full(6, 3e38).tobytes(), b"")
+    accept(replies, 0, np.full(6, 3e38).tobytes(), b"")
     with pytest.raises(MessageError, match="value 0 of the reply overflows float32"):
-        replies.accept(1, np.full(6, 4e38).tobytes(), b"")
+        accept(replies, 1, np.full(6, 4e38).tobytes(), b"")
 
 
 def test_names_the_first_value_that_is_not_finite_in_a_short_last_block(
@@ -95,7 +96,7 @@ def test_names_the_first_value_that_is_not_finite_in_a_short_last_block(
     monkeypatch.setattr("comlad.algorithms.compression._blockwise._CHECKED_VALUES", 4)
 
     with pytest.raises(MessageError, match=r"value 5 of the reply is not finite \(-inf\)"):
-        first_replies(shared_run(DENSE)).accept(0, np.array([0] * 5 + [-np.inf]).tobytes(), b"")
+        accept(first_replies(shared_run(DENSE)), 0, np.array([0] * 5 + [-np.inf]).tobytes(), b"")
 
 
 @pytest.mark.parametrize(
@@ -148,7 +149,7 @@ def test_releases_the_pages_of_a_spooled_reply_after_each_pass(
     replies = first_replies(prepared, finds_nonzero=finds_nonzero)
     replies.updates.collector = Mock()
 
-    replies.accept(0, memoryview(mmap.mmap(-1, 6 * 8)), b"")
+    accept(replies, 0, memoryview(mmap.mmap(-1, 6 * 8)), b"")
 
     assert drop_pages.call_count == 1 + finds_nonzero
 
@@ -202,7 +203,7 @@ def test_values_are_at_the_coordinates_that_the_server_chose_for_the_device() ->
     replies = first_replies(prepared)
 
     for device in range(5):
-        replies.accept(device, GOOD.value_bytes, b"")
+        accept(replies, device, GOOD.value_bytes, b"")
 
     chosen = [kept_indices(payload) for payload in payloads_for(prepared, replies.plan)]
     assert [np.flatnonzero(row).tolist() for row in accepted_vectors(replies).values()] == chosen
@@ -225,7 +226,7 @@ def test_sparse_replies_are_stored_with_short_indices() -> None:
         dimension, np.arange(0, dimension, 10), np.ones(dimension // 10, np.float32)
     )
 
-    replies.accept(3, sent.value_bytes, sent.index_bytes)
+    accept(replies, 3, sent.value_bytes, sent.index_bytes)
 
     vectors = replies.updates.collector.take([3])
     assert isinstance(vectors, SparseVectors)
@@ -238,7 +239,7 @@ class TestReplies:
     def test_are_accepted_rejected_or_missing(self) -> None:
         replies = first_replies(shared_run())
 
-        replies.accept(3, GOOD.value_bytes, GOOD.index_bytes)
+        accept(replies, 3, GOOD.value_bytes, GOOD.index_bytes)
         replies.reject(1, MessageError("malformed"))
 
         assert replies.cohort.accepted == {3}
@@ -251,12 +252,12 @@ class TestReplies:
 
     def test_cannot_be_replaced_by_a_second_one(self) -> None:
         replies = first_replies(shared_run())
-        replies.accept(3, GOOD.value_bytes, GOOD.index_bytes)
+        accept(replies, 3, GOOD.value_bytes, GOOD.index_bytes)
         replies.reject(1, MessageError("malformed"))
 
         for device in (1, 3):
             with pytest.raises(MessageError) as caught:
-                replies.accept(device, GOOD.value_bytes, GOOD.index_bytes)
+                accept(replies, device, GOOD.value_bytes, GOOD.index_bytes)
             assert (caught.value.code, caught.value.status) == ("unexpected", Status.ALREADY_EXISTS)
             replies.reject(device, MessageError("again"))
         assert replies.cohort.rejected == {1: "malformed"}

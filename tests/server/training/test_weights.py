@@ -10,6 +10,7 @@ from support.notices import codes
 from support.rule_tables import RULES, WEIGHTED
 from support.samples import (
     FLOAT64,
+    accept,
     close_with,
     dense_payload,
     first_plan,
@@ -154,7 +155,7 @@ def test_the_latest_claim_counts_after_a_resume() -> None:
         opened = session.open_round()
         for device, value in enumerate(values):
             update = np.full(SIZE, -1.0 * value).tobytes()
-            opened.replies.accept(device, update, b"", Attachments(samples=samples[device]))
+            accept(opened.replies, device, update, b"", Attachments(samples=samples[device]))
         session.progress.record(session.close_round(opened))
         snapshot = session.progress.snapshot()
 

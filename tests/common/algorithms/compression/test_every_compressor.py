@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from support.expected_errors import raises
-from support.samples import dense, first_plan, fresh_rng, name_of, replies_to, small
+from support.samples import accept, dense, first_plan, fresh_rng, name_of, replies_to, small
 
 from comlad.algorithms.compression import (
     COMPRESSORS,
@@ -200,7 +200,7 @@ def test_the_server_rejects_values_that_are_not_finite() -> None:
         payload = made(tables).compress(np.full(6, np.nan), draws())
 
         with raises("not-finite", error=MessageError):
-            replies.accept(0, payload.value_bytes, payload.index_bytes)
+            accept(replies, 0, payload.value_bytes, payload.index_bytes)
 
 
 def test_all_bounds_are_in_range() -> None:

@@ -5,6 +5,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from support.samples import accept
 
 from benchmarks.simulated_time import Outcome, Schedule, random_schedule, simulate
 from comlad.experiment.toml_tables import read_experiment
@@ -74,7 +75,7 @@ class VirtualServer:
         for device in [each for each, time in self._reply_times.items() if time <= self._now]:
             del self._reply_times[device]
             if not self._coordinator.owed[device,].is_expired:
-                opened.replies.accept(device, bytes(4 * 20), b"")
+                accept(opened.replies, device, bytes(4 * 20), b"")
             self._dispatcher.replied((device,))
 
 

@@ -10,6 +10,7 @@ import pytest
 from support.expected_errors import raises
 from support.samples import (
     FLOAT64,
+    accept,
     first_plan,
     fresh_rng,
     initial_state,
@@ -240,7 +241,7 @@ def estimates_of(prepared: PreparedRun) -> tuple[Sequence[Any], ServerState]:
     state = initial_state(prepared)
     replies = replies_to(prepared, plan_round(prepared.method, state))
     for device in range(5):
-        replies.accept(device, np.ones(len(state.model)).tobytes(), b"")
+        accept(replies, device, np.ones(len(state.model)).tobytes(), b"")
     vectors, new_state = replies.updates.take(state, range(5))
     assert isinstance(vectors, DenseVectors)
     assert isinstance(vectors.rows, WholeRows)
@@ -279,7 +280,7 @@ def overflowing_rounds(prepared: PreparedRun) -> list[tuple[ServerState, RoundOu
     for _ in range(2):
         replies = replies_to(prepared, plan_round(prepared.method, state))
         for device, value in enumerate([1e308, 1.0, 2.0, 3.0, 4.0]):
-            replies.accept(device, np.full(len(state.model), value).tobytes(), b"")
+            accept(replies, device, np.full(len(state.model), value).tobytes(), b"")
         tally = replies.coordinator.close()
         state, outcome = aggregate_and_step(state, replies, tally, influence_seed=1)
         rounds.append((state, outcome))
@@ -307,7 +308,7 @@ def test_a_round_allocates_one_vector_for_each_estimate(monkeypatch: pytest.Monk
     try:
         replies = replies_to(prepared, plan_round(prepared.method, state))
         for device in range(5):
-            replies.accept(device, np.ones(2**21).tobytes(), b"")
+            accept(replies, device, np.ones(2**21).tobytes(), b"")
         aggregate_and_step(state, replies, replies.coordinator.close())
         peak = tracemalloc.get_traced_memory()[1]
     finally:
@@ -367,7 +368,7 @@ def test_a_round_allocates_only_the_new_model(monkeypatch: pytest.MonkeyPatch) -
     try:
         replies = replies_to(prepared, plan_round(prepared.method, state))
         for device in range(5):
-            replies.accept(device, values, b"")
+            accept(replies, device, values, b"")
         after, _ = aggregate_and_step(state, replies, replies.coordinator.close())
         peak = tracemalloc.get_traced_memory()[1]
     finally:
@@ -382,7 +383,7 @@ def test_rejects_nan_at_the_end_of_a_long_vector() -> None:
     replies = replies_to(prepared, first_plan(prepared))
 
     with raises("not-finite", "values", MessageError) as caught:
-        replies.accept(0, np.append(np.zeros(2**20), np.nan).tobytes(), b"")
+        accept(replies, 0, np.append(np.zeros(2**20), np.nan).tobytes(), b"")
 
     assert str(2**20) in str(caught.value)
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from support.samples import (
+    accept,
     close_with,
     first_plan,
     initial_state,
@@ -108,7 +109,7 @@ def test_rejects_the_same_replies_as_the_plain_rule() -> None:
 
 def error_code(run: PreparedRun, values: bytes) -> str:
     with pytest.raises(MessageError) as caught:
-        replies_to(run, first_plan(run)).accept(0, values, b"")
+        accept(replies_to(run, first_plan(run)), 0, values, b"")
     return caught.value.code
 
 
