@@ -191,7 +191,7 @@ def _warnings(
     # An imbalance explains both findings, and a guessing model misses nearly all classes.
     missed = None if imbalance or guessing else warn_of_lost_classes(run)
     if decline is not None:
-        problems = [decline.warning, missed]
+        problems = [_with_best_model(decline.warning, run.best), missed]
     else:
         problems = [None if imbalance else guessing, missed, instability]
 
@@ -200,6 +200,13 @@ def _warnings(
             yield replace(problem, text=f"{problem}; {_REMEDY}")
     if guessing is None and (backdoor := warn_of_backdoor(run)):
         yield backdoor
+
+
+def _with_best_model(warning: Notice, best: BestModel | None) -> Notice:
+    """Add the score of a trained model that the run has kept before its decline."""
+    if best is None or best.rounds == 0:
+        return warning
+    return replace(warning, text=f"{warning}; {_describe_best(best)}")
 
 
 def _fits_only_training_samples(changes: Sequence[MetricChange]) -> bool:
