@@ -3,7 +3,7 @@
 import atexit
 import os
 import shutil
-from collections.abc import Buffer, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from functools import cache, partial
 from tempfile import mkdtemp
@@ -269,7 +269,7 @@ def kept_indices(payload: Payload) -> list[int]:
 def accept(
     replies: Replies,
     device: int,
-    values: Buffer,
+    values: bytes | memoryview,
     indices: bytes,
     attached: Attachments = NO_ATTACHMENTS,
 ) -> None:

@@ -151,7 +151,7 @@ class AuditEnforcement(ServerHook):
         # Write first, so that a server that dies from here on finds the bans when it resumes.
         findings = write_audit(self._owned.checked(), self._auditor, self._keys)
         for finding in findings:
-            self._observe(AuditFailed.of(finding))
+            self._announce(finding)
         if any(finding.lifts_ban for finding in findings):
             self._restore_certificates(read_findings(self._directory))
         self._enforce_final_bans()
@@ -164,6 +164,9 @@ class AuditEnforcement(ServerHook):
             is_lifted = finding.is_ban and finding not in standing
             if is_lifted and (key := read_key(self._directory, finding)):
                 self._peers.restore_caught(key.serial_number, finding)
+
+    def _announce(self, finding: Finding) -> None:
+        self._observe(AuditFailed.of(finding))
 
     def _enforce_final_bans(self) -> None:
         for ban in self._auditor.sanctions.final_bans:
