@@ -21,16 +21,16 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
 
-from comlad.experiment.experiment import Experiment
-from comlad.problems import Torch
 from comlad.system.programs import OWN_GROUP, closed_in_forks, kill_group, process_environment
 from comlad_deploy.fork_server_main import ForkRequest, parse_exit_status, parse_pid
 
-__all__ = ["RUN_MODULE", "ForkRequest", "ForkServer", "ForkedProcess", "libraries_of"]
+__all__ = ["PROGRAM_MODULES", "RUN_MODULE", "ForkRequest", "ForkServer", "ForkedProcess"]
 
 # The start of a command that runs a module. Python's option -P keeps the working directory out of
 # `sys.path`, so that the new process resolves plugins in the same way as this one.
 RUN_MODULE = (sys.executable, "-P", "-m")
+# A launcher runs these modules with its own interpreter, whose environment need not be activated.
+PROGRAM_MODULES = {"comlad-device": "comlad_device", "comlad-byzantine": "comlad_device.byzantine"}
 _MAIN_MODULE = "comlad_deploy.fork_server_main"
 # A child writes its command line over that of the fork server. This argument reserves the space.
 _COMMAND_LINE_PADDING = " " * 1024
@@ -135,12 +135,6 @@ class ForkServer:
             self._process.terminate()  # cuts its imports short; afterwards it blocks the signal
             self._process.wait()
             self._process = None
-
-
-def libraries_of(experiment: Experiment) -> tuple[str, ...]:
-    """The large libraries that every process of a run needs, and that are safe to fork."""
-    # Importing transformers or peft may initialize CUDA, which a fork could then no longer use.
-    return ("torch",) if isinstance(experiment.problem, Torch) else ()
 
 
 class ForkedProcess:

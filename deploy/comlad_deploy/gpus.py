@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from functools import cache
 from itertools import takewhile
 
-from comlad.experiment.experiment import Experiment
-from comlad.problems import Torch
 from comlad.system.gpus import VISIBLE_GPUS, listed_gpus
 
 _DRIVER_TIMEOUT_S = 20
@@ -38,12 +36,6 @@ def gpu_variables(
     first = position * share % len(gpus)
     rotated = [*gpus[first:], *gpus[:first]]
     return {VISIBLE_GPUS: ",".join(rotated if shows_all else rotated[:share])}
-
-
-def local_gpus(experiment: Experiment) -> list[str]:
-    """The GPUs of this machine that an experiment's devices get."""
-    problem = experiment.problem
-    return visible_gpus(problem.gpu_count() if isinstance(problem, Torch) else None)
 
 
 def visible_gpus(count: int | None = None) -> list[str]:

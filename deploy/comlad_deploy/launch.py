@@ -20,9 +20,6 @@ from comlad_device.launcher.launcher import identity_variables
 Program = Literal["comlad-device", "comlad-byzantine"]
 Groups = tuple[tuple[int, ...], ...]  # the device IDs of each process
 
-# A launcher runs these modules with its own interpreter, whose environment need not be activated.
-PROGRAM_MODULES = {"comlad-device": "comlad_device", "comlad-byzantine": "comlad_device.byzantine"}
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:

@@ -13,15 +13,11 @@ from comlad.errors import Notice, log_notice
 from comlad.experiment.experiment import Experiment, ExternalAttack
 from comlad.experiment.toml_tables import code_directories
 from comlad.paths import expand_home
+from comlad.problems import Torch
 from comlad.system.programs import find_program, process_environment, program_search_path
-from comlad_deploy.fork_server import RUN_MODULE
-from comlad_deploy.launch import (
-    PROGRAM_MODULES,
-    DeviceLaunch,
-    Placement,
-    attacker_ids,
-    device_launch,
-)
+from comlad_deploy.fork_server import PROGRAM_MODULES, RUN_MODULE
+from comlad_deploy.gpus import visible_gpus
+from comlad_deploy.launch import DeviceLaunch, Placement, attacker_ids, device_launch
 from comlad_device import SHARES_GROUP
 from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepared import PreparedRun
@@ -157,6 +153,18 @@ def module_command(module: str, *options: str) -> list[str]:
     else:
         level = "error"
     return [*RUN_MODULE, module, "--log-level", level, *options]
+
+
+def local_gpus(experiment: Experiment) -> list[str]:
+    """The GPUs of this machine that an experiment's devices get."""
+    problem = experiment.problem
+    return visible_gpus(problem.gpu_count() if isinstance(problem, Torch) else None)
+
+
+def libraries_of(experiment: Experiment) -> tuple[str, ...]:
+    """The large libraries that every process of a run needs, and that are safe to fork."""
+    # Importing transformers or peft may initialize CUDA, which a fork could then no longer use.
+    return ("torch",) if isinstance(experiment.problem, Torch) else ()
 
 
 def _script_variables() -> dict[str, str]:

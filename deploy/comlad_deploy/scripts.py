@@ -17,8 +17,8 @@ from comlad.experiment.experiment import Experiment
 from comlad.rng import device_key
 from comlad.rounds.stages.scripts import ScriptResult, ScriptUpdate
 from comlad.system.watchdog import watchdog
-from comlad_deploy.gpus import gpu_variables, local_gpus
-from comlad_deploy.local import script_environment
+from comlad_deploy.gpus import gpu_variables
+from comlad_deploy.local import local_gpus, script_environment
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script.notes import ScriptNotes
 from comlad_device.script.run_description import RunDescription

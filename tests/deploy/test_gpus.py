@@ -12,12 +12,8 @@ from comlad.experiment.experiment import Experiment
 from comlad.experiment.toml_tables import read_experiment
 from comlad.system.gpus import VISIBLE_GPUS, describe_gpu
 from comlad_cli.engines.run import RunSettings, describe_hardware
-from comlad_deploy.gpus import (
-    _installed_gpus,
-    gpu_variables,
-    local_gpus,
-    visible_gpus,
-)
+from comlad_deploy.gpus import _installed_gpus, gpu_variables, visible_gpus
+from comlad_deploy.local import local_gpus
 
 FOUR_GPUS = "".join(f"GPU {gpu}: NVIDIA A100 (UUID: GPU-{gpu}a-b)\n" for gpu in range(4))
 PARTITIONED = """GPU 0: NVIDIA A100 (UUID: GPU-0a-b)

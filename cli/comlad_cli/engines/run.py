@@ -26,8 +26,7 @@ from comlad_cli.engines.inprocess.overheads import aggregation_warnings, setup_s
 from comlad_cli.engines.inprocess.simulation import Simulation
 from comlad_cli.engines.interrupts import defer_interrupts, run_until_signal
 from comlad_deploy.fork_server import ForkServer
-from comlad_deploy.gpus import local_gpus
-from comlad_deploy.local import check_per_process
+from comlad_deploy.local import check_per_process, local_gpus
 from comlad_deploy.processes import run_processes
 from comlad_deploy.scripts import running_scripts
 from comlad_server.monitoring.advice.after import after_run

@@ -30,7 +30,8 @@ from comlad.plugins.files import (
 )
 from comlad.problems.datasets import source_files
 from comlad.rounds.device_settings import Devices
-from comlad.rounds.evaluation import LOCAL_PREFIX, SITE_PREFIX, is_local_metric
+from comlad.rounds.evaluation import SITE_PREFIX, is_local_metric
+from comlad.rounds.script_reports import LOCAL_PREFIX
 from comlad.system.files import write_file
 from comlad_cli.output.text import member_count
 from comlad_cli.study.absences import describe_absences

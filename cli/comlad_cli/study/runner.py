@@ -44,7 +44,7 @@ from comlad_cli.study.workers import (
     run_jobs,
     worker_processes,
 )
-from comlad_deploy.gpus import local_gpus
+from comlad_deploy.local import local_gpus
 from comlad_deploy.namespaces import check_requirements
 from comlad_server.records.metrics import describe_metrics
 from comlad_server.setup.features.scripts import check_local_devices

@@ -42,8 +42,9 @@ from comlad_cli.engines.run import RunSettings, run_prepared
 from comlad_cli.study.file import Study
 from comlad_cli.study.run_result import Evaluations, RunResult, read_run, result_key
 from comlad_cli.study.waits import WaitQueue, WaitSender, logging_waits
-from comlad_deploy.fork_server import ForkServer, libraries_of
+from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.gpus import gpu_variables
+from comlad_deploy.local import libraries_of
 from comlad_deploy.scripts import running_scripts
 from comlad_server.monitoring.advice.after import after_run
 from comlad_server.monitoring.advice.before import before_run, experiment_warnings

@@ -20,19 +20,22 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation import (
-    SAMPLE_COUNT_REQUIREMENT,
     Aggregation,
     Context,
     Weighting,
     aggregate_buffers,
     check_byzantine_bound,
-    is_sample_count,
     tolerated_count,
     trimmed_averages,
 )
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.arrays.tensors import BUFFERS, is_buffer, total_size, views
-from comlad.config.checks import invalid_value_error, require
+from comlad.config.checks import (
+    SAMPLE_COUNT_REQUIREMENT,
+    invalid_value_error,
+    is_sample_count,
+    require,
+)
 from comlad.config.fields import Fraction, PositiveInt, Validated
 from comlad.errors import ConfigError, MessageError, Notice, RoundError, brief
 

@@ -4,9 +4,14 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
+from numbers import Real
 from pathlib import Path
+from typing import Any
 
 from comlad.errors import ConfigError, ErrorCode, brief
+
+# The description of a valid sample count, for error messages.
+SAMPLE_COUNT_REQUIREMENT = "an integer from 1 to 2^53"
 
 
 def invalid_value_error(
@@ -149,6 +154,12 @@ def combined_error(errors: Sequence[ConfigError]) -> ConfigError:
 def parts_of(error: ConfigError) -> Sequence[ConfigError]:
     """The errors that `combined_error` has combined, or else the error itself."""
     return error.parts or (error,)
+
+
+def is_sample_count(value: Any) -> bool:
+    """Return True if the value is a whole number from 1 to 2^53, of any numeric type."""
+    is_number = isinstance(value, Real) and not isinstance(value, bool)
+    return bool(is_number and 1 <= value <= 2**53 and value % 1 == 0)
 
 
 def _placed(place: str, error: ConfigError) -> ConfigError:

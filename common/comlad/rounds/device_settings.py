@@ -8,13 +8,8 @@ from functools import cache
 from math import ceil, comb, inf
 from typing import Literal
 
-from comlad.algorithms.aggregation import (
-    SAMPLE_COUNT_REQUIREMENT,
-    check_byzantine_bound,
-    is_sample_count,
-    tolerated_count,
-)
-from comlad.config.checks import require
+from comlad.algorithms.aggregation import check_byzantine_bound, tolerated_count
+from comlad.config.checks import SAMPLE_COUNT_REQUIREMENT, is_sample_count, require
 from comlad.config.fields import (
     NOT_A_KEY,
     NonNegativeFloat,

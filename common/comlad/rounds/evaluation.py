@@ -14,11 +14,10 @@ from comlad.errors import ConfigError
 from comlad.problems import Data, Objective, Trigger
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds.plan import RoundPlan, ServerState
+from comlad.rounds.script_reports import LOCAL_PREFIX
 
 # Distinguishes a combined site metric from the server's metric of the same name.
 SITE_PREFIX = "site_"
-# Marks a site metric that was measured on a device's own weights, instead of on the global model.
-LOCAL_PREFIX = "local/"
 
 # The default of `distances`. Measuring ten updates takes about as long as a tiny in-process round.
 _DEFAULT_DISTANCE_INTERVAL = 10

@@ -5,14 +5,21 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from comlad.algorithms.aggregation import is_sample_count
+from comlad.config.checks import is_sample_count
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.rounds.arithmetic import Arithmetic
 from comlad.rounds.evaluation import MetricReport
+from comlad.rounds.script_reports import (
+    MAX_METRICS,
+    MAX_NAME_BYTES,
+    VERSION_REQUIREMENT,
+    check_metrics,
+    is_version,
+)
 from comlad.rounds.stages.failure import Failure
 from comlad.system.tls import PeerIdentity
 from comlad.v1 import training_pb2 as pb
-from comlad.wire.failures import VERSION_REQUIREMENT, encode_failure, is_version
+from comlad.wire.failures import encode_failure
 from comlad.wire.pieces import MAX_MESSAGE_BYTES, parse, parse_event, parse_request, require_size
 from comlad.wire.program_claim import ProgramClaim, set_program_claim
 
@@ -23,11 +30,9 @@ MAX_JOIN_BYTES = 2**21
 PROCESS_KEY_BYTES = 16
 WORKING = pb.TrainRequest(working=pb.Working()).SerializeToString()
 _SHA256_BYTES = 32
-_MAX_METRICS = 32
-_MAX_NAME_BYTES = 64
 # An upper bound on the bytes per device in a Report. A metric needs its name, a float64 value and
 # their tags and lengths; a device also needs its slot and the tag and length of its part.
-_REPORT_BYTES_PER_DEVICE = _MAX_METRICS * (_MAX_NAME_BYTES + 13) + 12
+_REPORT_BYTES_PER_DEVICE = MAX_METRICS * (MAX_NAME_BYTES + 13) + 12
 
 
 class ReadyClaims(NamedTuple):
@@ -220,21 +225,6 @@ def encode_rejection(round: int, slot: int | None, status: Status, reason: str) 
     """Serialize a Rejection; `slot` is None if it does not concern one particular device."""
     rejection = pb.Rejection(round=round, slot=slot, status=status, reason=reason)
     return pb.TrainResponse(rejection=rejection).SerializeToString()
-
-
-def check_metrics(metrics: Mapping[str, float]) -> None:
-    """Raise ValueError unless the number and the names of these metrics fit in a Report."""
-    if len(metrics) > _MAX_METRICS:
-        first_extra = list(metrics)[_MAX_METRICS]
-        raise ValueError(
-            f"a device may report {_MAX_METRICS} metrics, but has {len(metrics)}; report fewer "
-            f"(the first that does not fit is {first_extra!r:.80})"
-        )
-    for name in metrics:
-        is_text = isinstance(name, str) and name.isprintable()
-        if not (is_text and 1 <= len(name.encode()) <= _MAX_NAME_BYTES):
-            rule = f"must be printable text of 1 to {_MAX_NAME_BYTES} bytes"
-            raise ValueError(f"the name of a metric {rule}, but one is {name!r:.80}")
 
 
 def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:

@@ -1,19 +1,11 @@
 """Encode and validate the failures and script versions that devices report."""
 
-import re
-
 from comlad.errors import MessageError
 from comlad.rounds.stages.failure import Failure, FailureReason
 from comlad.system.printable import printable
 from comlad.v1 import training_pb2 as pb
 from comlad.wire.pieces import parse_event
 
-# A version appears in logs, tables and warnings, so it cannot contain spaces or markup.
-_VERSION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+:/-]{0,63}")
-VERSION_REQUIREMENT = (
-    "must have 1 to 64 ASCII letters, digits or characters from ._+:/-, "
-    "and start with a letter or digit"
-)
 # Enough for a text of 200 characters, which take up to 4 bytes each.
 _MAX_DECLINED_BYTES = 2**10
 
@@ -26,11 +18,6 @@ _WIRE_REASONS = {
     FailureReason.SKIPPED: pb.FAILURE_REASON_SKIPPED,
 }
 _REASONS = {number: reason for reason, number in _WIRE_REASONS.items()}
-
-
-def is_version(version: object) -> bool:
-    """Return True if a script may report this version."""
-    return isinstance(version, str) and _VERSION.fullmatch(version) is not None
 
 
 def encode_failure(failure: Failure) -> pb.Failure:

@@ -54,9 +54,8 @@ from comlad_deploy.agent.messages import (
 )
 from comlad_deploy.agent.output import LastError, WarningFile
 from comlad_deploy.copies import Copies
-from comlad_deploy.fork_server import RUN_MODULE, ForkServer
+from comlad_deploy.fork_server import PROGRAM_MODULES, RUN_MODULE, ForkServer
 from comlad_deploy.gpus import gpu_variables, visible_gpus
-from comlad_deploy.launch import PROGRAM_MODULES
 from comlad_device import SHARES_GROUP
 
 _STDERR = 2

@@ -16,7 +16,7 @@ from comlad.errors import ConfigError, log_notice, log_notices
 from comlad.experiment.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
-from comlad_deploy.fork_server import ForkServer, libraries_of
+from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.hosts import supervision as supervision_module
 from comlad_deploy.hosts.authority import RunAuthority
 from comlad_deploy.hosts.bundles import Packer
@@ -29,6 +29,7 @@ from comlad_deploy.hosts.reports import FAILURE_FIX, HostReports
 from comlad_deploy.hosts.route import ServerPort
 from comlad_deploy.hosts.setup import HostSetup
 from comlad_deploy.hosts.supervision import DeviceExitWait, HostStatus, SetupState, Supervision
+from comlad_deploy.local import libraries_of
 from comlad_deploy.scripts import unfinished_script_notice
 from comlad_deploy.server_process import ProcessError, ServerProcess
 from comlad_server.records.events.base import Event, Observer

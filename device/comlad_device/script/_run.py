@@ -12,11 +12,10 @@ from typing import Any, NoReturn, Self
 
 import numpy as np
 
-from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.arrays.blocks import blocks
 from comlad.arrays.exact import bits_differ
 from comlad.arrays.tensors import Array, Layout, views
-from comlad.config.checks import require
+from comlad.config.checks import SAMPLE_COUNT_REQUIREMENT, is_sample_count, require
 from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.rounds.stages.failure import Failure, FailureReason
 from comlad.rounds.stages.signs import Signs

@@ -18,8 +18,7 @@ import numpy as np
 
 from comlad.arrays.tensors import is_half_precision, is_torch, named_numbers, to_numpy
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.rounds.evaluation import LOCAL_PREFIX
-from comlad.wire.control import check_metrics
+from comlad.rounds.script_reports import LOCAL_PREFIX, check_metrics
 from comlad_device.script.model.sharded import is_sharded, local_shard
 from comlad_device.script.model.side_effects import without_side_effects
 from comlad_device.script.model.tensors import ModelTensors, bit_patterns

@@ -14,7 +14,7 @@ from pathlib import Path
 from comlad.config.checks import require
 from comlad.errors import ConfigError
 from comlad.plugins.files import import_root, source_digest, source_digests
-from comlad.wire.failures import VERSION_REQUIREMENT, is_version
+from comlad.rounds.script_reports import VERSION_REQUIREMENT, is_version
 
 _DIGEST_LENGTH = 8  # hexadecimal digits; the digest detects mistakes, not attacks
 _OWN_PACKAGES = ("comlad", "comlad_device")

@@ -15,7 +15,8 @@ from typing import NamedTuple
 import numpy as np
 
 from comlad.algorithms.aggregation import trimmed_averages
-from comlad.rounds.evaluation import LOCAL_PREFIX, SITE_PREFIX
+from comlad.rounds.evaluation import SITE_PREFIX
+from comlad.rounds.script_reports import LOCAL_PREFIX
 
 # Metric values by name. None stands for NaN or infinity, which JSON cannot represent.
 Metrics = Mapping[str, float | None]

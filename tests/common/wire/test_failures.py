@@ -2,10 +2,11 @@ import pytest
 from support.reply_samples import DECLINED
 
 from comlad.errors import MessageError
+from comlad.rounds.script_reports import is_version
 from comlad.rounds.stages.failure import Failure, FailureReason
 from comlad.v1 import training_pb2 as pb
 from comlad.wire.control import WORKING, ReadyClaims, encode_ready, parse_ready
-from comlad.wire.failures import encode_declined, is_version, parse_declined, parse_failure
+from comlad.wire.failures import encode_declined, parse_declined, parse_failure
 
 
 def declined(reason: int, text: str = "") -> bytes:

@@ -6,8 +6,9 @@ from support.expected_errors import raises
 
 from comlad.errors import ConfigError, ErrorCode, MessageError
 from comlad.rounds.evaluation import MetricReport
+from comlad.rounds.script_reports import check_metrics
 from comlad.v1 import training_pb2 as pb
-from comlad.wire.control import check_metrics, encode_join, encode_report, parse_report
+from comlad.wire.control import encode_join, encode_report, parse_report
 from comlad.wire.pieces import as_field, starts_with_event
 
 

@@ -63,18 +63,12 @@ from comlad.algorithms.aggregation._reweighting import (
 from comlad.algorithms.aggregation._subsets import MDA, SMEA
 from comlad.algorithms.aggregation._validated import ValidatedWeights
 from comlad.algorithms.aggregation._vote import MajorityVote, signs
-from comlad.algorithms.aggregation._weighting import (
-    SAMPLE_COUNT_REQUIREMENT,
-    Weighting,
-    check_byzantine_bound,
-    is_sample_count,
-)
+from comlad.algorithms.aggregation._weighting import Weighting, check_byzantine_bound
 from comlad.plugins.registry import Registry
 
 __all__ = [
     "AGGREGATORS",
     "PREAGGREGATORS",
-    "SAMPLE_COUNT_REQUIREMENT",
     "AdaptiveRobustClipping",
     "Aggregation",
     "Aggregator",
@@ -107,7 +101,6 @@ __all__ = [
     "aggregate_buffers",
     "check_byzantine_bound",
     "influences",
-    "is_sample_count",
     "norms",
     "norms_and_distances_to",
     "signs",

@@ -17,14 +17,9 @@ from comlad.algorithms.aggregation._coordinate_wise import TrimmedMean
 from comlad.algorithms.aggregation._copies import order_statistic, tolerated_count, total_weight
 from comlad.algorithms.aggregation._interface import Aggregator, Context
 from comlad.algorithms.aggregation._pipeline import Aggregation, non_finite_rows
-from comlad.algorithms.aggregation._weighting import (
-    SAMPLE_COUNT_REQUIREMENT,
-    Weighting,
-    check_byzantine_bound,
-    is_sample_count,
-)
+from comlad.algorithms.aggregation._weighting import Weighting, check_byzantine_bound
 from comlad.arrays.tensors import to_array, to_type_of
-from comlad.config.checks import require
+from comlad.config.checks import SAMPLE_COUNT_REQUIREMENT, is_sample_count, require
 from comlad.errors import ConfigError, brief
 
 

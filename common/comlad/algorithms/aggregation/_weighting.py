@@ -21,9 +21,6 @@ from comlad.algorithms.aggregation._pipeline import Aggregation
 from comlad.config.checks import require
 from comlad.errors import ConfigError, Notice, join_names
 
-# The description of a valid sample count, for error messages.
-SAMPLE_COUNT_REQUIREMENT = "an integer from 1 to 2^53"
-
 _LIMIT_ADVICE = "set `samples` to certified counts, or set `cap` to limit each weight"
 
 
@@ -289,12 +286,6 @@ def check_byzantine_bound(key: str, value: Any) -> None:
     is_fraction = isinstance(value, Real) and value < 0.5
     is_valid = (is_count or is_fraction) and value >= 0
     require(is_valid, key, value, "must be a non-negative integer or a fraction below 0.5")
-
-
-def is_sample_count(value: Any) -> bool:
-    """Return True if the value is a whole number from 1 to 2^53, of any numeric type."""
-    is_number = isinstance(value, Real) and not isinstance(value, bool)
-    return bool(is_number and 1 <= value <= 2**53 and value % 1 == 0)
 
 
 def _default_cap(f: int, n: int) -> float:

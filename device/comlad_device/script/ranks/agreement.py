@@ -10,7 +10,7 @@ import numpy as np
 
 from comlad.arrays.tensors import to_numpy
 from comlad.errors import ConfigError, Notice, join_names, log_notice
-from comlad.rounds.evaluation import LOCAL_PREFIX
+from comlad.rounds.script_reports import LOCAL_PREFIX
 from comlad_device.script.model.sharded import local_shard, shard_position
 from comlad_device.script.model.tensors import ModelTensors
 from comlad_device.script.ranks.group import RankGroup

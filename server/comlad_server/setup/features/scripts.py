@@ -4,8 +4,8 @@ from collections.abc import Iterator, Mapping
 
 from msgspec import structs
 
-from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.algorithms.compression import Attachments, Buffer
+from comlad.config.checks import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment.experiment import Experiment
 from comlad.problems.datasets import weights_by_samples

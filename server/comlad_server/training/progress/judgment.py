@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from comlad.errors import RoundError
 from comlad.rounds.device_settings import Devices
-from comlad.rounds.evaluation import LOCAL_PREFIX, SITE_PREFIX, MetricReport, is_local_metric
+from comlad.rounds.evaluation import SITE_PREFIX, MetricReport, is_local_metric
+from comlad.rounds.script_reports import LOCAL_PREFIX
 from comlad_server.records.metric_names import in_words
 from comlad_server.records.metrics import Metrics
 from comlad_server.records.summary import SkippedRounds

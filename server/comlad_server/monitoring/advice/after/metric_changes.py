@@ -10,7 +10,8 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from comlad.rounds.evaluation import LOCAL_PREFIX, SITE_PREFIX, Evaluation, is_local_metric
+from comlad.rounds.evaluation import SITE_PREFIX, Evaluation, is_local_metric
+from comlad.rounds.script_reports import LOCAL_PREFIX
 from comlad_server.monitoring.advice.after.grade_inputs import GradeInputs
 from comlad_server.records.metric_names import (
     compared_names,
