@@ -145,19 +145,8 @@ class RecordedArrivals(ArrivalSource):
         senders = [process for process in coordinator.owed if not accepted.isdisjoint(process)]
         network.receive(senders)
         coordinator.handle(inputs.Declined(network.devices.declined))
-        self._end_exchanges(coordinator)
-        network.count_empty_replies()
-
-    def _end_exchanges(self, coordinator: Coordinator) -> None:
-        """End the exchanges of the open round, and abandon those without an accepted reply.
-
-        Call this after the server has received the updates of the open round.
-        """
-        cohort = coordinator.cohort
-        assert cohort is not None
-        recorded = self._rounds[cohort.round]
-        arrived = recorded.accepted(coordinator.devices.count)
-        senders = [process for process in coordinator.owed if not arrived.isdisjoint(process)]
         coordinator.handle(inputs.ReplyEnded(senders))
-        abandoned = set(cohort.with_status(ReplyStatus.BUSY))
+
+        abandoned = set(network.opened.cohort.with_status(ReplyStatus.BUSY))
         coordinator.handle(inputs.Dismissed(abandoned))
+        network.count_empty_replies()

@@ -32,7 +32,6 @@ class SimulatedProcesses:
     models: dict[Process, int | None]
     buffers: dict[Process, int]  # likewise, the `Broadcast.buffers_id`; 0 without buffers
     downloads: DownloadPurposes
-    is_replay: bool
 
     def __post_init__(self) -> None:
         self.reports: dict[int, MetricReport] = {}  # the metrics that the server has received
@@ -137,9 +136,8 @@ class SimulatedProcesses:
 
         message = encode_report(opened.plan.round, metrics)
         opened.byte_count.add_message(Direction.UP, [process], len(message))
-        if not self.is_replay:  # a replay uses the recorded reports
-            _, reports = parse_report(message, process)
-            self.reports.update(reports)
+        _, reports = parse_report(message, process)
+        self.reports.update(reports)
 
     def _processes_of(self, devices: Set[int]) -> Sequence[Process]:
         if len(devices) == self._device_count:

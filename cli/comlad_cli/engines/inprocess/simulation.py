@@ -162,7 +162,6 @@ class Simulation:
             models=self._models,
             buffers=self._buffers,
             downloads=session.downloads,
-            is_replay=source.is_replay,
         )
         recipients = network.send(actions)
         source.exchange(network, recipients)
