@@ -28,7 +28,6 @@ class SimulatedDevices:
     Args:
         group: The devices, including the attack.
         coordinator: Receives the events that the simulated devices cause.
-        attackers: The devices that are Byzantine in every round.
         states: The devices' states after their last accepted replies.
         observe: Called with each assignment that devices compute, and their payloads.
         local_steps: Given a round, returns the step count of each device that stops early.
@@ -37,7 +36,6 @@ class SimulatedDevices:
 
     group: DeviceGroup
     coordinator: Coordinator
-    attackers: frozenset[int]
     states: DeviceStates
     observe: Observer
     local_steps: Callable[[int], Mapping[int, int]]
@@ -56,8 +54,7 @@ class SimulatedDevices:
     def open(self, opened: OpenRound, recorded: Participation) -> None:
         """Start a round: recover lost states, and compute the replies of all participants."""
         self.failures = {}
-        if opened.plan.last_accepted is not None:
-            self._recover(opened, opened.cohort.devices, recorded.recovered)
+        self._recover(opened, opened.cohort.devices, recorded.recovered)
         # Compute even the replies that will be missing, because omniscient attackers read them.
         self._after = self._compute(opened.plan)
         self._participants = opened.cohort.devices
@@ -70,8 +67,7 @@ class SimulatedDevices:
         added = tuple(sorted(set(participants).difference(self._participants)))
         self._participants = participants
 
-        if opened.plan.last_accepted is not None:
-            self._recover(opened, added, lost=())
+        self._recover(opened, added, lost=())
         after = self._compute(replace(opened.plan, participants=added))
         added_states = {device: after[device] for device in added if device in after}
         self._after = {**self._after, **added_states}
@@ -151,7 +147,9 @@ class SimulatedDevices:
         """
         method = self.group.method
         plan = opened.plan
-        assert plan.last_accepted is not None
+        if plan.last_accepted is None:
+            return
+
         states = dict(self.states)
         for device in devices:
             state = states.get(device, NO_STATE)

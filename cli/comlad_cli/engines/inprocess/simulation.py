@@ -5,15 +5,13 @@ The model is bit-identical to that of a networked run, and the same message byte
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from functools import partial
 
 import numpy as np
 
 from comlad.rounds.attacker import honest_attack_updates
 from comlad.rounds.evaluation import MetricReport
-from comlad.rounds.plan import RoundPlan
 from comlad.rounds.roles import process_groups
-from comlad.rounds.stages.downlink import SentModel
 from comlad.rounds.stages.scripts import ScriptUpdate
 from comlad.wire.control import encode_report, parse_report
 from comlad_cli.engines.inprocess.arrivals import ArrivalSource, RecordedArrivals
@@ -29,15 +27,6 @@ from comlad_server.training.session import Session
 from comlad_server.training.snapshot import Snapshot
 
 _TIMED_ROUNDS = 100
-
-
-class _Transit(NamedTuple):
-    """The state of the messages in transit; see `Snapshot.with_transit`."""
-
-    clock: dict[str, object]
-    sent: SentModel | None
-    delta_base: RoundPlan | None
-    buffer_ids: list[tuple[Process, int]]
 
 
 class Simulation:
@@ -107,14 +96,15 @@ class Simulation:
             arrivals = SimulatedClock(fleet, self._processes, job.method)
         self.arrivals = arrivals or ArrivalSource()
 
-        attackers: frozenset[int] = frozenset()  # the devices that are Byzantine in every round
+        self._attackers: frozenset[int] = (
+            frozenset()
+        )  # the devices that are Byzantine in every round
         if not coordinator.devices.redraw:
-            attackers = attackers.union(*byzantine)
+            self._attackers = self._attackers.union(*byzantine)
         self._is_resumed = snapshot is not None
         self._devices = SimulatedDevices(
             group=self._whole_group,
             coordinator=coordinator,
-            attackers=attackers,
             states={} if snapshot is None else snapshot.device_states(),
             observe=observe,
             local_steps=self.arrivals.local_steps,
@@ -226,13 +216,7 @@ class Simulation:
         """The state of the server and the devices after the last recorded round."""
         assert self.recorded_round_count is not None
         snapshot = self.session.progress.snapshot(self._recorded_states)
-        transit = self._recorded_transit
-        return snapshot.with_transit(
-            clock=transit.clock,
-            sent=transit.sent,
-            delta_base=transit.delta_base,
-            buffer_ids=transit.buffer_ids,
-        )
+        return self._with_recorded_transit(snapshot)
 
     def _claimed_samples(self, recorded: Participation) -> Mapping[int, int]:
         """The sample counts that the devices claim.
@@ -271,8 +255,12 @@ class Simulation:
             sent = session.state.sent
             delta_base = session.delta_base
         buffer_ids = [(process, known) for process, known in self._buffers.items() if known]
-        self._recorded_transit = _Transit(
-            clock=clock, sent=sent, delta_base=delta_base, buffer_ids=buffer_ids
+        self._with_recorded_transit = partial(
+            Snapshot.with_transit,
+            clock=clock,
+            sent=sent,
+            delta_base=delta_base,
+            buffer_ids=buffer_ids,
         )
         self.recorded_round_count = session.state.round
 
@@ -302,15 +290,14 @@ class Simulation:
             return
         self._processes = remaining
 
-        devices = self._devices
         # Banned honest devices are still computed, because an omniscient attacker simulates them.
-        banned_attackers = devices.attackers.difference(*self._processes)
+        banned_attackers = self._attackers.difference(*self._processes)
         slots = [
             slot
             for slot, device in enumerate(self._whole_group.devices)
             if device not in banned_attackers
         ]
-        devices.group = self._whole_group.select_slots(slots)
+        self._devices.group = self._whole_group.select_slots(slots)
 
 
 def _known_model(job: Job, session: Session) -> int | None:

@@ -14,9 +14,7 @@ from typing import Any, NamedTuple
 
 from comlad.links.fleet import Fleet
 from comlad.links.link import Channel, Link, packet_bytes
-
-# A process is identified by the ids of its devices, which share a link.
-Process = tuple[int, ...]
+from comlad_server.coordinator import Process
 
 _FRAMING_BYTES = 14  # gRPC's message prefix and the header of an HTTP/2 frame
 # The stages of an exchange: the model's download, the reply's upload, and the reply's arrival.
