@@ -138,12 +138,13 @@ class Rehearsal:
         observations = self._observations
         _announce("starting the script")
         with started_script(self._setup, verbose=self._verbose) as script:
-            script.describe_model(self._initial if self._setup.initial is None else None)
+            inventory = script.inspect(self._initial if self._setup.initial is None else None)
+            observations.tensors = [TensorEntry(*entry) for entry in inventory["tensors"]]
+            observations.ranks = inventory["ranks"]
+
             prepared = self._prepare()
             script.admit(prepared, self._description, ScriptNotes(), self._scratch)
             self._train_without_interruption(script, prepared)
-        observations.tensors = script.tensors
-        observations.ranks = script.ranks
         observations.warnings += script.warnings
         self._first_generators = script.first_generators
         self._after_first_round = script.generators[0]
@@ -262,7 +263,7 @@ class Rehearsal:
         changes = []
         state = self._saved_state
         with started_script(self._setup, verbose=self._verbose) as script:
-            script.describe_model(None)
+            script.inspect(None)
             script.admit(prepared, self._description, self._saved_notes.in_memory(), self._scratch)
             for task in self._repeated_inputs:
                 result = script.train(task, state, varied)

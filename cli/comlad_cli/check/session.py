@@ -17,7 +17,7 @@ from comlad_deploy.script_model import StandaloneScript, captured_output
 from comlad_deploy.scripts import STDERR
 from comlad_device.launcher.process import ScriptError
 from comlad_device.script.channel import Message
-from comlad_device.script.inspection import LoggedWarning, TensorEntry
+from comlad_device.script.inspection import LoggedWarning
 from comlad_device.script.notes import ScriptNotes
 from comlad_device.script.run_description import RunDescription
 from comlad_server.setup.prepared import PreparedRun
@@ -38,8 +38,6 @@ class InspectedScript(StandaloneScript):
     """A script that describes its model and reports its warnings.
 
     Attributes:
-        tensors: The tensors of its model; known after `describe_model`.
-        ranks: The number of its processes; known after `describe_model`.
         warnings: The warnings that comlad has logged in the script.
         generators: For each round, the checksums of all ranks' global random generators at its end.
         first_generators: The checksums of rank 0's generators before the check first seeds them.
@@ -47,20 +45,12 @@ class InspectedScript(StandaloneScript):
 
     def __init__(self, setup: Setup, variables: Mapping[str, str], output: IO[bytes] | int) -> None:
         self._setup = setup
-        self.tensors: list[TensorEntry] = []
-        self.ranks = 1
         self.warnings: list[LoggedWarning] = []
         self.generators: list[list[Checksums]] = []
         self.first_generators: Checksums = {}
         self._varied: Sequence[str] = ()
         environment = {**_environment(setup), **variables}
         super().__init__(setup.command, environment, directory=setup.directory, output=output)
-
-    def describe_model(self, initial: Path | None) -> None:
-        """Wait for `comlad.join`. The script writes its weights to `initial`, unless it is None."""
-        inventory = self.inspect(initial)
-        self.tensors = [TensorEntry(*entry) for entry in inventory["tensors"]]
-        self.ranks = inventory["ranks"]
 
     def admit(
         self,
