@@ -40,19 +40,13 @@ _ATTACK_SUCCESS_RATE = "attack_success_rate"
 _FAILED_CURVES_NOTE = "If a run failed, thin lines show single seeds, and × ends each failed run."
 
 
-class _TableFigure(NamedTuple):
-    """The figure that accompanies a table."""
-
-    kind: str  # a key of `_TABLE_FIGURES`
-    name: str  # the stem of its file
-
-
 class _PlannedFigure(NamedTuple):
     """A figure that is drawn only when it is needed."""
 
     caption: str
     draw: Callable[..., StyledFigure]  # takes the keyword argument `for_paper`
     notes: Sequence[str] = ()  # about failed and marked runs; a PDF keeps them
+    table: Cells | None = None  # the table that it accompanies
 
 
 class StudyReport:
@@ -77,13 +71,6 @@ class StudyReport:
             Cells(results, _with_default_value(options, results))
             for options in _with_success_rates(results)
         ]
-        self._table_figures: dict[Cells, _TableFigure] = {}  # not every table has a figure
-        for number, cells in enumerate(self._tables, start=1):
-            kind = _figure_kind(cells)
-            if kind is not None:
-                name = kind if number == 1 else f"{kind}-{number}"
-                self._table_figures[cells] = _TableFigure(kind, name)
-
         # The axes that divide the curve plots into panels.
         self._panel_axes = results.study.panel_axes or _default_panel_axes(results.study)
 
@@ -147,11 +134,17 @@ class StudyReport:
         """Maps the name of each figure to its caption and the function that draws it."""
         results = self.results
         figures = {}
-        for cells, (kind, name) in self._table_figures.items():
+        for number, cells in enumerate(self._tables, start=1):
+            kind = _figure_kind(cells)
+            if kind is None:
+                continue
+            name = kind if number == 1 else f"{kind}-{number}"
             draw, legend = _TABLE_FIGURES[kind]
             description = tables.measured(cells, with_error=kind == "points")
             notes = explain_marks(cells.marks) if kind == "time" else tables.cell_notes(cells)
-            figures[name] = _PlannedFigure(f"{description} {legend}", partial(draw, cells), notes)
+            figures[name] = _PlannedFigure(
+                f"{description} {legend}", partial(draw, cells), notes, table=cells
+            )
 
         seed_count = len(results.study.seeds)
         over_seeds = f"mean over {seed_count} seeds" if seed_count > 1 else "a single seed"
@@ -217,8 +210,7 @@ class StudyReport:
             blocks += [table.to_markdown(), caption]
 
         if with_images:
-            shown_with_tables = {figure.name for figure in self._table_figures.values()}
-            blocks += [self._image(name) for name in self.figures if name not in shown_with_tables]
+            blocks += self._images_of(table=None)
 
         for heading, lines in self._caveats():
             blocks += [heading, "\n".join(lines)]
@@ -274,18 +266,19 @@ class StudyReport:
 
     def _caveats(self) -> Iterator[tuple[str, list[str]]]:
         """Yield a heading and a list for each kind of run whose numbers are not comparable."""
-        failures = list(self.failures())
-        if failures:
-            yield "Failed runs:", failures
-        if incomplete_runs := list(self._lines_by_message(lambda run: run.absences)):
-            yield "Runs without all honest devices:", incomplete_runs
-        partial_runs = list(self._lines_by_message(lambda run: run.partial_coverage))
-        if partial_runs:
-            yield "Runs whose last site metrics do not cover all devices:", partial_runs
+        descriptions: dict[str, Callable[[RunResult], str | None]] = {
+            "Failed runs:": lambda run: run.failure,
+            "Runs without all honest devices:": lambda run: run.absences,
+            "Runs whose last site metrics do not cover all devices:": (
+                lambda run: run.partial_coverage
+            ),
+        }
+        if not all(map(_describe_last_score, self.results.finished)):
+            descriptions["Runs without metrics of their final model:"] = _describe_last_score
 
-        unscored_runs = list(self._lines_by_message(_describe_last_score))
-        if unscored_runs and not all(map(_describe_last_score, self.results.finished)):
-            yield "Runs without metrics of their final model:", unscored_runs
+        for heading, describe in descriptions.items():
+            if lines := list(self._lines_by_message(describe)):
+                yield heading, lines
 
     def _lines_by_message(self, message_of: Callable[[RunResult], str | None]) -> Iterator[str]:
         # The affected seeds, indexed as `affected[message][variant]`.
@@ -320,8 +313,8 @@ class StudyReport:
             yield _bold(cells.options.title)
         if cells.options.form != "heat map":
             yield tables.study_table(cells, _bold).to_markdown()
-        if with_image and cells in self._table_figures:
-            yield self._image(self._table_figures[cells].name)
+        if with_image:
+            yield from self._images_of(cells)
         yield tables.caption(cells)
 
     def _footer(self) -> str:
@@ -344,10 +337,12 @@ class StudyReport:
         if self.results.study.engine == "processes":  # only these runs use a network
             yield tables.traffic_table(self.results)
 
-    def _image(self, name: str) -> str:
-        """Return the Markdown that shows a figure, with the start of its caption as alt text."""
-        subject, _, _ = self.figures[name].caption.partition(":")
-        return f"![{subject.rstrip('.')}]({name}.png)"
+    def _images_of(self, table: Cells | None) -> Iterator[str]:
+        """Yield the Markdown that shows the figure of a table, or the figures without a table."""
+        for name, figure in self.figures.items():
+            if figure.table is table:
+                alt_text, _, _ = figure.caption.partition(":")
+                yield f"![{alt_text.rstrip('.')}]({name}.png)"
 
     def _curve_metrics(self) -> Iterable[str]:
         """The metric of each curve plot; empty if there are no curves, or too many."""
