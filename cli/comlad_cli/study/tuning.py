@@ -79,13 +79,18 @@ class Choices:
 
         # A label that omits the tuned key gets a default, which can differ between the methods.
         grids: dict[Labels, dict[str, Tables]] = {}
+        # A case is a combination of labels on the `worst` axes. It pools the runs of all seeds,
+        # and of all labels of the `mean` axes.
+        self._runs: dict[tuple[Labels, str], dict[Labels, list[RunResult]]] = {}
         for variant in study.variants():
-            method = self._labels_on(tuple(variant.labels.values()), self.axes)
-            grids.setdefault(method, {})[variant.labels[tune.axis]] = variant.tables
-        self.methods = {
-            method: self._choose(scores, _labels_at_grid_ends(study, grids[method]))
-            for method, scores in self._compute_scores().items()
-        }
+            labels = tuple(variant.labels.values())
+            method = self._labels_on(labels, self.axes)
+            label = variant.labels[tune.axis]
+            grids.setdefault(method, {})[label] = variant.tables
+            cases = self._runs.setdefault((method, label), {})
+            cases.setdefault(self._labels_on(labels, self.worst), []).extend(grid.runs[labels])
+
+        self.methods = {method: self._choose(method, grids[method]) for method in grids}
 
     def labels(self) -> dict[Labels, str]:
         """Map the labels on all other axes to the chosen label on the tuned axis."""
@@ -98,47 +103,27 @@ class Choices:
 
     def runs_of(self, method: Labels, label: str) -> list[RunResult]:
         """The runs behind the score of a method with one label on the tuned axis."""
-        runs: list[RunResult] = []
-        for variant, variant_runs in self.grid.runs.items():
-            if self._labels_on(variant, [*self.axes, self.axis]) == (*method, label):
-                runs += variant_runs
-        return runs
+        return [run for runs in self._runs[method, label].values() for run in runs]
 
     def _labels_on(self, variant: Labels, axes: list[str]) -> Labels:
         """The labels of a variant on some of the axes."""
         labels = dict(zip(self.grid.study.axes, variant, strict=True))
         return tuple(labels[axis] for axis in axes)
 
-    def _compute_scores(self) -> dict[Labels, dict[str, list[float]]]:
-        """Return the scores, indexed as `scores[method][tuned_label]`.
-
-        Each list has one mean score for each combination of labels on the `worst` axes.
-        """
+    def _score(self, runs: list[RunResult]) -> float:
         metric = self.cells.values[0]
-        tuned_position = list(self.grid.study.axes).index(self.axis)
+        return float(np.mean([self.cells.measure(run, metric) for run in runs]))
 
-        # Pool the runs of all seeds, and of all labels of the `mean` axes.
-        pooled: dict[tuple[Labels, str, Labels], list[float]] = {}
-        for variant, runs in self.grid.runs.items():
-            method = self._labels_on(variant, self.axes)
-            case = self._labels_on(variant, self.worst)
-            values = pooled.setdefault((method, variant[tuned_position], case), [])
-            values.extend(self.cells.measure(run, metric) for run in runs)
-
-        scores: dict[Labels, dict[str, list[float]]] = {}
-        for (method, label, _), values in pooled.items():
-            by_label = scores.setdefault(method, {})
-            by_label.setdefault(label, []).append(float(np.mean(values)))
-        return scores
-
-    def _choose(self, scores: Mapping[str, list[float]], end_labels: set[str]) -> Choice:
-        """Choose the label whose worst case is best. `end_labels` lie at the edges of the grid."""
+    def _choose(self, method: Labels, experiments: Mapping[str, Tables]) -> Choice:
+        """Choose the label whose worst case is best, given the experiment of each label."""
+        end_labels = _labels_at_grid_ends(self.grid.study, experiments)
         sign = -1 if self.cells.largest_is_best(self.cells.columns[0]) else 1
         # A cost is a score with its sign set so that lower is better. Each label's costs are sorted
         # with the worst case first.
         costs = {}
-        for label, cases in scores.items():
-            case_costs = [sign * score if math.isfinite(score) else math.inf for score in cases]
+        for label in experiments:
+            scores = map(self._score, self._runs[method, label].values())
+            case_costs = [sign * score if math.isfinite(score) else math.inf for score in scores]
             costs[label] = sorted(case_costs, reverse=True)
 
         # Compare the worst cases first; if they tie (both fail, say), the next worst decides.
