@@ -13,9 +13,7 @@ from comlad.experiment.experiment import Experiment
 from comlad.experiment.toml_tables import write_experiment
 from comlad.problems.datasets import SampleData
 from comlad.rounds.attacker import default_target
-from comlad_cli.study.file import Study, leaves
-
-_Labels = tuple[str, ...]
+from comlad_cli.study.file import Labels, Study, leaves
 
 # By default, these keys only repeat those of the server's aggregator.
 _OMITTED_PREFIX = "attack.aggregator."
@@ -27,11 +25,8 @@ def describe_derived_settings(study: Study) -> list[str]:
     unset = dict.fromkeys(key for key, _ in leaves(study.experiment))
     variants = []
     values: dict[str, list[Any]] = {}  # of each key, in the variants that have this key
-    variants_by_setting: dict[tuple[str, str], list[_Labels]] = {}  # by derived key and value
-    for variant in study.variants():
-        experiment = study.resolve(variant.tables)
-        if experiment is None:  # the report lists it as failed
-            continue
+    variants_by_setting: dict[tuple[str, str], list[Labels]] = {}  # by derived key and value
+    for variant, experiment in study.valid_variants():
         labels = tuple(variant.labels.values())
         variants.append(labels)
         written = dict(leaves(experiment.chosen))
@@ -62,7 +57,7 @@ def _settings_of(experiment: Experiment) -> dict[str, Any]:
     return defaults | dict(leaves(write_experiment(experiment)))
 
 
-def _name_of(selected: Collection[_Labels], variants: Sequence[_Labels]) -> str:
+def _name_of(selected: Collection[Labels], variants: Sequence[Labels]) -> str:
     """Name some of the variants, without the axes that are not needed to tell them apart."""
     others = set(variants).difference(selected)
     axes = list(range(len(variants[0])))
@@ -73,6 +68,6 @@ def _name_of(selected: Collection[_Labels], variants: Sequence[_Labels]) -> str:
     return "; ".join(dict.fromkeys(_names(selected, axes)))
 
 
-def _names(variants: Collection[_Labels], axes: Sequence[int]) -> list[str]:
+def _names(variants: Collection[Labels], axes: Sequence[int]) -> list[str]:
     """Name each variant by its labels on the axes at these positions."""
     return [", ".join(labels[axis] for axis in axes) for labels in variants]

@@ -35,6 +35,7 @@ from comlad_cli.study.run_result import RunResult
 
 # The nested dicts of a parsed TOML file, or of a part of one.
 Tables = Mapping[str, Any]
+Labels = tuple[str, ...]  # one for each axis
 
 # Each axis becomes a column of the CSV files, so it must not have the name of one of these columns.
 # Custom metrics and site metrics are checked later, once a run has reported them.
@@ -205,6 +206,12 @@ class Study(_Settings):
         # A label that removes the attackers must not also weaken the defense or change the data.
         # Keep both from the last version of the experiment that still had attackers.
         return Variant(labels_by_axis, as_control(last_tables_with_attackers, tables))
+
+    def valid_variants(self) -> Iterator[tuple[Variant, Experiment]]:
+        """Yield each valid variant with its experiment. `Runner` reports the others as failed."""
+        for variant in self.variants():
+            if experiment := self.resolve(variant.tables):
+                yield variant, experiment
 
     def resolve(self, tables: Tables) -> Experiment | None:
         """The experiment of a variant with its preset and all defaults; None if it is invalid."""

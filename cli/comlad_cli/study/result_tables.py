@@ -143,8 +143,7 @@ def conditions(study: Study) -> str:
     A setting is left out if it takes more than two different values in the study.
     """
     distinct: dict[str, dict[str, None]] = {}  # the values of each setting, in their order
-    experiments = [study.resolve(variant.tables) for variant in study.variants()]
-    for experiment in filter(None, experiments):  # an invalid variant has no experiment
+    for _, experiment in study.valid_variants():
         for key, setting in _shown_settings(experiment).items():
             # Shorten a path to its file name, and "FILE.py:NAME" to NAME.
             _, _, name = Path(str(setting)).name.rpartition(":")

@@ -127,7 +127,7 @@ class Runner:
             self._cache_directory, first_may_be_unseeded=options.allows_unseeded_script
         )
         self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
-        self._warnings = confounds(study, self._variants.values())
+        self._warnings = confounds(study)
         self._experiment_warnings: list[Occurrence] = []
         self._uploaded_bytes = 0  # to the hosts, before the runs
         self._cached_digest = cache(sha256_of)  # many runs share their data
@@ -431,7 +431,7 @@ def _check_own_devices(experiment: Experiment, study: Study) -> None:
     check_local_devices(experiment)
 
 
-def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant]:
+def confounds(study: Study) -> dict[Notice, Variant]:
     """Find settings that make a comparison misleading, such as a label that has no effect.
 
     Returns:
@@ -445,10 +445,7 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant
     # The variants that leave `coding.tasks` to a default or to their preset.
     reshuffled_with_redundancy = []
     fixed_without_redundancy = []
-    for variant in variants:
-        experiment = study.resolve(variant.tables)
-        if experiment is None:  # the runner reports its error
-            continue
+    for variant, experiment in study.valid_variants():
         for axis, key in _overridden_keys(study, variant, experiment):
             problem = f"[axis.{axis}] sets {key}, but a later axis overrides it"
             notice = Notice("axis-overridden", f"{problem}; move [axis.{axis}] after that axis")

@@ -15,9 +15,7 @@ from comlad.errors import Notice
 from comlad.experiment.experiment import Experiment
 from comlad.problems.datasets import SPLIT_KEYS, SampleData
 from comlad.rounds.roles import devices_with_copies
-from comlad_cli.study.file import Study, leaves
-
-_Labels = tuple[str, ...]
+from comlad_cli.study.file import Labels, Study, leaves
 
 # The keys of [problem] that determine the samples of each device, and the test samples.
 _PROBLEM_KEYS = ("data", "test", "owner", *SPLIT_KEYS)
@@ -33,15 +31,15 @@ class _Entry(NamedTuple):
         named_keys: The dotted names of the keys that the label sets.
     """
 
-    labels: _Labels
+    labels: Labels
     label: str
     settings: Mapping[str, object]
     named_keys: frozenset[str]
 
 
 def split_warnings(
-    study: Study, experiments: Mapping[_Labels, Experiment]
-) -> Iterator[tuple[Notice, _Labels]]:
+    study: Study, experiments: Mapping[Labels, Experiment]
+) -> Iterator[tuple[Notice, Labels]]:
     """Yield at most one warning for each axis, with the labels of a variant that it applies to.
 
     Args:
@@ -60,11 +58,11 @@ def split_warnings(
 
 
 def _alternatives(
-    study: Study, axis: str, experiments: Mapping[_Labels, Experiment]
+    study: Study, axis: str, experiments: Mapping[Labels, Experiment]
 ) -> list[list[_Entry]]:
     """Group the variants that differ only on one axis. Those without samples have no split."""
     position = list(study.axes).index(axis)
-    groups: dict[_Labels, list[_Entry]] = {}
+    groups: dict[Labels, list[_Entry]] = {}
     for labels, experiment in experiments.items():
         problem = experiment.problem
         if not isinstance(problem, SampleData):

@@ -8,12 +8,10 @@ import numpy as np
 
 from comlad.experiment.toml_tables import write_experiment
 from comlad_cli.study.cells import Cells
-from comlad_cli.study.file import Study, Tables, leaves
+from comlad_cli.study.file import Labels, Study, Tables, leaves
 from comlad_cli.study.grid import StudyResults
 from comlad_cli.study.options import TableOptions
 from comlad_cli.study.run_result import RunResult
-
-Labels = tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)

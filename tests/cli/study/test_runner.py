@@ -57,7 +57,7 @@ def test_accepts_a_key_that_a_baseline_does_not_have(
     }
     study = read_study({"seeds": 1, "experiment": experiment, "axis": axes})
 
-    assert bool(confounds(study, study.variants())) is warns
+    assert bool(confounds(study)) is warns
 
 
 def test_judges_the_experiment_that_was_tuned(tmp_path: Path) -> None:
@@ -74,7 +74,7 @@ def test_lets_a_choice_replace_only_its_own_tables(tmp_path: Path) -> None:
     study = study_of(tmp_path, f'{NNM}{RULE}[axis.attack]\nbest = {{ attack.kind = "zero" }}')
     study = replace(study, chosen={("nnm", "median", "best"): ("", {"attack": {"kind": "ipm"}})})
 
-    (warning,) = confounds(study, [*study.variants()])
+    (warning,) = confounds(study)
 
     assert warning.code == "axis-overridden"
     assert warning.text.startswith("[axis.mixing]")
