@@ -356,9 +356,7 @@ class Runner:
         with bar or no_bar as show_progress:
             show_progress(cached_count, "runs")
             with interrupt_on_signals(), self._start_workers(jobs) as submit:
-                done = cached_count
-                for job, result in run_jobs(submit, jobs):
-                    done += 1
+                for done, (job, result) in enumerate(run_jobs(submit, jobs), cached_count + 1):
                     save_result(self._cache_directory / f"{job.key}.json", job.tables, result)
                     require_free_axis_names(self._study.axes, result.metrics)
                     results[job.key] = result

@@ -346,9 +346,7 @@ def _worker_thread() -> Iterator[Submit]:
 
 def _core_share(cores: Sequence[int], worker: int, workers: int) -> Sequence[int]:
     """The cores of one worker; if there are more workers than cores, workers share them."""
-    if worker < len(cores):
-        return cores[worker::workers]
-    return [cores[worker % len(cores)]]
+    return cores[worker % len(cores) :: workers]
 
 
 @contextmanager
