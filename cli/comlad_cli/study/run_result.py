@@ -4,7 +4,7 @@ import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from hashlib import file_digest, sha256
 from os.path import isdir, isfile
 from pathlib import Path
@@ -36,7 +36,7 @@ from comlad.system.files import write_file
 from comlad_cli.output.text import member_count
 from comlad_cli.study.absences import describe_absences
 from comlad_server.ledger.accounts import LAYERS, Bytes, Purpose, outermost
-from comlad_server.ledger.figures import Figure, Figures, float32_round_bytes, two_way_saving
+from comlad_server.ledger.figures import Figures, float32_round_bytes, two_way_saving
 from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.metrics import Metrics, finite, site_metrics
 from comlad_server.records.reader import RunReader, translate_read_errors
@@ -48,7 +48,6 @@ from comlad_server.setup.start import read_start
 # Increase this whenever the same experiment gives different results than before.
 _CACHE_VERSION = 13
 _KEY_HEX_DIGITS = 20
-_FIGURE_FIELDS = ("round_bytes", "setup_bytes")
 
 ACCURACIES = ("accuracy", "balanced_accuracy")
 # The built-in metrics whose best value is 1.
@@ -393,14 +392,7 @@ def load_result(file: Path) -> RunResult | None:
         for name, values in table["metrics"].items():
             table["metrics"][name] = [_nan_if_none(value) for value in values]
         table["bits"] = [_nan_if_none(value) for value in table["bits"]]
-        table["notices"] = [
-            Notice(notice["code"], notice["text"], tuple(notice["devices"]))
-            for notice in table["notices"]
-        ]
-        for name in _FIGURE_FIELDS:
-            table[name] = from_json_values(table[name], dict[str, dict[str, Figure]])
-        del table["warnings"]
-        return RunResult(**table)
+        return from_json_values(table, RunResult)
     return None
 
 
@@ -707,7 +699,7 @@ def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
     Non-finite metrics and bit counts become None.
     """
     kept_points = slice(None) if curves else slice(-1, None)
-    table = {entry.name: getattr(result, entry.name) for entry in fields(result)}
+    table: dict[str, Any] = to_json_values(result)
     for name in ("rounds", "uplink", "seconds", "traffic"):
         table[name] = table[name][kept_points]
     table["metrics"] = {
@@ -715,10 +707,7 @@ def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
         for name, values in result.metrics.items()
     }
     table["bits"] = [finite(value) for value in result.bits]
-    for name in _FIGURE_FIELDS:
-        table[name] = to_json_values(table[name])
     table["warnings"] = [notice.text for notice in result.notices]
-    table["notices"] = [asdict(notice) for notice in result.notices]
     return table
 
 
