@@ -21,17 +21,14 @@ _PADDING = "\0"
 _FORMULA_END = "\1"
 
 
-def _greek_commands(letters: str) -> dict[str, str]:
-    """The last word of a name such as "GREEK SMALL LETTER ALPHA" is also the LaTeX command."""
-    commands = {}
-    for letter in letters:
-        name = unicodedata.name(letter).split()[-1].lower().replace("lamda", "lambda")
-        commands[letter] = name.capitalize() if letter.isupper() else name
-    return commands
-
-
 # Maps characters to the commands that LaTeX has for them in math mode, without any package.
-_SYMBOLS = _greek_commands("αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΥΦΨΩ") | {
+_SYMBOLS = {
+    "α": "alpha", "β": "beta", "γ": "gamma", "δ": "delta", "ε": "epsilon", "ζ": "zeta",
+    "η": "eta", "θ": "theta", "\u03b9": "iota", "κ": "kappa", "λ": "lambda", "μ": "mu",
+    "ν": "nu", "ξ": "xi", "π": "pi", "ρ": "rho", "σ": "sigma", "τ": "tau",
+    "\u03c5": "upsilon", "φ": "phi", "χ": "chi", "ψ": "psi", "ω": "omega", "Γ": "Gamma",
+    "Δ": "Delta", "Θ": "Theta", "Λ": "Lambda", "Ξ": "Xi", "Π": "Pi", "Σ": "Sigma",
+    "\u03a5": "Upsilon", "Φ": "Phi", "Ψ": "Psi", "Ω": "Omega",
     "µ": "mu", "ϵ": "epsilon", "ϕ": "phi", "ℓ": "ell", "∞": "infty", "∇": "nabla", "∂": "partial",
     "±": "pm", "∓": "mp", "×": "times", "÷": "div", "·": "cdot", "⋅": "cdot", "∘": "circ",
     "•": "bullet", "⊕": "oplus", "⊗": "otimes", "∩": "cap", "\u222a": "cup", "∑": "sum",
