@@ -262,13 +262,8 @@ def check_installed(kind: Kind, option: str) -> None:
 
 def open_tracker(kind: Kind, run: TrackedRun) -> AbstractContextManager[Tracker]:
     """Start a run in a tracker. Leaving the context waits until everything is stored."""
-    match kind:
-        case "tensorboard":
-            return _tensorboard(run)
-        case "mlflow":
-            return _mlflow(run)
-        case "wandb":
-            return _wandb(run)
+    trackers = {"tensorboard": _tensorboard, "mlflow": _mlflow, "wandb": _wandb}
+    return trackers[kind](run)
 
 
 @contextmanager
