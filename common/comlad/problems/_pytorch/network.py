@@ -55,14 +55,6 @@ class _NewModule(NamedTuple):
     initial_buffers: Snapshot
 
 
-class _Inspection(NamedTuple):
-    """A tested module in evaluation mode, and the `FlatModule` attributes that the tests found."""
-
-    module: Any
-    buffers: FlatBuffers
-    output_shape: tuple[int, ...]
-
-
 @dataclass(slots=True)
 class ModuleCopy:
     """A copy of a module and its trainable parameters, used by one thread at a time."""
@@ -119,7 +111,7 @@ class FlatModule:
         self._run_example = run_example
         self.device = _device(settings.device)
 
-        # `_inspect` updates these three attributes while it runs the example batch.
+        # `_inspect` updates these three attributes, and sets `buffers` and `output_shape`.
         self.is_random_in_mode: dict[bool, bool] = {}
         self.activation_count = 0
         self.recomputes_layers = False
@@ -127,10 +119,7 @@ class FlatModule:
         # Activation checkpointing gives this warning even in evaluation, where it is harmless. For
         # training, `_enable_gradient_flow` checks which parameters get a gradient.
         warnings.filterwarnings("ignore", "None of the inputs have requires_grad")
-        inspection = run_seeded(0, self.device, partial(self._inspect, check))
-        module = inspection.module
-        self.buffers = inspection.buffers
-        self.output_shape = inspection.output_shape
+        module = run_seeded(0, self.device, partial(self._inspect, check))
         self.has_half_precision = any(
             parameter.dtype.itemsize < _FLOAT32_BYTES for parameter in module.parameters()
         )
@@ -226,8 +215,8 @@ class FlatModule:
         self._run_example(module)  # initializes lazy layers
         return _NewModule(module, initial_buffers)
 
-    def _inspect(self, check: Callable[[Any, ForwardPass], None]) -> _Inspection:
-        """Build a module, and test it on the example batch.
+    def _inspect(self, check: Callable[[Any, ForwardPass], None]) -> Any:
+        """Build a module, test it on the example batch, and return it in evaluation mode.
 
         Warns:
             parameters-without-gradient: Some trainable parameters got no gradient from a trial
@@ -243,7 +232,7 @@ class FlatModule:
         with self._counting_activations(module):
             after_training = self._run_in_mode(module, training=True)
         after_evaluation = self._run_in_mode(module, training=False)
-        buffers = FlatBuffers(
+        self.buffers = FlatBuffers(
             self._name,
             module,
             initial=initial_buffers,
@@ -256,7 +245,7 @@ class FlatModule:
             raise setting_error("model", self._name, "has no trainable parameters", code="missing")
         check(module, example)
         module.zero_grad()
-        output_shape = tuple(getattr(example.outputs, "shape", ()))
+        self.output_shape: tuple[int, ...] = tuple(getattr(example.outputs, "shape", ()))
         if unreached:
             problem = "these trainable parameters got no gradient from a trial batch"
             fix = "use them in the loss, or freeze them"
@@ -268,7 +257,7 @@ class FlatModule:
             )
         if self.device.type != "cpu":
             self._move_to_gpu(module)
-        return _Inspection(module, buffers, output_shape)
+        return module
 
     def _move_to_gpu(self, module: Any) -> None:
         """Move the module, and test it there in both modes. It ends in evaluation mode."""
