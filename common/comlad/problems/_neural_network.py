@@ -12,7 +12,6 @@ from comlad.config.checks import require_packages
 from comlad.config.fields import PositiveInt
 from comlad.plugins.files import is_reference
 from comlad.problems._interface import Objective
-from comlad.problems._pytorch.settings import NetworkSettings
 from comlad.problems.datasets import Arrays, Data, SampleData
 from comlad.system.gpus import describe_gpu
 
@@ -87,7 +86,8 @@ class Torch(SampleData):
         require_packages("the model", "torch", key="model")
         from comlad.problems._pytorch.objective import TorchObjective
 
-        settings = NetworkSettings(
+        return TorchObjective(
+            data,
             model=self.model,
             loss=self.loss,
             metric=self.metric,
@@ -95,7 +95,6 @@ class Torch(SampleData):
             all_cores=self.all_cores,
             micro_batch=self.micro_batch,
         )
-        return TorchObjective(data, settings)
 
     def gpu_count(self) -> int:
         """The number of GPUs that the network may use. Counting them allocates nothing there."""

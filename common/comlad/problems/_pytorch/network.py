@@ -18,7 +18,7 @@ from comlad.errors import ConfigError, Notice, brief, join_names, log_notice
 from comlad.plugins.files import loaded_function
 from comlad.problems._interface import Vector
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
-from comlad.problems._pytorch.settings import NetworkSettings, setting_error
+from comlad.problems._pytorch.settings import setting_error
 from comlad.system.threads import fork_safe_pool, use_torch_threads
 
 logger = logging.getLogger(__name__)
@@ -77,7 +77,8 @@ class FlatModule:
     The constructor builds and tests one module, and raises ConfigError if it cannot be trained.
 
     Args:
-        settings: The settings of the network.
+        name: The value of `problem.model`, for error messages.
+        device: "cpu", "cuda" or "auto".
         build: Returns a new module.
         run_example: Runs an example batch through a module on the CPU, or on the `torch.device`
             in its second argument. The first call initializes the module's lazy layers.
@@ -101,15 +102,17 @@ class FlatModule:
 
     def __init__(
         self,
-        settings: NetworkSettings,
+        name: str,
+        device: str,
+        *,
         build: Callable[[], Any],
         run_example: Callable[..., ForwardPass],
         check: Callable[[Any, ForwardPass], None],
     ) -> None:
-        self._name = settings.model
+        self._name = name
         self._build_module = build
         self._run_example = run_example
-        self.device = _device(settings.device)
+        self.device = _device(device)
 
         # `_inspect` updates these three attributes, and sets `buffers` and `output_shape`.
         self.is_random_in_mode: dict[bool, bool] = {}

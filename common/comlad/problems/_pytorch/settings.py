@@ -1,22 +1,9 @@
-"""The settings of a network's objective, and the errors that name one of them."""
+"""Errors that name one of the settings of a network's objective."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 from comlad.errors import ConfigError, ErrorCode, brief
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NetworkSettings:
-    """The keys of `comlad.problems.Torch` that its objective uses, with the same meanings."""
-
-    model: str
-    loss: str
-    metric: str | None
-    device: str
-    all_cores: bool
-    micro_batch: int | None
 
 
 def setting_error(
