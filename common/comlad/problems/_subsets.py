@@ -3,6 +3,7 @@
 A device receives its training arrays from the server, so nothing about them can be assumed.
 """
 
+from collections.abc import Sequence
 from copy import copy, deepcopy
 from math import prod
 from typing import Any, Self
@@ -14,6 +15,9 @@ from comlad.problems._interface import Floats, Indices, Objective, Vector
 from comlad.problems.datasets import Arrays, Data
 
 Batch = tuple[Vector, Vector]  # features and labels
+
+# An image has at most four channels (RGBA).
+_MAX_CHANNELS = 4
 
 
 class SampleObjective(Objective):
@@ -112,6 +116,12 @@ def class_weights(train: Arrays, classes: int) -> Floats | None:
     if weights.shape != (classes,) or not _is_positive(weights):
         raise array_error("class_weights", f"must be {classes} positive numbers")
     return weights.astype(np.float64)
+
+
+def is_channels_last(shape: Sequence[int]) -> bool:
+    """Guess whether the shape of a sample is (height, width, channels)."""
+    # The last axis is the channel axis if the two before it are too long to be channels.
+    return len(shape) == 3 and shape[2] <= _MAX_CHANNELS < min(shape[:2])
 
 
 def _checked_sizes(sizes: Vector, samples: int) -> Indices:

@@ -18,13 +18,11 @@ from comlad.config.fields import PositiveInt, Validated, write_fields
 from comlad.config.names import unknown_name_error
 from comlad.errors import ConfigError, join_names
 from comlad.problems._interface import Floats, Indices, Objective, PredictingObjective, Vector
-from comlad.problems._subsets import SampleObjective
+from comlad.problems._subsets import SampleObjective, is_channels_last
 from comlad.problems.datasets import Encoding
 
 # By default, a trigger sets a table column to this many standard deviations above its mean.
 _DEFAULT_STANDARDIZED_VALUE = 4.0
-# An image has at most four channels (RGBA).
-_MAX_CHANNELS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,9 +230,7 @@ class Trigger(Validated):
 def _pixel_grid(encoding: Encoding) -> Indices:
     """The position of each value in a flattened image, shape (…, height, width)."""
     grid = np.arange(prod(encoding.shape)).reshape(encoding.shape)
-    # The last axis is the channel axis if the two before it are too long to be channels.
-    is_channels_last = grid.ndim == 3 and grid.shape[2] <= _MAX_CHANNELS < min(grid.shape[:2])
-    return np.moveaxis(grid, 2, 0) if is_channels_last else grid
+    return np.moveaxis(grid, 2, 0) if is_channels_last(encoding.shape) else grid
 
 
 def _default_patch(height: int, width: int) -> int:
