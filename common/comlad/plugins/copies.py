@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from comlad.errors import ConfigError, describe_exception
 from comlad.plugins.files import class_seen_by, reference_of, reloaded_class
-from comlad.plugins.reuse import ClassPool, Variable, is_plugin, state_checksums
+from comlad.plugins.reuse import ClassPool, is_plugin, state_checksums
 
 _temporary_classes = ClassPool()  # no live copy ever gets one of these classes
 
@@ -132,12 +132,8 @@ class PrivateCopy[T]:
             self._renew()
         return self.component
 
-    def _checksums(self) -> dict[tuple[int, Variable], int]:
-        checksums = {}
-        for position, plugin in enumerate(self._plugins):
-            for variable, checksum in state_checksums(plugin).items():
-                checksums[position, variable] = checksum
-        return checksums
+    def _checksums(self) -> list[dict[str, int]]:
+        return [state_checksums(plugin) for plugin in self._plugins]
 
 
 class ComponentCopies:

@@ -23,16 +23,9 @@ _OWN_PACKAGES = ("comlad", "comlad_server")
 _PICKLE_PROTOCOL = 5  # passes arrays without a copy
 
 
-class Variable(NamedTuple):
-    """A place where a plug-in can keep data."""
-
-    name: str  # as the plug-in's code would write it, such as "self.center"
-    module: str | None = None  # the module that holds a shared variable
-
-
 class _Loan(NamedTuple):
     original: type
-    checksums: dict[Variable, int]  # of the copy, before its use
+    checksums: dict[str, int]  # of the copy, before its use
 
 
 class ClassPool:
@@ -67,15 +60,15 @@ def is_plugin(component: object) -> bool:
     return _is_foreign(type(component))
 
 
-def state_checksums(plugin: object) -> dict[Variable, int]:
+def state_checksums(plugin: object) -> dict[str, int]:
     """A checksum of the current value of each of a plug-in's variables."""
     checksums = shared_checksums(type(plugin))
     for name, value in _attributes(plugin).items():
-        checksums[Variable(f"self.{name}")] = _checksum(value)
+        checksums[f"self.{name}"] = _checksum(value)
     return checksums
 
 
-def shared_checksums(cls: type) -> dict[Variable, int]:
+def shared_checksums(cls: type) -> dict[str, int]:
     """A checksum of the current value of each shared variable of a plug-in's class."""
     checksums = {}
     for variable, value in _shared_values(cls).items():
@@ -150,24 +143,24 @@ def _names_in(code: CodeType) -> Iterator[str]:
             yield from _names_in(constant)
 
 
-def _shared_values(cls: type) -> dict[Variable, object]:
+def _shared_values(cls: type) -> dict[str, object]:
     code = _code_of(cls)
-    values: dict[Variable, object] = {}
+    values: dict[str, object] = {}
     for namespace, name in code.globals:
         if not isinstance(namespace[name], ModuleType):
-            values[Variable(name, namespace["__name__"])] = namespace[name]
+            values[f"{namespace['__name__']}:{name}"] = namespace[name]
     for owner in code.classes:
         for name, value in vars(owner).items():
             is_method = hasattr(value, "__get__")
             is_internal = name.startswith(("__", "_abc_"))
             if not (is_method or is_internal):
-                values[Variable(f"{owner.__name__}.{name}", owner.__module__)] = value
+                values[f"{owner.__module__}:{owner.__name__}.{name}"] = value
     for function in code.functions:
         defaults = (function.__defaults__, *(function.__kwdefaults__ or {}).values())
         if function.__defaults__ or function.__kwdefaults__:
-            values[Variable(f"an argument of {function.__name__}", function.__module__)] = defaults
+            values[f"{function.__module__}:defaults of {function.__name__}"] = defaults
         if function.__closure__ or vars(function):
-            variable = Variable(f"a variable of {function.__qualname__}", function.__module__)
+            variable = f"{function.__module__}:variables of {function.__qualname__}"
             values[variable] = (*enclosed_values(function), *vars(function).values())
     return values
 
