@@ -61,10 +61,8 @@ class _Import(NamedTuple):
 _loaded_files: dict[Path, _LoadedFile] = {}
 # Maps each reference, with an absolute path, to the class or function that it names.
 _loaded_members: dict[str, Callable[..., Any]] = {}
-# Maps each loaded component class back to its reference.
-_class_references: WeakKeyDictionary[type[Any], str] = WeakKeyDictionary()
-# Maps each of these classes to the version of the file that defined it.
-_class_files: WeakKeyDictionary[type[Any], _LoadedFile] = WeakKeyDictionary()
+# Maps each loaded component class to its reference, and to the version of its file.
+_class_origins: WeakKeyDictionary[type[Any], tuple[str, _LoadedFile]] = WeakKeyDictionary()
 
 _INIT = "__init__.py"
 
@@ -123,7 +121,8 @@ def loaded_function(reference: str) -> Callable[..., Any]:
 
 def reference_of(component: object) -> str | None:
     """The reference of a component's class, or None if it was not loaded from a file."""
-    return _class_references.get(type(component))
+    reference, _ = _class_origins.get(type(component), (None, None))
+    return reference
 
 
 def reloaded_class(component: type[Any]) -> type[Any]:
@@ -132,8 +131,7 @@ def reloaded_class(component: type[Any]) -> type[Any]:
     Raises:
         ConfigError: The file cannot be executed twice.
     """
-    reference = _class_references[component]
-    file = _class_files[component]
+    reference, file = _class_origins[component]
     module_attributes = ("__name__", "__file__", "__package__", "__spec__", "__loader__")
     namespace = {name: getattr(file.module, name, None) for name in module_attributes}
     path, name = _split_reference("kind", reference)
@@ -149,8 +147,7 @@ def reloaded_class(component: type[Any]) -> type[Any]:
 
     reloaded: Any = namespace[name]
     reloaded.__comlad_globals__ = namespace  # in a weak table, it would keep the class alive
-    _class_references[reloaded] = reference
-    _class_files[reloaded] = file
+    _class_origins[reloaded] = (reference, file)
     return cast("type[Any]", reloaded)
 
 
@@ -315,8 +312,7 @@ def _load_reference(key: str, path: PurePath, name: str) -> str:
     member = _checked_member(key, path, name)
     _loaded_members[reference] = member
     if key == "kind" and _is_component(member):
-        _class_references[member] = reference
-        _class_files[member] = _loaded_files[path]
+        _class_origins[member] = (reference, _loaded_files[path])
     return reference
 
 

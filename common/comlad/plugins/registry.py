@@ -161,16 +161,9 @@ class Registry[T]:
         """Convert a component to a table for `read`, including its defaults."""
         return {"kind": self.kind_of(component), **write_fields(component)}
 
-    def builtin_kind(self, component: object) -> str | None:
-        """The kind of a built-in component; None for a plug-in, even if it subclasses one."""
-        for kind, builtin_class in self.builtin.items():
-            if type(component) is builtin_class:
-                return kind
-        return None
-
     def is_builtin(self, component: object) -> bool:
         """Return True unless the component is a plug-in, whose code nobody has reviewed."""
-        return self.builtin_kind(component) is not None
+        return type(component) in self.builtin.values()  # a subclass is a plug-in too
 
     def kind_of(self, component: T) -> str:
         """The kind of a component's class; raises ConfigError if the class is not registered."""

@@ -10,7 +10,7 @@ from comlad.algorithms.optimizers import ScheduledStep, Step
 from comlad.config.arguments import format_ids
 from comlad.errors import Notice
 from comlad.experiment.experiment import Experiment, ExternalAttack
-from comlad.problems import PROBLEMS
+from comlad.problems import SoftmaxRegression
 from comlad.problems.datasets import weights_by_samples
 from comlad_server.setup.prepared import PreparedRun
 
@@ -88,7 +88,7 @@ def _no_effect_warnings(experiment: Experiment) -> Iterator[Notice]:
 
 def _shifts_all_logits(experiment: Experiment) -> bool:
     is_constant = AttackCapabilities.of(experiment.attack).sends_constant
-    return is_constant and PROBLEMS.builtin_kind(experiment.problem) == "softmax-regression"
+    return is_constant and type(experiment.problem) is SoftmaxRegression
 
 
 def _strike_warnings(experiment: Experiment) -> Iterator[Notice]:
