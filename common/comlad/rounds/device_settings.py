@@ -141,7 +141,7 @@ class Devices(Validated):
         self._check_data_copies()
         self._check_retired()
         self._check_participation()
-        self._check_waiting()
+        self._require_distinct_ids("always_await", self.always_await)
 
         require(self.command != (), "command", [], "must name a program")
         if self.directory is not None:
@@ -206,11 +206,6 @@ class Devices(Validated):
 
         grace = self.grace
         require(grace is None or 1 <= grace < inf, "grace", grace, "must be at least 1")
-
-    def _check_waiting(self) -> None:
-        all_exist = all(0 <= device < self.count for device in self.always_await)
-        requirement = f"must be ids from 0 to {self.count - 1}"
-        require(all_exist, "always_await", self.always_await, requirement)
 
     def _check_weights(self) -> None:
         count = self.count
@@ -436,8 +431,6 @@ def _accepted_risk(count: int, f: int, drawn: int) -> Fraction:
     """
     usual_risk = Fraction(1, _ROUNDS_PER_FAILURE)
     minority = (drawn - 1) // 2
-    if f <= minority:
-        return usual_risk
     pool = max(count - f, 2 * f + 1)
     return max(usual_risk, _probability_of_more(minority, pool, f, drawn))
 
