@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Annotated, Any, Self
 
 from comlad.algorithms.aggregation import (
     Aggregation,
@@ -17,6 +17,7 @@ from comlad.algorithms.compression import Compressor, CompressorCapabilities, ch
 from comlad.algorithms.estimators import Estimator, learns_from_messages
 from comlad.algorithms.optimizers import Step
 from comlad.config.checks import ErrorCollector, error_context, invalid_value_error, require
+from comlad.config.fields import Validated
 from comlad.config.saved import INITIAL_FILE
 from comlad.errors import ConfigError, Notice
 from comlad.experiment.compatibility import Runner, Setup, check_compatibility, has_validation
@@ -43,7 +44,7 @@ _OWN_DATA_WAIT_BUDGET = 9.0
 
 
 @dataclass(frozen=True, slots=True)
-class ExternalAttack:
+class ExternalAttack(Validated):
     """An attack run by an external program: `[attack] command = ["./my-attacker"]`.
 
     One process is started for each Byzantine device. Its environment has COMLAD_SERVER (HOST:PORT),
@@ -55,10 +56,7 @@ class ExternalAttack:
         command: A program and its arguments, started once per Byzantine device; replaces `kind`.
     """
 
-    command: tuple[str, ...]
-
-    def __post_init__(self) -> None:
-        require(bool(self.command), "command", [], "must name a program")
+    command: Annotated[tuple[str, ...], bool, "must name a program"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,12 @@ _MIN_QUEUE_MS = 100.0
 _MIN_QUEUE_PACKETS = 20
 _Milliseconds = Annotated[float, lambda ms: 0 <= ms <= 60_000, "must be between 0 and 60,000"]
 _Seconds = Annotated[float, lambda s: 0 <= s <= 10**6, "must be between 0 and 1,000,000"]
+_Loss = Annotated[float, lambda p: 0 <= p < 1, "must be at least 0 and below 1 (1% is 0.01)"]
+_Algorithm = Annotated[
+    str,
+    lambda name: name.isascii() and name.isidentifier(),
+    'must be an algorithm such as "cubic" or "bbr"',
+]
 
 
 class Profile(NamedTuple):
@@ -95,7 +101,7 @@ class _LinkKeys(Validated):
     uplink: str | _TraceFile | None = None
     downlink: str | _TraceFile | None = None
     rtt_ms: _Milliseconds | None = None
-    loss: float | None = None
+    loss: _Loss | None = None
     queue_ms: _Milliseconds | None = None
     outages: tuple[Outage, ...] | None = None
     compute_s: float | tuple[float, ...] | None = None
@@ -110,8 +116,6 @@ class _LinkKeys(Validated):
 
         _check_rates(uplink=self.uplink, downlink=self.downlink)
         _check_outages("outages", self.outages)
-        is_fraction = 0 <= (self.loss or 0) < 1
-        require(is_fraction, "loss", self.loss, "must be at least 0 and below 1", "1% is 0.01")
         _check_outages("absences", self.absences)
 
         times = self.compute_s if isinstance(self.compute_s, tuple) else [self.compute_s or 0]
@@ -195,15 +199,9 @@ class Network(_LinkKeys):
     """
 
     server: _ServerKeys | None = None
-    congestion: str | None = None
+    congestion: _Algorithm | None = None
     attackers: Literal["honest", "first", "last"] | None = None
     groups: Mapping[str, _Group] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        _LinkKeys.__post_init__(self)
-        name = "cubic" if self.congestion is None else self.congestion
-        is_name = name.isascii() and name.isidentifier()
-        require(is_name, "congestion", name, 'must be an algorithm such as "cubic" or "bbr"')
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> Network:

@@ -1,13 +1,17 @@
 """The [audit] table and its defaults. `comlad_server.audit` performs the audits."""
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from comlad.config.checks import require
 from comlad.config.fields import NonNegativeFloat, NonNegativeInt, Validated
 
 # Relative to the largest gradient coordinate. A larger undetected shift would cost accuracy.
 MAX_TOLERANCE = 1e-2
+
+_AuditsPerRound = Annotated[
+    int | float | Literal["idle"], lambda count: count == "idle" or count > 0, "must be above 0"
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,17 +40,13 @@ class Audit(Validated):
         revoke: Revoke the certificate of a banned device, so that later runs refuse it too.
     """
 
-    per_round: int | float | Literal["idle"] = "idle"
+    per_round: _AuditsPerRound = "idle"
     heterogeneous: tuple[int, ...] | None = None
     closing: NonNegativeInt = 10
     rollback: bool = True
     history_mb: int | NonNegativeFloat = 256
     reassign: bool = True
     revoke: bool = True
-
-    def __post_init__(self) -> None:
-        Validated.__post_init__(self)
-        require(self.min_per_round > 0, "per_round", self.per_round, "must be above 0")
 
     @property
     def uses_idle_time(self) -> bool:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cache
 from math import ceil, comb, inf
-from typing import Literal
+from typing import Annotated, Literal
 
 from comlad.algorithms.aggregation import check_byzantine_bound, tolerated_count
 from comlad.config.checks import SAMPLE_COUNT_REQUIREMENT, is_sample_count, require
@@ -26,6 +26,8 @@ _ROUNDS_PER_FAILURE = 10**6
 # Without [devices] deadline_s, a round with too few replies stays open for at least this long.
 SHORTEST_DEADLINE_S = 10.0
 _MAX_NAME_LENGTH = 40
+
+_Grace = Annotated[float, lambda factor: 1 <= factor < inf, "must be at least 1"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +120,8 @@ class Devices(Validated):
     per_round: int | None = None
     samples: tuple[int, ...] | None = None
     cap: float | None = None
-    grace: float | None = None
-    command: tuple[str, ...] | None = None
+    grace: _Grace | None = None
+    command: Annotated[tuple[str, ...], bool, "must name a program"] | None = None
     directory: str | None = None
     files: tuple[str, ...] | None = None
     always_await: tuple[int, ...] = ()
@@ -143,7 +145,6 @@ class Devices(Validated):
         self._check_participation()
         self._require_distinct_ids("always_await", self.always_await)
 
-        require(self.command != (), "command", [], "must name a program")
         if self.directory is not None:
             has_command = self.command is not None
             require(has_command, "directory", self.directory, "requires command", code="conflict")
@@ -203,9 +204,6 @@ class Devices(Validated):
         require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
         if self.quorum is not None:
             require(1 <= self.quorum <= drawn, "quorum", self.quorum, f"must be from 1 to {drawn}")
-
-        grace = self.grace
-        require(grace is None or 1 <= grace < inf, "grace", grace, "must be at least 1")
 
     def _check_weights(self) -> None:
         count = self.count

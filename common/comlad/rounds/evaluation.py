@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.config.checks import invalid_value_error, require
-from comlad.config.fields import PositiveInt, Validated
+from comlad.config.fields import NonNegativeFloat, PositiveInt, Validated
 from comlad.errors import ConfigError
 from comlad.problems import Data, Objective, Trigger
 from comlad.rng import RandomStream, server_generator
@@ -59,7 +59,7 @@ class Evaluation(Validated):
     minimize: str | None = None
     maximize: str | None = None
     patience: PositiveInt | None = None
-    min_delta: float | None = None
+    min_delta: NonNegativeFloat | None = None
     trigger: Trigger | None = None
 
     def __post_init__(self) -> None:
@@ -73,9 +73,6 @@ class Evaluation(Validated):
                 problem = "cannot be a local metric, which does not describe the global model"
                 hint = "return the metric from comlad.join(model, evaluate=function)"
                 raise invalid_value_error(key, name, problem, hint)
-        if self.min_delta is not None:
-            require(self.min_delta >= 0, "min_delta", self.min_delta, "must be at least 0")
-
         for key, value in (("patience", self.patience), ("min_delta", self.min_delta)):
             if value is not None and not self.monitored:
                 hint = 'add minimize = "held_out_loss"'
