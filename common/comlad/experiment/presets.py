@@ -97,28 +97,26 @@ class UserSettings(NamedTuple):
 class Preset(Protocol):
     """A named bundle of defaults. With `needs_optimizer`, updates must be model differences."""
 
-    needs_optimizer: ClassVar[bool]
+    needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, settings: UserSettings) -> Table:
         """The default keys, by table."""
 
 
 @dataclass(frozen=True, slots=True)
-class Lad:
+class Lad(Preset):
     """LAD: cyclic gradient coding without compression, for devices that share their data.
 
     arXiv 2603.28780. It differs from com-lad only in its compressor: each device sends all
     coordinates as float32.
     """
 
-    needs_optimizer: ClassVar[bool] = False
-
     def defaults(self, settings: UserSettings) -> Table:
         return _lad_defaults(settings) | {"compressor": {"kind": "identity"}}
 
 
 @dataclass(frozen=True, slots=True)
-class ComLad:
+class ComLad(Preset):
     """Com-LAD: gradient coding with random sparsification, for devices that share their data.
 
     arXiv 2603.28780. Each device averages the gradients of three subsets, which are redrawn in
@@ -133,15 +131,13 @@ class ComLad:
     The default learning rate is 0.5, or 0.1 for a regression's gradients. Tune it for your data.
     """
 
-    needs_optimizer: ClassVar[bool] = False
-
     def defaults(self, settings: UserSettings) -> Table:
         compressor = {"kind": "random-sparsification", "keep": 0.3}
         return _lad_defaults(settings) | {"compressor": compressor}
 
 
 @dataclass(frozen=True, slots=True)
-class ByzDm21:
+class ByzDm21(Preset):
     """Byz-DM21: double momentum with error feedback and top-k. It needs no shared data.
 
     Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144. Each device sends 10% of the coordinates. The
@@ -154,8 +150,6 @@ class ByzDm21:
     The default learning rate is 0.5. It is 0.02 for a regression's gradients, and 0.1 for scripts
     and local optimizers. Tune it for your data.
     """
-
-    needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, settings: UserSettings) -> Table:
         # The momenta and the error feedback delay each update, which lowers the stable rate.
@@ -174,7 +168,7 @@ class ByzDm21:
 
 
 @dataclass(frozen=True, slots=True)
-class LowBandwidth:
+class LowBandwidth(Preset):
     """Gradient coding with a majority vote on signs, for untrusted devices that share their data.
 
     The devices send the signs of their momentum, and the server follows the majority, as in Signum
@@ -195,8 +189,6 @@ class LowBandwidth:
     """
 
     bits_per_parameter: float = 0.5
-
-    needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, settings: UserSettings) -> Table:
         keep = float(self.bits_per_parameter)
@@ -226,7 +218,7 @@ class LowBandwidth:
 
 
 @dataclass(frozen=True, slots=True)
-class FedAvg:
+class FedAvg(Preset):
     """Federated averaging: the new model is the average of the devices' local models.
 
     McMahan et al., AISTATS 2017, arXiv 1602.05629. Set [local] steps, and either [local]
@@ -236,8 +228,6 @@ class FedAvg:
     The mean withstands no attacker. With f > 0, this preset therefore requires [aggregator] kind,
     unless audits or DRACO defend the run.
     """
-
-    needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, settings: UserSettings) -> Table:
         rate = 1.0 if settings.sends_model_changes else settings.local.learning_rate
@@ -264,7 +254,7 @@ class ValidatedFedAvg(FedAvg):
 
 
 @dataclass(frozen=True, slots=True)
-class DiLoCo:
+class DiLoCo(Preset):
     """DiLoCo: dense model differences, and Nesterov momentum on the server.
 
     Douillard et al., arXiv 2311.08105. Requires [local] optimizer.
@@ -303,7 +293,7 @@ class DiLoCo:
 
 
 @dataclass(frozen=True, slots=True)
-class StreamingDiLoCo:
+class StreamingDiLoCo(Preset):
     """Streaming DiLoCo: DiLoCo with overlap, which sends one fragment of the model per round.
 
     Douillard et al., arXiv 2501.18512. Requires [local] optimizer. The fragments take turns, so to
@@ -340,7 +330,7 @@ class StreamingDiLoCo:
 
 
 @dataclass(frozen=True, slots=True)
-class SparseLoCo:
+class SparseLoCo(Preset):
     """SparseLoCo: quantized top-k updates with error feedback, for trusted devices.
 
     Sarfi et al., arXiv 2508.15706. Requires [local] optimizer. Unlike in the paper, the server
@@ -385,7 +375,7 @@ class SparseLoCo:
 
 
 @dataclass(frozen=True, slots=True)
-class RobustFineTuning:
+class RobustFineTuning(Preset):
     """Quantized round-robin sparsification with a robust aggregator, for untrusted devices.
 
     Requires [local] optimizer. All devices send the same coordinates in a round, so the aggregator
