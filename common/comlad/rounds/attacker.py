@@ -153,16 +153,14 @@ class _Attacker:
         self.target = options.replaces or default_target(method.estimator)
         self.schedule = options.schedule or Schedule()
 
-        capabilities = AttackCapabilities.of(attack)
-        self.is_omniscient = capabilities.uses_honest_vectors
-        self.divides_trigger = capabilities.divides_trigger
+        self.capabilities = AttackCapabilities.of(attack)
+        self.is_omniscient = self.capabilities.uses_honest_vectors
         self.is_plugin = is_plugin(attack)
         # A filter starts one program per device, which the run ends through the original object.
-        self._is_shared = capabilities.runs_program or not self.is_plugin
+        self._is_shared = self.capabilities.runs_program or not self.is_plugin
         self.has_state = isinstance(attack, StatefulAttack)
-        self.uses_uplink = capabilities.uses_uplink
         self.tracks_aggregator = tracks_aggregator(attack)
-        tracks_estimator = self.uses_uplink and has_uplink_state(method.estimator)
+        tracks_estimator = self.capabilities.uses_uplink and has_uplink_state(method.estimator)
         self.has_uplink_state = tracks_estimator or self.tracks_aggregator
         # While the attack pauses, the aggregator's states depend on the attackers' honest vectors.
         pauses = options.schedule is not None and not (secrets and secrets.devices.redraw)
@@ -170,7 +168,7 @@ class _Attacker:
         self.poisons_data = isinstance(attack, PoisonsData)
         # Set if the attack only scales a device's own vector.
         self.scale_factor: float | None = None
-        if capabilities.scales_own_vector and not (self.has_state or self.poisons_data):
+        if self.capabilities.scales_own_vector and not (self.has_state or self.poisons_data):
             self.scale_factor = cast("Any", attack).own_factor
 
         # Poison acts before the update, so comparing the attack's input and output cannot show it.
@@ -209,7 +207,7 @@ class _Attacker:
         `rank` is the attacker's position among the Byzantine ids. It matters only if the attack
         divides a backdoor trigger among the attackers.
         """
-        trigger_part = (rank, attacker_count) if self.divides_trigger else ()
+        trigger_part = (rank, attacker_count) if self.capabilities.divides_trigger else ()
         key = (id(attack), *trigger_part)
         if key in self._poisoned:
             source, poisoned = self._poisoned[key]
@@ -396,7 +394,9 @@ class _AttackedRound(Interceptor):
             device = self.group.devices[slot]
             own_state, uplink_state = split_attack_state(self.states.get(device, NO_STATE).attack)
             load_uplink = None
-            if changes_vectors(method) or (attacker.uses_uplink and attacker.is_omniscient):
+            if changes_vectors(method) or (
+                attacker.capabilities.uses_uplink and attacker.is_omniscient
+            ):
                 load_uplink = partial(self._predict_uplink, honest_vectors, uplink_state)
             view = View(
                 honest=honest[slot],
@@ -458,7 +458,7 @@ class _AttackedRound(Interceptor):
 
     def _predict_uplink(self, honest_vectors: HonestVectors, state: StateVectors) -> Uplink:
         """Simulate this round's uplink once for all attackers with the same uplink state."""
-        if not self.attacker.uses_uplink:
+        if not self.attacker.capabilities.uses_uplink:
             message = (
                 "the attack reads view.uplink; declare uses_uplink=True in its capabilities, so "
                 "that error feedback is simulated in every round"

@@ -140,13 +140,13 @@ class DeviceGroup:
 
     def compress(self, assignment: Assignment, messages: Sequence[Message]) -> Payloads:
         """Compress each slot's message if it is a vector. Payloads and None stay unchanged."""
-        chosen = self.method.compressor_indices(assignment.full_round, assignment.starts_fresh())
+        chosen = self.method.compressors(assignment.full_round, assignment.starts_fresh())
         payloads: list[Any] = list(messages)
         vector_slots = [
             slot for slot, message in enumerate(messages) if not isinstance(message, _READY_TO_SEND)
         ]
-        for index, compressor in enumerate(self.method.possible_compressors):
-            slots = [slot for slot in vector_slots if chosen[slot] == index]
+        for compressor in self.method.possible_compressors:
+            slots = [slot for slot in vector_slots if chosen[slot] is compressor]
             draws = self.draws(assignment, slots)
             vectors = [compressor_input(compressor, payloads[slot]) for slot in slots]
             if self.copies.is_shared(compressor):

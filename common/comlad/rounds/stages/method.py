@@ -174,17 +174,13 @@ class DeviceMethod:
         return (self.compressor,)
 
     def compressors(self, full_round: bool, is_first: Iterable[bool]) -> list[Compressor]:
-        """Return each device's compressor for a round.
+        """Return each device's compressor for a round, which is one of `possible_compressors`.
 
         `is_first` has one flag per device, which is True if this is the device's first reply.
         """
-        indices = self.compressor_indices(full_round, is_first)
-        return [self.possible_compressors[index] for index in indices]
-
-    def compressor_indices(self, full_round: bool, is_first: Iterable[bool]) -> list[int]:
-        """Like `compressors`, but return positions in `possible_compressors`."""
-        for_later_reply = 1 if self.estimator.sends_uncompressed(full_round, False) else 0
-        for_first_reply = 1 if self.estimator.sends_uncompressed(full_round, True) else 0
+        possible = self.possible_compressors
+        for_later_reply = possible[1 if self.estimator.sends_uncompressed(full_round, False) else 0]
+        for_first_reply = possible[1 if self.estimator.sends_uncompressed(full_round, True) else 0]
         return [for_first_reply if first else for_later_reply for first in is_first]
 
     def draw_device_mask_keys(self, rng: Generator) -> tuple[bytes, ...]:
