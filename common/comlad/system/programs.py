@@ -192,8 +192,7 @@ def run_coroutine[T](work: Coroutine[Any, Any, T]) -> T:
 
         loop_factory = PollingLoop
 
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
-        return runner.run(work)
+    return asyncio.run(work, loop_factory=loop_factory)
 
 
 def lower_priority(niceness: int) -> None:

@@ -16,7 +16,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -94,7 +94,7 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
     """
     import psutil
 
-    processes = _find_running(marker, known=set())
+    processes = marked_processes(marker)
     # A server starts before its devices. It must stop first, or it may close rounds without them.
     for process in sorted(processes, key=lambda each: (_start_time(each), each.pid)):
         send_signal(process.pid, signal.SIGTERM)
@@ -102,7 +102,7 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
     kill_at = time.monotonic() + grace_s
     unkillable: set[psutil.Process] = set()
     while True:
-        processes = _find_running(marker, known=processes) - unkillable
+        processes = marked_processes(marker, known=processes) - unkillable
         if not processes:
             return
         if time.monotonic() >= kill_at:
@@ -136,13 +136,8 @@ def end_children() -> None:
             process.kill()
 
 
-def marked_processes(marker: str) -> set[psutil.Process]:
-    """The running processes that have the environment variable `marker`, and their descendants."""
-    return _find_running(marker, known=set())
-
-
-def _find_running(marker: str, known: set[psutil.Process]) -> set[psutil.Process]:
-    """The running processes that are marked or `known`, and their descendants."""
+def marked_processes(marker: str, known: Collection[psutil.Process] = ()) -> set[psutil.Process]:
+    """The running processes that are `known` or have the variable `marker`, with descendants."""
     import psutil
 
     try:
@@ -177,7 +172,7 @@ def _is_marked(process: psutil.Process, marker: str) -> bool:
 
 
 def _start_time(process: psutil.Process) -> float:
-    """The creation time of a process from `_find_running`; 0 if access to it is denied."""
+    """The creation time of a process from `marked_processes`; 0 if access to it is denied."""
     return float(process.info["create_time"] or 0)
 
 
