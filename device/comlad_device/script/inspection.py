@@ -13,6 +13,7 @@ import sys
 import zlib
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from logging.handlers import BufferingHandler
 from math import prod
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -54,7 +55,8 @@ class Inspection:
 
     def __init__(self, communicator: Communicator) -> None:
         self._communicator = communicator
-        self._recorder = _WarningRecorder()
+        self._recorder = BufferingHandler(capacity=sys.maxsize)
+        self._recorder.setLevel(logging.WARNING)
         self._first_checksums: dict[str, int] = {}  # of the generators, as the script left them
         logger = logging.getLogger("comlad")
         logger.setLevel(logging.WARNING)  # the script may have silenced it
@@ -93,8 +95,14 @@ class Inspection:
     def end_round(self) -> None:
         """Send what all ranks have observed since the last round."""
         self._remove_sigterm_handlers()  # a trainer may install its own after the join
+        own_warnings = [
+            LoggedWarning(getattr(record, "code", ""), record.getMessage())
+            for record in self._recorder.buffer
+        ]
+        self._recorder.flush()
+
         warnings = []
-        for rank_warnings in self._communicator.exchange(self._recorder.take()):
+        for rank_warnings in self._communicator.exchange(own_warnings):
             warnings += rank_warnings
         self._communicator.send(
             "observations",
@@ -129,20 +137,6 @@ def _generator_checksums() -> dict[str, int]:
         torch_states = [sys.modules["torch"].get_rng_state(), *accelerator_states().values()]
         states["torch"] = [state.tolist() for state in torch_states]
     return {name: zlib.crc32(pickle.dumps(state)) for name, state in states.items()}
-
-
-class _WarningRecorder(logging.Handler):
-    def __init__(self) -> None:
-        super().__init__(logging.WARNING)
-        self._warnings: list[LoggedWarning] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self._warnings.append(LoggedWarning(getattr(record, "code", ""), record.getMessage()))
-
-    def take(self) -> list[LoggedWarning]:
-        warnings = self._warnings
-        self._warnings = []
-        return warnings
 
 
 def _list_tensors(tensors: ModelTensors) -> list[TensorEntry]:
