@@ -33,8 +33,7 @@ class Agreement:
 
     def __init__(self, group: RankGroup) -> None:
         self._group = group
-        self._has_warned_of_metrics = False
-        self._has_warned_of_replicas = False
+        self._warned: set[str] = set()  # the codes, which are the same on all ranks
 
     def check_message(self, event: str, fields: Mapping[str, Any]) -> None:
         """Compare the message that each rank would send; all ranks must call this.
@@ -63,7 +62,7 @@ class Agreement:
                 Fix: Wrap the model in `DistributedDataParallel` or `fully_shard`, and call the
                 wrapped model.
         """
-        if self._has_warned_of_replicas:
+        if "rank-weights-differ" in self._warned:
             return
 
         names = [names[0] for names in tensors.sent_names if names[0] not in tensors.buffers]
@@ -74,7 +73,6 @@ class Agreement:
         for rank, by_name in enumerate(fingerprints):
             for name, (position, checksum) in by_name.items():
                 if first_checksums.setdefault((name, position), checksum) != checksum:
-                    self._has_warned_of_replicas = True
                     self._warn(
                         Notice(
                             "rank-weights-differ",
@@ -93,15 +91,11 @@ class Agreement:
                 only rank 0 counts.
                 Fix: Combine the values first, for example with `torch.distributed.all_reduce`.
         """
-        if self._has_warned_of_metrics:
-            return
-
         for rank, reported in enumerate(metrics):
             for name, value in reported.items():
                 sent = metrics[0].get(name)
                 # A local metric, such as the training loss, selects nothing and may well differ.
                 if not name.startswith(LOCAL_PREFIX) and not _is_same_metric(value, sent):
-                    self._has_warned_of_metrics = True
                     on_leader = "missing" if sent is None else f"{sent:.6g}"
                     self._warn(
                         Notice(
@@ -114,8 +108,9 @@ class Agreement:
                     return
 
     def _warn(self, notice: Notice) -> None:
-        if self._group.rank == 0:
+        if self._group.rank == 0 and notice.code not in self._warned:
             log_notice(logger, notice.with_prefix("comlad: "))
+        self._warned.add(notice.code)
 
 
 def _is_same_metric(value: float, sent: float | None) -> bool:
