@@ -18,9 +18,6 @@ try:
     from flwr.serverapp import Grid
     from flwr.serverapp.strategy import FedAvg
 except ModuleNotFoundError as error:
-    missing_package = (error.name or "").partition(".")[0]
-    if missing_package != "flwr":  # it is installed, but one of its dependencies is not
-        raise
     message = f"{error}: comlad.adapters.flower requires Flower; {install_advice('flwr')}"
     raise ModuleNotFoundError(message, name=error.name) from error
 

@@ -24,9 +24,6 @@ try:
     from nvflare.app_common.app_constant import AppConstants
     from nvflare.app_common.app_event_type import AppEventType
 except ModuleNotFoundError as error:
-    missing_package = (error.name or "").partition(".")[0]
-    if missing_package != "nvflare":  # it is installed, but one of its dependencies is not
-        raise
     message = f"{error}: comlad.adapters.nvflare requires NVFlare; {install_advice('nvflare')}"
     raise ModuleNotFoundError(message, name=error.name) from error
 
