@@ -102,20 +102,13 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
     return _replace_references(tables, load)
 
 
-def loaded_class(kind: str) -> Any:
-    """Look up a `kind`, which may not be a class; raises ConfigError if it is not loaded."""
-    if kind not in _loaded_members:
-        raise _not_loaded("kind", kind)
-    return _loaded_members[kind]
-
-
-def loaded_function(reference: str) -> Callable[..., Any]:
-    """Look up a function by its absolute reference; raises ConfigError if it is not loaded."""
+def loaded_function(reference: str, key: str = "function") -> Callable[..., Any]:
+    """Look up a function or a class; raises a ConfigError about `key` if it is not loaded."""
     function = live_function(reference)
     if function is not None:
         return function
     if reference not in _loaded_members:
-        raise _not_loaded("function", reference)
+        raise _not_loaded(key, reference)
     return _loaded_members[reference]
 
 

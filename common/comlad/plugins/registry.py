@@ -20,7 +20,7 @@ from comlad.config.checks import error_context, invalid_value_error
 from comlad.config.fields import read_fields, write_fields
 from comlad.config.names import unknown_name_error
 from comlad.errors import ConfigError, brief
-from comlad.plugins.files import is_reference, loaded_class, reference_of
+from comlad.plugins.files import is_reference, loaded_function, reference_of
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -83,7 +83,7 @@ class Registry[T]:
         if kind in self.admitted:
             return self.admitted[kind]
         if is_reference(kind):
-            return self._class_of(kind, loaded_class(kind))
+            return self._class_of(kind, loaded_function(kind, key="kind"))
 
         entries = self._entry_points()
         if kind not in entries:

@@ -13,7 +13,6 @@ from comlad.errors import ConfigError, ErrorCode
 from comlad.plugins.files import (
     load_references,
     load_server_references,
-    loaded_class,
     loaded_function,
     referenced_files,
     without_directories,
@@ -51,7 +50,7 @@ def test_loads_a_class_relative_to_the_directory(write: Write) -> None:
     table = load_references({"kind": "./my_attack.py:Mirror", "factor": 2}, path.parent)
 
     assert table == {"kind": f"{path}:Mirror", "factor": 2}
-    assert loaded_class(table["kind"])().factor == -1.0
+    assert loaded_function(table["kind"])().factor == -1.0
 
 
 def test_loads_classes_at_any_depth(write: Write) -> None:
@@ -76,14 +75,14 @@ def test_loads_functions_that_other_keys_name(write: Write) -> None:
 def test_runs_a_file_once_until_its_text_changes(write: Write) -> None:
     kind = f"{write()}:Mirror"
     load_references({"kind": kind})
-    first = loaded_class(kind)
+    first = loaded_function(kind)
 
     load_references({"kind": kind})
-    assert loaded_class(kind) is first
+    assert loaded_function(kind) is first
 
     write(MIRROR.replace("-1.0", "-3.0"))
     load_references({"kind": kind})
-    assert loaded_class(kind)().factor == -3.0
+    assert loaded_function(kind)().factor == -3.0
 
 
 def test_finds_modules_beside_the_file(write: Write) -> None:
@@ -92,7 +91,7 @@ def test_finds_modules_beside_the_file(write: Write) -> None:
 
     kind = load_references({"kind": f"{path}:Mirror"})["kind"]
 
-    assert loaded_class(kind)().factor == -7.0
+    assert loaded_function(kind)().factor == -7.0
 
 
 @pytest.mark.parametrize(
@@ -277,7 +276,7 @@ def test_never_runs_a_file_when_a_name_is_looked_up(write: Write) -> None:
     path = write("raise AssertionError('was run')")
 
     with raises("unknown-name"):
-        loaded_class(f"{path}:Mirror")
+        loaded_function(f"{path}:Mirror", key="kind")
     with raises("unknown-name"):
         loaded_function(f"{path}:double")
 
@@ -291,7 +290,7 @@ def test_classes_can_be_pickled_also_if_another_file_imports_them(write: Write) 
     )
 
     make = loaded_function(table["data"])
-    assert pickle.loads(pickle.dumps((make, make()))) == (make, loaded_class(table["kind"])(3))
+    assert pickle.loads(pickle.dumps((make, make()))) == (make, loaded_function(table["kind"])(3))
 
 
 def test_a_file_hides_no_module_with_its_name(write: Write) -> None:
