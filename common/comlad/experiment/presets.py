@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 
 from comlad.algorithms.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config.checks import error_context, invalid_value_error, require
+from comlad.config.fields import Fraction, Probability, Validated
 from comlad.errors import ConfigError
 from comlad.experiment.defense import (
     audited_aggregator,
@@ -168,7 +169,7 @@ class ByzDm21(Preset):
 
 
 @dataclass(frozen=True, slots=True)
-class LowBandwidth(Preset):
+class LowBandwidth(Validated, Preset):
     """Gradient coding with a majority vote on signs, for untrusted devices that share their data.
 
     The devices send the signs of their momentum, and the server follows the majority, as in Signum
@@ -188,11 +189,10 @@ class LowBandwidth(Preset):
             also the fraction of the parameters that a round updates, so it is at most 1.
     """
 
-    bits_per_parameter: float = 0.5
+    bits_per_parameter: Fraction = 0.5
 
     def defaults(self, settings: UserSettings) -> Table:
         keep = float(self.bits_per_parameter)
-        require(0 < keep <= 1, "bits_per_parameter", keep, "must be positive and at most 1")
         _refuse_separate_keep(settings)
 
         load = min(ceil(3 * settings.devices.count / 10), _MAX_VOTE_LOAD)
@@ -330,7 +330,7 @@ class StreamingDiLoCo(Preset):
 
 
 @dataclass(frozen=True, slots=True)
-class SparseLoCo(Preset):
+class SparseLoCo(Validated, Preset):
     """SparseLoCo: quantized top-k updates with error feedback, for trusted devices.
 
     Sarfi et al., arXiv 2508.15706. Requires [local] optimizer. Unlike in the paper, the server
@@ -350,7 +350,7 @@ class SparseLoCo(Preset):
 
     bits_per_parameter: float = 0.156
     bits: int | float = 2
-    decay: float = 0.95
+    decay: Probability = 0.95
     chunk: int = 4096
     downlink_bits: Bits | None = None
 
@@ -375,7 +375,7 @@ class SparseLoCo(Preset):
 
 
 @dataclass(frozen=True, slots=True)
-class RobustFineTuning(Preset):
+class RobustFineTuning(Validated, Preset):
     """Quantized round-robin sparsification with a robust aggregator, for untrusted devices.
 
     Requires [local] optimizer. All devices send the same coordinates in a round, so the aggregator
@@ -395,7 +395,7 @@ class RobustFineTuning(Preset):
 
     bits_per_parameter: float = 0.156
     bits: int | float = 2
-    decay: float | None = None
+    decay: Probability | None = None
     downlink_bits: Bits | None = None
 
     needs_optimizer: ClassVar[bool] = True
@@ -588,12 +588,10 @@ def _sparse_stages(
     """
     size = preset.bits_per_parameter
     bits = preset.bits
-    decay = preset.decay or 0
     hint = "it counts bits per value, and bits_per_parameter sets the size of an update"
     require(bits in get_args(Bits), "bits", bits, "must be 1, 2, 4, 8, 16 or 32", hint)
     requirement = f"must be positive and at most bits ({bits})"
     require(0 < size <= bits, "bits_per_parameter", size, requirement)
-    require(0 <= decay <= 1, "decay", decay, "must be between 0 and 1")
 
     stages = [sparsifier | {"keep": 1.0, "dtype": _dtype(bits)}]
     if bits < 16:

@@ -2,13 +2,13 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.estimators import StateVectors
-from comlad.config.checks import invalid_value_error, require
+from comlad.config.checks import invalid_value_error
 from comlad.config.fields import NonNegativeFloat, PositiveInt, Validated
 from comlad.errors import ConfigError
 from comlad.problems import Data, Objective, Trigger
@@ -26,6 +26,10 @@ _DEFAULT_DISTANCE_INTERVAL = 10
 EARLY_ROUNDS = 20
 _MAX_DIMENSION_MEASURED_EARLY = 2**24
 _MAX_DEVICES_MEASURED_EARLY = 100
+
+_SampleCount = Annotated[
+    int | Literal["all"], lambda count: count == "all" or count >= 1, 'must be at least 1 or "all"'
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +57,7 @@ class Evaluation(Validated):
     """
 
     every: PositiveInt | None = None
-    samples: int | Literal["all"] | None = None
+    samples: _SampleCount | None = None
     gradients: bool = False
     distances: PositiveInt | None = None
     minimize: str | None = None
@@ -64,8 +68,6 @@ class Evaluation(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        if isinstance(self.samples, int):
-            require(self.samples >= 1, "samples", self.samples, 'must be at least 1 or "all"')
         if self.minimize is not None and self.maximize is not None:
             raise invalid_value_error("maximize", self.maximize, "cannot be combined with minimize")
         for key, name in (("minimize", self.minimize), ("maximize", self.maximize)):
