@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from importlib.util import find_spec
 from numbers import Real
 from pathlib import Path
@@ -105,7 +105,7 @@ def error_context(place: str) -> Iterator[None]:
         raise combined_error([_placed(place, part) for part in parts_of(error)]) from error
 
 
-class ErrorCollector:
+class ErrorCollector(AbstractContextManager["ErrorCollector", bool]):
     """Collects the errors of independent checks, so that the user can fix them all at once.
 
     Examples:
@@ -125,9 +125,6 @@ class ErrorCollector:
     def raise_if_any(self) -> None:
         if self.errors:
             raise combined_error(self.errors)
-
-    def __enter__(self) -> None:
-        pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         if not isinstance(error, ConfigError):

@@ -115,8 +115,8 @@ class _LinkKeys(Validated):
         require(is_known, "profile", self.profile, requirement, code="unknown-name")
 
         _check_rates(uplink=self.uplink, downlink=self.downlink)
-        _check_outages("outages", self.outages)
-        _check_outages("absences", self.absences)
+        _check_outages("outages", self.outages or ())
+        _check_outages("absences", self.absences or ())
 
         times = self.compute_s if isinstance(self.compute_s, tuple) else [self.compute_s or 0]
         is_valid = all(0 <= seconds <= 10**6 for seconds in times)
@@ -177,7 +177,7 @@ class _ServerKeys(Validated):
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
         _check_rates(egress=self.egress, ingress=self.ingress)
-        _check_outages("outages", self.outages)
+        _check_outages("outages", self.outages or ())
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> _ServerKeys:
@@ -410,10 +410,8 @@ def _check_rates(**capacities: object) -> None:
             Rate.parse(key, capacity)
 
 
-def _check_outages(name: str, outages: Sequence[Outage] | None) -> None:
+def _check_outages(name: str, outages: Sequence[Outage]) -> None:
     """Raise ConfigError if the repeating outages could together cover all time."""
-    if not outages:
-        return
     down_fraction = sum(outage.for_s / outage.every_s for outage in outages if outage.every_s)
     if down_fraction >= 1:
         message = f"{name} may leave no time in which the link works; shorten for_s"

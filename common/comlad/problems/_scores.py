@@ -29,8 +29,7 @@ def scores(outputs: Vector, labels: Vector, encoding: Encoding | None = None) ->
         A regression has "rmse" in the original unit, and "r2" unless the labels are constant.
     """
     if labels.dtype.kind != "f":
-        classes = np.maximum(labels, 0)  # logistic regression encodes class 0 as −1
-        return _class_scores(outputs, classes)
+        return _class_scores(outputs, labels)
 
     labels = labels.astype(np.float64)
     mean_squared_error = ((outputs[:, 0] - labels) ** 2).mean()

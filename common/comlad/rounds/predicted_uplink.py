@@ -206,8 +206,6 @@ def tracks_aggregator(attack: object) -> bool:
 def split_attack_state(state: StateVectors) -> tuple[StateVectors, StateVectors]:
     """Split a device's attack state into the attack's own vectors and those of its uplink."""
     uplink_state = {name: vector for name, vector in state.items() if name.startswith(_PREFIX)}
-    if not uplink_state:
-        return state, {}
     own_state = {name: vector for name, vector in state.items() if name not in uplink_state}
     return own_state, uplink_state
 

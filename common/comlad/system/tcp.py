@@ -275,8 +275,7 @@ class ConnectionIndex:
     def _set_state(self, state: int, *descriptors: int) -> None:
         for descriptor in descriptors:
             missing = descriptor + 1 - len(self._states)
-            if missing > 0:
-                self._states.extend([_UNKNOWN] * missing)
+            self._states.extend([_UNKNOWN] * missing)
             self._states[descriptor] = state
 
 
