@@ -17,7 +17,7 @@ from typing import Any
 from comlad.arrays.tensors import is_half_precision, is_torch
 from comlad.errors import ConfigError
 from comlad_device.script._anchors import has_state_dict
-from comlad_device.script.model.classification import is_module
+from comlad_device.script.model.classification import is_module, is_parameter
 from comlad_device.script.model.tensors import ModelTensors
 
 _FIX = (
@@ -117,5 +117,4 @@ def _needs_copy(tensor: Any) -> bool:
 def _kind(tensor: Any) -> Hashable:
     if not is_torch(tensor):
         return None
-    is_parameter = isinstance(tensor, sys.modules["torch"].nn.Parameter)
-    return is_parameter, tensor.requires_grad, tensor.dtype, tensor.device
+    return is_parameter(tensor), tensor.requires_grad, tensor.dtype, tensor.device

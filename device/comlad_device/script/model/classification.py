@@ -152,12 +152,12 @@ def _add_arrays(
 
     # A detached alias, such as an entry of `state_dict()`, is tied to its original.
     candidates = filter(is_torch, (*tensors.values(), *of_modules.by_name.values()))
-    originals = {_identity(each): each for each in sorted(candidates, key=_is_parameter)}
+    originals = {_identity(each): each for each in sorted(candidates, key=is_parameter)}
     tensors |= {
         name: originals[_identity(tensor)] for name, tensor in tensors.items() if is_torch(tensor)
     }
 
-    plain = {name: tensor for name, tensor in tensors.items() if not _is_parameter(tensor)}
+    plain = {name: tensor for name, tensor in tensors.items() if not is_parameter(tensor)}
     if buffers is None:
         buffer_names = {name for name, tensor in plain.items() if is_buffer(name, tensor)}
     else:
@@ -172,13 +172,14 @@ def _add_arrays(
     )
 
 
-def _is_parameter(tensor: Any) -> bool:
+def is_parameter(tensor: Any) -> bool:
+    """Return True for a PyTorch parameter."""
     return is_torch(tensor) and isinstance(tensor, sys.modules["torch"].nn.Parameter)
 
 
 def _is_frozen(tensor: Any) -> bool:
     """Return False for a plain tensor, such as a master weight, even if it has no gradients."""
-    return _is_parameter(tensor) and not tensor.requires_grad
+    return is_parameter(tensor) and not tensor.requires_grad
 
 
 def _wrapped_module_paths(model: Any) -> list[str]:
