@@ -96,9 +96,7 @@ class Simulation:
             arrivals = SimulatedClock(fleet, self._processes, job.method)
         self.arrivals = arrivals or ArrivalSource()
 
-        self._attackers: frozenset[int] = (
-            frozenset()
-        )  # the devices that are Byzantine in every round
+        self._attackers = frozenset[int]()  # the devices that are Byzantine in every round
         if not coordinator.devices.redraw:
             self._attackers = self._attackers.union(*byzantine)
         self._is_resumed = snapshot is not None
