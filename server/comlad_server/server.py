@@ -127,7 +127,7 @@ async def serve(
                 tracker.restore(RunReader(options.out).read(), earlier_summary)
             await endpoint.start(responder, stop)
             responder.announce(restored)
-            await endpoint.stay_for(responder.unnotified)
+            await endpoint.stay_for(responder.connections.unnotified)
             return earlier_summary
 
         results = ResultFiles(
@@ -152,8 +152,8 @@ async def serve(
                 congestion=congestion,
                 links=links,
             )
-            stack.callback(run.unnotified.close)
-            stack.push_async_callback(endpoint.stay_for, run.unnotified)
+            stack.callback(run.connections.unnotified.close)
+            stack.push_async_callback(endpoint.stay_for, run.connections.unnotified)
 
             await endpoint.start(run, stop)
             async with monitoring.serving_dashboard():
@@ -208,11 +208,11 @@ class _Endpoint:
         """Accept connections, and pass calls, revocations and the stop signal to a run."""
         run.service.add_to(self._server)
         certificate_monitor = self._peers.monitor(
-            self._monitoring.observe, on_revoked=run.lifecycle.exclude_revoked
+            self._monitoring.observe, on_revoked=run.connections.lifecycle.exclude_revoked
         )
         self._monitors.append(asyncio.create_task(certificate_monitor))
         self._monitors.append(asyncio.create_task(self._slots.monitor()))
-        self._monitors.append(asyncio.create_task(run.clock.monitor()))
+        self._monitors.append(asyncio.create_task(run.connections.clock.monitor()))
         stop.add_done_callback(lambda _: run.stop(stop.result()))
         await self._monitoring.start(self._server, self._address)
 

@@ -12,7 +12,7 @@ from comlad_server.network.security.admission import Peers
 from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.checkpoint_format import last_accepted_in
 from comlad_server.records.events.base import Observer
-from comlad_server.records.events.shutdown import RunFinished, StopRequested, VerdictReached
+from comlad_server.records.events.shutdown import RunFinished, VerdictReached
 from comlad_server.records.events.startup import RunAlreadyFinished
 from comlad_server.records.events.training import WarningIssued
 from comlad_server.records.findings import standing_bans
@@ -46,10 +46,7 @@ class FinishedRunResponder:
             join_log=None,
             observe=observe,
         )
-        self._dispatcher = parts.dispatcher
-        self.clock = parts.clock
-        self.lifecycle = parts.lifecycle
-        self.unnotified = parts.unnotified
+        self.connections = parts
 
         for ban in standing_bans(read_findings(out)):
             parts.coordinator.handle(inputs.Banned(ban.device, ban.description, ban.round))
@@ -82,6 +79,4 @@ class FinishedRunResponder:
 
     def stop(self, reason: str) -> None:
         """Stop waiting for devices."""
-        self._dispatcher.stop(reason)
-        self.unnotified.stop()
-        self._observe(StopRequested(reason=reason))
+        self.connections.stop(reason)

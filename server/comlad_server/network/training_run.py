@@ -26,7 +26,6 @@ from comlad_server.records.events.base import Observer
 from comlad_server.records.events.shutdown import (
     FinalModelUndelivered,
     RunStopped,
-    StopRequested,
     SummaryWritten,
     VerdictReached,
 )
@@ -48,10 +47,8 @@ class TrainingRun:
     """Trains a `PreparedRun` over the network. It creates and owns all objects of the run.
 
     Attributes:
-        clock: The clock of the waits for devices. The caller runs its monitor.
+        connections: The objects that serve the devices. The caller runs the monitor of their clock.
         service: The gRPC service for the devices.
-        lifecycle: Excludes the devices whose certificates are revoked.
-        unnotified: The devices that have missed the end of the run.
 
     Raises:
         ConfigError: The checkpoint that it resumes does not fit.
@@ -104,10 +101,7 @@ class TrainingRun:
             observe=observe,
             attackers=fixed_attackers(experiment.devices, experiment.seed),
         )
-        self._connections = connections
-        self.clock = connections.clock
-        self.lifecycle = connections.lifecycle
-        self.unnotified = connections.unnotified
+        self.connections = connections
 
         hooks = server_hooks(
             session,
@@ -207,9 +201,7 @@ class TrainingRun:
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""
-        self._connections.dispatcher.stop(reason)
-        self.unnotified.stop()
-        self._observe(StopRequested(reason=reason))
+        self.connections.stop(reason)
         self._recorder.save_during_evaluation()
 
     def _announce_resumption(self) -> None:
@@ -218,7 +210,7 @@ class TrainingRun:
             self._observe(RunResumed(restart))
         if change := self._session.progress.membership_change():
             self._observe(change)
-        self._connections.traffic.save()
+        self.connections.traffic.save()
 
     async def _train_or_evaluate(self, max_connections: int) -> None:
         session = self._session
@@ -233,12 +225,12 @@ class TrainingRun:
 
     async def _start(self, max_connections: int) -> None:
         """Wait for the devices, and prepare the first round."""
-        await self._barrier.wait_for_start(self._connections.streams, max_connections)
+        await self._barrier.wait_for_start(self.connections.streams, max_connections)
 
         self._join_log.start()
         self._observe(RunStarted(round=self._session.state.round))
-        self._connections.dispatcher.count_traffic()
-        self._connections.traffic.save()
+        self.connections.dispatcher.count_traffic()
+        self.connections.traffic.save()
         self._results.totals.start_clock()
         self._recorder.save_after_resume()
 
@@ -249,15 +241,15 @@ class TrainingRun:
         meantime therefore repeats the evaluation when it resumes.
         """
         await self._recorder.record_all()
-        self._connections.dispatcher.end_rounds()
+        self.connections.dispatcher.end_rounds()
         self._publish_final_model()
         await self._deliver_final_model(needs_reports=True)
 
     async def _wait_for_reporters(self, max_connections: int) -> None:
         """Let the devices reconnect, because the verdict needs their metrics of the final model."""
         with suppress(TimeoutError, RoundError):  # all rounds are done, so nothing can fail the run
-            async with self.clock.timeout(_FINAL_REPORT_WAIT_S):
-                await self._barrier.wait_for_start(self._connections.streams, max_connections)
+            async with self.connections.clock.timeout(_FINAL_REPORT_WAIT_S):
+                await self._barrier.wait_for_start(self.connections.streams, max_connections)
 
     async def _write_results(self, transport: str) -> Summary:
         totals = self._results.totals
@@ -269,7 +261,7 @@ class TrainingRun:
             await self._recorder.save_last()
             is_delivered = self._prepared.needs_metric_reports  # by `_evaluate_on_devices`
             if not is_delivered and self._publish_final_model():
-                self._connections.traffic.save()
+                self.connections.traffic.save()
                 # Devices can prolong the delivery, so the results must not depend on its end.
                 self._summarize(transport, seconds, is_provisional=True)
                 await self._deliver_final_model(needs_reports=False)
@@ -281,11 +273,11 @@ class TrainingRun:
         return self._summarize(transport, seconds, is_provisional=False)
 
     def _stop_rounds(self) -> None:
-        self._connections.dispatcher.end_rounds()
-        self._connections.dispatcher.drop_round()
+        self.connections.dispatcher.end_rounds()
+        self.connections.dispatcher.drop_round()
 
     def _close_files(self) -> None:
-        self._connections.traffic.close()
+        self.connections.traffic.close()
         self._join_log.close()  # a different run may soon use the directory
 
     async def _record_last_rounds(self) -> None:
@@ -303,7 +295,7 @@ class TrainingRun:
             return False
         recorded = session.progress.last.state
         final = TrainedModel(session.state.round, recorded.model, recorded.buffers)
-        self._connections.final.publish(
+        self.connections.final.publish(
             self._prepared,
             final,
             session.progress.best,
@@ -318,30 +310,30 @@ class TrainingRun:
         """
         coordinator = self._session.coordinator
 
-        for stream in self._connections.streams.ready:
-            self._connections.final.offer(stream)
-        self._connections.dispatcher.handle(inputs.Published(needs_reports))
+        for stream in self.connections.streams.ready:
+            self.connections.final.offer(stream)
+        self.connections.dispatcher.handle(inputs.Published(needs_reports))
         await self._barrier.wait_for_final_model()
         if needs_reports:
-            self._connections.dispatcher.raise_if_stopped()
+            self.connections.dispatcher.raise_if_stopped()
 
         if missing := sorted(coordinator.final_missing):
             self._observe(FinalModelUndelivered(devices=missing))
-        self._session.add_final_lost_states(self._connections.final.lost_states)
+        self._session.add_final_lost_states(self.connections.final.lost_states)
         self._session.progress.add_final_reports(
-            self._connections.final.reports,
+            self.connections.final.reports,
             missing=missing + coordinator.absent(),
-            with_local_tensors=self._connections.claims.with_local_tensors,
+            with_local_tensors=self.connections.claims.with_local_tensors,
         )
 
     async def _settle_traffic(self, ended_at: float) -> None:
         """Stop the transfers of the last round, so that the summary has all of their bytes."""
-        for stream in self._connections.streams.ready:
+        for stream in self.connections.streams.ready:
             stream.outbox.drop_round()
         is_interrupted = self._is_interrupted
         if is_interrupted:
             self._interrupt()
-        await self._connections.traffic.settle(ended_at, is_interrupted=is_interrupted)
+        await self.connections.traffic.settle(ended_at, is_interrupted=is_interrupted)
 
     async def _notify_devices(self) -> None:
         """Tell the devices that the run is interrupted, or that it has finished."""
@@ -355,18 +347,18 @@ class TrainingRun:
         # A stream that still needs the final model stays open.
         later_devices = self._session.coordinator.absent()
         streams_to_notify = []
-        for stream in self._connections.streams.joined:
-            if self._connections.final.is_due(stream):
+        for stream in self.connections.streams.joined:
+            if self.connections.final.is_due(stream):
                 later_devices.extend(stream.devices)
             else:
                 streams_to_notify.append(stream)
-        self.unnotified.expect(later_devices, finished)
-        await self.unnotified.notify_and_wait(streams_to_notify)
+        self.connections.unnotified.expect(later_devices, finished)
+        await self.connections.unnotified.notify_and_wait(streams_to_notify)
 
     def _interrupt(self) -> None:
         """End all streams of a resumable run, so that the devices try to reconnect."""
         reason = "the run was stopped and may be resumed"
-        for stream in self._connections.streams.joined:
+        for stream in self.connections.streams.joined:
             stream.abort(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
     @property
@@ -390,7 +382,7 @@ class TrainingRun:
             engine="processes",
             wall_seconds=seconds,
             transport=transport,
-            final_model=self._connections.final.summary(),
+            final_model=self.connections.final.summary(),
             provisional=is_provisional,
             joined=self._join_log.summary(),
             absent_at_end=self._session.coordinator.absent(),

@@ -61,7 +61,7 @@ class Run:
             after_run=after_run,
         )
         self._prepared = prepared
-        self._connections = self.training._connections
+        self._connections = self.training.connections
         self._prompt = prompt
         self._streams = [self._stream(device) for device in range(5)]
 

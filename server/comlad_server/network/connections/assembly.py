@@ -22,6 +22,7 @@ from comlad_server.network.security.admission import Peers
 from comlad_server.network.security.limits import CallLimit
 from comlad_server.network.socket_counters.traffic_counter import TrafficCounter
 from comlad_server.records.events.base import Observer
+from comlad_server.records.events.shutdown import StopRequested
 from comlad_server.records.notices import RunNotices
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.checkpoints import ServerTotals
@@ -95,6 +96,12 @@ class Connections:
             final=self.final,
             observe=observe,
         )
+
+    def stop(self, reason: str) -> None:
+        """End all waits for devices."""
+        self.dispatcher.stop(reason)
+        self.unnotified.stop()
+        self._observe(StopRequested(reason=reason))
 
     def create_service(
         self,
