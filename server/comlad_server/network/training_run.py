@@ -278,7 +278,7 @@ class TrainingRun:
 
     def _close_files(self) -> None:
         self.connections.traffic.close()
-        self._join_log.close()  # a different run may soon use the directory
+        self.connections.lifecycle.gate.close_log()  # a different run may soon use the directory
 
     async def _record_last_rounds(self) -> None:
         """Record the closed rounds. If a hook stops the run now, the results are still written."""

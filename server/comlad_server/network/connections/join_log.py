@@ -46,14 +46,10 @@ class JoinLog:
         self._observe = observe
         self._attack = attack
         self._has_started = has_trained
-        self._is_closed = False
         self._records = file.read()
 
     def add(self, stream: Stream) -> None:
         """Record a stream that has joined."""
-        if self._is_closed:
-            return
-
         records = {}
         for device in stream.devices:
             record = self._records.get(device, JoinRecord())
@@ -77,9 +73,6 @@ class JoinLog:
         Before Ready, the claim may be outdated: with --keep-running, an attacker reads its files
         again when the Welcome announces a new run. If they have changed, it joins again.
         """
-        if self._is_closed:
-            return
-
         mismatches = self._attack.mismatches(stream.claim.attack)
         if not mismatches:
             return
@@ -91,9 +84,6 @@ class JoinLog:
 
     def add_duplicate(self, duplicate: Duplicate) -> None:
         """Record two processes that run the same devices. Both have already joined."""
-        if self._is_closed:
-            return
-
         addresses = (duplicate.returning_address, duplicate.other_address)
         records = {}
         for device in duplicate.devices:
@@ -107,10 +97,6 @@ class JoinLog:
         self._has_started = True
         self._save(self._file.rewrite, self._records)
         self._observe(JoinsSettled(dict(self._records)))
-
-    def close(self) -> None:
-        """Ignore all later joins, because the results are final."""
-        self._is_closed = True
 
     def summary(self) -> list[JoinedDevices]:
         """The entry "joined" of summary.json."""

@@ -209,6 +209,10 @@ class JoinGate:
         if self._join_log is not None:
             self._join_log.add_attack(stream)
 
+    def close_log(self) -> None:
+        """Record no further joins, because the results are final."""
+        self._join_log = None
+
     def suspend(self, stream: Stream) -> None:
         """Delay the next join of a stream's devices and of its certificate."""
         self._backoff.suspend(stream.backoff_keys, self._clock())
