@@ -5,7 +5,6 @@ A script that has failed also identifies itself with a Join, but opens no stream
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from functools import partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -89,14 +88,6 @@ class Handshake:
         self._datasets = datasets
         self._final = final
 
-        problem = prepared.experiment.problem
-        needs_samples = states_samples_at_join(problem)
-        self._parse_ready = partial(
-            parse_ready,
-            needs_samples=needs_samples,
-            is_script=prepared.experiment.uses_scripts,
-        )
-
         self._welcome = shared_welcome(prepared)
         self._fingerprints = Fingerprints(prepared)
 
@@ -155,7 +146,13 @@ class Handshake:
     async def accept_ready(self, stream: Stream, data: bytes) -> ReadyClaims:
         """Check and record a Ready message; raises MessageError to refuse the process."""
         devices = stream.devices
-        claims = self._parse_ready(data, len(devices))
+        experiment = self._prepared.experiment
+        claims = parse_ready(
+            data,
+            len(devices),
+            needs_samples=states_samples_at_join(experiment.problem),
+            is_script=experiment.uses_scripts,
+        )
 
         # First, because different data would also look like different arithmetic.
         check_data_digests(data_digests_for(self._prepared, devices), claims.data_digests)
@@ -168,7 +165,7 @@ class Handshake:
             hook.admit(devices, claims, is_match)
 
         self._claims.set_counts(devices, claims)
-        if self._prepared.experiment.uses_scripts:
+        if experiment.uses_scripts:
             self._claims.set_script_version(devices, claims.script_version)
         stream.receive_ready(claims)
         return claims
