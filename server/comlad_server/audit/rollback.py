@@ -28,7 +28,7 @@ from comlad_server.coordinator import Cohort, Coordinator, inputs
 from comlad_server.records.events.defense import RollbackDecided, SearchStarted
 from comlad_server.records.findings import Finding, RollbackRecord
 from comlad_server.records.round_record import Participation
-from comlad_server.training.hooks import Announce, Compute, HookState, RoundHook, Work
+from comlad_server.training.hooks import Compute, HookState, RoundHook, Work
 
 
 class Rollback(RoundHook):
@@ -90,7 +90,7 @@ class Rollback(RoundHook):
         devices = self._suspects()
         if not devices:
             return
-        yield Announce(SearchStarted(devices))
+        yield SearchStarted(devices)
         steps = self._search()
         while self._search_record is None:
             yield Compute(partial(next, steps, None), is_long=True)
@@ -100,7 +100,7 @@ class Rollback(RoundHook):
         self._coordinator.handle(inputs.RollbackPending(self.may_roll_back))
         record = self._last_search
         if record is not None:
-            yield Announce(RollbackDecided.of(record))
+            yield RollbackDecided.of(record)
 
     def _unsearched_findings(self) -> list[Finding]:
         """The findings from before the open round that may require a rollback and have had none."""

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 from comlad.links.fleet import Fleet
 from comlad.rounds.plan import ServerState
-from comlad_server.records.events.base import Observer
-from comlad_server.training.hooks import Announce, Compute, RoundHook, Work
+from comlad_server.records.events.base import Event, Observer
+from comlad_server.training.hooks import Compute, RoundHook, Work
 from comlad_server.training.round import RoundOutcome
 from comlad_server.training.round_phases import RoundStep
 
@@ -86,8 +86,8 @@ class StepExecutor:
             match item:
                 case Compute():
                     await self._compute(item, hook)
-                case Announce(event):
-                    self._observe(event)
+                case Event():
+                    self._observe(item)
 
     async def _compute(self, computation: Compute, hook: RoundHook) -> None:
         workload = hook.workload

@@ -38,13 +38,8 @@ class Compute(NamedTuple):
         return workload.gradients - before
 
 
-class Announce(NamedTuple):
-    """Log an event of the run."""
-
-    event: Event
-
-
-Work = Compute | Announce
+# An engine calls each `Compute`, and logs each event.
+Work = Compute | Event
 
 
 @dataclass(eq=False)

@@ -19,7 +19,7 @@ from comlad_server.coordinator import inputs
 from comlad_server.records.events.defense import SearchStarted
 from comlad_server.records.findings import Finding, RollbackRecord
 from comlad_server.records.round_record import AuditRecord, Participation
-from comlad_server.training.hooks import Announce, Compute
+from comlad_server.training.hooks import Compute
 
 # Too small to raise the loss alarm.
 LIE = 1.001
@@ -168,7 +168,7 @@ def test_announces_a_search_and_lets_the_engine_stop_between_its_recomputations(
 
     work = run.hook.work_before_close()
 
-    assert next(work) == Announce(SearchStarted([1]))
+    assert next(work) == SearchStarted([1])
     gradients = []
     for item in work:
         assert isinstance(item, Compute)
