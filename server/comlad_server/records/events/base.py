@@ -11,6 +11,7 @@ from msgspec import Struct, structs
 
 from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
+from comlad_server.records.events.text import MAX_WARNING_LENGTH
 from comlad_server.records.json_values import to_json_values
 
 logger = logging.getLogger("comlad_server")
@@ -24,6 +25,7 @@ class Event(Struct, frozen=True, tag_field="event", omit_defaults=True):
 
     level: ClassVar[int] = logging.INFO  # of a plain message; a notice is always a warning
     in_json_output: ClassVar[bool] = False  # whether --json prints the event
+    in_text_output: ClassVar[bool] = False  # whether stdout shows the message without --json
 
     @classmethod
     def name(cls) -> str:
@@ -35,7 +37,7 @@ class Event(Struct, frozen=True, tag_field="event", omit_defaults=True):
 
     def stdout_text(self) -> str | None:
         """The line on stdout without --json; None if the event is not printed."""
-        return None
+        return str(self.message()) if self.in_text_output else None
 
     def rate_limit_key(self) -> Hashable | None:
         """Events of one class with the same key get only a few log lines per minute.
@@ -45,11 +47,14 @@ class Event(Struct, frozen=True, tag_field="event", omit_defaults=True):
         return None
 
     def sanitized(self) -> Self:
-        """A copy for the log. A field named `reason` may contain text from an untrusted peer."""
-        reason = structs.asdict(self).get("reason")
-        if reason is None:
-            return self
-        return structs.replace(self, reason=printable(reason))
+        """A copy for the log. The fields `reason` and `notice` may quote an untrusted peer."""
+        match structs.asdict(self):
+            case {"reason": reason}:
+                return structs.replace(self, reason=printable(reason))
+            case {"notice": notice}:
+                text = printable(notice.text, MAX_WARNING_LENGTH)
+                return structs.replace(self, notice=replace(notice, text=text))
+        return self
 
     def log(self, suffix: str = "") -> None:
         """Log the message without a rate limit. The log record also gets the JSON fields."""

@@ -4,14 +4,11 @@ from collections.abc import Hashable
 from dataclasses import replace
 from typing import Any, Self
 
-from msgspec import structs
-
 from comlad.errors import Notice
 from comlad.rounds.stages.failure import FailureReason
-from comlad.system.printable import printable
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.script_versions import versions_notice
-from comlad_server.records.events.text import MAX_WARNING_LENGTH, format_devices
+from comlad_server.records.events.text import format_devices
 
 
 class ProcessEvent(Event, frozen=True):
@@ -195,10 +192,6 @@ class ScriptVersionsDiffer(ProcessEvent, frozen=True, tag="versions_differ"):
 
     def message(self) -> Notice:
         return replace(self.notice, devices=tuple(self.devices))
-
-    def sanitized(self) -> Self:
-        text = printable(self.notice.text, MAX_WARNING_LENGTH)
-        return structs.replace(self, notice=replace(self.notice, text=text))
 
     def to_json(self) -> dict[str, Any]:
         return dict(event=self.name(), devices=self.devices, reason=self.notice.text)

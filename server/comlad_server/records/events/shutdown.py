@@ -24,12 +24,10 @@ class FinalModelPending(Event, frozen=True, tag="delivering"):
     devices: list[int]
 
     in_json_output = True
+    in_text_output = True
 
     def message(self) -> str:
         return f"sending the final model to {format_devices(self.devices)}"
-
-    def stdout_text(self) -> str:
-        return self.message()
 
 
 class FinalModelUndelivered(Event, frozen=True, tag="undelivered"):

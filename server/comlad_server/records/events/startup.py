@@ -18,12 +18,10 @@ class ServerListening(Event, frozen=True, tag="listening"):
     address: str
 
     in_json_output = True
+    in_text_output = True
 
     def message(self) -> str:
         return f"listening on {self.address}"
-
-    def stdout_text(self) -> str:
-        return self.message()
 
 
 class MetricsServed(Event, frozen=True, tag="metrics"):
@@ -43,12 +41,10 @@ class DashboardServed(Event, frozen=True, tag="dashboard"):
     url: str
 
     in_json_output = True
+    in_text_output = True
 
     def message(self) -> str:
         return f"dashboard on {self.url}"
-
-    def stdout_text(self) -> str:
-        return self.message()
 
 
 class RunResumed(Event, frozen=True, tag="resumed"):
@@ -134,15 +130,13 @@ class DatasetDownloading(Event, frozen=True, tag="downloading"):
     of_mb: float
 
     in_json_output = True
+    in_text_output = True
 
     def message(self) -> str:
         return (
             f"waiting for {format_devices(self.devices)} to download the dataset: {self.mb:.2f} "
             f"of {self.of_mb:.2f} MB sent"
         )
-
-    def stdout_text(self) -> str:
-        return self.message()
 
 
 class RunStarted(Event, frozen=True, tag="started"):

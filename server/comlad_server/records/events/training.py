@@ -5,15 +5,14 @@ from collections.abc import Hashable, Mapping
 from dataclasses import replace
 from typing import Any, Final, Self
 
-from msgspec import field, structs
+from msgspec import field
 
 from comlad.errors import Notice
-from comlad.system.printable import printable
 from comlad_server.ledger.accounts import Accounts
 from comlad_server.records.coverage import describe_covered, reporters_of
 from comlad_server.records.device_table import device_table
 from comlad_server.records.events.base import Event
-from comlad_server.records.events.text import MAX_WARNING_LENGTH, NAT_ADVICE, format_devices
+from comlad_server.records.events.text import NAT_ADVICE, format_devices
 from comlad_server.records.json_values import from_json_values, to_json_values
 from comlad_server.records.metrics import Metrics, describe_metrics, site_metrics
 from comlad_server.records.round_record import RoundRecord
@@ -271,10 +270,6 @@ class WarningIssued(Event, frozen=True, tag="warning"):
 
     def message(self) -> Notice:
         return replace(self.notice, devices=tuple(map(int, self.notice.devices)))  # not numpy's
-
-    def sanitized(self) -> Self:
-        text = printable(self.notice.text, MAX_WARNING_LENGTH)
-        return structs.replace(self, notice=replace(self.notice, text=text))
 
     def to_json(self) -> dict[str, Any]:
         notice = self.message()
