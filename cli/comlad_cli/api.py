@@ -41,8 +41,8 @@ from comlad_deploy.script_model import with_script_model
 from comlad_server.monitoring.console.closing import read_outcome
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.training import RoundProgress
+from comlad_server.records.metrics import ModelMetrics
 from comlad_server.records.reader import RunReader
-from comlad_server.records.summary import ModelMetrics
 from comlad_server.records.verdict import Verdict
 from comlad_server.setup.description import describe_data
 from comlad_server.setup.prepare import prepare

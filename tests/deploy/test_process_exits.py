@@ -70,7 +70,7 @@ def test_a_process_may_fail_only_if_all_its_devices_are_banned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ban = Finding(0, round=1, kind="wrong", reason="")
-    acquittal = Finding(1, round=1, kind="acquitted", reason="", out=False)
+    acquittal = Finding(1, round=1, kind="acquitted", reason="", is_ban=False)
     monkeypatch.setattr(processes, "read_findings", lambda _: [ban, acquittal])
 
     assert not ends_run(tmp_path, status=1, ids=(0,))
@@ -80,7 +80,7 @@ def test_a_process_may_fail_only_if_all_its_devices_are_banned(
 
 def test_a_lifted_ban_excuses_no_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ban = Finding(0, round=1, kind="wrong", reason="")
-    clearance = Finding(0, round=2, kind="cleared", reason="", out=False)
+    clearance = Finding(0, round=2, kind="cleared", reason="", is_ban=False)
     monkeypatch.setattr(processes, "read_findings", lambda _: [ban, clearance])
 
     # The device belongs to the run again, so its crash would distort the result.

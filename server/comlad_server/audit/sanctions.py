@@ -188,7 +188,7 @@ class Sanctions:
         # A restarted server repeats earlier rounds, but findings are ordered by their round.
         round = max(round, ban.round + 1)
         reason = f"the server had miscomputed its update of round {ban.round}"
-        self.apply_findings([Finding(device, round, kind="acquitted", reason=reason, out=False)])
+        self.apply_findings([Finding(device, round, kind="acquitted", reason=reason, is_ban=False)])
 
     def _exclude(self, ban: Finding) -> None:
         event = inputs.Banned(
@@ -238,7 +238,7 @@ class Sanctions:
         self.queue.pending.clear()
         reason = "most devices failed audits, so the server may have been at fault"
         self.apply_findings(
-            Finding(device, round, kind="cleared", reason=reason, out=False)
+            Finding(device, round, kind="cleared", reason=reason, is_ban=False)
             for device in sorted(self._coordinator.roster.banned)
         )
 

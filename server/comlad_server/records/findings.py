@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Literal
 
-from msgspec import Struct, structs
+from msgspec import Struct, field, structs
 
 from comlad.config.arguments import describe_devices
 
@@ -20,12 +20,7 @@ class Finding(Struct, frozen=True):
     # "acquitted": the device's provisional ban was lifted, because its reply passed a later audit.
     kind: Literal["wrong", "earlier", "key", "cleared", "acquitted"]
     reason: str
-    out: bool = True  # the key of `is_ban` in result files
-
-    @property
-    def is_ban(self) -> bool:
-        """True if this finding bans the device from the run."""
-        return self.out
+    is_ban: bool = field(default=True, name="out")  # whether it bans the device from the run
 
     @property
     def lifts_ban(self) -> bool:
@@ -46,12 +41,14 @@ class Finding(Struct, frozen=True):
 
 
 def with_bans_lifted(findings: Iterable[Finding]) -> list[Finding]:
-    """Copy chronological findings, and set `out` to False for each ban that was lifted."""
+    """Copy chronological findings, and set `is_ban` to False for each ban that was lifted."""
     updated: list[Finding] = []
     for finding in findings:
         if finding.lifts_ban:
             updated = [
-                structs.replace(earlier, out=False) if earlier.device == finding.device else earlier
+                structs.replace(earlier, is_ban=False)
+                if earlier.device == finding.device
+                else earlier
                 for earlier in updated
             ]
         updated.append(finding)

@@ -10,9 +10,10 @@ of the honest reports. They cannot invent a metric either.
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import numpy as np
+from msgspec import UNSET, Struct, UnsetType
 
 from comlad.algorithms.aggregation import trimmed_averages
 from comlad.rounds.evaluation import SITE_PREFIX
@@ -20,6 +21,27 @@ from comlad.rounds.script_reports import LOCAL_PREFIX
 
 # Metric values by name. None stands for NaN or infinity, which JSON cannot represent.
 Metrics = Mapping[str, float | None]
+
+
+class ModelMetrics(Struct, frozen=True, omit_defaults=True):
+    """The server's metrics of a model. None is not finite, and UNSET is not measured."""
+
+    loss: float | UnsetType | None = UNSET
+    accuracy: float | UnsetType | None = UNSET
+    metrics: dict[str, float | None] = {}  # any other metrics, by name
+
+    @classmethod
+    def of(cls, metrics: Metrics) -> Self:
+        others = dict(metrics)
+        loss = others.pop("loss", UNSET)
+        accuracy = others.pop("accuracy", UNSET)
+        return cls(loss, accuracy, others)
+
+    def by_name(self) -> Metrics:
+        """The inverse of `of`."""
+        top_level = {"loss": self.loss, "accuracy": self.accuracy}
+        measured = {name: value for name, value in top_level.items() if value is not UNSET}
+        return measured | self.metrics
 
 
 def finite(number: float) -> float | None:

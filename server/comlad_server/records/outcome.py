@@ -43,7 +43,7 @@ class Influence:
     @classmethod
     def of(
         cls,
-        devices: Sequence[DeviceRow | DeviceRecord],
+        rows: Sequence[DeviceRow | DeviceRecord],
         attackers: Collection[int] | int,
         rollbacks: Sequence[RollbackRecord],
         experiment: Mapping[str, Any],
@@ -52,7 +52,6 @@ class Influence:
 
         `attackers` has the attackers' ids, or only their number if they are redrawn.
         """
-        rows = [each if isinstance(each, DeviceRow) else DeviceRow.of(each) for each in devices]
         members = sum(not row.is_retired for row in rows)
         if isinstance(attackers, int):
             return cls(attackers, members, share=None, is_redrawn=True)
@@ -145,7 +144,7 @@ class Outcome:
         )
 
 
-def _has_counted_since(row: DeviceRow, rollbacks: Sequence[RollbackRecord]) -> bool:
+def _has_counted_since(row: DeviceRow | DeviceRecord, rollbacks: Sequence[RollbackRecord]) -> bool:
     """Return True if a step has used the device's update after the last rollback, if any."""
     rounds = [rollback.round for rollback in rollbacks if rollback.restored is not None]
     return row.last_counted is not None and row.last_counted > max(rounds, default=-1)

@@ -16,7 +16,6 @@ from comlad_server.ledger.accounts import Accounts, Bytes, DeviceBytes, StreamBy
 from comlad_server.ledger.byte_count import Framing
 from comlad_server.records.assignment import AssignmentRecord
 from comlad_server.records.findings import Finding, RollbackRecord
-from comlad_server.records.metrics import Metrics
 
 # A negative id would silently index another device's record.
 DeviceId = Annotated[int, Meta(ge=0)]
@@ -59,7 +58,7 @@ class RoundLine(Struct, kw_only=True, omit_defaults=True, gc=False):
     round: int
     loss: float | UnsetType | None = UNSET
     accuracy: float | UnsetType | None = UNSET
-    metrics: Metrics = {}
+    metrics: dict[str, float | None] = {}
     sites: Mapping[str, float] = {}
     update_norm: float | UnsetType | None = UNSET
     skipped: str | None = None

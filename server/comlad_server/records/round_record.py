@@ -36,7 +36,7 @@ from comlad_server.ledger.byte_count import Framing
 from comlad_server.records.assignment import AssignmentRecord
 from comlad_server.records.findings import Finding, RollbackRecord
 from comlad_server.records.json_values import parse_json, to_json_values
-from comlad_server.records.metrics import Metrics
+from comlad_server.records.metrics import Metrics, ModelMetrics
 from comlad_server.records.round_line import (
     ClaimedKeys,
     FailureKeys,
@@ -120,12 +120,8 @@ class Participation(Struct, frozen=True, gc=False):
     absent_at_draw: int = 0
     declined: frozenset[int] = frozenset()
 
-    def accepted(self, device_count: int) -> set[int]:
-        """The ids of the devices whose reply was accepted."""
-        return set(self.accepted_view(device_count))
-
-    def accepted_view(self, device_count: int) -> Collection[int]:
-        """Like `accepted`, but builds no set if every device has replied."""
+    def accepted(self, device_count: int) -> Collection[int]:
+        """The ids of the devices whose reply was accepted. If all were, it builds no set."""
         asked = self.asked(device_count)
         if not self.missing and not self.rejected:
             return asked
@@ -238,12 +234,12 @@ def _to_line(record: RoundRecord) -> RoundLine:
     """Arrange a record's fields as in a line. Device ids are sorted, to make it deterministic."""
     participation = record.participation
     participants = participation.participants
-    metrics = dict(record.metrics)
+    metrics = ModelMetrics.of(record.metrics)
     line = RoundLine(
         round=record.round,
-        loss=metrics.pop("loss", UNSET),
-        accuracy=metrics.pop("accuracy", UNSET),
-        metrics=metrics,
+        loss=metrics.loss,
+        accuracy=metrics.accuracy,
+        metrics=metrics.metrics,
         sites=dict(record.sites),
         update_norm=record.update_norm,
         skipped=record.skipped,
@@ -301,12 +297,7 @@ def _to_line(record: RoundRecord) -> RoundLine:
 
 
 def _from_line(line: RoundLine) -> RoundRecord:
-    metrics = {}
-    if line.loss is not UNSET:
-        metrics["loss"] = line.loss
-    if line.accuracy is not UNSET:
-        metrics["accuracy"] = line.accuracy
-    metrics.update(line.metrics)
+    metrics = ModelMetrics(line.loss, line.accuracy, line.metrics)
 
     failures = {}
     for device, failure in line.failures.items():
@@ -318,7 +309,7 @@ def _from_line(line: RoundLine) -> RoundRecord:
         participation=_participation_in(line),
         bytes=line.bytes,
         device_bytes=line.devices,
-        metrics=metrics,
+        metrics=metrics.by_name(),
         stream_bytes=line.streams,
         purposes=line.purposes,
         framing=line.framing,

@@ -22,7 +22,7 @@ from comlad_server.records.device_record import Claims, DeviceRow
 from comlad_server.records.findings import Finding, RollbackRecord
 from comlad_server.records.joins import JoinedDevices
 from comlad_server.records.json_values import from_json_values, to_json_values
-from comlad_server.records.metrics import Metrics
+from comlad_server.records.metrics import Metrics, ModelMetrics
 from comlad_server.records.notices import align_warnings
 from comlad_server.records.restarts import Restart
 from comlad_server.records.round_line import DeviceId
@@ -35,27 +35,6 @@ class Losses(Struct, frozen=True):
 
     initial: float | None
     final: float | None
-
-
-class ModelMetrics(Struct, frozen=True, omit_defaults=True):
-    """The server's metrics of a model. None is not finite, and UNSET is not measured."""
-
-    loss: float | UnsetType | None = UNSET
-    accuracy: float | UnsetType | None = UNSET
-    metrics: dict[str, float | None] = {}  # any other metrics, by name
-
-    @classmethod
-    def of(cls, metrics: Metrics) -> Self:
-        others = dict(metrics)
-        loss = others.pop("loss", UNSET)
-        accuracy = others.pop("accuracy", UNSET)
-        return cls(loss, accuracy, others)
-
-    def by_name(self) -> Metrics:
-        """The inverse of `of`."""
-        top_level = {"loss": self.loss, "accuracy": self.accuracy}
-        measured = {name: value for name, value in top_level.items() if value is not UNSET}
-        return measured | self.metrics
 
 
 class BestModel(Struct, frozen=True):

@@ -9,9 +9,9 @@ from comlad.algorithms.estimators import Vector
 from comlad.experiment.toml_tables import write_experiment
 from comlad.problems import PredictingObjective, recalls
 from comlad.rounds.plan import ServerState
-from comlad_server.records.metrics import Metrics
+from comlad_server.records.metrics import Metrics, ModelMetrics
 from comlad_server.records.round_record import model_sha256
-from comlad_server.records.summary import JobSummary, Losses, ModelMetrics, StateMemory, StateSize
+from comlad_server.records.summary import JobSummary, Losses, StateMemory, StateSize
 from comlad_server.records.totals import Totals
 from comlad_server.setup.features.weights import weight_summary
 from comlad_server.setup.loaded import LoadedRun

@@ -159,7 +159,7 @@ def test_warns_of_the_false_bans_of_a_minority(tmp_path: Path) -> None:
 
 def test_a_cleared_device_can_be_banned_again() -> None:
     first = Finding(1, round=0, kind="wrong", reason="")
-    cleared = Finding(1, round=2, kind="cleared", reason="", out=False)
+    cleared = Finding(1, round=2, kind="cleared", reason="", is_ban=False)
     second = Finding(1, round=4, kind="wrong", reason="")
 
     assert standing_bans([first, cleared, second]) == [second]

@@ -41,7 +41,7 @@ def test_skips_the_rounds_before_a_postdated_ban() -> None:
     """A restarted server dates the new ban after the acquittal that it has found on its disk."""
     simulation = Simulation(ruined())
     ban = Finding(1, round=2, kind="wrong", reason="")
-    acquittal = Finding(1, round=3, kind="acquitted", reason="", out=False)
+    acquittal = Finding(1, round=3, kind="acquitted", reason="", is_ban=False)
     auditor_of(simulation).sanctions.resume([ban, acquittal])
 
     assert skipped_rounds(simulation) == [2, 3]

@@ -387,7 +387,7 @@ class TestFindingsAfterTheCheckpoint:
 
 def test_an_accusation_without_a_ban_lifts_no_ban() -> None:
     server = Server()
-    accusation = Finding(1, round=1, kind="wrong", reason="", out=False)
+    accusation = Finding(1, round=1, kind="wrong", reason="", is_ban=False)
 
     server.sanctions.apply_findings([finding("earlier", 1, round=0), accusation])
 

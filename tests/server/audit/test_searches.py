@@ -232,7 +232,7 @@ class TestAFaultyServer:
         self, found: bool, cleared: int, restored: int | None
     ) -> None:
         ban = Finding(1, round=0, kind="wrong", reason="")
-        clearing = Finding(cleared, round=2, kind="cleared", reason="", out=False)
+        clearing = Finding(cleared, round=2, kind="cleared", reason="", is_ban=False)
         search = RollbackRecord(1, [1], recomputed=7, found=found, restored=0, discarded=2)
         participation = [
             Participation(audit=AuditRecord((), (ban,))),

@@ -168,7 +168,7 @@ def test_a_server_that_suspects_itself_lifts_its_revocations(tmp_path: Path) -> 
     server.run_until_ban_is_final()
     assert server.revoked()
     # The server dies right after it has written this finding.
-    cleared = Finding(0, round=4, kind="cleared", reason="most devices have failed", out=False)
+    cleared = Finding(0, round=4, kind="cleared", reason="most devices have failed", is_ban=False)
     (tmp_path / "audits/4-0-cleared").mkdir()
     (tmp_path / "audits/4-0-cleared/finding.json").write_text(json.dumps(to_json_values(cleared)))
 
@@ -264,7 +264,7 @@ def test_a_running_server_lifts_only_the_revocations_of_lifted_bans(tmp_path: Pa
     server.run_until_ban_is_final()
     assert server.revoked() == {SERIAL, SERIAL + 1}
 
-    cleared = Finding(0, round=8, kind="cleared", reason="", out=False)
+    cleared = Finding(0, round=8, kind="cleared", reason="", is_ban=False)
     server.auditor.sanctions.apply_findings([cleared, Finding(3, 8, "earlier", reason="")])
     server.run_round()
 

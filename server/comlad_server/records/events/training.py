@@ -14,10 +14,9 @@ from comlad_server.records.device_table import device_table
 from comlad_server.records.events.base import Event
 from comlad_server.records.events.text import NAT_ADVICE, format_devices
 from comlad_server.records.json_values import from_json_values, to_json_values
-from comlad_server.records.metrics import Metrics, describe_metrics, site_metrics
+from comlad_server.records.metrics import Metrics, ModelMetrics, describe_metrics, site_metrics
 from comlad_server.records.round_record import RoundRecord
 from comlad_server.records.status import RunStatus
-from comlad_server.records.summary import ModelMetrics
 
 # The precision of the metrics in a round's log line.
 _METRIC_DIGITS = 6
