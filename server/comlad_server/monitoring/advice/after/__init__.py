@@ -19,6 +19,7 @@ from comlad_server.monitoring.advice.after.unused_updates import (
     straggler_warnings,
 )
 from comlad_server.monitoring.advice.after.verdict import advise_on_verdict
+from comlad_server.monitoring.advice.before.weights import sample_weight_warnings
 from comlad_server.monitoring.advice.best_model import best_model_warnings
 from comlad_server.monitoring.advice.devices import check_devices
 from comlad_server.monitoring.advice.during import RunAdvisor
@@ -76,18 +77,12 @@ def _advise(prepared: PreparedRun, result: SessionResult, advisor: RunAdvisor | 
     if result.verdict_inputs.failure is None:
         notices += idle_attack_warnings(prepared, result)
         notices += best_model_warnings(result)
+    weight_notices = []
+    if result.summary.weights is not None:
+        weight_notices = sample_weight_warnings(prepared, result.samples)
     return replace(
         on_verdict,
         ignored_devices=on_devices.ignored,
         notices=notices,
-        weight_notices=_weight_warnings(prepared, result),
+        weight_notices=weight_notices,
     )
-
-
-def _weight_warnings(prepared: PreparedRun, result: SessionResult) -> list[Notice]:
-    """The warnings about the final sample weights."""
-    if result.summary.weights is None:
-        return []
-    experiment = prepared.experiment
-    weighting = experiment.weighting(result.samples)
-    return weighting.warnings(experiment.aggregator)

@@ -76,7 +76,7 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
         difference = f"the columns {join_names(saved.columns)}, in this order"
     elif saved.class_values.tolist() != encoding.class_values.tolist():
         difference = f"the classes {join_names(saved.classes or ['none'])}, in this order"
-    elif _any_scales_differ(saved, encoding):
+    elif _differ(saved.scales, encoding.scales) or _differ(saved.label_scale, encoding.label_scale):
         difference = "different means and standard deviations"
     else:
         return []
@@ -89,13 +89,7 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
     ]
 
 
-def _any_scales_differ(saved: Encoding, current: Encoding) -> bool:
-    if _scales_differ(saved.scales, current.scales):
-        return True
-    return _scales_differ(saved.label_scale, current.label_scale)
-
-
-def _scales_differ(saved: Scales | None, current: Scales | None) -> bool:
+def _differ(saved: Scales | None, current: Scales | None) -> bool:
     """Return True if a mean or a standard deviation has shifted by more than `_MAX_SHIFT`."""
     if saved is None and current is None:
         return False
